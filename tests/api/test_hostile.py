@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from raftdoc.api.server import HttpServer
+from raftdoc.limits import QUERY_PARTS_MAX, QUERY_VALUES_MAX
 
 from .conftest import Api
 from .wire import Wire, request_bytes
@@ -88,8 +89,7 @@ async def test_json_of_every_kind_is_stored_or_refused(shop: Api) -> None:
         assert answer.status in allowed["reject" if is_refused else expectation], (name, answer)
 
 
-MANY = range(2100)
-LONG = list(range(9000))
+MANY = dict.fromkeys(map(str, range(QUERY_PARTS_MAX + 1)), 1)
 
 
 def nested(depth: int) -> dict[str, Any]:
@@ -102,17 +102,17 @@ def nested(depth: int) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("target", "body", "pointer"),
     [
-        ("query", {"filter": {"a": {"$in": LONG[:5000]}}}, "/filter/a/$in"),
-        ("query", {"filter": {"a": {"$in": LONG}}}, "/filter"),
-        ("query", {"filter": {"$or": [{"a": number} for number in MANY]}}, "/filter"),
+        ("query", {"filter": {"a": {"$all": [1] * 5000}}}, "/filter/a/$all"),
+        ("query", {"filter": {"a": {"$in": [1] * (QUERY_VALUES_MAX + 1)}}}, "/filter"),
+        ("query", {"filter": {"$or": [{"a": 1}] * len(MANY)}}, "/filter"),
         ("query", {"filter": {"t": {"$regex": "(a+)+$(?=b)"}}}, "/filter/t/$regex"),
         ("query", {"filter": {"t": {"$regex": "((a{100}){100}){100}"}}}, "/filter/t/$regex"),
         ("query", {"filter": {"$where": "while (true) {}"}}, "/filter/$where"),
         ("query", {"filter": {"a": 1}, "cursor": "of-another-query"}, "/cursor"),
         ("query", {"filter": {"$expr": {"$range": [0, 2_000_000_000]}}}, "/filter/$expr/$range"),
-        ("aggregate", {"pipeline": [{"$set": {f"a{number}": 1 for number in MANY}}]}, "/pipeline"),
+        ("aggregate", {"pipeline": [{"$set": MANY}]}, "/pipeline"),
         ("aggregate", {"pipeline": [{"$limit": 1}] * 1001}, "/pipeline"),
-        ("update", {"filter": {}, "update": {"$set": {f"a{number}": 1 for number in MANY}}}, "/update"),
+        ("update", {"filter": {}, "update": {"$set": MANY}}, "/update"),
         ("update", {"filter": {}, "update": {"$set": {"a": 1, "a.b": 2}}}, "/update/$set/a.b"),
         ("update", {"filter": {}, "update": {"$set": {"a": 1}, "$inc": {"a": 1}}}, "/update/$inc/a"),
     ],
