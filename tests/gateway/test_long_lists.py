@@ -50,6 +50,15 @@ async def test_an_update_takes_many_branches_cases_and_paths(orders: Any) -> Non
     assert list(after["counts"].values()) == list(range(2000))
 
 
+async def test_a_long_update_of_many_documents_takes_few_commits(world: World, client: Any) -> None:
+    await client.shop.rows.insert_many([{"_id": id} for id in IDS[:100]])
+    (*_, replica) = world.node("n1").replicas.values()
+    before = replica.machine.applied_index
+    cases = [{"case": {"$eq": ["$_id", id]}, "then": number} for number, id in enumerate(IDS[:2000])]
+    done = await client.shop.rows.update_many({}, [{"$set": {"n": {"$switch": {"branches": cases}}}}])
+    assert (done.modified_count, replica.machine.applied_index - before) == (100, 1)
+
+
 @pytest.mark.parametrize("is_disturbed", [False, True])
 async def test_a_commit_checks_the_list(orders: Any, client: Any, is_disturbed: bool) -> None:
     async with client.start_session() as session:

@@ -20,6 +20,7 @@ from raftdoc.database.requests import Request
 from raftdoc.database.updates.plan import STEP_EFFORT_MAX, Found, Plan
 from raftdoc.document import DocumentId, id_key
 from raftdoc.errors import DeadlineExceeded, NotFound, PreconditionFailed, RaftdocError, Unavailable
+from raftdoc.limits import KIB
 from raftdoc.node.replica import Replica
 from raftdoc.query.context import Context
 from raftdoc.query.indexes.definition import IndexDefinition
@@ -165,12 +166,14 @@ class Search:
         count_max = self._count_max(replica, bounds)
         batch: list[Found] = []
         document_bytes = key_bytes = 0
+        # A long `$switch` gives each document one of its values. What is worked out here is measured by `steps`.
+        growth = self._plan.change_size if self._plan.runs_at_apply else min(self._plan.change_size, KIB)
         while True:
             slice_, following = self._slice(replica, keys, after)
             if keys is None:
                 self._counters.documents_examined += len(slice_)
             for found in await self._judge_all(slice_):
-                document_bytes += found.size + self._plan.change_size
+                document_bytes += found.size + growth
                 key_bytes += len(found.key)
                 is_over = document_bytes > bounds.document_bytes or key_bytes > bounds.key_bytes
                 if batch and (is_over or len(batch) >= count_max):
