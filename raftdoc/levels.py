@@ -127,6 +127,8 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
             disk_format=3,
             wire_version=3,
             brings=(
+                "peers: the share of a part in a pipeline names the order into which its stages were rewritten",
+                "peers: that share can be a page, whose skipped documents are not sent",
                 "updates: a command does the statements of a driver up to the first that is refused (`Mode.PREFIX`)",
                 "queries: nodes keep long results, and ask each other for their pages; cursors name such a result",
                 "idempotency: the command PUT_MANY, whose puts share one record",

@@ -35,6 +35,12 @@ def in_order(sort: JsonValue, hint: object = None) -> JsonValue:
     return sort
 
 
+def order_of(index: IndexDefinition | None) -> JsonValue:
+    """Return the sort for the order of an index. A field with arrays has no place in it. None: that of the ids."""
+    fields = () if index is None else zip(index.fields, index.multikey_paths, strict=True)
+    return {path: direction for (path, direction), is_multikey in fields if not is_multikey} or None
+
+
 def check_has_all(index: IndexDefinition, filter_: JsonValue) -> None:
     """Refuse a write whose filter may match documents that the index of its hint lacks. MongoDB would spare those.
 
@@ -72,6 +78,11 @@ class Hints:
             raise CommandRefused(f"hint must be a string or an object, not {shown_bson(hint)}", BAD_VALUE)
         index = await self._found(command, collection, hint)
         return None if index is None else index.name
+
+    async def sort(self, command: Command, collection: str) -> JsonValue:
+        """Return the sort by which the hint of a command without one gives its order. Raises as `index` does."""
+        hint = command.body.get("hint")
+        return in_order(None, hint) or order_of(await self.index(command, collection, hint))
 
     async def index(self, command: Command, collection: str, hint: object) -> IndexDefinition | None:
         """Return the index that a hint means; None: the documents themselves, or there is no hint.

@@ -28,7 +28,7 @@ from raftdoc.gateway.databases import in_database
 from raftdoc.gateway.failures import CommandRefused, describe_write, is_for_all
 from raftdoc.gateway.framing import Body
 from raftdoc.gateway.held_writes import HeldWrites
-from raftdoc.gateway.hints import Hints, UnusableIndex, check_has_all
+from raftdoc.gateway.hints import Hints, UnusableIndex, check_has_all, order_of
 from raftdoc.gateway.retries import ends_command, keyed_request
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions import Transactions
@@ -206,13 +206,18 @@ class Statements:
             return [error]
         return [changed, *changed.following]
 
-    async def _check_hint(self, command: Command, collection: str, wanted: Wanted, hint: object) -> None:
-        """Refuse a hint that names no index, or that could narrow the write. The write chooses its index itself."""
+    async def _hinted(self, command: Command, collection: str, wanted: Wanted, hint: object) -> Wanted:
+        """Return a write that takes its first match in the order of a hint. It chooses its index itself.
+
+        Raises:
+            UnusableIndex: the hint names no index, or one that could narrow the write.
+        """
         index = await self._hints.index(command, collection, hint)
         if index is not None and (index.sparse or index.partial is not None):
             check = partial(check_has_all, index, wanted.filter)
             at_once = QUERY_PARSED_AT_ONCE_BYTES_MAX
             await self._parser.run(check, command.size, command.request.deadline_ns, at_once_bytes=at_once)
+        return wanted if wanted.multi or wanted.sort else replace(wanted, sort=order_of(index))
 
     async def change(
         self, command: Command, collection: str, wanted: Wanted, request: Request, hint: object
@@ -220,7 +225,7 @@ class Statements:
         """Do one update or deletion; within a transaction, hold it."""
         try:
             if hint:
-                await self._check_hint(command, collection, wanted, hint)
+                wanted = await self._hinted(command, collection, wanted, hint)
         except UnusableIndex as error:
             if request.idempotency is None or wanted.multi or command.is_in_transaction:
                 raise

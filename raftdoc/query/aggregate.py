@@ -4,8 +4,8 @@
     for document in pipeline.run(documents, context):   # None is a pause: see `stages`
         ...
 
-The caller may use the leading filter (`pipeline.filter`) itself, and only pass the documents that an index finds for
-it.
+This is the plain evaluation. A read first rewrites the stages (`stages.rewrite`), and leaves the first ones to the
+planner (`reads.head`).
 """
 
 from __future__ import annotations
@@ -13,11 +13,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import dropwhile
 from typing import Final
 
 from raftdoc.errors import escaped, shown
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
-from raftdoc.limits import INTEGER_MAX, PIPELINE_STAGES_MAX
+from raftdoc.limits import PIPELINE_STAGES_MAX
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.scope import Value, fault
 from raftdoc.query.filters.filter import Filter
@@ -26,8 +27,9 @@ from raftdoc.query.stages import fields, group, plain
 from raftdoc.query.stages.bucket_auto import build_bucket_auto
 from raftdoc.query.stages.facet import NOT_IN_FACET, build_facet
 from raftdoc.query.stages.joins import build_lookup, build_union_with
-from raftdoc.query.stages.plain import Limit, Match
+from raftdoc.query.stages.plain import Match
 from raftdoc.query.stages.redact import build_redact
+from raftdoc.query.stages.rewrite import needed, rewritten, with_limits
 from raftdoc.query.stages.sections import run_sections
 from raftdoc.query.stages.sort import SortStage, build_sort
 from raftdoc.query.stages.stage import WRONG_STAGE_FORM, Document, Items, Setting, Stage, StageBuilder, eased, rested
@@ -98,17 +100,9 @@ class Pipeline:
         return self.stages[0].filter if self.stages and isinstance(self.stages[0], Match) else None
 
     @property
-    def after_filter(self) -> Pipeline:
-        """What is left to do for documents that match the leading `$match`.
-
-        It is not done again: a filter that draws by chance would draw for the same documents twice.
-        """
-        return self if self.filter is None else Pipeline(self.stages[1:])
-
-    @property
     def row_count(self) -> int | None:
-        """The number of documents needed after the leading `$match`. None: all."""
-        return needed(self.after_filter.stages)
+        """The number of documents needed after the first filters and a sort. None: all."""
+        return needed(dropwhile(lambda stage: isinstance(stage, Match | SortStage), self.stages))
 
     def split(self) -> tuple[Pipeline, Pipeline]:
         """Return the first stage and the others."""
@@ -129,19 +123,6 @@ class Pipeline:
         sections = [self.stages[start : start + _STAGES_IN_A_SECTION] for start in starts]
         first, *others = [partial(_through_slowly, section, context) for section in sections]
         return run_sections(first(flowing), others)
-
-
-def needed(stages: Iterable[Stage]) -> int | None:
-    """Return the number of documents that stages need at most. None: all."""
-    skipped = 0
-    for stage in stages:
-        if isinstance(stage, Limit):
-            # Programs write the largest integer for "no limit". `islice` and messages need a sum that fits in 64 bits.
-            return min(skipped + stage.count, INTEGER_MAX)
-        if not isinstance(stage, plain.Skip):
-            return None
-        skipped += stage.count
-    return None
 
 
 def _through(stages: Iterable[Stage], documents: Iterator[Document | None], context: Context) -> Items:
@@ -188,7 +169,8 @@ def _parse(spec: Value, pointer: str, setting: Setting) -> Pipeline:
         _parse_stage(stage, f"{pointer}/{place}", replace(setting, is_first=place == 0))
         for place, stage in enumerate(spec)
     ]
-    return Pipeline(tuple(_with_limits(stages)))
+    # The parts of a database have to agree on the order of the outermost stages, so the reader rewrites these.
+    return Pipeline(rewritten(stages) if setting.inside else with_limits(stages))
 
 
 def _parse_stage(spec: Value, pointer: str, setting: Setting) -> Stage:
@@ -217,11 +199,3 @@ def _number_of_unknown(name: str, setting: Setting) -> int:
     if name.startswith("$changeStream") and setting.inside:
         return 40573
     return 73 if name in _ELSEWHERE and setting.inside else UNKNOWN_STAGE
-
-
-def _with_limits(stages: list[Stage]) -> list[Stage]:
-    """Tell a sort how many documents the skips and the limit after it need."""
-    return [
-        replace(stage, limit=needed(stages[place + 1 :])) if isinstance(stage, SortStage) else stage
-        for place, stage in enumerate(stages)
-    ]

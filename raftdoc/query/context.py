@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from raftdoc.document import JsonValue
 from raftdoc.errors import QueryOverBudget
@@ -18,7 +18,7 @@ from raftdoc.errors.mongo_codes import EXCEEDED_MEMORY_LIMIT
 from raftdoc.query.spill import Spill
 
 if TYPE_CHECKING:
-    from raftdoc.query.filters.filter import Filter
+    from raftdoc.query.stages.stage import Runnable
 
 STEPS_MAX: Final = 50_000_000
 """The loop steps (`$map`, `$filter`, `$reduce` and similar) in one request, at most: about ten seconds of a core."""
@@ -46,24 +46,42 @@ class CollectionReader(Protocol):
         ...
 
 
+class Equality(NamedTuple):
+    """The documents that have one of some values at a path, as a filter for equality finds them."""
+
+    path: tuple[str, ...]
+    values: list[JsonValue]
+
+
 class Finder(Protocol):
-    """Finds documents of one collection by its indexes, for one run of a stage.
+    """Finds documents of one collection by its indexes, for a join. None instead of a document is a pause."""
 
-    They come in the order of `_id`, each once. None instead of a document is a pause.
-    """
+    @property
+    def values_max(self) -> int:
+        """The number of values that `equal` should be given at a time."""
+        ...
 
-    def matching(
-        self, filter: Filter, context: Context, row_count: int | None
-    ) -> Iterator[dict[str, JsonValue] | None] | None:
-        """Return the documents that match a filter, of which `row_count` are needed, or all. None: no index helps."""
+    @property
+    def prefers_whole(self) -> bool:
+        """Whether so much was spent on finding documents that it pays to read the whole collection once."""
+        ...
+
+    def cost_of_run(self, path: tuple[str, ...]) -> int | None:
+        """Return how many documents cost as much as one `run` for values at a path. None: it reads all documents."""
+        ...
+
+    def run(
+        self, pipeline: Runnable, context: Context, equality: Equality | None = None
+    ) -> Iterator[dict[str, JsonValue] | None]:
+        """Return what a pipeline makes of the documents: of all, or of those with an equality."""
         ...
 
     def equal(
-        self, path: tuple[str, ...], values: list[JsonValue], context: Context
-    ) -> Iterator[dict[str, JsonValue] | None] | None:
-        """Return at least the documents that have one of the values at a path.
+        self, equality: Equality, context: Context, pipeline: Runnable | None = None, count_max: int | None = None
+    ) -> Iterator[dict[str, JsonValue] | None]:
+        """Return at least the documents with an equality, in the order of `_id`.
 
-        None: no index helps, or it costs less to read the whole collection.
+        It may leave out those that the first filter of `pipeline` refuses, and stop after more than `count_max`.
         """
         ...
 

@@ -34,5 +34,5 @@ async def test_a_damaged_entry_of_an_index_stops_the_node(world: World, orders: 
     await orders.insert_many([{"sku": sku} for sku in ["ink", *["pen"] * 50]])
     engine = world.members["n1"].engine
     ((key, value),) = [(key, value) for key, value in engine.scan(b"", b"\xff") if encode_key("ink") in key]
-    engine.write({key: None, key.replace(b"ink", b"in\xff"): value})
+    engine.write({key: None, key.replace(encode_key("ink"), b"\x2fink\0"): value})
     await check_stops(world, orders.update_one({}, {"$set": {"n": 1}}, sort={"sku": 1}))

@@ -86,6 +86,19 @@ async def test_the_natural_order_can_be_turned_round_in_every_command(orders: An
     assert await orders.distinct("_id") == [0]
 
 
+@pytest.mark.parametrize("hint", ["down", {"n": -1}], ids=["name", "fields"])
+async def test_a_hint_gives_the_order_of_its_index(orders: Any, hint: object) -> None:
+    await orders.insert_many([{"_id": id, "n": id % 3} for id in range(5)])
+    await orders.create_index([("n", -1)], name="down")
+    assert [each["_id"] for each in await orders.find(hint=hint).to_list()] == [2, 1, 4, 0, 3]
+    assert (await orders.find_one(hint=hint, sort=[("_id", -1)]))["_id"] == 4
+    found = await orders.aggregate([{"$match": {"n": {"$lt": 2}}}, {"$limit": 1}], hint=hint)
+    assert await found.to_list() == [{"_id": 1, "n": 1}]
+    assert (await orders.find_one_and_delete({}, hint=hint))["_id"] == 2
+    await orders.delete_one({}, hint=hint)
+    assert await orders.distinct("_id") == [0, 3, 4]
+
+
 async def test_a_hint_to_the_ids_keeps_a_read_from_other_indexes(orders: Any) -> None:
     await orders.insert_many([{"_id": number, "n": number} for number in range(20)])
     await orders.create_index("n")

@@ -14,8 +14,9 @@ from raftdoc.query.context import Context
 from raftdoc.query.plans import costs
 from raftdoc.query.reads import by_index
 from raftdoc.query.reads.asked import KINDS
-from raftdoc.query.stages import stage
+from raftdoc.query.stages import join_source, stage
 from raftdoc.statemachine import commands
+from raftdoc.statemachine.reader import DatabaseReader
 from tests.conformance.database import NOW, Database
 
 from . import some
@@ -54,23 +55,40 @@ def test_a_join_of_few_documents_reads_what_an_index_finds(database: Database, f
     assert read_count == 2
 
 
-@pytest.mark.parametrize("foreign", ["_id", "k"])
+@pytest.mark.parametrize("foreign", ["_id", "k", "plain"])
 def test_a_join_of_many_documents_reads_the_collection_once(database: Database, foreign: str) -> None:
     found, read_count = answer(database, [join(foreign)])
     assert [document["found"][0]["k"] for document in found] == list(range(COUNT))
-    assert COUNT < read_count < COUNT * 1.1
-
-
-def test_a_collection_without_room_in_memory_is_joined_by_its_index(
-    database: Database, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    for module in (by_index, stage):
-        monkeypatch.setattr(module, "PIPELINE_BYTES_MAX", 10_000)
-    found, read_count = answer(database, [join("k")])
-    assert [document["found"][0]["k"] for document in found] == list(range(COUNT))
     assert read_count == COUNT
-    with pytest.raises(QueryOverBudget, match="and an index of plain in others"):
-        answer(database, [join("plain")])
+
+
+def test_a_join_that_finds_the_same_documents_again_and_again_goes_on_with_a_table(database: Database) -> None:
+    many = [{"$set": {"k": {"$range": [0, COUNT, 2]}}}, join("k"), {"$project": {"n": {"$size": "$found"}}}]
+    found, read_count = answer(database, [{"$limit": 100}, *many])
+    assert found == [{"_id": n, "n": COUNT // 2} for n in range(100)]
+    assert read_count <= 3 * COUNT
+
+
+@pytest.mark.parametrize("foreign", ["k", "plain"])
+def test_a_collection_without_room_in_memory_is_joined_batch_by_batch(
+    database: Database, monkeypatch: pytest.MonkeyPatch, foreign: str
+) -> None:
+    for module in (by_index, join_source):
+        monkeypatch.setattr(module, "TABLE_BYTES_MAX", 30_000)
+    monkeypatch.setattr(stage, "PIPELINE_BYTES_MAX", 40_000)
+    found, read_count = answer(database, [join(foreign)])
+    assert [document["found"][0]["k"] for document in found] == list(range(COUNT))
+    assert read_count < 2 * COUNT
+
+
+def test_an_array_that_is_unwound_at_once_needs_no_memory(database: Database, monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in (by_index, join_source):
+        monkeypatch.setattr(module, "TABLE_BYTES_MAX", 5000)
+    monkeypatch.setattr(stage, "PIPELINE_BYTES_MAX", 10_000)
+    everything = [{"$limit": 2}, {"$unset": "k"}, join("missing")]
+    assert answer(database, [*everything, {"$unwind": "$found"}, {"$count": "n"}])[0] == [{"n": 2 * COUNT}]
+    with pytest.raises(QueryOverBudget):
+        answer(database, everything)
 
 
 def test_a_pipeline_inside_a_join_reads_what_an_index_finds_for_its_filter(database: Database) -> None:
@@ -128,12 +146,10 @@ def test_a_join_finds_the_same_with_an_index(
         return
     with pytest.MonkeyPatch.context() as patch:
         for pipeline in pipelines:
-            patch.setattr(by_index, "COST_OF_SEARCH", 0)
             # So an index costs less than to read a few documents.
-            for module in (by_index, costs):
-                patch.setattr(module, "COST_OF_FETCH", 0)
+            for name in ("COST_OF_FETCH", "COST_OF_FETCH_IN_ORDER", "COST_OF_ID"):
+                patch.setattr(costs, name, 0)
             by_indexes = answer(indexed, pipeline)[0]
-            for name in ("matching", "equal"):
-                patch.setattr(by_index.ByIndex, name, lambda *_: None)
+            patch.setattr(DatabaseReader, "finder", lambda *_: None)
             assert by_indexes == answer(plain, pipeline)[0], pipeline
             patch.undo()

@@ -387,7 +387,7 @@ def test_a_pipeline_with_a_limit_reads_little_more_than_it_needs(numbers: Pair) 
 
 
 @pytest.mark.parametrize(
-    "stages", [[{"$sort": {"b": -1}}, {"$limit": 100}], [{"$sample": {"size": 100}}]], ids=["sort", "sample"]
+    "stages", [[{"$sort": {"a": -1}}, {"$limit": 100}], [{"$sample": {"size": 100}}]], ids=["sort", "sample"]
 )
 def test_a_part_sends_about_its_share_of_a_limited_sort_or_a_sample(
     monkeypatch: pytest.MonkeyPatch, numbers: Pair, stages: list[Body]

@@ -371,7 +371,7 @@ def test_documents_that_are_read_to_be_joined_are_counted() -> None:
     inner = [{"$match": {"$expr": {"$eq": ["$_id", "$$a"]}}}]
     stage = {"$lookup": {"from": "other", "let": {"a": "$a"}, "pipeline": inner, "as": "j"}}
     assert len(list(parse_pipeline([stage], "").run([{"a": 1}, {"a": 2}], context))) == 2
-    assert context.budget.joined_count == 10
+    assert context.budget.joined_count == 5
 
 
 def test_sort_by_the_id_alone_compares_arrays_as_a_whole() -> None:

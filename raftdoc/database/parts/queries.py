@@ -187,7 +187,7 @@ class PartQueries:
         pending: PendingWrites | None = None,
     ) -> Any:
         reading = self._reading(database, collection, shared, spill, pending)
-        plan = split(shared, reading.parts, paging)
+        plan = split(shared, reading.parts, paging, self._directory.level)
         # Without a join, one part is one moment.
         if request.consistency != "snapshot" or (len(plan.first) < 2 and shared.value.kind != "aggregate"):
             return await self._merged(request, reading, plan)
@@ -195,7 +195,7 @@ class PartQueries:
         async def merged(asked: Request) -> Any:
             # The cut may be of another database, which has got the name since then.
             reading = self._reading(database, collection, shared, spill, pending)
-            return await self._merged(asked, reading, split(shared, reading.parts, paging))
+            return await self._merged(asked, reading, split(shared, reading.parts, paging, self._directory.level))
 
         return await self._cuts.read(request, database, merged)
 
@@ -259,18 +259,18 @@ class PartQueries:
     async def _supply(self, request: Request, reading: _Reading, needed: Needed) -> None:
         """Give the merge the documents that a join may read."""
 
-        async def supply(filter: JsonValue) -> None:
-            others = share_of_join(filter, reading.shared.value.moment)
+        async def supply(stages: list[JsonValue]) -> None:
+            others = share_of_join(stages, reading.shared.value.moment)
             needed.take(await self._documents(request, reading, needed.collection, others))
 
         try:
-            await supply(needed.filter)
+            await supply(needed.stages)
         except QueryOverBudget:
             raise
         except InvalidQuery as fault:
             # The filter may have failed at a document that the join never reads. The merge applies it anyway.
             try:
-                await supply({})
+                await supply([{"$match": {}}])
             except QueryOverBudget as error:
                 clear_frames(error.__traceback__)
                 # Its pointer leads into the pipeline that the parts ran, which the client has not written.

@@ -54,6 +54,8 @@ class Explains:
         # The command names its collection further inside than others, whose rights are checked before.
         is_hidden = filter_of(command.request, Verb.READ, command.database, collection) is not None
         body = {**_query(inner), **await self._hint(inner, collection)}
+        if inner.name == "find" and "sort" not in body and (order := await self._hints.sort(inner, collection)):
+            body["sort"] = order
         try:
             found = await self._run(
                 inner, await self._parsed(command, requests.parse_explain, body), answers.explain_work

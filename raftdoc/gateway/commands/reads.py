@@ -136,6 +136,8 @@ class Reads:
             collation = command.collation()
             collation.check_projection(projection)
             filter_, sort = collation.filter(filter_), collation.sort(sort, filter_)
+        if not sort and "hint" in asked:
+            sort = await self._hints.sort(command, collection)
         body: dict[str, Any] = {
             "filter": filter_,
             "sort": sort or None,
@@ -311,7 +313,7 @@ class Reads:
             count = await self._count(command, collection, {"filter": counted})
             return _whole([b'{"_id":1,"n":%d}' % count] if count else [])
         body = {
-            "pipeline": _in_order(pipeline, command.body.get("hint")),
+            "pipeline": _in_order(pipeline, await self._hints.sort(command, collection)),
             "hint": await self._hints.name(command, collection),
         }
         found = await self._run_pipeline(command, collection, body)
@@ -410,14 +412,12 @@ def _with_source(command: Command, pipeline: list[Any]) -> list[Any]:
     return pipeline
 
 
-def _in_order(pipeline: list[Any], hint: object) -> list[Any]:
+def _in_order(pipeline: list[Any], order: JsonValue) -> list[Any]:
     """Return a pipeline over the documents in the order that a hint asks for."""
-    order = in_order(None, hint)
-    if order is None:
+    first = next((place for place, stage in enumerate(pipeline) if "$match" not in stage), len(pipeline))
+    if order is None or any("$sort" in stage or "$count" in stage for stage in pipeline[first : first + 1]):
         return pipeline
-    # What stands in front may use an index.
-    start = int("$match" in pipeline[0]) if pipeline else 0
-    return [*pipeline[:start], {"$sort": order}, *pipeline[start:]]
+    return [*pipeline[:first], {"$sort": order}, *pipeline[first:]]
 
 
 def _counted(pipeline: list[Any]) -> JsonValue:

@@ -31,3 +31,8 @@ def fields_read(spec: Any) -> set[str] | None:
             if not first.startswith("$$"):
                 names.add(first[1:])
     return names
+
+
+def is_field_path(spec: Any) -> bool:
+    """Return whether an expression is the path of a field, such as `"$a.b"`."""
+    return isinstance(spec, str) and spec.startswith("$") and not spec.startswith("$$")

@@ -6,12 +6,13 @@ own, for a plan that reads the branches one by one.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftdoc.document.path import Path
 from raftdoc.query.context import Context
-from raftdoc.query.filters.ast import Always, And, ExprMatch, In, Node, Nor, Not, Or
+from raftdoc.query.filters.ast import ExprMatch, In, Node, Nor, Not, Or
+from raftdoc.query.filters.fields import flattened
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.plans.bounds import UNKNOWN, Condition, Conjunction, conjunction_of, negation_of, width
 from raftdoc.query.plans.expr_bounds import comparison_of
@@ -52,15 +53,6 @@ def plain_conjuncts(filter: Filter) -> Conjuncts:
 def conditions_of(conjuncts: Conjuncts) -> list[Condition]:
     """Return the conditions of all conjuncts."""
     return [condition for conjunct in conjuncts for condition in conjunct.conjunction.conditions]
-
-
-def flattened(node: Node) -> Iterator[Node]:
-    """Yield the nodes that all have to match."""
-    if isinstance(node, And):
-        for child in node.children:
-            yield from flattened(child)
-    elif not isinstance(node, Always) or not node.result:
-        yield node
 
 
 def _is_plain(node: Node) -> bool:

@@ -19,6 +19,8 @@ LARGE_RANGE_KEYS: Final = 256
 COST_OF_KEY: Final = 0.3
 COST_OF_KEY_FILTER: Final = 0.2
 COST_OF_FETCH: Final = 4.0
+COST_OF_FETCH_IN_ORDER: Final = 1.5
+"""The cost of a fetch in the order of ids: neighbours lie in one block."""
 COST_OF_SORT: Final = 0.5
 COST_OF_ID: Final = 0.6
 """The cost of sorting the id of an entry."""
@@ -66,7 +68,7 @@ def set_costs(plans: list[Plan], wanted: Wanted, conjuncts: Conjuncts) -> None:
         if plan.sort != "memory" and not plan.needs_predicate:
             fetched = max(0.0, fetched - wanted.skip)
         fetches = not (plan.is_by_id or plan.is_covered or plan.values_field is not None)
-        plan.cost = reading + fetches * fetched * COST_OF_FETCH
+        plan.cost = reading + fetches * fetched * (COST_OF_FETCH_IN_ORDER if plan.sorts_ids else COST_OF_FETCH)
         if plan.sort == "memory":
             plan.cost += kept * COST_OF_SORT
 

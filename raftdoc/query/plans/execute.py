@@ -31,6 +31,7 @@ from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.position_token import KINDS_OF_INDEXES, Kind, Position
 from raftdoc.query.plans.sorted_ids import NOT_KEPT
 from raftdoc.query.reader import DocumentReader, IndexEntry
+from raftdoc.query.values.extent import encode_result
 
 Document: TypeAlias = dict[str, JsonValue]
 Predicate: TypeAlias = Callable[[Document], bool]
@@ -56,6 +57,10 @@ class Row(NamedTuple):
         assert self.body is not None, self.position
         loaded: Document = orjson.loads(self.body)
         return loaded
+
+    def text(self) -> bytes:
+        """Return the document as JSON."""
+        return self.body if self.body is not None else encode_result(self.document)
 
 
 Rows: TypeAlias = Iterator[Row | None]

@@ -15,7 +15,7 @@ from raftdoc.document.path import MISSING, Path
 from raftdoc.errors import InvalidQuery
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.expression import evaluate, parse_expression
-from raftdoc.query.expressions.fields_read import fields_read
+from raftdoc.query.expressions.fields_read import fields_read, is_field_path
 from raftdoc.query.filters.equalities import is_scalar
 from raftdoc.query.plans.bounds import Condition
 from raftdoc.query.plans.intervals import EVERYTHING, Edge, Interval, points
@@ -33,18 +33,14 @@ def comparison_of(spec: Any, context: Context | None) -> Condition | None:
     if (op not in _TURNED and op != "$in") or not isinstance(operands, list) or len(operands) != 2:
         return None
     field, operand = operands
-    if op in _TURNED and not _is_field(field):
+    if op in _TURNED and not is_field_path(field):
         field, operand, op = operand, field, _TURNED[op]
-    if not _is_field(field):
+    if not is_field_path(field):
         return None
     path, value = tuple(field[1:].split(".")), _value_of(operand, context)
     if op == "$in":
         return _one_of(path, value) if isinstance(value, list) else None
     return _one_of(path, [value]) if op == "$eq" else _beyond(path, op, value)
-
-
-def _is_field(operand: Any) -> bool:
-    return isinstance(operand, str) and operand.startswith("$") and not operand.startswith("$$")
 
 
 def _value_of(operand: Any, context: Context | None) -> Any:

@@ -26,9 +26,9 @@ def field_end(keys: bytes, offset: int) -> int:
         return offset + length
     # A text and a number that is a double end with a zero, which is inverted with them.
     zero = 0 if tag < 0x80 else 0xFF
-    if tag ^ zero == STRING:
-        return keys.index(zero, offset) + 1
-    if tag ^ zero == NUMBER and keys[offset + _DOUBLE_BYTES - 1] == zero:
+    if tag ^ zero == STRING and (end := keys.find(zero, offset)) >= 0:
+        return end + 1
+    if tag ^ zero == NUMBER and keys.find(zero, offset + _DOUBLE_BYTES - 1, offset + _DOUBLE_BYTES) >= 0:
         return offset + _DOUBLE_BYTES
     return decode_key(keys, offset)[1]
 

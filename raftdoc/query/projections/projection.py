@@ -104,6 +104,11 @@ class Projection:
             return None
         return tuple(path for path, leaf in leaves if isinstance(leaf, Keep))
 
+    def keeps(self, name: str) -> bool:
+        """Return whether a member at the top of a document stays as it is."""
+        member = self._root.members.get(name)
+        return isinstance(member, Keep) or (member is None and self.mode == "exclude")
+
     def check_filter(self, filter: Filter) -> None:
         """Check that the query's filter can find a position if the projection needs one.
 

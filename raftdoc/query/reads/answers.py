@@ -18,9 +18,10 @@ from raftdoc.query.context import Budget, Context
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.plans.brevity import LARGE_DOCUMENT_BYTES
 from raftdoc.query.plans.counters import Counters
-from raftdoc.query.plans.execute import Document, Rows
+from raftdoc.query.plans.execute import Row
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.position_token import Position
+from raftdoc.query.plans.wanted import Wanted
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.advice import advise
 from raftdoc.query.reads.count import count
@@ -31,12 +32,14 @@ from raftdoc.query.reads.find import (
     check_origin,
     choose,
     find,
-    run_by_id,
     seen,
     wanted_of,
 )
+from raftdoc.query.reads.head import HeadRun, decoded, head_of
 from raftdoc.query.reads.paging import Bookmark, Pager, Paging, Rest
 from raftdoc.query.reads.requests import AggregateQuery, DistinctQuery, GetManyQuery, ViolationsQuery
+from raftdoc.query.reads.selection import Plans
+from raftdoc.query.stages.rewrite import rewritten
 from raftdoc.query.values.extent import encode_result
 
 Answer = TypeVar("Answer")
@@ -200,12 +203,14 @@ def get_each(query: GetManyQuery, reader: DocumentReader, context: Context) -> I
 
 def aggregate_work(query: AggregateQuery, paging: Paging | None = None) -> Work[FindAnswer]:
     """Return the work of a pipeline. Without `paging`, its whole result is the answer."""
-    pipeline = query.pipeline.after_filter
 
     def work(reader: DocumentReader, context: Context) -> Steps[FindAnswer]:
-        counters = Counters(documents_max=query.selection.documents_max, budget=context.budget)
-        source, stats = _source(query, reader, context, counters)
-        return pipeline_answer(pipeline.run(source, context), stats, paging, context.budget)
+        if query.pipeline.is_source:
+            return pipeline_answer(query.pipeline.run((), context), lambda: Stats(0, 0, None), paging, context.budget)
+        run = _head_run(query, reader, context)
+        rows, rest = run.output()
+        documents, write = (rest.run(decoded(rows), context), encode_result) if rest.stages else (rows, Row.text)
+        return pipeline_answer(documents, lambda: Stats.of(run.plan, run.counters), paging, context.budget, write)
 
     return work
 
@@ -284,29 +289,27 @@ def check_size(byte_count: int, pointer: str) -> None:
         )
 
 
-def _source(
-    query: AggregateQuery, reader: DocumentReader, context: Context, counters: Counters
-) -> tuple[Iterator[Document | None], Callable[[], Stats]]:
-    """Return the input of the pipeline, and a function that returns its cost afterwards."""
-    if query.pipeline.is_source:
-        return iter(()), lambda: Stats(0, 0, None)
-    run = run_by_id(seen(query.selection, reader), reader, context, counters, query.pipeline.row_count)
-    return _documents(run.rows(None)), lambda: Stats.of(run.plan, counters)
+def _head_run(query: AggregateQuery, reader: DocumentReader, context: Context, *, explains: bool = False) -> HeadRun:
+    return HeadRun(head_of(rewritten(query.pipeline.stages)), query.selection, reader, context, explains=explains)
 
 
-def _documents(rows: Rows) -> Iterator[Document | None]:
-    for row in rows:
-        yield None if row is None else row.decoded()
+def explained_plans(
+    query: FindQuery | AggregateQuery, reader: DocumentReader, context: Context
+) -> tuple[Plans, Wanted]:
+    """Return all plans of a request with their costs, and what they were made for."""
+    if isinstance(query, FindQuery):
+        selected = seen(query, reader)
+        return choose(selected, reader, None, context, explains=True), wanted_of(selected, None, context)
+    run = _head_run(query, reader, context, explains=True)
+    return run.plans, run.wanted
 
 
 def explain_work(query: FindQuery | AggregateQuery) -> Work[ValuesAnswer]:
     """Return the work of describing the plans of a request, and of running it to find its actual cost."""
     run = find_work(query) if isinstance(query, FindQuery) else aggregate_work(query, COUNTED)
-    selection = query if isinstance(query, FindQuery) else query.selection
 
     def work(reader: DocumentReader, context: Context) -> Steps[ValuesAnswer]:
-        selected = seen(selection, reader)
-        plans = choose(selected, reader, None, context, explains=True)
+        plans, wanted = explained_plans(query, reader, context)
         for step in run(reader, context):
             if step is None:
                 yield None
@@ -314,7 +317,7 @@ def explain_work(query: FindQuery | AggregateQuery) -> Work[ValuesAnswer]:
             # To read the sample takes longer than the loop can wait.
             context.budget.on_loop = False
             yield None
-            advice = yield from advise(wanted_of(selected), reader, step.stats.documents_examined)
+            advice = yield from advise(wanted, reader, step.stats.documents_examined)
             members = {
                 "plan": plans.chosen.describe(),
                 "rejected": [plan.describe() for plan in plans.rejected],

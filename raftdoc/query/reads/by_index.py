@@ -1,81 +1,69 @@
-"""Documents of another collection that a join needs, found by an index.
-
-A join by equality looks for the values of one document after the other, as long as that costs less than to read the
-whole collection once. So to join a few documents with a large collection takes little. If many documents are joined,
-the stage reads the collection into its table at some point, unless the table has no room for it. Both together cost at
-most about twice what the better way costs.
-"""
+"""Documents of another collection that a join needs, found by the planner. See `context.Finder`."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from math import inf
 from typing import Final
 
-from raftdoc.document.value import JsonValue
-from raftdoc.errors import InvalidQuery
-from raftdoc.limits import PIPELINE_BYTES_MAX
-from raftdoc.query.context import Budget, Context
-from raftdoc.query.filters.filter import Filter, parse_filter
-from raftdoc.query.plans.costs import COST_OF_FETCH
-from raftdoc.query.plans.counters import Counters
-from raftdoc.query.plans.execute import Document, Rows
+from raftdoc.document.path import Path
+from raftdoc.query.context import Context, Equality
+from raftdoc.query.filters.ast import In
+from raftdoc.query.plans.execute import Rows
+from raftdoc.query.plans.orders import ID_PATH, fields_of
 from raftdoc.query.reader import DocumentReader
-from raftdoc.query.reads.find import Selection, run_by_id, seen
+from raftdoc.query.reads.head import EVERYTHING, Head, HeadRun, head_of
+from raftdoc.query.reads.selection import Selection
+from raftdoc.query.stages.join_source import TABLE_BYTES_MAX
+from raftdoc.query.stages.stage import Items, Runnable
 
-COST_OF_SEARCH: Final = 30
-"""The cost of a plan for some values. To read the next document of a collection costs 1, as for the planner."""
+_ALL: Final = head_of(())
+_ANY_PLAN: Final = Selection(filter=EVERYTHING)
 
 
 class ByIndex:
-    """See `context.Finder`."""
+    values_max: Final = 20_000
 
     def __init__(self, reader: DocumentReader) -> None:
         self._reader = reader
-        has_room = reader.document_bytes <= PIPELINE_BYTES_MAX
-        self._left: float = reader.document_count if has_room else inf
-        """What `equal` may still spend before the whole collection is read."""
+        self._examined = 0
+        self._last: tuple[Runnable, Head] | None = None
+        """A pipeline that runs for each document is taken apart once."""
 
-    def matching(self, filter: Filter, context: Context, row_count: int | None) -> Iterator[Document | None] | None:
-        return self._found(filter, context, row_count, Counters(budget=context.budget))
+    @property
+    def prefers_whole(self) -> bool:
+        reader = self._reader
+        return self._examined >= 2 * reader.document_count and reader.document_bytes <= TABLE_BYTES_MAX
+
+    def cost_of_run(self, path: Path) -> int | None:
+        # Other conditions of a pipeline may give the fields of an index before the path.
+        paths = [field.path for index in self._reader.indexes for field in fields_of(index)]
+        return 0 if path == ID_PATH or path in paths else None
+
+    def run(self, pipeline: Runnable, context: Context, equality: Equality | None = None) -> Items:
+        if self._last is None or self._last[0] is not pipeline:
+            self._last = pipeline, head_of(pipeline.stages)
+        return self._documents(self._last[1], equality, context)
 
     def equal(
-        self, path: tuple[str, ...], values: list[JsonValue], context: Context
-    ) -> Iterator[Document | None] | None:
-        if self._left < COST_OF_SEARCH:
-            return None
-        try:
-            filter = parse_filter({".".join(path): {"$in": values}})
-        except InvalidQuery:
-            # There are too many values, or one that no filter can have.
-            return None
-        counters = Counters(budget=context.budget)
-        found = self._found(filter, context, None, counters)
-        self._left -= COST_OF_SEARCH
-        return None if found is None else self._paid(found, counters)
+        self, equality: Equality, context: Context, pipeline: Runnable | None = None, count_max: int | None = None
+    ) -> Items:
+        return self._documents(_ALL, equality, context)
 
-    def _found(
-        self, filter: Filter, context: Context, row_count: int | None, counters: Counters
-    ) -> Iterator[Document | None] | None:
-        reader = self._reader
-        run = run_by_id(seen(Selection(filter=filter), reader), reader, context, counters, row_count)
-        if run.plan.is_full_scan:
-            return None
+    def _documents(self, head: Head, equality: Equality | None, context: Context) -> Items:
+        if equality is not None:
+            head = head.narrowed(In(equality.path, tuple(equality.values)))
+        run = HeadRun(head, _ANY_PLAN, self._reader, context)
         # The plan that is told of a request is the one for its own collection.
-        counters.plan = run.plan
-        if run.plan.index is not None:
-            context.budget.joined_by.add((reader.life, run.plan.index.name))
-        return _documents(run.rows(None), context.budget)
+        run.counters.plan = run.plan
+        rows, rest = run.output()
+        documents = self._decoded(rows, run, context)
+        return rest.run(documents, context) if rest.stages else documents
 
-    def _paid(self, found: Iterator[Document | None], counters: Counters) -> Iterator[Document | None]:
-        try:
-            yield from found
-        finally:
-            self._left -= COST_OF_FETCH * counters.documents_examined
-
-
-def _documents(rows: Rows, budget: Budget) -> Iterator[Document | None]:
-    for row in rows:
-        # Only what the reader may see is counted, because he is told the number.
-        budget.joined_count += row is not None
-        yield None if row is None else row.decoded()
+    def _decoded(self, rows: Rows, run: HeadRun, context: Context) -> Items:
+        budget = context.budget
+        if run.plan.index_name is not None:
+            budget.joined_by.add((self._reader.life, run.plan.index_name))
+        for row in rows:
+            # Only what the reader may see is counted, because he is told the number.
+            budget.joined_count += row is not None
+            yield None if row is None else row.decoded()
+        self._examined += run.counters.documents_examined

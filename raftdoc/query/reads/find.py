@@ -219,13 +219,5 @@ def projected(row: Row, query: FindQuery, context: Context) -> bytes:
     """Return the answer's document for a row, as JSON."""
     projection = query.projection
     if projection is None or projection.is_everything:
-        return row.body if row.body is not None else encode_result(row.document)
+        return row.text()
     return encode_result(projection.apply(row.decoded(), query.filter, context))
-
-
-def run_by_id(
-    query: Selection, reader: DocumentReader, context: Context, counters: Counters, row_count: int | None
-) -> Run:
-    """Return a run whose rows are in the order of ids, for pipelines, which need `row_count` of them or all."""
-    plans = plans_for(query, reader, Wanted(query.filter, row_count=row_count, hint=query.hint, context=context))
-    return Run(plans, query, reader, context, counters, row_count=row_count)

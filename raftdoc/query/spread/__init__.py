@@ -14,7 +14,6 @@ single part with all the documents gives: the same documents in the same order, 
 - `portions`    how much of a page each part is first asked for
 - `pipelines`   where a pipeline is cut; `groups`: groups in two halves
 - `joined`      other collections, for the stages that run after the merge
-- `explained`   both halves, described
 - `targets`     the parts that can have the documents of a filter
 - `plans`       the plans of one request for several parts
 - `lists`       documents by their ids, and those that break the rules of their collection

@@ -45,7 +45,11 @@ from raftdoc.query.spread.targets import parts_for
 
 def split_find(query: FindQuery, parts: Parts, paging: Paging | None = None) -> Spread[FindAnswer]:
     """Return a page over many parts."""
-    targets = parts_for(query.filter, parts)
+    return split_page(query, parts_for(query.filter, parts), paging)
+
+
+def split_page(query: FindQuery, targets: list[int], paging: Paging | None = None) -> Spread[FindAnswer]:
+    """Return a page over some parts, which have all documents that match."""
     passed = least(_skip(query), len(targets))
     limit = most(_skip(query) + query.limit, len(targets)) - passed
     terms = _terms(query, passed, limit, most(_skip(query), len(targets)), len(targets))

@@ -1,169 +1,211 @@
-"""Joins over many parts: the stages after the merge that read other collections.
+"""Joins over many parts: the stages after the merge read other collections through the parts that have them.
 
-Such a stage first says which documents it may read, and the merge waits until they are here. A join by equality needs
-only those with a value that one of its input documents has. So to join a few documents with a large collection takes
-little, above all with an index of the foreign field.
+A stage that needs documents leaves a request here and pauses. The pause reaches the merge, which hands the request on
+as a `Needed`, and goes on when the parts have answered. So a join reads as it does in one group: batch by batch, or for
+each document with its variables filled in.
 """
 
 from __future__ import annotations
 
-from collections.abc import Generator, Hashable, Iterator, Sequence
-from functools import partial
-from typing import Final
+from collections.abc import Generator, Iterator, Sequence
+from typing import Any, Final
 
 import orjson
 
+from raftdoc.document.path import MISSING, Path
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery
-from raftdoc.query.aggregate import Pipeline
-from raftdoc.query.context import Context
+from raftdoc.limits import INTEGER_MAX, MIB
+from raftdoc.query.context import Context, Equality
+from raftdoc.query.expressions.expression import evaluate, parse_expression
 from raftdoc.query.expressions.scope import Reading
 from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.reads.head import head_of
+from raftdoc.query.sort import SORT_FIELDS_MAX
 from raftdoc.query.spec_size import SHORT, fits
 from raftdoc.query.spread.rows import check_memory, merged, rows_of
-from raftdoc.query.spread.share import Needed, ShareAnswer
+from raftdoc.query.spread.share import Needed, ShareAnswer, total
 from raftdoc.query.stages.facet import Facet
-from raftdoc.query.stages.joins import Lookup, UnionWith, local_values
+from raftdoc.query.stages.join_table import with_any
+from raftdoc.query.stages.joins import Lookup, UnionWith
 from raftdoc.query.stages.plain import Match
-from raftdoc.query.stages.stage import PAUSE_DOCUMENTS, Document, Items, Meter, Runnable, Stage, paced
+from raftdoc.query.stages.stage import Items, Runnable, Stage, paced
 from raftdoc.query.values.extent import encode_result
-from raftdoc.query.values.order import identity_key
+from raftdoc.query.values.regex import PATTERN
 
 VALUES_MAX: Final = 2000
-VALUES_BYTES_MAX: Final = 256 * 1024
-"""With more or longer values, a join by equality gets the whole collection."""
+"""Of a batch: nodes of every level take a list of this length."""
+FILTER_BYTES_MAX: Final = 4 * MIB
+"""Of the values or variables that are sent to the parts."""
+COST_OF_REQUEST: Final = 100
+"""One request to the parts takes as long as they need to send this many documents."""
+REQUESTS_BEFORE_WHOLE: Final = 16
+SMALL_COLLECTION: Final = 1000
+"""After REQUESTS_BEFORE_WHOLE requests, a collection of up to this many documents is read once for all later ones."""
+
+_SORT_AND_LIMIT: Final[JsonValue] = [{} for _ in range(SORT_FIELDS_MAX + 4)]
+"""As large as the stages that may follow the `$match` of a request."""
+_BINDING: Final = frozenset({"$let", "$map", "$filter", "$reduce"})
+"""Operators that may give the name of a variable another value."""
 
 
-class Joined:
-    """Documents of other collections, for one stage. See `context.CollectionReader`."""
+class Joins:
+    """The other collections, for the stages of one merge. See `context.CollectionReader`."""
 
     def __init__(self) -> None:
-        self._collections: dict[str, Sequence[ShareAnswer]] = {}
+        self._requests: list[Needed] = []
+        self._finders: dict[str, _InParts] = {}
 
-    def put(self, collection: str, answers: Sequence[ShareAnswer]) -> None:
-        """Take in what the parts sent of a collection.
+    def requests(self) -> Iterator[Needed]:
+        """Yield what the stages wait for. Call it at each of their pauses."""
+        while self._requests:
+            yield self._requests.pop()
 
-        Raises:
-            QueryOverBudget: they sent too much.
-        """
-        check_memory(answers, "/pipeline")
-        self._collections[collection] = answers
+    def documents(self, collection: str) -> Items:
+        return self.finder(collection).documents([{"$match": {}}])
 
-    def documents(self, collection: str) -> Iterator[Document | None]:
-        """Iterate over a collection in the order of ids. None: a pause."""
-        for row in merged(map(rows_of, self._collections[collection])):
+    def finder(self, collection: str) -> _InParts:
+        if collection not in self._finders:
+            self._finders[collection] = _InParts(collection, self._requests)
+        return self._finders[collection]
+
+
+class _InParts:
+    """One collection. See `context.Finder`. What the parts send may be more than was asked for."""
+
+    values_max: Final = VALUES_MAX
+
+    def __init__(self, collection: str, requests: list[Needed]) -> None:
+        self._collection = collection
+        self._requests = requests
+        self._request_count = self._scan_count = 0
+        self._last: tuple[bytes, Sequence[ShareAnswer]] = b"", ()
+        """The last request, and its answers."""
+        self._whole: Sequence[ShareAnswer] | None = None
+
+    @property
+    def prefers_whole(self) -> bool:
+        return self._whole is not None or self._scan_count > 1
+
+    def cost_of_run(self, path: Path) -> int | None:
+        return None if self._scan_count else COST_OF_REQUEST
+
+    def run(self, pipeline: Runnable, context: Context, equality: Equality | None = None) -> Items:
+        head = head_of(pipeline.stages)
+        specs = [each.spec for each in pipeline.stages[: head.filter_count] if isinstance(each, Match)]
+        stages, is_whole = _request([*_specs_of(equality), *[_bound(spec, context) for spec in specs]])
+        if is_whole and head.limit is not None:
+            if head.sort is not None:
+                # The sort is stable, so it leaves what the parts have sorted as it is.
+                stages.append({"$sort": {".".join(path): -1 if is_down else 1 for path, is_down in head.sort.fields}})
+            stages.append({"$limit": min(head.skip + head.limit, INTEGER_MAX)})
+        documents = self._counted(self.documents(stages), context)
+        return pipeline.run(documents if equality is None else with_any(documents, *equality), context)
+
+    def equal(
+        self, equality: Equality, context: Context, pipeline: Runnable | None = None, count_max: int | None = None
+    ) -> Items:
+        first = None if pipeline is None else next(iter(pipeline.stages), None)
+        # The equality is first, because an expression may fail at a document that is not joined.
+        stages, _ = _request([*_specs_of(equality), first.spec if isinstance(first, Match) else {}])
+        limit: list[JsonValue] = [] if count_max is None else [{"$limit": count_max + 1}]
+        return self._counted(self.documents([*stages, *limit]), context)
+
+    def documents(self, stages: list[JsonValue]) -> Items:
+        """Yield what the parts make of their documents by some stages, or else all documents."""
+        self._request_count += 1
+        if self._request_count == REQUESTS_BEFORE_WHOLE:
+            first = yield from self._answers([{"$match": {}}, {"$limit": SMALL_COLLECTION}])
+            self._whole = first if sum([each.rest[0] for each in first]) < SMALL_COLLECTION else None
+        answers = self._whole if self._whole is not None else (yield from self._answers(stages))
+        for row in merged(map(rows_of, answers)):
             yield None if row is None else orjson.loads(row[1])
 
-    def finder(self, _collection: str) -> None:
-        """The parts have found by their indexes what is needed."""
+    def _answers(self, stages: list[JsonValue]) -> Generator[None, None, Sequence[ShareAnswer]]:
+        asked = encode_result(stages)
+        if asked != self._last[0]:
+            taken: list[Sequence[ShareAnswer]] = []
+            self._requests.append(Needed(self._collection, stages, taken.append))
+            while not taken:
+                yield
+            (answers,) = taken
+            check_memory(answers, "/pipeline")
+            sent = sum([each.rest[0] for each in answers])
+            self._scan_count += total(answers).documents_examined > 2 * sent + SMALL_COLLECTION
+            self._last = asked, answers
+        return self._last[1]
+
+    @staticmethod
+    def _counted(documents: Items, context: Context) -> Items:
+        for document in paced(documents, context):
+            context.budget.joined_count += document is not None
+            yield document
 
 
-def run_with_joins(
-    stages: Sequence[Stage], documents: Items, context: Context
-) -> Generator[Needed | None, None, tuple[Items, Sequence[Stage]]]:
-    """Return the output of the last stage that reads other collections, and the stages after it.
+def _specs_of(equality: Equality | None) -> list[JsonValue]:
+    """Return the filter for an equality, if there is one. None among them: no filter can say it."""
+    if equality is None:
+        return []
+    path, values = equality
+    # What a stage has computed may look like a pattern, which means something else in a filter.
+    is_plain = not any(isinstance(value, dict) and PATTERN in value for value in values)
+    return [{".".join(path): {"$in": values}} if is_plain else None]
 
-    Raises:
-        InvalidQuery: a stage cannot take a value, or would hold too much.
-    """
-    while (place := _first_join(stages)) is not None:
-        stage = stages[place]
-        documents = Pipeline(tuple(stages[:place])).run(documents, context)
-        reads = _reads_of([stage])
-        if isinstance(stage, Lookup) and stage.fields is not None and stage.collection is not None:
-            held = yield from _held(documents, stage.pointer)
-            documents = paced(held, context)
-            if len(reads[stage.collection]) == 1:
-                # First, because an expression may fail at a document that is not joined.
-                both: JsonValue = {"$and": [(yield from _equal(held, *stage.fields)), *reads[stage.collection]]}
-                if _fits(both):
-                    reads[stage.collection] = [both]
-            if not held:
-                reads = {}
-        own = context.with_variables({})
-        own.reader = joined = Joined()
-        for collection, filters in reads.items():
-            # No index helps with an `$or`, nor does it name the parts of ids.
-            filter: JsonValue = filters[0] if len(filters) == 1 else {"$or": filters}
-            if {} in filters:
-                filter = {}
-            yield Needed(collection, filter, partial(joined.put, collection))
-        documents = stage.run(documents, own)
-        stages = stages[place + 1 :]
-    return documents, stages
+
+def _request(specs: list[JsonValue]) -> tuple[list[JsonValue], bool]:
+    """Return a `$match` of as many filters as the parts can take, and whether these are all."""
+    taken: list[JsonValue] = []
+    is_whole = True
+    for spec in specs:
+        if spec != {} and _is_valid(spec) and fits([{"$match": {"$and": [*taken, spec]}}, _SORT_AND_LIMIT], SHORT):
+            taken.append(spec)
+        else:
+            is_whole &= spec == {}
+    return [{"$match": {"$and": taken} if len(taken) > 1 else next(iter(taken), {})}], is_whole
+
+
+def _is_valid(filter: JsonValue) -> bool:
+    """Return whether a filter is one by itself, and does not draw: the merge applies it a second time."""
+    reading = Reading()
+    try:
+        parse_filter(filter, reading=reading).checked()
+    except InvalidQuery:
+        return False
+    return not reading.draw_count and len(encode_result(filter)) <= FILTER_BYTES_MAX
+
+
+def _bound(filter: Any, context: Context) -> Any:
+    """Return a filter with the values of the variables in its expressions."""
+    bound = dict(filter)
+    for name in filter.keys() & {"$and", "$or", "$nor"}:
+        bound[name] = [_bound(each, context) for each in filter[name]]
+    if "$expr" in filter:
+        bound["$expr"] = _with_values(filter["$expr"], context)
+    return bound
+
+
+def _with_values(spec: Any, context: Context) -> Any:
+    if isinstance(spec, list):
+        return [_with_values(each, context) for each in spec]
+    if isinstance(spec, dict) and "$literal" not in spec and _BINDING.isdisjoint(spec):
+        return {name: _with_values(member, context) for name, member in spec.items()}
+    if isinstance(spec, str) and spec.startswith("$$") and spec[2:].partition(".")[0] in context.variables:
+        value = evaluate(parse_expression(spec, "", variables=context.variables), {}, context)
+        return "$$REMOVE" if value is MISSING else {"$literal": value}
+    return spec
 
 
 def joined_by(stages: Sequence[Stage]) -> tuple[str, ...]:
-    """Return the other collections that stages may read."""
-    return tuple(_reads_of(stages))
-
-
-def _first_join(stages: Sequence[Stage]) -> int | None:
-    return next((place for place, stage in enumerate(stages) if _reads_of([stage])), None)
-
-
-def _reads_of(stages: Sequence[Stage]) -> dict[str, list[JsonValue]]:
-    """Return the other collections that stages read, also in pipelines inside them, with a filter for each time."""
-    reads: dict[str, list[JsonValue]] = {}
-    for stage in stages:
+    """Return the other collections that stages may read, also in pipelines inside them."""
+    names: list[str | None] = []
+    left = list(stages)
+    for stage in left:
         pipelines: Sequence[Runnable | None] = ()
         if isinstance(stage, Lookup | UnionWith):
-            pipelines = [stage.pipeline]
-            if stage.collection is not None:
-                reads.setdefault(stage.collection, []).append(_filter_of(stage.pipeline))
+            join = stage.join if isinstance(stage, Lookup) else stage
+            names.append(join.collection)
+            pipelines = [join.pipeline]
         elif isinstance(stage, Facet):
             pipelines = [pipeline for _, pipeline in stage.pipelines]
-        for pipeline in pipelines:
-            if isinstance(pipeline, Pipeline):
-                for collection, filters in _reads_of(pipeline.stages).items():
-                    reads.setdefault(collection, []).extend(filters)
-    return reads
-
-
-def _filter_of(pipeline: Runnable | None) -> JsonValue:
-    """Return the filter of the leading `$match` of a pipeline; {} if there is none, or if it needs variables."""
-    first = pipeline.stages[0] if isinstance(pipeline, Pipeline) and pipeline.stages else None
-    return _valid(first.spec) if isinstance(first, Match) else {}
-
-
-def _valid(filter: JsonValue) -> JsonValue:
-    """Return a filter, or {} if it is not one by itself, or if it draws: the merge applies it a second time."""
-    reading = Reading()
-    try:
-        parse_filter(filter, reading=reading)
-    except InvalidQuery:
-        return {}
-    return {} if reading.draw_count else filter
-
-
-def _fits(filter: JsonValue) -> bool:
-    """Return whether a filter is small enough for the pipeline of `split.share_of_join`."""
-    return fits([{"$match": filter}], SHORT)
-
-
-def _held(documents: Items, pointer: str) -> Generator[None, None, list[Document]]:
-    held: list[Document] = []
-    meter = Meter(pointer)
-    for document in documents:
-        if document is None:
-            yield None
-        else:
-            meter.hold(document)
-            held.append(document)
-    return held
-
-
-def _equal(
-    documents: Sequence[Document], local: tuple[str, ...], foreign: tuple[str, ...]
-) -> Generator[None, None, JsonValue]:
-    """Return a filter for everything that a join by equality finds for some documents."""
-    values: dict[Hashable, JsonValue] = {}
-    for count, document in enumerate(documents, 1):
-        for value in local_values(document, local):
-            values.setdefault(identity_key(value), value)
-        if len(values) > VALUES_MAX:
-            return {}
-        if not count % PAUSE_DOCUMENTS:
-            yield None
-    known = list(values.values())
-    return _valid({".".join(foreign): {"$in": known}}) if len(encode_result(known)) <= VALUES_BYTES_MAX else {}
+        left += [inner for pipeline in pipelines if pipeline is not None for inner in pipeline.stages]
+    return tuple(dict.fromkeys([name for name in names if name is not None]))

@@ -1,12 +1,14 @@
 """Pipelines in two halves.
 
-The first stages work on one document at a time, so each part does them for its own documents. The next stage, the
-*turn*, needs the documents of all parts. Often a part can do some of its work:
+The node with the request rewrites the stages, and tells the parts their order. The first stages work on one document
+at a time, so each part does them for its own documents. The next stage, the *turn*, needs the documents of all parts.
+Often a part can do some of its work:
 
     form      what a part sends                         the turn
     all       all documents                             the end of the pipeline; or a join, a facet, ...
     first     its first documents                       `$limit`, also after `$skip`
     sorted    its documents in order, or the first      `$sort`, alone or with a `$limit` after it
+    page      about its share of a page: see `finds`    a long `$skip` and a short `$limit`, also after `$sort`
     sample    some, each with a random place            `$sample`
     count     their number                              `$count`
     groups    its groups                                `$group`, `$sortByCount`, `$bucket`
@@ -18,22 +20,28 @@ The merge puts the rows in order, finishes the turn and does the other stages.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
+from math import expm1, log
 from typing import Final, NamedTuple
 
 import orjson
 
-from raftdoc.query.aggregate import Pipeline, needed
+from raftdoc.levels import LEVEL_MAX
+from raftdoc.query.aggregate import Pipeline
 from raftdoc.query.context import Context
 from raftdoc.query.external_sort import ExternalSorter
-from raftdoc.query.plans.counters import Counters
 from raftdoc.query.plans.execute import Rows
+from raftdoc.query.plans.execute import Skip as SkippedRows
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.answers import FindAnswer, Stats, Steps, check_result_size, pipeline_answer
-from raftdoc.query.reads.find import may_go_on, run_by_id, seen
-from raftdoc.query.reads.paging import Paging
+from raftdoc.query.reads.find import FindQuery, may_go_on
+from raftdoc.query.reads.head import Head, HeadRun, head_of, only_counts
+from raftdoc.query.reads.paging import NO_LIMIT, Paging
 from raftdoc.query.reads.requests import AggregateQuery
+from raftdoc.query.sort import Sort
+from raftdoc.query.spread.finds import find_share, split_page
 from raftdoc.query.spread.groups import (
     GROUPING,
     groups_of_part,
@@ -42,7 +50,7 @@ from raftdoc.query.spread.groups import (
     merged_values,
     values_of_part,
 )
-from raftdoc.query.spread.joined import joined_by, run_with_joins
+from raftdoc.query.spread.joined import Joins, joined_by
 from raftdoc.query.spread.places import Passing
 from raftdoc.query.spread.portions import most, rows_and_gap
 from raftdoc.query.spread.rows import Packer, Row, check_memory, merged, rows_of
@@ -54,21 +62,29 @@ from raftdoc.query.spread.share import (
     ShareAnswer,
     ShareWork,
     Spread,
+    Terms,
     check_examined,
     total,
 )
 from raftdoc.query.spread.targets import parts_for
 from raftdoc.query.stages.fields import Replace, Set
-from raftdoc.query.stages.group import GroupStage
 from raftdoc.query.stages.plain import Count, Limit, Match, Project, Sample, Skip
 from raftdoc.query.stages.redact import Redact
+from raftdoc.query.stages.rewrite import best_order, fused, in_order, needed
 from raftdoc.query.stages.sort import SortStage
-from raftdoc.query.stages.stage import Items, Stage
+from raftdoc.query.stages.stage import Items, Stage, paced
 from raftdoc.query.stages.unwind import Unwind
 from raftdoc.query.values.extent import encode_result
 
 OF_ONE_DOCUMENT: Final = (Match, Project, Set, Replace, Unwind, Redact)
 """Stages whose output for a document depends on no other."""
+PAGE_SKIP_MIN: Final = 100
+PAGE_LIMIT_MAX: Final = 200
+"""The merge holds a whole page in memory."""
+PLACES: Final = 1 << 64
+"""Of the documents in a sample."""
+REWRITES_SINCE: Final = 3
+"""The level from which on all parts can be told an order of the stages."""
 
 
 class Cut(NamedTuple):
@@ -105,42 +121,121 @@ def _rows_needed(rest: tuple[Stage, ...], form: str) -> int | None:
     return needed(_after(rest)) if form in ("first", "sorted", "sample") else None
 
 
-def split_aggregate(query: AggregateQuery, parts: Parts, paging: Paging | None = None) -> Spread[FindAnswer]:
+def split_aggregate(
+    query: AggregateQuery, parts: Parts, paging: Paging | None = None, level: int = LEVEL_MAX
+) -> Spread[FindAnswer]:
     """Return a pipeline over many parts."""
-    cut = cut_of(query.pipeline)
+    written = query.pipeline.stages
+    skips_many = any(isinstance(stage, Skip) and stage.count >= PAGE_SKIP_MIN for stage in written)
+    # A projection makes what the parts send smaller. That is given up only for an index that can sort or skip.
+    projects_first = not skips_many and not any(isinstance(stage, SortStage) for stage in written)
+    order = best_order(written, projects_first=projects_first) if level >= REWRITES_SINCE else []
+    if order == sorted(order):
+        order = []
+    stages = in_order(written, order) if order else written
+    cut = cut_of(Pipeline(stages))
+    # Safety: a transaction checks the parts that the written filter names.
     targets = [0] if cut.form == "nothing" else parts_for(query.selection.filter, parts)
-    rest = query.pipeline.stages[cut.place :]
+    rest = stages[cut.place :]
     count = _rows_needed(rest, cut.form)
-    first = dict.fromkeys(targets, (*cut, None if count is None else most(count, len(targets))))
+
+    if skips_many and level >= REWRITES_SINCE:
+        head = head_of(stages)
+        if head.skip and head.limit is not None and head.limit <= PAGE_LIMIT_MAX:
+            return _split_page(head, split_page(_page_of(head, query), targets), order, paging)
+
+    def terms(row_count: int | None) -> Terms:
+        return (*cut, row_count, order) if order else (*cut, row_count)
+
+    first = dict.fromkeys(targets, terms(None if count is None else most(count, len(targets))))
     told = {"parts_send": cut.form, "stages_before": cut.place, "stages_after": len(_after(rest))}
-    return Spread(first, partial(_merge, query, cut, paging), told=told, joined=joined_by(rest))
+    merge = partial(_merge, query, cut, rest, terms(count), paging)
+    return Spread(first, merge, told=told, joined=joined_by(rest))
+
+
+def _page_of(head: Head, query: AggregateQuery) -> FindQuery:
+    assert head.limit is not None, head
+    selection = query.selection
+    return FindQuery(
+        filter=head.filter,
+        hint=selection.hint,
+        require_index=selection.require_index and not selection.filter.is_everything,
+        documents_max=selection.documents_max,
+        sort=head.sort,
+        limit=head.limit,
+        skip=head.skip,
+        bytes_max=NO_LIMIT,
+    )
+
+
+def _split_page(head: Head, page: Spread[FindAnswer], order: list[int], paging: Paging | None) -> Spread[FindAnswer]:
+    """Return a pipeline whose head is a page, so that the parts do not send what is skipped."""
+
+    def of_pipeline(terms: Mapping[int, Terms]) -> dict[int, Terms]:
+        return {part: (0, "page", None, order, each) for part, each in terms.items()}
+
+    def merge(answers: Answers, context: Context) -> Steps[FindAnswer | Again | Needed]:
+        for step in page.merge(answers, context):
+            if isinstance(step, FindAnswer):
+                documents = paced(map(orjson.loads, step.documents), context)
+                yield from _answer(head.rest.stages, documents, step.stats, paging, context)
+            else:
+                yield Again(of_pipeline(step.terms)) if isinstance(step, Again) else step
+
+    told = {"parts_send": "page", "stages_before": head.filter_count, "stages_after": len(head.rest.stages)}
+    return Spread(of_pipeline(page.first), merge, told=told, joined=joined_by(head.rest.stages))
+
+
+def split_join(query: AggregateQuery, parts: Parts) -> Spread[FindAnswer]:
+    """Return the request of a join, which asks each part once, and so for all rows that it may need."""
+    cut = cut_of(query.pipeline)
+    terms = *cut, _rows_needed(query.pipeline.stages[cut.place :], cut.form)
+    spread = split_aggregate(query, parts)
+    return replace(spread, first=dict.fromkeys(spread.first, terms))
 
 
 # The half of a part -------------------------------------------------------------------------------
 
 
 def aggregate_share(
-    query: AggregateQuery, place: int, form: str, row_count: int | None, *, is_joined: bool = False
+    query: AggregateQuery,
+    place: int,
+    form: str,
+    row_count: int | None,
+    order: Sequence[int] = (),
+    page: Terms = (),
+    *,
+    is_joined: bool = False,
 ) -> ShareWork:
     """Return the work of one part: `row_count` rows, or all. The row of a document has it as JSON.
 
-    `is_joined`: the documents go to a join, so the limit of an answer does not hold for them.
+    `order`: that of the stages, if it is not the written one. `page`: the terms of that form. `is_joined`: the
+    documents go to a join, so the limit of an answer does not hold for them.
     """
-    pipeline = query.pipeline
-    before, rest = Pipeline(pipeline.stages[:place]).after_filter, pipeline.stages[place:]
+    stages = in_order(query.pipeline.stages, order) if order else query.pipeline.stages
+    rest = stages[place:]
+    if form == "page":
+        return find_share(_page_of(head_of(stages), query), *page)
 
     def work(reader: DocumentReader, context: Context) -> Steps[ShareAnswer]:
         if form == "nothing":
             yield ShareAnswer([], Stats(0, 0, None), rest=(0, 0))
             return
-        counters = Counters(documents_max=query.selection.documents_max, budget=context.budget)
-        run = run_by_id(seen(query.selection, reader), reader, context, counters, pipeline.row_count)
-        passing, rows = Passing(), run.rows(None)
-        if form in ("all", "first") and not before.stages:
-            sent = _as_stored(rows)
-        else:
-            sent = FORMS[form](rest, before.run(passing.documents(rows), context), passing, context)
-        if form in ("all", "first") and _only_counts(rest):
+        head = head_of(stages)
+        if head.skip or head.limit is not None:
+            # The merge skips and limits. All that follows is its work.
+            following = Pipeline(rest if form in ("all", "first") else ())
+            head = replace(head, skip=0, limit=row_count, rest=following)
+        elif form in ("sorted", "groups", "values") and only_counts(head.rest.stages):
+            # The merge needs rows in their order, so the part cannot just count.
+            head = replace(head, rest=Pipeline(()))
+        run = HeadRun(head, query.selection, reader, context)
+        counters, between = run.counters, Pipeline(stages[head.filter_count : place])
+        sent = None if between.stages else _planned(run, head, form, rest, reader, context)
+        if sent is None:
+            passing = Passing()
+            sent = FORMS[form](rest, between.run(passing.documents(run.rows(SkippedRows())), context), passing, context)
+        if form in ("all", "first") and only_counts(rest):
             sent = _without_content(sent)
         packer, count, byte_count = Packer(_pointer(place, rest), context.gathered, context.budget), 0, 0
         for row in sent:
@@ -168,17 +263,41 @@ def _pointer(place: int, rest: tuple[Stage, ...]) -> str:
     return f"/pipeline/{place}" if rest else "/pipeline"
 
 
-def _as_stored(rows: Rows) -> Iterator[Row | None]:
+def _planned(
+    run: HeadRun, head: Head, form: str, rest: tuple[Stage, ...], reader: DocumentReader, context: Context
+) -> Iterator[Row | None] | None:
+    """Return the rows of a part whose only stages before the turn are filters. None: the plan does not do the turn."""
+    turn = rest[0] if rest else None
+    if form in ("all", "first"):
+        return (None if row is None else [row.position.id_key, row.body] for row in run.rows(SkippedRows()))
+    if head.sort is not None:
+        return _in_sorted_order(run.rows(SkippedRows()), head.sort)
+    if isinstance(turn, Count):
+        return _number(run)
+    sample = run.sample(turn.size) if isinstance(turn, Sample) else None
+    return None if sample is None else _with_lowest_places(sample, reader.document_count, context)
+
+
+def _in_sorted_order(rows: Rows, sort: Sort) -> Iterator[Row | None]:
     for row in rows:
-        yield None if row is None else [row.position.id_key, row.body]
+        yield None if row is None else [sort.key(row.decoded()) + row.position.id_key, row.body]
 
 
-def _only_counts(rest: tuple[Stage, ...]) -> bool:
-    """Return whether stages make the same of other documents, if they are as many."""
-    turn = next((stage for stage in rest if not isinstance(stage, Limit | Skip)), None)
-    if isinstance(turn, GroupStage):
-        return all(each.is_constant for each in (turn.key, *(field.expression for field in turn.fields)))
-    return isinstance(turn, Count)
+def _number(run: HeadRun) -> Iterator[Row | None]:
+    yield [b"", (yield from run.count())]
+
+
+def _with_lowest_places(sample: Rows, document_count: int, context: Context) -> Iterator[Row | None]:
+    """Yield a sample with the places that the lowest ones of `_sampled` would have, among so many documents."""
+    log_above = 0.0
+    for row in sample:
+        if row is None:
+            yield None
+            continue
+        # The least of n even draws leaves the n-th root of one draw above it.
+        log_above += log((context.draw() + 1) / PLACES) / document_count
+        document_count -= 1
+        yield [min(int(-expm1(log_above) * PLACES), PLACES - 1).to_bytes(8, "big"), row.body]
 
 
 def _without_content(rows: Iterator[Row | None]) -> Iterator[Row | None]:
@@ -275,19 +394,24 @@ OF_DOCUMENTS: Final = frozenset({"all", "first", "sorted", "sample", "nothing"})
 
 
 def _merge(
-    query: AggregateQuery, cut: Cut, paging: Paging | None, answers: Answers, context: Context
+    query: AggregateQuery,
+    cut: Cut,
+    rest: tuple[Stage, ...],
+    terms_for_all: Terms,
+    paging: Paging | None,
+    answers: Answers,
+    context: Context,
 ) -> Steps[FindAnswer | Again | Needed]:
-    rest = query.pipeline.stages[cut.place :]
     check_memory(answers.values(), _pointer(cut.place, rest))
     ahead = 0
     count = _rows_needed(rest, cut.form)
     if count is not None:
         lacking = yield from _lacking(answers, count)
         if lacking:
-            yield Again(dict.fromkeys(lacking, (*cut, count)))
+            yield Again(dict.fromkeys(lacking, terms_for_all))
             return
-        if cut.form == "first":
-            # A sort or a sample examines the same documents, however many it sends.
+        if cut.form == "first" or all(sent >= examined for sent, examined in (each.rest for each in answers.values())):
+            # A sort in memory examines the same documents, however many it sends.
             ahead = max(0, sum(answer.rest[0] for answer in answers.values()) - count)
     examined = sum(answer.rest[1] for answer in answers.values())
     check_examined(examined - ahead, query.selection.documents_max)
@@ -326,8 +450,18 @@ def _finish(
         documents: Items = (None if document is None else orjson.loads(document) for document in written)
     else:
         documents = _turned(form, rest[0], rows, context)
-    documents, last = yield from run_with_joins(left, documents, context)
-    yield from pipeline_answer(Pipeline(tuple(last)).run(documents, context), lambda: stats, paging, context.budget)
+    yield from _answer(left, documents, stats, paging, context)
+
+
+def _answer(
+    stages: tuple[Stage, ...], documents: Items, stats: Stats, paging: Paging | None, context: Context
+) -> Steps[FindAnswer | Needed]:
+    """Do the last stages, which may join other collections."""
+    context.reader = joins = Joins()
+    output = Pipeline(fused(stages)).run(documents, context)
+    for step in pipeline_answer(output, lambda: stats, paging, context.budget):
+        yield from joins.requests()
+        yield step
 
 
 def _after(rest: tuple[Stage, ...]) -> tuple[Stage, ...]:

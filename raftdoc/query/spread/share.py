@@ -80,7 +80,8 @@ class Needed(NamedTuple):
     """Not an answer yet: the merge needs documents of another collection before it goes on."""
 
     collection: str
-    filter: JsonValue
+    stages: list[JsonValue]
+    """A `$match`, and perhaps a `$sort` and a `$limit`."""
     take: Callable[[Sequence[ShareAnswer]], None]
     """Call this with what the parts send for `split.share_of_join`. A collection that does not exist is empty."""
 

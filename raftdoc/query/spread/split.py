@@ -9,16 +9,17 @@ from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from raftdoc.document.value import JsonValue
+from raftdoc.levels import LEVEL_MAX
 from raftdoc.query.context import Context
 from raftdoc.query.plans.brevity import is_brief
 from raftdoc.query.plans.planner import candidates
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads import requests
 from raftdoc.query.reads.advice import Advice, advice_for_all, advise
-from raftdoc.query.reads.answers import COUNTED, Stats, Steps, ValuesAnswer
-from raftdoc.query.reads.find import FindQuery, Selection, choose, seen, wanted_of
+from raftdoc.query.reads.answers import COUNTED, Stats, Steps, ValuesAnswer, explained_plans
+from raftdoc.query.reads.find import FindQuery, Selection, wanted_of
 from raftdoc.query.reads.paging import Paging
-from raftdoc.query.reads.requests import ReadRequest
+from raftdoc.query.reads.requests import AggregateQuery, ReadRequest
 from raftdoc.query.spread import finds, lists, pipelines, totals
 from raftdoc.query.spread.share import (
     Again,
@@ -50,9 +51,7 @@ WAYS: Final[Mapping[str, Way]] = MappingProxyType(
         "count": Way(requests.parse_count, totals.split_count, totals.count_share),
         "distinct": Way(requests.parse_distinct, totals.split_distinct, totals.distinct_share),
         "aggregate": Way(requests.parse_aggregate, pipelines.split_aggregate, pipelines.aggregate_share),
-        "join": Way(
-            requests.parse_aggregate, pipelines.split_aggregate, partial(pipelines.aggregate_share, is_joined=True)
-        ),
+        "join": Way(requests.parse_aggregate, pipelines.split_join, partial(pipelines.aggregate_share, is_joined=True)),
         "get_many": Way(requests.parse_get_many, lists.split_get_many, lists.get_many_share),
         "violations": Way(requests.parse_violations, lists.split_violations, lists.violations_share),
     }
@@ -97,7 +96,10 @@ class Shared:
         if not self.may_read_all:
             return False
         # This runs on the loop, which cannot wait for the ranges of a long `$or`.
-        wanted = wanted_of(self._selection)._replace(uses_branches=is_brief(self.value.body))
+        is_short = is_brief(self.value.body)
+        wanted = wanted_of(self._selection)._replace(uses_branches=is_short)
+        if is_short and isinstance(self.query, AggregateQuery):
+            return explained_plans(self.query, reader, Context())[0].chosen.cost > COST_OF_MUCH
         return candidates(wanted, reader)[0].cost > COST_OF_MUCH
 
     @property
@@ -111,7 +113,7 @@ class Shared:
             return self._works[-1][1]
         work = WAYS[self.value.kind].share(self.query, *terms)
         if self.value.explains:
-            work = _with_plans(self._selection, work)
+            work = _with_plans(self.query, work)
         self._works[:] = [(terms, work)]
         return work
 
@@ -124,9 +126,9 @@ def share(kind: str, query: Any, body: Body, moment: Moment) -> Shared:
     return Shared(SharedValue(kind, body, moment, explains), query)
 
 
-def share_of_join(filter: JsonValue, moment: Moment) -> Shared:
+def share_of_join(stages: list[JsonValue], moment: Moment) -> Shared:
     """Return what the parts are asked for the documents of a collection that is joined."""
-    body: Body = {"pipeline": [{"$match": filter}]}
+    body: Body = {"pipeline": stages}
     return Shared(SharedValue("join", body, moment, False), requests.parse_aggregate(body).query)
 
 
@@ -140,11 +142,12 @@ def read_shared(value: Sequence[Any]) -> Shared:
     return Shared(SharedValue(kind, body, Moment(*moment), explains), WAYS[kind].parse(body).query)
 
 
-def split(shared: Shared, parts: Parts, paging: Paging | None = None) -> Spread[Any]:
-    """Return how a request is answered by these parts. `paging` is for a find or a pipeline."""
+def split(shared: Shared, parts: Parts, paging: Paging | None = None, level: int = LEVEL_MAX) -> Spread[Any]:
+    """Return how a request is answered by these parts. `paging` is for a find or a pipeline; `level` is the
+    cluster's."""
     kind = shared.value.kind
     if kind == "aggregate":
-        spread = pipelines.split_aggregate(shared.query, parts, COUNTED if shared.value.explains else paging)
+        spread = pipelines.split_aggregate(shared.query, parts, COUNTED if shared.value.explains else paging, level)
     elif kind == "find":
         spread = finds.split_find(shared.query, parts, paging)
     else:
@@ -157,10 +160,9 @@ def split(shared: Shared, parts: Parts, paging: Paging | None = None) -> Spread[
 # Explanations -------------------------------------------------------------------------------------
 
 
-def _with_plans(selection: Selection, work: ShareWork) -> ShareWork:
+def _with_plans(query: FindQuery | AggregateQuery, work: ShareWork) -> ShareWork:
     def explained(reader: DocumentReader, context: Context) -> Steps[ShareAnswer]:
-        selected = seen(selection, reader)
-        plans = choose(selected, reader, None, context, explains=True)
+        plans, wanted = explained_plans(query, reader, context)
         told = {"plan": plans.chosen.describe(), "rejected": [plan.describe() for plan in plans.rejected]}
         for answer in work(reader, context):
             if answer is None:
@@ -169,7 +171,7 @@ def _with_plans(selection: Selection, work: ShareWork) -> ShareWork:
             # To read the sample takes longer than the loop can wait.
             context.budget.on_loop = False
             yield None
-            advice = yield from advise(wanted_of(selected), reader, answer.stats.documents_examined)
+            advice = yield from advise(wanted, reader, answer.stats.documents_examined)
             yield answer._replace(plans={**told, ADVICE: advice})
 
     return explained

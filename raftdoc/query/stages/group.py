@@ -45,6 +45,8 @@ class GroupStage:
     """The only member of an `_id` that is an object. A missing value counts as null there, as it does alone."""
     by_count: bool = False
     """Whether the largest groups come first, as in `$sortByCount`."""
+    spec: Value = None
+    """Of a `$group`, for the planner."""
 
     def folder(self, context: Context) -> Folder:
         """Return an empty set of groups."""
@@ -111,7 +113,7 @@ def build_group(spec: Value, pointer: str, setting: Setting) -> GroupStage:
     only_name = next(iter(id)) if is_object(id) and len(id) == 1 else None
     if only_name is not None and only_name[:1] == "$":
         only_name = None
-    return GroupStage(setting.expression(id, f"{pointer}/_id"), tuple(fields), pointer, only_name)
+    return GroupStage(setting.expression(id, f"{pointer}/_id"), tuple(fields), pointer, only_name, spec=spec)
 
 
 def _check_id(spec: Value, pointer: str) -> None:

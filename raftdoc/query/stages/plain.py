@@ -14,6 +14,7 @@ from raftdoc.query.expressions.expression import evaluate
 from raftdoc.query.expressions.parsed import Expression
 from raftdoc.query.expressions.scope import Value, fault
 from raftdoc.query.external_sort import ExternalSorter
+from raftdoc.query.filters.fields import fields_of_filter
 from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.projections.projection import Projection, parse_projection
 from raftdoc.query.stages.sort import add_document, sorted_documents
@@ -27,6 +28,8 @@ class Match:
     filter: Filter
     spec: Value
     pointer: str
+    fields: frozenset[str] | None
+    """See `fields_of_filter`."""
 
     def run(self, documents: Iterable[Document | None], context: Context) -> Items:
         matches = self.filter.bind(context)
@@ -40,7 +43,7 @@ def build_match(spec: Value, pointer: str, setting: Setting) -> Match:
     if not isinstance(spec, dict):
         raise fault(f"$match needs a filter (an object), not {type_name(spec)}", pointer, 15959)
     matches = parse_filter(spec, pointer, variables=setting.variables, reading=setting.reading)
-    return Match(matches.checked(), spec, pointer)
+    return Match(matches.checked(), spec, pointer, fields_of_filter(matches.root))
 
 
 @dataclass(frozen=True, slots=True)

@@ -40,6 +40,9 @@ class Stage(Protocol):
 class Runnable(Protocol):
     """A parsed pipeline, as stages that contain one see it."""
 
+    @property
+    def stages(self) -> tuple[Stage, ...]: ...
+
     def run(self, documents: Iterable[Document | None], context: Context) -> Items: ...
 
     @property
@@ -58,13 +61,8 @@ class Runnable(Protocol):
         ...
 
     @property
-    def after_filter(self) -> Runnable:
-        """What is left to do for documents that match this filter."""
-        ...
-
-    @property
     def row_count(self) -> int | None:
-        """The number of documents that it needs after this filter. None: all."""
+        """The number of documents that it needs after its first filters and a sort. None: all."""
         ...
 
     def split(self) -> tuple[Runnable, Runnable]:

@@ -73,6 +73,19 @@ class Unwind:
                 kept = with_value(document, path, MISSING) if isinstance(value, list) else document
                 yield self._numbered(kept, None)
 
+    def each_of(self, document: Document, elements: Iterable[Document | None]) -> Items:
+        """Yield the output for a document as if it had these elements at the path. None among them is a pause."""
+        place, is_slow = 0, False
+        for element in elements:
+            is_slow = is_slow or (place == _FEW and is_large(document))
+            if element is None or is_slow:
+                yield None
+            if element is not None:
+                yield self._numbered(with_value(document, self.path, element), place)
+                place += 1
+        if not place:
+            yield from self._unwound([with_value(document, self.path, [])])
+
     def _numbered(self, document: Document, place: int | None) -> Document:
         return document if self.index_path is None else with_value(document, self.index_path, place)
 

@@ -1,0 +1,37 @@
+"""The pieces of a filter, and the members of a document that it reads."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from raftdoc.query.expressions.fields_read import fields_read
+from raftdoc.query.filters.ast import Always, And, ExprMatch, Node, Nor, Not, Or, SchemaMatch
+
+
+def flattened(node: Node) -> Iterator[Node]:
+    """Yield the nodes that all have to match."""
+    if isinstance(node, And):
+        for child in node.children:
+            yield from flattened(child)
+    elif not isinstance(node, Always) or not node.result:
+        yield node
+
+
+def fields_of_filter(root: Node) -> frozenset[str] | None:
+    """Return the names at the top of a document on which a match depends. None: on all of it, or on chance."""
+    names: set[str] = set()
+    left = [root]
+    while left:
+        node = left.pop()
+        if isinstance(node, And | Or | Nor):
+            left += node.children
+        elif isinstance(node, Not):
+            left.append(node.child)
+        elif isinstance(node, ExprMatch | SchemaMatch):
+            read = fields_read(node.spec) if isinstance(node, ExprMatch) else None
+            if read is None:
+                return None
+            names |= read
+        elif not isinstance(node, Always):
+            names.add(node.path[0])
+    return frozenset(names)

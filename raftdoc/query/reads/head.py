@@ -1,0 +1,215 @@
+"""The first stages of a rewritten pipeline are a query, which the planner answers.
+
+    $match ... $match    $sort    $skip, $limit ...    |    the rest
+
+The rest may need less than all documents of this query: only their number, a sample, or the ends of each group.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+from raftdoc.limits import INTEGER_MAX
+from raftdoc.query.aggregate import Pipeline
+from raftdoc.query.context import Context
+from raftdoc.query.filters.ast import Always, And, Node
+from raftdoc.query.filters.filter import Filter
+from raftdoc.query.plans.counters import Counters
+from raftdoc.query.plans.execute import Document, Row, Rows, Skip
+from raftdoc.query.plans.plan import Plan
+from raftdoc.query.plans.position_token import Position
+from raftdoc.query.plans.wanted import Wanted
+from raftdoc.query.reader import DocumentReader
+from raftdoc.query.reads.count import counted
+from raftdoc.query.reads.group_ends import Ends, can_leap, ends_of, rows_at_ends
+from raftdoc.query.reads.sample import can_sample, sampled_rows
+from raftdoc.query.reads.selection import Plans, Run, Selection, plans_for, seen
+from raftdoc.query.reads.sorted_rows import sorted_rows
+from raftdoc.query.sort import Sort
+from raftdoc.query.stages import plain
+from raftdoc.query.stages.group import GroupStage
+from raftdoc.query.stages.rewrite import implied_conditions
+from raftdoc.query.stages.sort import SortStage
+from raftdoc.query.stages.stage import Items, Stage
+
+EVERYTHING: Final = Filter(Always(True))
+_NO_POSITION: Final = Position("p", 0, b"", b"")
+
+
+@dataclass(frozen=True, slots=True)
+class Head:
+    filter: Filter
+    filter_count: int
+    """The number of `$match` stages that it does."""
+    sort: Sort | None
+    skip: int
+    limit: int | None
+    rest: Pipeline
+
+    def narrowed(self, node: Node) -> Head:
+        """Return the head for the documents that match a node, which is tested first."""
+        return replace(self, filter=Filter(node if self.filter.is_everything else And((node, self.filter.root))))
+
+
+def head_of(stages: Sequence[Stage]) -> Head:
+    """Return the query at the beginning of some stages, and the others."""
+    filters: list[Filter] = []
+    for stage in stages:
+        if not isinstance(stage, plain.Match):
+            break
+        filters.append(stage.filter)
+    place = filter_count = len(filters)
+    filters += map(Filter, implied_conditions(stages[place:]))
+    first = stages[place] if place < len(stages) else None
+    sort = first.sort if isinstance(first, SortStage) else None
+    place += sort is not None
+    skip, limit = 0, None
+    for stage in stages[place:]:
+        if isinstance(stage, plain.Limit):
+            limit = stage.count if limit is None else min(limit, stage.count)
+        elif isinstance(stage, plain.Skip) and (limit is None or stage.count < limit):
+            skip, limit = skip + stage.count, None if limit is None else limit - stage.count
+        else:
+            break
+        place += 1
+    return Head(_all_of(filters), filter_count, sort, skip, limit, Pipeline(tuple(stages[place:])))
+
+
+def _all_of(filters: list[Filter]) -> Filter:
+    filters = [each for each in filters if not each.is_everything] or [EVERYTHING]
+    return filters[0] if len(filters) == 1 else Filter(And(tuple([each.root for each in filters])))
+
+
+def only_counts(stages: Sequence[Stage]) -> bool:
+    """Return whether stages make the same of other documents, if they are as many."""
+    turn = next((stage for stage in stages if not isinstance(stage, plain.Limit | plain.Skip)), None)
+    if isinstance(turn, GroupStage):
+        return all(each.is_constant for each in (turn.key, *(field.expression for field in turn.fields)))
+    return isinstance(turn, plain.Count)
+
+
+def _counting(stage: Stage | None) -> tuple[Document, list[str]] | None:
+    """Return the constant members of the one document that a stage makes, and those that have the number."""
+    if isinstance(stage, plain.Count):
+        return {}, [stage.name]
+    if not isinstance(stage, GroupStage) or stage.spec is None or isinstance(stage.spec["_id"], dict | list):
+        return None
+    names = [name for name in stage.spec if name != "_id"]
+    # Not as Python compares them: a sum of 1.0 is a double, and one of true is 0.
+    are_counts = all(repr(stage.spec[name]) in ("{'$sum': 1}", "{'$count': {}}") for name in names)
+    is_plain = not isinstance(stage.spec["_id"], str) or not stage.spec["_id"].startswith("$")
+    return ({"_id": stage.spec["_id"]}, names) if are_counts and is_plain else None
+
+
+@dataclass(frozen=True, slots=True)
+class _Page:
+    """See `sorted_rows.Ordered`."""
+
+    sort: Sort | None
+    limit: int
+    skip: int = 0
+    after: None = None
+
+
+class HeadRun:
+    """One run of a head over one collection."""
+
+    def __init__(
+        self, head: Head, selection: Selection, reader: DocumentReader, context: Context, *, explains: bool = False
+    ) -> None:
+        """`selection` is that of the request as it was written. Raises as `plans_for` does."""
+        self._head = head
+        self._reader = reader
+        self._context = context
+        self.counters = Counters(documents_max=selection.documents_max, budget=context.budget)
+        # A request without a first filter of its own never needs an index.
+        require_index = selection.require_index and not selection.filter.is_everything
+        self._query = query = seen(replace(selection, filter=head.filter, require_index=require_index), reader)
+        rest = head.rest.stages
+        self._next = rest[0] if rest else None
+        self._run: Run | None = None
+        self._ends: Ends | None = None
+        row_count = None if head.limit is None else min(head.skip + head.limit, INTEGER_MAX)
+        paths = () if head.sort is None and only_counts(rest) else None
+        self.wanted = Wanted(query.filter, head.sort, row_count, paths, query.hint, skip=head.skip, context=context)
+        self.plans = self._plans(explains=explains)
+
+    @property
+    def plan(self) -> Plan:
+        """The plan that gave the last rows."""
+        return self.plans.chosen if self._run is None else self._run.plan
+
+    def _plans(self, *, explains: bool) -> Plans:
+        head, wanted = self._head, self.wanted
+        if _counting(self._next) is not None:
+            self.wanted = wanted._replace(sort=None, row_count=None, paths=(), skip=0, is_ordered=False)
+        elif not head.skip and head.limit is None and (ends := ends_of(self._next, head.sort)) is not None:
+            plans = plans_for(self._query, self._reader, wanted._replace(sort=ends.sort), explains=explains)
+            known = (plans.chosen, *plans.rejected)
+            # The costs are those without jumps. With them, an exact plan reads little more than the answer.
+            for plan in [each for each in known if each is plans.chosen or each.is_exact]:
+                if can_leap(plan, ends, self._query.filter):
+                    self._ends = ends
+                    return Plans(plan, tuple([each for each in known if each is not plan]))
+        return plans_for(self._query, self._reader, self.wanted, explains=explains)
+
+    def output(self) -> tuple[Rows, Pipeline]:
+        """Return rows, and the stages that make the result of the whole pipeline from them."""
+        head, stage = self._head, self._next
+        after_next = Pipeline(head.rest.stages[1:])
+        counting = _counting(stage)
+        if counting is not None:
+            return self._counted(*counting), after_next
+        if isinstance(stage, plain.Sample) and (sample := self.sample(stage.size)) is not None:
+            return sample, after_next
+        rows = self.rows(Skip(head.skip))
+        return rows if head.limit is None else _first(rows, head.limit), head.rest
+
+    def count(self) -> Generator[None, None, int]:
+        """Return the number of documents that the head leaves. Yields pauses."""
+        skip, limit = self._head.skip, self._head.limit
+        most = None if limit is None else skip + limit
+        total = yield from counted(self.plans, self._query, self._reader, self._context, self.counters, most)
+        return max(0, (total if most is None else min(total, most)) - skip)
+
+    def sample(self, size: int) -> Rows | None:
+        """Return some of the head's documents by chance. None: they have to be drawn from all of them."""
+        head, query = self._head, self._query
+        is_all = query.filter.is_everything and head.sort is None and not head.skip and head.limit is None
+        if not is_all or not can_sample(size, self._reader):
+            return None
+        self.counters.begin(self.plans.chosen)
+        return sampled_rows(size, self._reader, self._context, self.counters)
+
+    def rows(self, skip: Skip) -> Rows:
+        """Return the documents that match in the order of the sort: at least all that the rest needs."""
+        reading = self._reader, self._context, self.counters
+        if self._ends is not None:
+            return rows_at_ends(self.plans.chosen, self._ends, self._query.filter, *reading)
+        if self.plans.chosen.sort != "memory":
+            self._run = Run(self.plans, self._query, *reading, row_count=self.wanted.row_count)
+            return self._run.rows(None, skip)
+        rows = Run(self.plans, self._query, *reading).rows(None)
+        page = _Page(self._head.sort, self.wanted.row_count or INTEGER_MAX)
+        return skip.rows(sorted_rows(rows, page, self._reader, self._context))
+
+    def _counted(self, constant: Document, names: list[str]) -> Rows:
+        count = yield from self.count()
+        if count:
+            yield Row(_NO_POSITION, None, constant | dict.fromkeys(names, count))
+
+
+def decoded(rows: Rows) -> Items:
+    """Yield the documents of rows, and the pauses."""
+    for row in rows:
+        yield None if row is None else row.decoded()
+
+
+def _first(rows: Rows, count: int) -> Rows:
+    for row in rows:
+        yield row
+        count -= row is not None
+        if not count:
+            return

@@ -1,0 +1,329 @@
+"""Finds the documents that a `$lookup` joins to each document of its input.
+
+A join by equality takes its input in batches, and looks the values of a batch up together. The equality is that of
+`localField` and `foreignField`, or one between a field and a variable in the first `$match` of its pipeline. There are
+three other ways:
+- Once the look-ups have cost as much as the whole collection, that is read into a hash table, if it fits.
+- A batch whose matches do not fit into memory is halved. The matches of one document are not held at all.
+- If an index lets the pipeline read only some of a document's matches, it is planned and run for each document.
+
+A pipeline that does not use the document, or chance, runs only once.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Generator, Iterable, Iterator
+from contextlib import suppress
+from itertools import islice
+from typing import Final, NamedTuple
+
+from raftdoc.document.path import MISSING, Path, values_at
+from raftdoc.errors import InvalidQuery
+from raftdoc.limits import MIB
+from raftdoc.query.context import Context, Equality, Finder
+from raftdoc.query.expressions.expression import evaluate, parse_expression
+from raftdoc.query.expressions.fields_read import fields_read, is_field_path
+from raftdoc.query.expressions.parsed import Expression
+from raftdoc.query.expressions.scope import Value
+from raftdoc.query.filters.ast import ExprMatch
+from raftdoc.query.filters.equalities import is_scalar
+from raftdoc.query.filters.fields import flattened
+from raftdoc.query.stages.join_table import JoinTable, with_any
+from raftdoc.query.stages.stage import PAUSE_DOCUMENTS, Document, Items, Meter, Runnable, paced
+from raftdoc.query.values.extent import size_in_memory
+from raftdoc.query.values.order import identity_key
+
+BATCH_FIRST: Final = 128
+"""The documents in the first batch, if an index finds their matches. Each later one has four times as many."""
+BATCH_BYTES_MAX: Final = 8 * MIB
+TABLE_BYTES_MAX: Final = 32 * MIB
+"""Of the matches of a batch, or of a whole collection, as JSON."""
+ON_LOOP_VALUES_MAX: Final = 256
+"""To plan for more values takes too long for the loop."""
+
+
+class Correlation(NamedTuple):
+    """A pipeline drops the documents that do not have the value of an expression over its variables at a path."""
+
+    path: Path
+    value: Expression
+    is_list: bool
+    """Whether the value is an array, of which they need one element."""
+
+
+class Join(NamedTuple):
+    """What a `$lookup` finds for a document."""
+
+    collection: str | None
+    fields: tuple[Path, Path] | None
+    """The paths in the two collections whose values have to be equal."""
+    let: tuple[tuple[str, Expression], ...]
+    pipeline: Runnable | None
+    own: Runnable | None
+    """The `$documents` of the pipeline. It is removed from the pipeline if its documents are joined by fields."""
+    pointer: str
+    draws: bool
+    """Whether the result of the pipeline depends on chance."""
+    correlation: Correlation | None
+
+
+class Joined(NamedTuple):
+    document: Document
+    others: Iterable[Document | None]
+    """They have to be read before the next document is asked for."""
+    are_measured: bool = False
+    """Whether they are those of a table, which has counted their size."""
+
+
+class _Input(NamedTuple):
+    document: Document
+    context: Context
+    """With its variables."""
+    values: list[Value] | None
+    """Those to look up. None: its correlation has a value that no filter can find."""
+
+
+def correlation_of(pipeline: Runnable, variables: frozenset[str]) -> Correlation | None:
+    """Return the first equality with a variable in the first `$match` of a pipeline."""
+    nodes = () if pipeline.filter is None else flattened(pipeline.filter.root)
+    specs: list[Value] = [node.spec for node in nodes if isinstance(node, ExprMatch)]
+    for spec in specs:
+        pairs = []
+        match spec:
+            case {"$and": [*operands]}:
+                specs += operands
+            case {"$eq": [left, right]}:
+                pairs = [(left, right), (right, left)]
+            case {"$in": [left, right]}:
+                pairs = [(left, right)]
+        for field, operand in pairs:
+            if is_field_path(field) and fields_read(operand) == set():
+                value = parse_expression(operand, "", variables=variables)
+                if not value.is_constant:
+                    return Correlation(tuple(field[1:].split(".")), value, "$in" in spec)
+    return None
+
+
+def read(context: Context, collection: str | None) -> Items:
+    """Iterate over a collection; None: over nothing."""
+    if collection is None:
+        return
+    assert context.reader is not None, collection
+    budget = context.budget
+    for document in paced(context.reader.documents(collection), context):
+        budget.joined_count += document is not None
+        yield document
+
+
+def run_over(collection: str | None, pipeline: Runnable, context: Context) -> Items:
+    """Return what a pipeline makes of a collection; None: of nothing."""
+    finder = None if pipeline.is_source else _finder_of(collection, context)
+    return pipeline.run(read(context, collection), context) if finder is None else finder.run(pipeline, context)
+
+
+def _finder_of(collection: str | None, context: Context) -> Finder | None:
+    return None if collection is None or context.reader is None else context.reader.finder(collection)
+
+
+def _local_values(document: Document, path: Path) -> list[Value]:
+    """Return the values to look up: the elements of arrays, or null if there is no value in the whole document."""
+    values: list[Value] = []
+    for value in values_at(document, path, expand_leaf=False):
+        if isinstance(value, list):
+            values += value
+        elif value is not MISSING:
+            values.append(value)
+    return values or [None]
+
+
+class JoinSource:
+    """One run of a `$lookup`."""
+
+    def __init__(self, join: Join, context: Context) -> None:
+        self._join = join
+        self._context = context
+        self._fixed: list[Document] | None = None
+
+    def joined(self, documents: Iterable[Document | None]) -> Iterator[Joined | None]:
+        """Yield each document with the others, and None as pauses."""
+        join = self._join
+        # `$documents` may make other documents each time, so no table can keep them.
+        varies = join.own is not None and (bool(join.let) or join.draws) and not join.own.is_constant_source
+        if join.fields is not None and not varies:
+            return _ByEquality(join, join.fields[1], self._context).joined(documents)
+        if join.correlation is not None:
+            return _ByEquality(join, join.correlation.path, self._context).joined(documents)
+        return (None if document is None else Joined(document, self._of(document)) for document in documents)
+
+    def _of(self, document: Document) -> Items:
+        join = self._join
+        assert join.pipeline is not None, join.pointer
+        if join.fields is None and not join.let and not join.draws:
+            return self._once(join.pipeline)
+        context = _with_variables(join, document, self._context)
+        if join.fields is None or join.own is None:
+            return run_over(join.collection, join.pipeline, context)
+        local, foreign = join.fields
+        return join.pipeline.run(with_any(join.own.run((), context), foreign, _local_values(document, local)), context)
+
+    def _once(self, pipeline: Runnable) -> Items:
+        if self._fixed is None:
+            held: list[Document] = []
+            meter = Meter(self._join.pointer, self._context)
+            for document in run_over(self._join.collection, pipeline, self._context):
+                if document is None:
+                    yield None
+                else:
+                    meter.keep(document)
+                    held.append(document)
+            self._fixed = held
+        yield from paced(self._fixed, self._context)
+
+
+def _with_variables(join: Join, document: Document, context: Context) -> Context:
+    if join.pipeline is None:
+        return context
+    return context.with_variables({name: evaluate(expression, document, context) for name, expression in join.let})
+
+
+class _ByEquality:
+    """One run of a join by the values at a path of the other collection."""
+
+    def __init__(self, join: Join, path: Path, context: Context) -> None:
+        self._join = join
+        self._path = path
+        self._context = context
+        self._finder: Finder | None = None
+        self._whole: JoinTable | None = None
+        self._may_read_whole = True
+        self._batch: deque[_Input] = deque()
+        self._size = self._size_max = 0
+        """The number of documents in the next batch, and in any."""
+        self._matches_max: int | None = None
+        """With more matches for each document, it costs less to run the pipeline for each."""
+
+    def joined(self, documents: Iterable[Document | None]) -> Iterator[Joined | None]:
+        inputs = (None if document is None else self._input_of(document) for document in documents)
+        value_count = byte_count = 0
+        while True:
+            try:
+                each = next(inputs)
+            except StopIteration:
+                break
+            except InvalidQuery:
+                # A `$limit` may end the pipeline before it asks for the document that has failed.
+                yield from self._flush()
+                raise
+            if each is None:
+                yield None
+                continue
+            if not self._size:
+                self._begin()
+            self._batch.append(each)
+            if self._whole is None and self._finder is not None and len(self._batch) < self._size:
+                value_count, byte_count = (
+                    value_count + len(each.values or ()),
+                    byte_count + size_in_memory(each.document),
+                )
+                if value_count < self._finder.values_max and byte_count < BATCH_BYTES_MAX:
+                    continue
+            yield from self._flush()
+            value_count = byte_count = 0
+        yield from self._flush()
+
+    def _begin(self) -> None:
+        """Choose the way. The other collection is not touched before the first document."""
+        join = self._join
+        finder = self._finder = None if join.own is not None else _finder_of(join.collection, self._context)
+        cost = None if finder is None else finder.cost_of_run(self._path)
+        if join.pipeline is not None and (join.correlation is not None or join.pipeline.row_count is not None):
+            self._matches_max = cost
+        self._size_max = 1 if finder is None or self._matches_max == 0 else finder.values_max
+        self._size = self._size_max if cost is None else min(BATCH_FIRST, self._size_max)
+
+    def _input_of(self, document: Document) -> _Input:
+        join = self._join
+        context = _with_variables(join, document, self._context)
+        if join.fields is not None:
+            return _Input(document, context, _local_values(document, join.fields[0]))
+        assert join.correlation is not None, join.pointer
+        # The pipeline raises the same error, if the other collection has a document.
+        with suppress(InvalidQuery):
+            value = evaluate(join.correlation.value, {}, context)
+            values = value if join.correlation.is_list else [None if value is MISSING else value]
+            if isinstance(values, list) and all(map(is_scalar, values)):
+                return _Input(document, context, values)
+        return _Input(document, context, None)
+
+    def _flush(self) -> Iterator[Joined | None]:
+        """Yield the documents of the batch with their others."""
+        batch = self._batch
+        while batch:
+            table = yield from self._whole_table()
+            count = len(batch) if table is not None else min(len(batch), self._size)
+            if table is None and count > 1 and (table := (yield from self._table_of(count))) is None:
+                continue
+            for place in range(1, count + 1):
+                each = batch.popleft()
+                is_measured = table is not None and self._join.pipeline is None
+                yield Joined(each.document, self._others(each, table), is_measured)
+                if count > 1 and (self._context.budget.rest() or not place % (PAUSE_DOCUMENTS // 4)):
+                    yield None
+            if table is not None and table is not self._whole:
+                yield from table.clear()
+            self._size = min(4 * self._size, self._size_max)
+
+    def _whole_table(self) -> Generator[None, None, JoinTable | None]:
+        """Return the table of the whole collection, if it is the way from now on."""
+        join, finder = self._join, self._finder
+        pays = finder is None or (self._matches_max is None and finder.prefers_whole)
+        if self._may_read_whole and pays:
+            self._may_read_whole = False
+            table, meter = JoinTable(self._path, join.pointer, self._context), Meter(join.pointer, self._context)
+            if finder is not None:
+                meter.fill_at(TABLE_BYTES_MAX)
+            documents = read(self._context, join.collection) if join.own is None else join.own.run((), self._context)
+            self._whole = table if (yield from table.fill(documents, meter)) else None
+        return self._whole
+
+    def _table_of(self, count: int) -> Generator[None, None, JoinTable | None]:
+        """Return the matches of the first documents of the batch. None: they are too many, and the batch is smaller."""
+        assert self._finder is not None
+        if count > ON_LOOP_VALUES_MAX or any(len(each.values or ()) > 1 for each in islice(self._batch, count)):
+            self._context.budget.on_loop = False
+            yield
+        values = {identity_key(value): value for each in islice(self._batch, count) for value in each.values or ()}
+        count_max = None if self._matches_max is None else self._matches_max * count
+        found = self._finder.equal(
+            Equality(self._path, [*values.values()]), self._context, self._join.pipeline, count_max
+        )
+        table, meter = JoinTable(self._path, self._join.pointer, self._context), Meter(self._join.pointer)
+        meter.fill_at(TABLE_BYTES_MAX)
+        if (yield from table.fill(found, meter, count_max)):
+            return table
+        self._size = self._size_max = count // 2 if meter.is_full else 1
+        return None
+
+    def _others(self, each: _Input, table: JoinTable | None) -> Iterable[Document | None]:
+        pipeline = self._join.pipeline
+        if table is not None and each.values is not None:
+            found = table.find(each.values)
+            return found if pipeline is None else pipeline.run(found, each.context)
+        if self._finder is None:
+            assert pipeline is not None, self._join.pointer
+            return run_over(self._join.collection, pipeline, each.context)
+        return self._alone(each, self._finder)
+
+    def _alone(self, each: _Input, finder: Finder) -> Items:
+        """Yield the others of one document, without a table."""
+        pipeline = self._join.pipeline
+        # The plan of a correlated pipeline takes the equality from its filter.
+        equality = None if self._join.fields is None or each.values is None else Equality(self._path, each.values)
+        self._context.budget.on_loop &= len(each.values or ()) <= ON_LOOP_VALUES_MAX
+        yield None
+        if pipeline is not None:
+            yield from finder.run(pipeline, each.context, equality)
+        else:
+            assert equality is not None, self._join.pointer
+            yield from with_any(finder.equal(equality, each.context), *equality)

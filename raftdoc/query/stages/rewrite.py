@@ -1,0 +1,147 @@
+"""Rewrites a pipeline into one that gives the same documents in the same order with less work.
+
+    [$lookup, $unwind, $match, $sort, $set, $limit]        [$match, $lookup with $unwind, $sort, $limit, $set]
+
+Stages that leave documents out move to the front, where an index can do them. A rewritten pipeline may not meet an
+error that the written one meets at a document which is left out. `Pipeline.run` of the written one is the reference.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from typing import Final
+
+from raftdoc.limits import INTEGER_MAX
+from raftdoc.query.filters.ast import ExprMatch, Node
+from raftdoc.query.filters.fields import fields_of_filter, flattened
+from raftdoc.query.filters.filter import Filter
+from raftdoc.query.stages.fields import Replace, Set
+from raftdoc.query.stages.joins import Lookup
+from raftdoc.query.stages.plain import Limit, Match, Project, Skip
+from raftdoc.query.stages.sort import SortStage
+from raftdoc.query.stages.stage import Stage
+from raftdoc.query.stages.unwind import Unwind
+
+MOVED_MAX: Final = 64
+"""Only this many first stages are moved: each may pass all those before it."""
+_ONE_FOR_ONE: Final = (Project, Set, Replace, Lookup)
+
+
+def rewritten(stages: Sequence[Stage]) -> tuple[Stage, ...]:
+    """Return the stages in their best order, and fused."""
+    return fused(in_order(stages, best_order(stages)))
+
+
+def best_order(stages: Sequence[Stage], *, projects_first: bool = False) -> list[int]:
+    """Return the places of the stages, in the order in which to do them. None of them may be fused.
+
+    `projects_first`: only a filter passes a projection, because documents are sent elsewhere for the other stages.
+    """
+    order: list[int] = []
+    for place, stage in enumerate(stages):
+        at = len(order)
+        if 0 < place < MOVED_MAX:
+            # Without a limit, it may be cheaper to sort what a projection leaves.
+            is_whole_sort = isinstance(stage, SortStage) and needed(stages[place + 1 :]) is None
+            while at and _may_pass(stage, stages[order[at - 1]], projects_first=projects_first or is_whole_sort):
+                at -= 1
+            # Filters that meet stay in their written order.
+            while at < len(order) and isinstance(stages[order[at]], Match):
+                at += 1
+        order.insert(at, place)
+    return order
+
+
+def in_order(stages: Sequence[Stage], order: Iterable[int]) -> tuple[Stage, ...]:
+    """Return the stages in an order of `best_order`."""
+    return with_limits([stages[place] for place in order])
+
+
+def fused(stages: Sequence[Stage]) -> tuple[Stage, ...]:
+    """Return the stages, in which a `$lookup` does the `$unwind` of its result, so that it builds no array."""
+    done: list[Stage] = []
+    for stage in stages:
+        before = done[-1] if done else None
+        is_open = isinstance(before, Lookup) and before.unwind is None
+        if is_open and isinstance(before, Lookup) and isinstance(stage, Unwind) and stage.path == before.target:
+            done[-1] = replace(before, unwind=stage)
+        else:
+            done.append(stage)
+    return tuple(done)
+
+
+def with_limits(stages: Sequence[Stage]) -> tuple[Stage, ...]:
+    """Tell each sort how many documents the skips and the limit after it need."""
+    return tuple(
+        [
+            replace(stage, limit=needed(stages[place + 1 :])) if isinstance(stage, SortStage) else stage
+            for place, stage in enumerate(stages)
+        ]
+    )
+
+
+def needed(stages: Iterable[Stage]) -> int | None:
+    """Return the number of documents that stages need at most. None: all."""
+    skipped = 0
+    for stage in stages:
+        if isinstance(stage, Limit):
+            # Programs write the largest integer for "no limit". `islice` and messages need a sum that fits in 64 bits.
+            return min(skipped + stage.count, INTEGER_MAX)
+        if not isinstance(stage, Skip):
+            return None
+        skipped += stage.count
+    return None
+
+
+def implied_conditions(stages: Sequence[Stage]) -> Iterator[Node]:
+    """Yield conditions without which a document of the input is lost in one of the stages.
+
+    They are those of a `$match` that cannot move as a whole, because it also reads what a stage before it has made.
+    """
+    for place, stage in enumerate(stages[:MOVED_MAX]):
+        if isinstance(stage, Match):
+            for whole in flattened(stage.filter.root):
+                # An expression could raise an error at a document that never comes to it.
+                for node in whole.implied if isinstance(whole, ExprMatch) else (whole,):
+                    fields = fields_of_filter(node)
+                    if not _has_expression(node) and all(_keeps(before, fields) for before in stages[:place]):
+                        yield node
+        elif not _keeps(stage, frozenset()):
+            return
+
+
+def _has_expression(node: Node) -> bool:
+    return Filter(node).uses_expressions
+
+
+def _may_pass(stage: Stage, before: Stage, *, projects_first: bool) -> bool:
+    """Return whether a stage can be done before the one that it follows."""
+    is_one_for_one = isinstance(before, _ONE_FOR_ONE) and not (projects_first and isinstance(before, Project))
+    if isinstance(stage, Limit | Skip):
+        return is_one_for_one
+    if isinstance(stage, SortStage):
+        return is_one_for_one and _keeps(before, frozenset([field.path[0] for field in stage.sort.fields]))
+    if isinstance(stage, Match):
+        # An expression could raise an error at a document that the stage before it leaves out.
+        sees_more = isinstance(before, Match | Unwind)
+        return not (sees_more and stage.filter.uses_expressions) and _keeps(before, stage.fields)
+    return False
+
+
+def _keeps(stage: Stage, names: frozenset[str] | None) -> bool:
+    """Return whether a stage works on each document alone, or only sorts, and leaves these members as they are.
+
+    None: the whole document.
+    """
+    if isinstance(stage, Match | SortStage):
+        return True
+    if names is None:
+        return False
+    if isinstance(stage, Project):
+        return all(map(stage.projection.keeps, names))
+    if isinstance(stage, Set):
+        return names.isdisjoint([name for name, _ in stage.plan])
+    if isinstance(stage, Lookup):
+        return stage.target[0] not in names and (stage.unwind is None or _keeps(stage.unwind, names))
+    return isinstance(stage, Unwind) and names.isdisjoint([stage.path[0], *(stage.index_path or ())[:1]])

@@ -1,0 +1,107 @@
+"""A query that MongoDB answers from an index reads in proportion to its answer, in whichever form it is written.
+
+The bounds are small multiples of what MongoDB examines. `tests/benchmarks` compares with a real one.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from raftdoc.query.context import Context
+from raftdoc.query.reads.asked import KINDS
+from tests.conformance.database import NOW, Database
+from tests.conformance.parts import PartedDatabase
+
+Body = dict[str, Any]
+COUNT = 3000
+INDEXES = [{"user": 1, "at": -1}, {"state": 1, "at": -1}, {"at": 1}, {"mail": 1}, {"tags": 1, "at": 1}]
+NEWEST = [{"$sort": {"at": -1}}, {"$limit": 5}]
+USERS = {"$match": {"_id": {"$lt": 4}}}
+JOIN = {"$lookup": {"from": "c", "localField": "user", "foreignField": "_id", "as": "j"}}
+
+
+def of_user(*conditions: Body, then: list[Body]) -> Body:
+    match = {"$match": {"$expr": {"$and": [{"$eq": ["$user", "$$id"]}, *conditions]}}}
+    return {"$lookup": {"from": "c", "let": {"id": "$_id", "at": "$at"}, "pipeline": [match, *then], "as": "j"}}
+
+
+def find(filter: Body, sort: Body | None = None, **more: Any) -> tuple[str, Body]:
+    return "find", {"filter": filter, "sort": sort, "limit": 5, **more}
+
+
+def pipeline(*stages: Body) -> tuple[str, Body]:
+    return "aggregate", {"pipeline": list(stages)}
+
+
+CASES: dict[str, tuple[tuple[str, Body], int, int]] = {
+    # The request, and the documents and keys that one group may examine for it.
+    "$or over two indexes": (find({"$or": [{"user": 5}, {"mail": "m77"}]}, limit=50), 11, 11),
+    "$or beside a condition": (find({"state": 1, "$or": [{"user": 5}, {"mail": "m77"}]}, limit=50), 11, 11),
+    "$or with an id": (find({"$or": [{"_id": 5}, {"mail": "m77"}]}), 2, 2),
+    "$or in an expression": (find({"$expr": {"$or": [{"$eq": ["$user", 5]}, {"$eq": ["$mail", "m7"]}]}}), 6, 11),
+    "$or with a sort": (find({"$or": [{"state": 1}, {"user": 7}]}, {"at": -1}), 6, 30),
+    "$or of 300 branches": (find({"$or": [{"user": n, "at": n} for n in range(300)]}, limit=500), 300, 300),
+    "$in with a sort": (find({"state": {"$in": [0, 2]}}, {"at": -1}), 6, 30),
+    "an element with a sort": (find({"tags": "all"}, {"at": -1}), 6, 15),
+    "ids that descend": (find({"state": 1}, {"at": -1, "_id": -1}), 6, 15),
+    "a long skip in a pipeline": (pipeline(NEWEST[0], {"$skip": 2500}, NEWEST[1], JOIN), 10, 2520),
+    "a long skip": (find({}, {"at": -1}, skip=2500), 6, 2520),
+    "$ne": (find({"state": {"$nin": [0, 1, 2]}}), 3, 3),
+    "$not": (find({"at": {"$not": {"$gte": 3}}}), 3, 3),
+    "a range in an expression": (find({"$expr": {"$gt": ["$at", COUNT - 3]}}), 2, 2),
+    "a pattern without a prefix": (("count", {"filter": {"mail": {"$regex": "^M77$", "$options": "i"}}}), 0, COUNT),
+    "a range before a range": (find({"state": {"$gte": 0}, "at": {"$lt": 2}}, hint="state_1_at_-1"), 2, 100),
+    "count of an element": (("count", {"filter": {"tags": "all"}}), 0, COUNT),
+    "count of an $or": (("count", {"filter": {"$or": [{"state": 1}, {"user": 5}]}}), 0, 1020),
+    "distinct": (("distinct", {"field": "state"}), 0, 12),
+    "distinct of elements": (("distinct", {"field": "tags"}), 0, 20),
+    "$sort and $limit": (pipeline({"$match": {"state": 1}}, *NEWEST), 5, 6),
+    "$sort by id": (pipeline({"$sort": {"_id": -1}}, {"$skip": 20}, {"$limit": 5}), 5, 0),
+    "a second $match": (pipeline({"$match": {"state": {"$ne": 9}}}, {"$match": {"user": 5}}), 10, 10),
+    "$match behind stages": (pipeline({"$sort": {"at": 1}}, {"$set": {"x": 1}}, {"$match": {"user": 5}}), 10, 10),
+    "$match of both sides": (pipeline(JOIN, {"$unwind": "$j"}, {"$match": {"mail": "m7", "j.state": 1}}), 2, 1),
+    "$sort behind a join": (pipeline(JOIN, *NEWEST), 10, 6),
+    "$count": (pipeline({"$match": {"state": 1}}, {"$skip": 2}, {"$count": "n"}), 0, 1000),
+    "$first": (
+        pipeline({"$sort": {"state": 1, "at": -1}}, {"$group": {"_id": "$state", "a": {"$first": "$at"}}}),
+        8,
+        20,
+    ),
+    "$last": (
+        pipeline({"$sort": {"state": 1, "at": -1}}, {"$group": {"_id": "$state", "a": {"$last": "$at"}}}),
+        12,
+        30,
+    ),
+    "$group of a key": (pipeline({"$group": {"_id": "$state"}}), 4, 20),
+    "$sample": (pipeline({"$sample": {"size": 1}}), 1, 512),
+    "$lookup with let": (pipeline(USERS, of_user(then=NEWEST)), 24, 0),
+    "$lookup with a range": (pipeline(USERS, of_user({"$lte": ["$at", "$$at"]}, then=[])), 14, 0),
+}
+
+
+@pytest.fixture(scope="module", params=[1, 3])
+def database(request: pytest.FixtureRequest) -> Database:
+    database = Database() if request.param == 1 else PartedDatabase(request.param)
+    for fields in INDEXES:
+        database.add_index("c", {"fields": fields})
+    orders = [
+        {"_id": n, "user": n % 300, "state": n % 3 if n < COUNT - 3 else 7, "at": n, "mail": f"m{n}"}
+        | {"tags": ["all", f"t{n % 3}"]}
+        for n in range(COUNT)
+    ]
+    database.insert("c", orders)
+    return database
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_a_query_reads_in_proportion_to_its_answer(database: Database, name: str) -> None:
+    (kind, body), documents_max, keys_max = CASES[name]
+    context = Context(now=NOW)
+    stats = database.read(kind, KINDS[kind][0](body).query, body, "c", context).stats
+    if isinstance(database, PartedDatabase):
+        # Each part reads its share of a page and some more: more still, if it has to guess its share of a long skip.
+        documents_max, keys_max = 3 * documents_max + (600 if "long skip" in name else 50), 3 * keys_max + 50
+    assert stats.documents_examined + context.budget.joined_count <= documents_max
+    assert stats.keys_examined <= keys_max
