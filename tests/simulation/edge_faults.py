@@ -201,8 +201,8 @@ STATE = (
     Fault(
         "an index that forgets which paths hold arrays",
         "raftdoc.statemachine.index_maintenance",
-        "    if plan.index.note_arrays(plan.made.multikey_paths) or",
-        "    if plan.index.note_arrays(()) or",
+        "plan.index.note_arrays(plan.multikey_paths)",
+        "plan.index.note_arrays(())",
         "nodes",
         test="statemachine/test_indexes.py::test_array_is_noted_for_ever",
     ),
