@@ -17,7 +17,8 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from itertools import chain, repeat
 from typing import Any, Final
 
 import orjson
@@ -29,6 +30,7 @@ SPARE_BYTES_MAX: Final = 16 * 1024
 
 DIGITS_TO_ZEROS: Final = bytes(ord("0") if chr(byte) in "0123456789" else byte for byte in range(256))
 _OLD_EXPONENT: Final = b"0e00"
+_LINE_BREAK: Final = orjson.Fragment(b"\n")
 
 _TOKEN = re.compile(rb'"(?:[^"\\]|\\.)*"|-?[0-9][0-9.eE+-]*')
 _ESCAPED: Final = (
@@ -127,6 +129,13 @@ def encode_to_keep(value: Any) -> bytes:
     """
     text = encode_json(value)
     return text if len(text) > SPARE_BYTES_MAX else b"%b" % text
+
+
+def encode_each(values: Iterable[Any]) -> list[bytes]:
+    """Return `encode_to_keep` of each of many short values, with one call of the library."""
+    # No JSON of this form has a line break.
+    text = encode_json([*chain.from_iterable(zip(repeat(_LINE_BREAK), values))])
+    return (b"," + text[1:-1]).split(b",\n,")[1:]
 
 
 def written_again(stored: bytes) -> bytes:

@@ -27,7 +27,7 @@ import struct
 from decimal import Decimal
 from typing import Final
 
-from raftdoc.document.tagged import binary_of, date_ms_of, decimal_of, object_id_of, tag_of
+from raftdoc.document.tagged import binary_of, date_ms_of, decimal_of, object_id_of, tag_of, usual_dates_ms
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import StateCorrupt
 from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
@@ -93,6 +93,14 @@ def ascending_key(value: JsonValue) -> bytes:
             return b"\x68" + object_id_of(value)
     tag, rest = _encode(value)
     return tag + rest
+
+
+def ascending_keys(values: list[JsonValue]) -> list[bytes]:
+    """Return the ascending keys of many values, which mostly have one type. Raises as `encode_key` does."""
+    dates_ms = usual_dates_ms(values)
+    if dates_ms is None:
+        return [*map(ascending_key, values)]
+    return [_DATE_KEY.pack(DATE, date_ms + _SIGN_BIT) for date_ms in dates_ms]
 
 
 def decode_key(data: bytes, offset: int = 0) -> tuple[JsonValue, int]:

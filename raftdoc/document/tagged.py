@@ -13,9 +13,9 @@ from __future__ import annotations
 
 import binascii
 import re
-from datetime import UTC, date, datetime
+from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from raftdoc.errors import InvalidDocument
 from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
@@ -52,8 +52,10 @@ _DATE = re.compile(
 )
 _IN_UTC = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}T(?:[01][0-9]|2[0-3]):[0-5][0-9]:[0-5][0-9](?:\.[0-9]{3})?Z")
 """The form in which drivers and this server write dates. Every version of Python reads it alike."""
+_ALL_IN_UTC = re.compile(f"(?:{_IN_UTC.pattern} )*+")
 _EPOCH_DAY: Final = date(1970, 1, 1).toordinal()
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_MILLISECOND: Final = timedelta(milliseconds=1)
 _read_iso: Final = datetime.fromisoformat
 _A_DATE: Final = 'an ISO 8601 time with a zone, or {"$numberLong": "milliseconds since 1970"}'
 
@@ -150,6 +152,17 @@ def date_ms_of(value: dict[str, JsonValue]) -> int:
     if milliseconds is None or not INTEGER_MIN <= milliseconds <= INTEGER_MAX:
         raise _invalid("$date", _A_DATE)
     return milliseconds
+
+
+def usual_dates_ms(values: list[Any]) -> list[int] | None:
+    """Return `date_ms_of` each of many values, in half the time. None: one is no valid date in the usual form."""
+    try:
+        texts = [value["$date"] for value in values]
+        if sum(map(len, values)) > len(values) or not _ALL_IN_UTC.fullmatch(" ".join(texts) + " "):
+            return None
+        return [(_read_iso(text) - _EPOCH) // _MILLISECOND for text in texts]
+    except (KeyError, TypeError, ValueError):
+        return None
 
 
 def _long(content: JsonValue) -> int | None:

@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 
 import orjson
 
+from raftdoc.document.members import decode_members
 from raftdoc.errors import NotIndexable
 from raftdoc.limits import INDEX_SHARE_MAX, INDEX_STEP_BYTES_MAX, INDEX_WORK_MAX
 from raftdoc.query.indexes.columns import ManyEntries, columns_of, entries_of
@@ -30,6 +31,7 @@ class _Documents(NamedTuple):
     bodies: list[bytes]
     """Normal JSON."""
     decoded: list[dict[str, Any]]
+    """They have at least the members that the indexes read."""
 
 
 class _Batch(NamedTuple):
@@ -45,7 +47,7 @@ class _Batch(NamedTuple):
 
 def build_together(staged: Staged, index: CollectionIndex, id_keys: list[bytes], bodies: list[bytes]) -> bool:
     """Add the documents of a step to an index that is being built."""
-    documents = _decoded(staged, id_keys, bodies)
+    documents = _decoded(staged, [index], id_keys, bodies)
     batch = None if documents is None else _batch(staged, index, documents)
     if batch is None or not _is_free(staged, batch):
         return False
@@ -96,7 +98,7 @@ def _batches(staged: Staged, collection: Collection, id_keys: list[bytes], bodie
         return []
     if any(index.built_to is not None for index in indexes):
         return None
-    documents = _decoded(staged, id_keys, bodies)
+    documents = _decoded(staged, indexes, id_keys, bodies)
     if documents is None:
         return None
     # Each index has kept within its share of the steps of a document, so only many shares can be too much.
@@ -114,12 +116,19 @@ def _batches(staged: Staged, collection: Collection, id_keys: list[bytes], bodie
     return batches
 
 
-def _decoded(staged: Staged, id_keys: list[bytes], bodies: list[bytes]) -> _Documents | None:
+def _decoded(
+    staged: Staged, indexes: list[CollectionIndex], id_keys: list[bytes], bodies: list[bytes]
+) -> _Documents | None:
     byte_count = sum(map(len, bodies))
     if byte_count > BATCH_BYTES_MAX:
         return None
     staged.spend(byte_count // PARSED_BYTES_PER_US)
-    return _Documents(id_keys, bodies, [*map(orjson.loads, bodies)])
+    names: set[str] = set()
+    for index in indexes:
+        if index.maker.members is None:
+            return _Documents(id_keys, bodies, [*map(orjson.loads, bodies)])
+        names |= index.maker.members
+    return _Documents(id_keys, bodies, decode_members(bodies, names))
 
 
 def _batch(staged: Staged, index: CollectionIndex, documents: _Documents) -> _Batch | None:

@@ -17,7 +17,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from raftdoc.document import document_of, encode_json, parse_document, with_id
-from raftdoc.document.json_writer import double_text, encode_to_keep, string_text, writer
+from raftdoc.document.json_writer import double_text, encode_each, encode_to_keep, string_text, writer
 
 from .values import json_values
 
@@ -110,3 +110,8 @@ def test_what_is_kept_takes_no_more_memory_than_it_needs(keep: Callable[[Any], b
     finally:
         tracemalloc.stop()
     assert kept == [encode_json(value) for value in values]
+
+
+@pytest.mark.parametrize("values", [[], [1], [",\n,", {"a": ["\n", 1e16]}, [], None]])
+def test_many_values_are_written_as_each_alone(values: list[object]) -> None:
+    assert encode_each(values) == [*map(encode_json, values)]

@@ -9,9 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftdoc.document import compare, decode_key, encode_key
+from raftdoc.document.key import ascending_keys
 from raftdoc.errors import InvalidDocument, StateCorrupt
 
-from .values import json_values, scalars
+from .values import dates, json_values, scalars
 
 
 def _sign(number: int) -> int:
@@ -40,6 +41,18 @@ def test_descending_keys_have_the_opposite_order(left, right) -> None:
 @given(scalars)
 def test_short_cuts_make_the_key_that_a_scalar_has_in_an_array(value) -> None:
     assert encode_key(value) == encode_key([value])[1:-1]
+
+
+@given(st.lists(dates, max_size=3), st.lists(json_values, max_size=1))
+def test_keys_of_many_values_are_those_of_each(some_dates, others) -> None:
+    values = [*some_dates, *others]
+    assert ascending_keys(values) == [*map(encode_key, values)]
+
+
+@pytest.mark.parametrize("text", ["2023-02-29T00:00:00Z", "2024-01-01T00:00:00Z 2024-01-01T00:00:00Z", ""])
+def test_date_that_is_not_valid_is_refused_among_many(text) -> None:
+    with pytest.raises(InvalidDocument):
+        ascending_keys([{"$date": "2024-01-01T00:00:00Z"}, {"$date": text}])
 
 
 def _key_or_refusal(text: str) -> bytes | str:

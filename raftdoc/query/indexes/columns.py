@@ -13,8 +13,8 @@ from collections.abc import Sequence
 from itertools import chain
 from typing import Any, NamedTuple
 
-from raftdoc.document.json_writer import encode_to_keep
-from raftdoc.document.key import INVERTED, ascending_key
+from raftdoc.document.json_writer import encode_each
+from raftdoc.document.key import INVERTED, ascending_keys
 from raftdoc.document.path import MISSING, Missing, Path
 from raftdoc.limits import INDEX_ENTRIES_PER_DOCUMENT_MAX, INDEX_KEY_BYTES_MAX
 from raftdoc.query.indexes.definition import IndexDefinition
@@ -91,7 +91,7 @@ def entries_of(definition: IndexDefinition, columns: Columns) -> ManyEntries | N
         definition.fields, columns.values, columns.multikey_paths, strict=True
     ):
         kinds.append({*map(type, column)})
-        keys = [*map(ascending_part if _has_stand_ins(kinds[-1]) else ascending_key, column)]
+        keys = [*map(ascending_part, column)] if _has_stand_ins(kinds[-1]) else ascending_keys(column)
         # Before a key is copied for each element of an array.
         if _is_too_long(keys):
             return None
@@ -123,7 +123,7 @@ def _exacts(values: list[list[Any]], kinds: list[set[type]]) -> list[bytes]:
         return [b""] * len(values[0])
     if {dict} in kinds and not any(map(_has_stand_ins, kinds)):
         # A column of dates or object ids: every row is written, with each of its values in an array.
-        return [*map(encode_to_keep, zip(*[zip(column, strict=True) for column in values], strict=True))]
+        return encode_each(zip(*[zip(column, strict=True) for column in values], strict=True))
     return [*map(exact_of, zip(*values, strict=True))]
 
 
