@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import Any, Final, NamedTuple
 
 from raftdoc.document import encode_key
+from raftdoc.document.key import INVERTED, ascending_key
 from raftdoc.document.path import MISSING, Path, Reached, is_index, parse_path
 from raftdoc.document.tagged import tag_of
 from raftdoc.document.value import JsonValue
@@ -23,6 +24,7 @@ from raftdoc.query.values.type_names import type_name
 SORT_FIELDS_MAX: Final = 32
 KEY_BYTES_PER_TEST: Final = 8
 """The number of key bytes that count as one test. A number has some ten."""
+_PLAIN: Final = frozenset({str, int, float, bool, type(None)})
 _ARRAY: Final = object()
 NULL_KEY: Final = (encode_key(None), encode_key(None, descending=True))
 
@@ -48,8 +50,10 @@ class Sort(NamedTuple):
         keys: list[bytes] = []
         allowance: Allowance | None = None
         for path, is_descending in self.fields:
-            value = _walked(document, path)
-            if type(value) is list and self.takes_arrays_whole:
+            value = document.get(path[0]) if len(path) == 1 else _walked(document, path)
+            if type(value) in _PLAIN:
+                keys.append(ascending_key(value).translate(INVERTED) if is_descending else ascending_key(value))
+            elif type(value) is list and self.takes_arrays_whole:
                 keys.append(_scalar_key(value, is_descending=is_descending))
             elif type(value) is list or (type(value) is dict and tag_of(value) is None):
                 allowance = allowance or Allowance(document, "/sort")
