@@ -10,7 +10,8 @@
     reads                find, count, distinct and aggregate: from a body to an answer
     spread               the same over many parts                 rules                JSON Schema for collections
     values               numbers, order, types and patterns       context              the time, variables and limits
-    spec_size            the size of a specification
+    spec_size            the size of a specification              external_sort        sorts that exceed memory
+    spill, spool         temporary files, and rows in them
 
 The caller's duties:
 1. Pass only specifications and documents that `document.parse_json` accepts: no NaN, no integer outside int64, no depth

@@ -12,6 +12,7 @@ import orjson
 
 from raftdoc.document import id_key
 from raftdoc.query.context import Context
+from raftdoc.query.reads.paging import Paging
 from raftdoc.query.spread.share import Again, Moment, Needed, Parts, ShareAnswer, Terms, read_answer
 from raftdoc.query.spread.split import Shared, read_shared, share, share_of_join, split
 from raftdoc.statemachine.database_machine import DatabaseMachine
@@ -30,6 +31,7 @@ class PartedDatabase(Database):
         """The number of shares that were asked for."""
         self.sent_bytes = 0
         """The size of their answers."""
+        self.paging: Paging | None = None
 
     def apply(self, command: bytes) -> Outcome:
         """Apply a command about collections or indexes: every part has them."""
@@ -52,7 +54,7 @@ class PartedDatabase(Database):
     def read(self, kind: str, query: Any, body: dict[str, Any], collection: str, context: Context) -> Any:
         moment = Moment(context.now, context.seed)
         shared = share(kind, query, body, moment)
-        spread = split(shared, Parts(len(self.parts), self.number_of))
+        spread = split(shared, Parts(len(self.parts), self.number_of), self.paging)
         terms, answers = spread.first, dict[int, ShareAnswer]()
         while True:
             answers |= self._ask(terms, shared, collection, context)

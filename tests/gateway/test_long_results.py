@@ -126,6 +126,7 @@ async def test_a_pipeline_without_a_limit_is_answered_whole(shop: Shop) -> None:
 async def test_a_driver_reads_and_writes_long_results_and_their_files_end_with_its_cursors(shop: Shop) -> None:
     orders = shop.orders
     assert await orders.find().sort("k", -1).skip(5).limit(200).batch_size(30).to_list() == SORTED[5:205]
+    assert (await orders.find().sort("k", -1).explain())["executionStats"]["totalDocsExamined"] == COUNT
     groups = [{"$group": {"_id": "$_id", "d": {"$first": "$$ROOT"}}}, {"$replaceWith": "$d"}, *PIPELINE]
     assert await (await orders.aggregate(groups, batchSize=7)).to_list() == SORTED
     for stage, name in (({"$out": "copy"}, "copy"), ({"$merge": "merged"}, "merged"), ({"$out": "orders"}, "orders")):

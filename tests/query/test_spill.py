@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import closing
 from typing import Any
 
 import orjson
 import pytest
-from hypothesis import given, settings
+from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
 from raftdoc.errors import QueryOverBudget, RaftdocError
@@ -15,11 +16,15 @@ from raftdoc.limits import MIB, PIPELINE_BYTES_MAX
 from raftdoc.query.aggregate import parse_pipeline
 from raftdoc.query.context import Budget, Context
 from raftdoc.query.external_sort import ExternalSorter
+from raftdoc.query.reads.long_finds import long_find_work
+from raftdoc.query.reads.paging import NO_LIMIT, Paging, Rest, read_page
+from raftdoc.query.reads.requests import go_on, parse_aggregate, parse_find
 from raftdoc.query.spill import MemorySpillStore, Spill
 from raftdoc.query.spool import BLOCK_BYTES, Spool
+from tests.conformance.database import last_of
 
 from . import some
-from .test_spread import _accumulated, _keys
+from .test_spread import SOME_INDEXES, Pair, _accumulated, _keys, ask, told
 
 _OUTPUT = st.fixed_dictionaries({"x": _accumulated, "y": _accumulated})
 _STAGES = st.one_of(
@@ -70,6 +75,55 @@ def test_the_pipelines_of_a_facet_give_what_they_give_alone(documents: list[Any]
     assert (None if facet is None else [*map(orjson.dumps, orjson.loads(facet)[0].values())]) == (
         None if None in alone else alone
     )
+
+
+@settings(max_examples=60, deadline=None)
+@given(st.lists(some.documents, max_size=20), _STAGES, st.sampled_from([0, 700]))
+def test_parts_that_spill_give_what_one_part_gives(documents: list[Any], stages: Any, budget: int) -> None:
+    assume("$sample" not in stages[0])
+    pair, body = Pair(documents), {"pipeline": stages}
+    expected = pair.check("aggregate", body)
+    assume(isinstance(expected, list))
+    context = spilling(MemorySpillStore(after_bytes=budget))
+    answer = pair.many.read("aggregate", parse_aggregate(body).query, body, "c", context)
+    assert [*map(told, answer.documents)] == expected
+
+
+@settings(max_examples=80, deadline=None)
+@given(
+    st.lists(some.documents, max_size=25),
+    SOME_INDEXES,
+    st.sampled_from([{"a": 1}, {"b": -1}, {"a": -1, "b": 1}]),
+    st.tuples(st.integers(0, 12), st.integers(1, 4), st.sampled_from([4, 9, NO_LIMIT])),
+)
+def test_a_find_that_is_sorted_ahead_has_the_documents_of_one_long_page(
+    documents: list[Any], indexes: list[Any], sort: Any, numbers: tuple[int, int, int]
+) -> None:
+    skip, limit, row_count = numbers
+    pair, body = Pair(documents), {"sort": sort, "skip": skip, "limit": limit}
+    # Only one part can answer by an index.
+    for specification in indexes:
+        pair.many.parts[0].add_index("c", specification)
+    pair.many.paging = paging = Paging(limit, MIB, row_count)
+
+    def of_one(query: Any, context: Context) -> Any:
+        with closing(pair.one.machine.reader()) as reader:
+            return last_of(long_find_work(query, paging)(reader.collection("c"), context))
+
+    for read in (of_one, lambda query, context: pair.many.read("find", query, body, "c", context)):
+        query, found = parse_find(body).query, list[bytes]()
+        while True:
+            page = read(query, spilling(MemorySpillStore(after_bytes=600)))
+            found += page.documents
+            after = page.after
+            if isinstance(page.rest, Rest):
+                more, after = last_of(read_page(page.rest, 0, Paging(NO_LIMIT, NO_LIMIT)))
+                found += more
+                after = None if page.rest.is_end else after
+            if after is None:
+                break
+            query = go_on(query, after)
+        assert found == ask(pair.one, "find", body | {"limit": 100}).documents
 
 
 @pytest.mark.parametrize(

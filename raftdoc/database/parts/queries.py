@@ -489,6 +489,7 @@ class PartQueries:
                 kept.append(self._results.add(request, share.more, until_ns=request.deadline_ns))
                 return share._replace(more=kept[-1])
 
+        self._results.make_room()
         sight = None if request.caller is None else sight_of(request, database, collection)
         is_on_loop = is_brief(shared.value.body)
         gathered, turn = Gathered(is_streamed=self._directory.level >= KEPT_SINCE), asyncio.Lock()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Mapping
+from contextlib import aclosing
 from dataclasses import replace
 from types import MappingProxyType
 from typing import Any, Final
@@ -22,6 +23,7 @@ from raftdoc.limits import LIST_LIMIT_MAX
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.answers import Answer, Stats, Work
 from raftdoc.query.reads.asked import Asked
+from raftdoc.query.reads.paging import NO_LIMIT, Paging
 from raftdoc.query.reads.requests import Query, ReadRequest
 
 STAGES: Final[Mapping[str, str]] = MappingProxyType({"scan": "COLLSCAN", "ids": "IDHACK", "index": "IXSCAN"})
@@ -95,10 +97,19 @@ class Explains:
         request = await self._parsed(command, requests.parse_find, body)
         query, returned, costs = requests.with_page_bytes(request.query, BATCH_BYTES), 0, []
         while True:
-            page = await self._run(command, replace(request, query=query), answers.find_work)
-            returned += len(page.documents)
+            work = Asked.of(replace(request, query=query), answers.find_work)
+            if query.sort is not None:
+                paging = Paging(query.limit, BATCH_BYTES, min(limit - returned, NO_LIMIT))
+                work = work.paged(paging, self._database.level)
+            names = command.database, command.collection()
+            page = await self._database.run_query(command.request, *names, work, max_time_ms=None)
             costs.append(page.stats)
-            if page.after is None or returned == limit:
+            async with aclosing(self._database.results.pages(command.request, page)) as pages:
+                async for documents in pages:
+                    returned += len(documents)
+                    if returned >= limit:
+                        break
+            if page.after is None or page.rest is not None or returned == limit:
                 return returned, costs
             query = requests.go_on(query, page.after, limit=min(limit - returned, LIST_LIMIT_MAX))
 
