@@ -64,6 +64,7 @@ class System:
     """Running nodes, as pymongo reaches them."""
 
     def __init__(self, machine: Machine, name: str, nodes: Raftdoc | MongoDB) -> None:
+        self.machine = machine
         self.name = name
         self.nodes = nodes
         self.db = machine.enter_context(pymongo.MongoClient(nodes.mongo_uri, timeoutMS=BULK_PATIENCE_S * 1000)).bench
@@ -133,7 +134,7 @@ def measure(sides: Sequence[tuple[System, Any]], ask: Ask, data: Data, *, is_bul
             try:
                 if not is_bulk:
                     system.touch(data)
-                    time.sleep(SETTLE_S)
+                    system.machine.watch(SETTLE_S)
                     system.db.command("ping")
                 with pymongo.timeout(BULK_PATIENCE_S if is_bulk else PATIENCE_S):
                     began_s = time.perf_counter()

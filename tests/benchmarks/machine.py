@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import select
 import shutil
 import signal
 import socket
@@ -33,7 +34,8 @@ class Machine(ExitStack):
         super().__init__()
         self._first_port = first_port
         self._taken: set[int] = set()
-        self._logs: dict[subprocess.Popen[bytes], Path] = {}
+        self._servers: dict[int, tuple[object, Path]] = {}
+        """Their programs and logs, by a descriptor that is readable when the server has ended."""
 
     def folder(self) -> Path:
         return Path(self.enter_context(tempfile.TemporaryDirectory(prefix="raftdoc-comparison-")))
@@ -56,7 +58,9 @@ class Machine(ExitStack):
             )
         self.callback(process.wait)
         self.callback(process.send_signal, ending)
-        self._logs[process] = log
+        descriptor = os.pidfd_open(process.pid)
+        self.callback(os.close, descriptor)
+        self._servers[descriptor] = command[0], log
         return process.pid
 
     def wait_until(self, what: str, holds: Callable[[], object]) -> None:
@@ -67,13 +71,20 @@ class Machine(ExitStack):
         """
         deadline_s = time.monotonic() + START_S_MAX
         while not holds():
-            for process, log in self._logs.items():
-                if process.poll() is not None:
-                    told = log.read_bytes()[-LOG_END_BYTES:].decode(errors="replace")
-                    raise ComparisonFailed(f"{process.args[0]} has ended with code {process.returncode}:\n{told}")
             if time.monotonic() > deadline_s:
                 raise ComparisonFailed(f"waited for {START_S_MAX} s in vain until {what}")
-            time.sleep(POLL_S)
+            self.watch(POLL_S)
+
+    def watch(self, seconds: float) -> None:
+        """Let the servers run for this long.
+
+        Raises:
+            ComparisonFailed: one has ended.
+        """
+        ended, _, _ = select.select(self._servers, (), (), seconds)
+        if ended:
+            name, log = self._servers[ended[0]]
+            raise ComparisonFailed(f"{name} has ended:\n{log.read_bytes()[-LOG_END_BYTES:].decode(errors='replace')}")
 
 
 def program(name: str) -> str:

@@ -70,6 +70,7 @@ KEYED = {
     commands.put: ("c", "b", document("b", 1)),
     commands.create: ("c", "b", document("b", 1)),
     commands.create_many: ("c", [("b", document("b", 1)), ("a", document("a", 1))]),
+    commands.put_many: ("c", [(uuid7(1_000), b"f" * 16, id_key("b"), document("b", 1))]),
     commands.delete: ("c", "a"),
     commands.modify: ("c", STEP, [CHANGE]),
     commands.write_many: ("c", [STEP], [CHANGE]),
