@@ -1,16 +1,21 @@
 """A query that MongoDB answers from an index reads in proportion to its answer, in whichever form it is written.
 
-The bounds are small multiples of what MongoDB examines. `tests/benchmarks` compares with a real one.
+The bounds are small multiples of what MongoDB examines. A real one is asked too, if `mongod` is installed.
 """
 
 from __future__ import annotations
 
+import shutil
+import signal
+from functools import cache
 from typing import Any
 
+import pymongo
 import pytest
 
 from raftdoc.query.context import Context
 from raftdoc.query.reads.asked import KINDS
+from tests.benchmarks.machine import LOOPBACK, Machine, listens
 from tests.conformance.database import NOW, Database
 from tests.conformance.parts import PartedDatabase
 
@@ -81,27 +86,64 @@ CASES: dict[str, tuple[tuple[str, Body], int, int]] = {
 }
 
 
-@pytest.fixture(scope="module", params=[1, 3])
-def database(request: pytest.FixtureRequest) -> Database:
-    database = Database() if request.param == 1 else PartedDatabase(request.param)
-    for fields in INDEXES:
-        database.add_index("c", {"fields": fields})
-    orders = [
+def orders() -> list[Body]:
+    return [
         {"_id": n, "user": n % 300, "state": n % 3 if n < COUNT - 3 else 7, "at": n, "mail": f"m{n}"}
         | {"tags": ["all", f"t{n % 3}"]}
         for n in range(COUNT)
     ]
-    database.insert("c", orders)
+
+
+@cache
+def filled(part_count: int) -> Database:
+    database = Database() if part_count == 1 else PartedDatabase(part_count)
+    for fields in INDEXES:
+        database.add_index("c", {"fields": fields})
+    database.insert("c", orders())
     return database
 
 
-@pytest.mark.parametrize("name", CASES)
-def test_a_query_reads_in_proportion_to_its_answer(database: Database, name: str) -> None:
-    (kind, body), documents_max, keys_max = CASES[name]
+def examined(database: Database, kind: str, body: Body) -> tuple[int, int]:
+    """Return the documents, with those of joins, and the keys that a request examines."""
     context = Context(now=NOW)
     stats = database.read(kind, KINDS[kind][0](body).query, body, "c", context).stats
-    if isinstance(database, PartedDatabase):
+    return stats.documents_examined + context.budget.joined_count, stats.keys_examined
+
+
+@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize("part_count", [1, 3])
+def test_a_query_reads_in_proportion_to_its_answer(part_count: int, name: str) -> None:
+    request, documents_max, keys_max = CASES[name]
+    if part_count > 1:
         # Each part reads its share of a page and some more: more still, if it has to guess its share of a long skip.
         documents_max, keys_max = 3 * documents_max + (600 if "long skip" in name else 50), 3 * keys_max + 50
-    assert stats.documents_examined + context.budget.joined_count <= documents_max
-    assert stats.keys_examined <= keys_max
+    documents, keys = examined(filled(part_count), *request)
+    assert documents <= documents_max
+    assert keys <= keys_max
+
+
+@pytest.mark.processes
+def test_no_query_examines_much_more_than_in_mongodb() -> None:
+    mongod = shutil.which("mongod")
+    if mongod is None:
+        pytest.skip("mongod is not installed")
+    with Machine(31600) as machine:
+        port = machine.port()
+        flags = ["--bind_ip", LOOPBACK, "--nounixsocket", "--port", port, "--dbpath", machine.folder()]
+        machine.start([mongod, *flags], signal.SIGKILL)
+        machine.wait_until("MongoDB listens", lambda: listens(port))
+        theirs = machine.enter_context(pymongo.MongoClient(LOOPBACK, port)).shop
+        theirs.c.insert_many(orders())
+        for fields in INDEXES:
+            theirs.c.create_index(list(fields.items()))
+        theirs.command("profile", 2)
+        for name, ((kind, body), _, _) in CASES.items():
+            names = {"field": "key"} if kind == "find" else {"field": "key", "filter": "query"}
+            asked = {names.get(member, member): value for member, value in body.items() if value is not None}
+            whole = {"find": {"batchSize": COUNT}, "aggregate": {"cursor": {}}}.get(kind, {})
+            theirs.command({kind: "c", **asked, **whole, "comment": name})
+            (told,) = theirs.system.profile.find({"command.comment": name})
+            documents, keys = examined(filled(1), kind, body)
+            assert documents <= 2 * told["docsExamined"] + 10, name
+            # A sample passes some hundred ids, which MongoDB's engine can jump over.
+            assert keys <= 2 * (told["keysExamined"] + told["docsExamined"]) + (512 if "$sample" in name else 100), name
