@@ -50,6 +50,7 @@ from raftdoc.statemachine.effort import (
     TakesLong,
     effort_of_updates,
 )
+from raftdoc.statemachine.index_estimate import KeptEstimates
 from raftdoc.statemachine.index_reads import (
     Build,
     ExpiryOutlook,
@@ -147,6 +148,7 @@ class DatabaseMachine:
         """
         reserve_stack()
         self._engine = engine
+        self._estimates = KeptEstimates()
         self._keys = keys
         self._changes_max = changes_max
         self._effort_max = effort_max
@@ -501,7 +503,7 @@ class DatabaseMachine:
             NotFound: the database is closed.
         """
         self._check_open()
-        return DatabaseReader(self._engine, self._collections, service=self._service)
+        return DatabaseReader(self._engine, self._collections, service=self._service, estimates=self._estimates)
 
     @property
     def change_log(self) -> ChangeLog | None:

@@ -7,6 +7,7 @@ often some of them occur.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 from raftdoc.statemachine.index_records import CollectionIndex, parse_entry
@@ -17,6 +18,9 @@ from raftdoc.storage.keyspace import prefix_stop
 PEEK_VALUES: Final = 8
 """The number of values that are read at one place. If they have more entries than values, values repeat."""
 CUTS_MAX: Final = 2
+KEPT_USES: Final = 32
+KEPT_RANGES_MAX: Final = 256
+KEPT_KEY_BYTES_MAX: Final = 512
 
 
 def estimated_entries(index: CollectionIndex, engine: Engine, start: bytes, stop: bytes) -> int:
@@ -63,3 +67,22 @@ class _Values:
 def _count_to(snapshot: EngineSnapshot, start: bytes, stop: bytes) -> int:
     """Return the number of keys, up to twice PEEK_VALUES."""
     return sum([1 for _, _ in zip(range(2 * PEEK_VALUES), snapshot.scan(start, stop), strict=False)])
+
+
+class KeptEstimates:
+    """The estimates of large ranges. Each takes as long as a small query, and most queries ask for the same ranges."""
+
+    def __init__(self) -> None:
+        self._kept: dict[tuple[bytes, bytes], tuple[int, int]] = {}
+        """By range: the estimate, and how often it may still be used. Threads may race: that costs only an estimate."""
+
+    def of(self, snapshot: EngineSnapshot, start: bytes, stop: bytes, estimate: Callable[[], int]) -> int:
+        """Return what `estimate` gives for a range, or has given recently if the range is still large."""
+        count, uses_left = self._kept.get((start, stop), (0, 0))
+        if not uses_left or len(snapshot.keys(start, stop, COUNT_EXACT_MAX)) < COUNT_EXACT_MAX:
+            count, uses_left = estimate(), KEPT_USES
+        if len(self._kept) >= KEPT_RANGES_MAX:
+            self._kept.clear()
+        if count >= COUNT_EXACT_MAX and len(start) + len(stop) <= KEPT_KEY_BYTES_MAX:
+            self._kept[start, stop] = count, uses_left - 1
+        return count

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Generator, Iterable, Iterator, Mapping
+from functools import partial
 from typing import Final
 
 import orjson
@@ -27,6 +28,7 @@ from raftdoc.query.reads.by_index import ByIndex
 from raftdoc.query.rules.rules import Rules
 from raftdoc.statemachine.checksum import Checksum
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection, stored_document
+from raftdoc.statemachine.index_estimate import KeptEstimates
 from raftdoc.statemachine.index_reads import IndexView
 from raftdoc.statemachine.index_records import IndexInfo
 from raftdoc.statemachine.outcome import CollectionInfo, StoredDocument
@@ -48,7 +50,7 @@ def collection_life(id: int, created_ms: int) -> int:
 class DatabaseReader:
     """Every collection of one database. The code that created the reader must close it."""
 
-    __slots__ = ("_collections", "_engine", "_service", "_snapshot")
+    __slots__ = ("_collections", "_engine", "_estimates", "_service", "_snapshot")
 
     def __init__(
         self,
@@ -57,6 +59,7 @@ class DatabaseReader:
         snapshot: EngineSnapshot | None = None,
         *,
         service: Service | None = None,
+        estimates: KeptEstimates | None = None,
     ) -> None:
         """`snapshot` is read instead of the current state. Estimates still come from the engine. `service` is what a
         group of a database with parts serves."""
@@ -64,6 +67,7 @@ class DatabaseReader:
         self._snapshot = snapshot or engine.snapshot()
         self._collections = dict(collections)
         self._service = service
+        self._estimates = estimates
 
     def collection(
         self, name: str, sight: Filter | None = None, *, taken_for: Spread | None = None
@@ -83,7 +87,7 @@ class DatabaseReader:
             spread = spread_of(collection.options)
             if spread.is_whole != (self._service.span is None) or spread != (taken_for or spread):
                 raise Moved(spread.near, is_whole=spread.is_whole)
-        return CollectionReader(self._engine, self._snapshot, collection, sight)
+        return CollectionReader(self._engine, self._snapshot, collection, sight, self._estimates)
 
     @property
     def is_settled(self) -> bool:
@@ -153,14 +157,20 @@ class DatabaseReader:
 class CollectionReader:
     """See `query.reader.DocumentReader`."""
 
-    __slots__ = ("_collection", "_engine", "_snapshot", "_views", "indexes", "sight")
+    __slots__ = ("_collection", "_engine", "_estimates", "_snapshot", "_views", "indexes", "sight")
 
     def __init__(
-        self, engine: Engine, snapshot: EngineSnapshot, collection: Collection, sight: Filter | None = None
+        self,
+        engine: Engine,
+        snapshot: EngineSnapshot,
+        collection: Collection,
+        sight: Filter | None = None,
+        estimates: KeptEstimates | None = None,
     ) -> None:
         self._engine = engine
         self._snapshot = snapshot
         self._collection = collection
+        self._estimates = estimates
         self.sight = sight
         ready = [index for index in collection.indexes if index.definition.state == "ready"]
         self._views = {index.definition.id: IndexView(index) for index in ready}
@@ -200,10 +210,9 @@ class CollectionReader:
             yield key[length:], value[_BODY:]
 
     def keys(self, index: IndexDefinition | None, start: bytes, stop: bytes | None, count: int) -> list[bytes]:
-        prefix = self._collection.prefix if index is None else self._views[index.id].prefix
-        keys = self._snapshot.keys(prefix + start, prefix_stop(prefix) if stop is None else prefix + stop, count)
-        length = len(prefix)
-        return [key[length:] for key in keys]
+        first, end = self._range(start, stop, index)
+        length = len(first) - len(start)
+        return [key[length:] for key in self._snapshot.keys(first, end, count)]
 
     def scan_index(
         self,
@@ -217,6 +226,13 @@ class CollectionReader:
         return self._views[index.id].scan(self._snapshot, start, stop, after=after, reverse=reverse)
 
     def estimate(self, index: IndexDefinition | None, start: bytes, stop: bytes | None) -> int:
+        if self._estimates is None or (not start and stop is None):
+            return self._estimate(index, start, stop)
+        return self._estimates.of(
+            self._snapshot, *self._range(start, stop, index), partial(self._estimate, index, start, stop)
+        )
+
+    def _estimate(self, index: IndexDefinition | None, start: bytes, stop: bytes | None) -> int:
         if index is not None:
             return self._views[index.id].estimate(self._engine, start, stop)
         if not start and stop is None:
@@ -224,6 +240,6 @@ class CollectionReader:
         first, end = self._range(start, stop)
         return min(self._engine.approximate_count(first, end), self.document_count)
 
-    def _range(self, start: bytes, stop: bytes | None) -> tuple[bytes, bytes]:
-        prefix = self._collection.prefix
+    def _range(self, start: bytes, stop: bytes | None, index: IndexDefinition | None = None) -> tuple[bytes, bytes]:
+        prefix = self._collection.prefix if index is None else self._views[index.id].prefix
         return prefix + start, prefix_stop(prefix) if stop is None else prefix + stop

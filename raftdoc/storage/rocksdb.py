@@ -175,10 +175,18 @@ class RocksSnapshot:
     def get(self, key: bytes) -> bytes | None:
         iterator = self._open_iterator()
         self._mover = None
+        if self._gaps:
+            with self._translated:
+                return iterator.value() if self._seek(iterator, key, reverse=False) == key else None
+        # These calls raise nothing: after a fault, the iterator has no key.
+        iterator.seek(key)
+        found = iterator.key()
+        if found == key:
+            value: bytes = iterator.value()
+            return value
         with self._translated:
-            if self._seek(iterator, key, reverse=False) == key:
-                value: bytes = iterator.value()
-                return value
+            iterator.status()
+            self._note_gap(iterator, key, found, reverse=False)
         return None
 
     def scan(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
@@ -251,12 +259,16 @@ class RocksSnapshot:
                 end = before if reverse else after
                 return None if end is None else _move(iterator, end, reverse=reverse)
         found = _move(iterator, key, reverse=reverse)
-        if found != key and self._count_seek(found, reverse=reverse) == GAP_SEEKS:
-            other = _move(iterator, key, reverse=not reverse)
-            before, after = (found, other) if reverse else (other, found)
-            insort(self._gaps, (before or b"", before, after), key=_BEGINNING)
-            return None if found is None else _move(iterator, found, reverse=reverse)
-        return found
+        return found if found == key else self._note_gap(iterator, key, found, reverse=reverse)
+
+    def _note_gap(self, iterator: RdictIter, key: bytes, found: bytes | None, *, reverse: bool) -> bytes | None:
+        """Count a seek for a key that has ended at another one. Return as `_seek` does."""
+        if self._count_seek(found, reverse=reverse) != GAP_SEEKS:
+            return found
+        other = _move(iterator, key, reverse=not reverse)
+        before, after = (found, other) if reverse else (other, found)
+        insort(self._gaps, (before or b"", before, after), key=_BEGINNING)
+        return None if found is None else _move(iterator, found, reverse=reverse)
 
     def _count_seek(self, end: bytes | None, *, reverse: bool) -> int:
         counts = self._seek_counts

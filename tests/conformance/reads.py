@@ -13,8 +13,8 @@ from raftdoc.query.context import Context
 from raftdoc.query.expressions.compile import check_bindable
 from raftdoc.query.expressions.expression import evaluate, parse_expression
 from raftdoc.query.filters.filter import parse_filter
-from raftdoc.query.reads.find import Selection
 from raftdoc.query.reads.requests import AggregateQuery, go_on, parse_aggregate, parse_count, parse_distinct, parse_find
+from raftdoc.query.reads.selection import Selection
 
 from .database import NOW, Database
 

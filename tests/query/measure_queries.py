@@ -27,8 +27,9 @@ from raftdoc.query.indexes.definition import parse_index_definition
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.answers import aggregate_work
 from raftdoc.query.reads.count import count
-from raftdoc.query.reads.find import FindQuery, Selection, find
+from raftdoc.query.reads.find import FindQuery, find
 from raftdoc.query.reads.requests import AggregateQuery
+from raftdoc.query.reads.selection import Selection
 from raftdoc.raft.messages import Entry, EntryKind
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine

@@ -144,6 +144,7 @@ def test_no_query_examines_much_more_than_in_mongodb() -> None:
             theirs.command({kind: "c", **asked, **whole, "comment": name})
             (told,) = theirs.system.profile.find({"command.comment": name})
             documents, keys = examined(filled(1), kind, body)
-            assert documents <= 2 * told["docsExamined"] + 10, name
+            # MongoDB takes `$first` and `$last` from the keys. We fetch up to three documents for each of four groups.
+            assert documents <= 2 * told["docsExamined"] + 12, name
             # A sample passes some hundred ids, which MongoDB's engine can jump over.
             assert keys <= 2 * (told["keysExamined"] + told["docsExamined"]) + (512 if "$sample" in name else 100), name

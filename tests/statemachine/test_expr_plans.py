@@ -15,7 +15,8 @@ from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.filters.portable import portable_part
 from raftdoc.query.plans.position_token import Position
 from raftdoc.query.reads.count import count
-from raftdoc.query.reads.find import FindQuery, Selection
+from raftdoc.query.reads.find import FindQuery
+from raftdoc.query.reads.selection import Selection
 from raftdoc.query.sort import parse_sort
 from raftdoc.query.spec_size import PORTABLE, fits
 from tests.long import examples

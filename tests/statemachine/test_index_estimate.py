@@ -12,8 +12,9 @@ from raftdoc.document import JsonValue
 from raftdoc.document.key import encode_key
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.keys import IndexKeyMaker
-from raftdoc.statemachine.index_estimate import estimated_entries
+from raftdoc.statemachine.index_estimate import KEPT_USES, KeptEstimates, estimated_entries
 from raftdoc.statemachine.index_records import CollectionIndex
+from raftdoc.storage.memory import MemoryEngine
 from raftdoc.storage.rocksdb import RocksEngine
 
 DOCUMENTS = 50_000
@@ -55,3 +56,17 @@ def test_size_of_a_range_is_told(
     found = estimated_entries(index, engine, start, stop)
     assert bisect_left(keys, stop) - first == count
     assert found == count if count < 256 else count / 10 <= found <= count * 10
+
+
+def test_the_estimate_of_a_large_range_is_kept_for_a_while_and_only_while_it_is_large() -> None:
+    engine, kept, asked = MemoryEngine(), KeptEstimates(), []
+    engine.write({b"k%d" % number: b"" for number in range(1000)})
+
+    def estimate() -> int:
+        asked.append(engine.approximate_count(b"k", b"l"))
+        return asked[-1]
+
+    assert {kept.of(engine.snapshot(), b"k", b"l", estimate) for _ in range(KEPT_USES + 1)} == {1000}
+    assert len(asked) == 2
+    engine.write({b"k%d" % number: None for number in range(997)})
+    assert kept.of(engine.snapshot(), b"k", b"l", estimate) == 3

@@ -17,7 +17,8 @@ from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.projections.projection import parse_projection
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.distinct import distinct
-from raftdoc.query.reads.find import FindQuery, Selection
+from raftdoc.query.reads.find import FindQuery
+from raftdoc.query.reads.selection import Selection
 from raftdoc.query.sort import parse_sort
 from tests.long import examples
 

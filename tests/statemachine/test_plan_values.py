@@ -23,7 +23,8 @@ from raftdoc.query.indexes.definition import parse_index_definition
 from raftdoc.query.projections.projection import parse_projection
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.count import count
-from raftdoc.query.reads.find import FindQuery, FoundPage, Selection, choose, seen
+from raftdoc.query.reads.find import FindQuery, FoundPage, choose
+from raftdoc.query.reads.selection import Selection, seen
 from raftdoc.query.sort import parse_sort
 from raftdoc.statemachine import commands
 

@@ -28,8 +28,9 @@ from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.answers import aggregate_work
 from raftdoc.query.reads.count import count
 from raftdoc.query.reads.distinct import distinct
-from raftdoc.query.reads.find import FindQuery, FoundPage, Selection, choose, find
+from raftdoc.query.reads.find import FindQuery, FoundPage, choose, find
 from raftdoc.query.reads.requests import parse_aggregate
+from raftdoc.query.reads.selection import Selection
 from raftdoc.query.sort import Sort, parse_sort
 from raftdoc.statemachine import commands
 from tests.long import examples

@@ -142,6 +142,19 @@ def test_snapshot_is_isolated_from_later_writes(engine: Engine) -> None:
     assert list(engine.scan(*ALL)) == [(b"a", b"2"), (b"c", b"2")]
 
 
+@pytest.mark.parametrize("count", [1, 3, 9])
+def test_a_snapshot_gives_the_first_keys_of_a_range_beside_a_scan(engine: Engine, count: int) -> None:
+    engine.write(dict.fromkeys([b"b", b"c", b"d", b"f"], b"1"))
+    with engine.snapshot() as snapshot:
+        engine.write({b"c": None, b"e": b"2"})
+        scan = snapshot.scan(*ALL)
+        assert next(scan)[0] == b"b"
+        for start, stop in [ALL, (b"c", b"f"), (b"e", b"e"), (b"f", b"b"), (b"g", b"z")]:
+            expected = [key for key in (b"b", b"c", b"d", b"f") if start <= key < stop]
+            assert snapshot.keys(start, stop, count) == expected[:count]
+        assert [key for key, _ in scan] == [b"c", b"d", b"f"]
+
+
 def test_snapshots_of_different_moments_live_side_by_side(engine: Engine) -> None:
     snapshots = []
     for number in range(5):

@@ -28,7 +28,8 @@ from raftdoc.query.indexes.keys import IndexKeyMaker
 from raftdoc.query.plans.brevity import LARGE_DOCUMENT_BYTES
 from raftdoc.query.plans.counters import Counters
 from raftdoc.query.reader import DocumentReader
-from raftdoc.query.reads.find import FindQuery, Selection, choose, ordered_rows, projected, rows_of
+from raftdoc.query.reads.find import FindQuery, choose, ordered_rows, projected
+from raftdoc.query.reads.selection import Selection, rows_of
 from raftdoc.statemachine.outcome import Idempotency, Outcome, StoredDocument
 from raftdoc.statemachine.reader import collection_life
 from raftdoc.statemachine.update_steps import Step, StepKind

@@ -123,6 +123,7 @@ class Ways:
                     is_exact,
                     order=order,
                     run_count=run_count,
+                    bounded_count=len(bounds),
                     are_points=len(bounds) == len(fields) and bounds[-1].are_points,
                     key_filter=key_filter,
                     needs_predicate=needs_predicate,

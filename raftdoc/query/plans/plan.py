@@ -44,6 +44,8 @@ class Plan:
     """How the entries are put in order. None: they are taken as they come."""
     run_count: int = 1
     """With more than one, the ranges differ in the fields that the order takes for fixed, and are merged."""
+    bounded_count: int = 1
+    """The number of first fields that restrict the ranges, if any does."""
     are_points: bool = False
     """Whether each range is one whole key."""
     key_filter: KeyFilter | None = None

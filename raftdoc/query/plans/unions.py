@@ -122,4 +122,5 @@ class _Branches:
 
 
 def _has_one_of(plan: Plan, paths: frozenset[Path]) -> bool:
-    return any(field.path in paths for field in (ID_FIELDS if plan.index is None else fields_of(plan.index)))
+    fields = ID_FIELDS if plan.index is None else fields_of(plan.index)
+    return any(field.path in paths for field in fields[: plan.bounded_count])

@@ -26,19 +26,11 @@ from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.advice import advise
 from raftdoc.query.reads.count import count
 from raftdoc.query.reads.distinct import distinct
-from raftdoc.query.reads.find import (
-    FindQuery,
-    Selection,
-    check_origin,
-    choose,
-    find,
-    seen,
-    wanted_of,
-)
+from raftdoc.query.reads.find import FindQuery, check_origin, choose, find, wanted_of
 from raftdoc.query.reads.head import HeadRun, decoded, head_of
 from raftdoc.query.reads.paging import Bookmark, Pager, Paging, Rest
 from raftdoc.query.reads.requests import AggregateQuery, DistinctQuery, GetManyQuery, ViolationsQuery
-from raftdoc.query.reads.selection import Plans
+from raftdoc.query.reads.selection import Plans, Selection, seen
 from raftdoc.query.stages.rewrite import rewritten
 from raftdoc.query.values.extent import encode_result
 

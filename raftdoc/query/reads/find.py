@@ -24,12 +24,7 @@ from raftdoc.query.plans.position_token import KINDS_OF_INDEXES, Position
 from raftdoc.query.plans.wanted import Wanted
 from raftdoc.query.projections.projection import Projection
 from raftdoc.query.reader import DocumentReader
-from raftdoc.query.reads.selection import Plans as Plans  # noqa: PLC0414
-from raftdoc.query.reads.selection import Run as Run  # noqa: PLC0414
-from raftdoc.query.reads.selection import Selection as Selection  # noqa: PLC0414
-from raftdoc.query.reads.selection import plans_for
-from raftdoc.query.reads.selection import rows_of as rows_of  # noqa: PLC0414
-from raftdoc.query.reads.selection import seen as seen  # noqa: PLC0414
+from raftdoc.query.reads.selection import Plans, Run, Selection, plans_for
 from raftdoc.query.reads.sorted_rows import sorted_rows
 from raftdoc.query.sort import Sort
 from raftdoc.query.values.extent import encode_result

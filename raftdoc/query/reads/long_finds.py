@@ -10,8 +10,9 @@ from raftdoc.query.plans.execute import Skip
 from raftdoc.query.plans.position_token import Position
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.answers import FindAnswer, Stats, Steps, Work
-from raftdoc.query.reads.find import FindQuery, Plans, choose, find, may_go_on, ordered_rows, projected, seen
+from raftdoc.query.reads.find import FindQuery, choose, find, may_go_on, ordered_rows, projected
 from raftdoc.query.reads.paging import Pager, Paging
+from raftdoc.query.reads.selection import Plans, seen
 
 
 def long_find_work(query: FindQuery, paging: Paging) -> Work[FindAnswer]:

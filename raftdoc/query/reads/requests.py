@@ -22,7 +22,8 @@ from raftdoc.query.aggregate import Pipeline, parse_pipeline, split_writing
 from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.plans.position_token import Position
 from raftdoc.query.projections.projection import Projection, parse_projection
-from raftdoc.query.reads.find import FindQuery, Selection
+from raftdoc.query.reads.find import FindQuery
+from raftdoc.query.reads.selection import Selection
 from raftdoc.query.sort import Sort, parse_sort
 
 Body = dict[str, Any]

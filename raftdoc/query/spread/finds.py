@@ -23,9 +23,10 @@ from raftdoc.query.plans.execute import Skip
 from raftdoc.query.plans.position_token import Position, decode_position
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.answers import FindAnswer, Stats, Steps
-from raftdoc.query.reads.find import FindQuery, may_go_on, ordered_rows, projected, seen
+from raftdoc.query.reads.find import FindQuery, may_go_on, ordered_rows, projected
 from raftdoc.query.reads.long_finds import sorted_answer
 from raftdoc.query.reads.paging import NO_LIMIT, Pager, Paging
+from raftdoc.query.reads.selection import seen
 from raftdoc.query.spread.plans import PlansOfParts
 from raftdoc.query.spread.portions import least, most, most_bytes, rows_and_gap
 from raftdoc.query.spread.rows import Packer, merged

@@ -13,7 +13,8 @@ from raftdoc.query.context import Context
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.reader import DocumentReader
-from raftdoc.query.reads.find import Plans, Selection, choose
+from raftdoc.query.reads.find import choose
+from raftdoc.query.reads.selection import Plans, Selection
 
 SIZE_RATIO_MAX: Final = 2
 """Parts are alike up to this ratio of their numbers of documents."""

@@ -17,9 +17,10 @@ from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads import requests
 from raftdoc.query.reads.advice import Advice, advice_for_all, advise
 from raftdoc.query.reads.answers import COUNTED, Stats, Steps, ValuesAnswer, explained_plans
-from raftdoc.query.reads.find import FindQuery, Selection, wanted_of
+from raftdoc.query.reads.find import FindQuery, wanted_of
 from raftdoc.query.reads.paging import Paging
 from raftdoc.query.reads.requests import AggregateQuery, ReadRequest
+from raftdoc.query.reads.selection import Selection
 from raftdoc.query.spread import finds, lists, pipelines, totals
 from raftdoc.query.spread.share import (
     Again,
