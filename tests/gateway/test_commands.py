@@ -414,7 +414,7 @@ async def test_explain_tells_of_the_whole_command_and_not_of_its_first_batch(cli
 
     # A full batch looks at one more document, to know whether it is the last.
     assert await told(find="orders") == (300, 301)
-    assert await told(find="orders", limit=20_000, skip=50) == (250, 301)
+    assert await told(find="orders", limit=20_000, skip=50) == (250, 251)
     assert await told(find="orders", limit=150) == (150, 152)
     assert await told(find="orders", limit=5) == (5, 6)
     assert await told(count="orders") == (300, 0)
