@@ -207,8 +207,12 @@ class Dispatcher:
         Raises:
             DeadlineExceeded: they take too long. That ends the transaction, unless this is its commit.
         """
+        left_s = (command.request.deadline_ns - self._database.now_ns()) / NS_PER_S
+        transaction.waiting_count += 1
         try:
-            async with asyncio.timeout((command.request.deadline_ns - self._database.now_ns()) / NS_PER_S):
+            # Nearly always there is no wait, and a timer costs more than the rest.
+            has_to_wait = transaction.turn.locked() or transaction.waiting_count > 1
+            async with asyncio.timeout(left_s) if has_to_wait else nullcontext():
                 await transaction.turn.acquire()
         except TimeoutError:
             is_commit = command.name == "commitTransaction"
@@ -217,6 +221,8 @@ class Dispatcher:
                 self.transactions.end(command)
             detail = "the deadline passed while an earlier command of the transaction was under way"
             raise DeadlineExceeded(detail, outcome="unknown" if is_commit else "not_applied") from None
+        finally:
+            transaction.waiting_count -= 1
         try:
             yield
         finally:

@@ -6,7 +6,7 @@ So a duplicate key or a broken rule is told by the command that has it, as clien
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import islice
@@ -28,7 +28,7 @@ from raftdoc.gateway.command import Command
 from raftdoc.gateway.pending import Pending
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions import Transaction, Transactions, Unchecked, overtaken, seeing
-from raftdoc.gateway.unique_values import Move, unique_values
+from raftdoc.gateway.unique_values import NO_MOVE, Move, UniqueValues, unique_values
 from raftdoc.gateway.write_conflicts import check_conflicts, check_rivals, watch_driver
 from raftdoc.gateway.write_set import HeldWrite, WriteSet
 from raftdoc.limits import KIB, LIST_LIMIT_MAX, MIB
@@ -131,11 +131,12 @@ class HeldWrites:
         is_meant = only_names_id(filter_)
         if got.text is not None and not is_meant:
             is_meant = await self._database.aside_if_large(len(got.text), _matches, plan, got.text)
-        if got.revision is not None and is_meant:
+        if got.revision is not None:
+            if not is_meant:
+                # The check of a query fails only for a change after which the document matches.
+                request.indexes = request.oldest = ()
+                return None
             self._transactions.note_revision(transaction, collection, id, got.revision, request)
-        elif got.revision is not None:
-            # Only a change after which the document matches is a conflict.
-            self._transactions.note_read(transaction, collection, filter_, request)
         return [got.text] if is_meant and got.text is not None else []
 
     async def _found(
@@ -198,35 +199,67 @@ class HeldWrites:
     async def _hold_chunk(
         self, transaction: Transaction, command: Command, collection: str, writes: Sequence[HeldWrite]
     ) -> _Refused | None:
+        self._transactions.hold(transaction, collection, writes)
+        transaction.has_driver = watch_driver(self._database, self._settings, command.session)
         written = transaction.written.get(collection)
         if written is None:
-            written = WriteSet(collection, await unique_values(self._database, command, collection))
-        self._transactions.hold(transaction, collection, writes)
-        transaction.written[collection] = written
-        transaction.has_driver = watch_driver(self._database, self._settings, command.session)
-        moves = await self._moves(command, written, writes)
-        if (unchecked := transaction.unchecked) is not None:
-            values = islice([value for move in moves for value in move.taken], VALUES_MAX)
-            keys = unchecked.keys.setdefault(collection, [])
-            keys += [*[write.key for write in writes], *values]
-            if unchecked.statement_count == 1 or len(keys) >= CHUNK_WRITES:
-                # This comes before the trial, which then sees what an earlier owner of the documents has committed.
-                await check_rivals(self._database, transaction, command)
+            written = transaction.written[collection] = WriteSet(collection)
+        if len(writes) == 1 and self._needs_no_trial(transaction, command, collection, writes[0]):
+            await self._take_intents(transaction, command, collection, writes, [])
+            self._transactions.add_written(transaction, written, writes, [NO_MOVE])
+            return None
+        written.unique = written.unique or await unique_values(self._database, command, collection)
+        moves = await self._moves(command, written.unique, writes)
+        await self._take_intents(transaction, command, collection, writes, moves)
         refused = await self._try(transaction, command, written, writes, moves)
         if refused is not None and isinstance(refused.error, DuplicateKey) and written.documents:
             # The index may be new. Then the trial may have left out the write that gives the value up.
             unique = await unique_values(self._database, command, collection)
-            if unique.indexes != written.unique.indexes:
-                await self._database.aside_if_large(0, written.follow, unique, is_brief=False)
-                moves = await self._moves(command, written, writes)
-                refused = await self._try(transaction, command, written, writes, moves)
+            await self._database.aside_if_large(0, written.follow, unique, is_brief=False)
+            moves = await self._moves(command, unique, writes)
+            refused = await self._try(transaction, command, written, writes, moves)
         if refused is None:
             self._transactions.add_written(transaction, written, writes, moves)
         return refused
 
-    async def _moves(self, command: Command, written: WriteSet, writes: Sequence[HeldWrite]) -> list[Move]:
-        byte_count = sum([write.byte_count for write in writes]) * len(written.unique.indexes)
-        return await self._parser.run(partial(written.moves, writes), byte_count, command.request.deadline_ns)
+    def _needs_no_trial(self, transaction: Transaction, command: Command, collection: str, write: HeldWrite) -> bool:
+        """Return whether a write updates only fields about which no schema, index or grant has a say."""
+        caller, (item, before, after) = command.request.caller, write
+        if before is None or after is None or write.byte_count > LARGE_DOCUMENT_BYTES:
+            return False
+        if caller is not None and caller.rights.has_filters:
+            return False
+        request = command.step()
+        names = self._database.early_checks.constrained_fields(request, command.database, collection, item.id)
+        if names is None or (names and _fields(before, names) != _fields(after, names)):
+            return False
+        _note_answered(transaction, request)
+        return True
+
+    async def _take_intents(
+        self,
+        transaction: Transaction,
+        command: Command,
+        collection: str,
+        writes: Sequence[HeldWrite],
+        moves: Sequence[Move],
+    ) -> None:
+        """Take the intents for new writes, or leave that to a later statement of the command."""
+        if (unchecked := transaction.unchecked) is None:
+            return
+        keys = unchecked.keys.setdefault(collection, [])
+        keys += [write.key for write in writes]
+        keys += [value for move in moves for value in move.taken][:VALUES_MAX]
+        if unchecked.statement_count == 1 or len(keys) >= CHUNK_WRITES:
+            # This comes before the trial, which then sees what an earlier owner of the documents has committed.
+            await check_rivals(self._database, transaction, command)
+
+    async def _moves(self, command: Command, unique: UniqueValues, writes: Sequence[HeldWrite]) -> list[Move]:
+        def moves() -> list[Move]:
+            return [unique.move(write.before, write.after) for write in writes]
+
+        byte_count = sum([write.byte_count for write in writes]) * unique.index_count
+        return await self._parser.run(moves, byte_count, command.request.deadline_ns)
 
     async def _try(
         self,
@@ -271,6 +304,12 @@ def _note_answered(transaction: Transaction, request: Request) -> None:
         transaction.unchecked.reached.update(request.indexes)
 
 
+def _fields(text: bytes, names: Iterable[str]) -> bytes:
+    """Return some fields of a document as JSON, in which 1 is not true."""
+    document = orjson.loads(text)
+    return orjson.dumps({name: document[name] for name in names if name in document})
+
+
 def _matches(plan: Plan, text: bytes) -> bool:
     return plan.matches(orjson.loads(text))
 
@@ -301,7 +340,8 @@ def _changed(
         TooLarge: no transaction can hold the new documents.
     """
     wanted, changed, writes = plan.wanted, Changed(matched=len(found)), list[HeldWrite]()
-    change, bytes_max = _change_to_hold(plan, found, len(transaction.writes)), transaction.limits.work_bytes
+    change, limits = _change_to_hold(plan, found, len(transaction.writes)), transaction.limits
+    bytes_max = limits.byte_count if change is None else limits.work_bytes
     shown, document, byte_count = b"null", None, 0
     for before in found:
         document = orjson.loads(before)
@@ -317,7 +357,7 @@ def _changed(
             )
             byte_count += len(after)
             if byte_count > bytes_max:
-                raise TooLarge("what a transaction changes", limit=bytes_max)
+                raise TooLarge("a transaction", limit=bytes_max)
         shown = after if wanted.answer == Answer.AFTER else before
         plan.rest()
         yield None

@@ -80,7 +80,9 @@ class Pending:
     async def for_read(
         self, transaction: Transaction, command: Command, collection: str, body: Mapping[str, Any]
     ) -> bytes | None:
-        """Return the `pending` of a read request that is valid. None: it depends on no held write."""
+        """Prepare for a read request that is valid, and return its `pending`. None: it depends on no held write."""
+        if transaction.before_query is not None:
+            await transaction.before_query(command, collection)
         writes: list[TransactionWrite] = []
         # A collection that is joined comes last, with all its documents.
         for name, filter in dict(read_by(collection, body)).items() if transaction.written else ():

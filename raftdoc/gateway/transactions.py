@@ -11,7 +11,7 @@ of the commit what became of it (`commands.commits`).
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Final
@@ -76,6 +76,8 @@ class Transaction:
     """The database that had the name at the first command. Safety: no other knows the key of an earlier attempt."""
     limits: TransactionLimits = SMALL
     """Those of the cluster's level, from the first command on."""
+    before_query: Callable[[Command, str], Awaitable[None]] | None = None
+    """Prepares the database for the check of a query in a collection. None: it is prepared."""
     reads: list[TransactionRead] = field(default_factory=list)
     queries: dict[tuple[str, bytes, bool], TransactionRead] = field(default_factory=dict)
     """By collection, filter, and whether the read has left the groups of the first one. Of each, the first counts."""
@@ -115,6 +117,8 @@ class Transaction:
     """It was aborted, it took too long, or its session has begun another one."""
     turn: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Its commands are done one after the other: each works out its writes from what the ones before have left."""
+    waiting_count: int = 0
+    """Of the commands that wait for their turn."""
 
     @property
     def session(self) -> str:

@@ -30,7 +30,7 @@ class UniqueValues:
     """The unique indexes of a collection."""
 
     def __init__(self, indexes: Sequence[IndexDefinition]) -> None:
-        self.indexes = indexes
+        self.index_count = len(indexes)
         self._makers = [IndexKeyMaker(index) for index in indexes]
 
     def move(self, before: bytes | None, after: bytes | None) -> Move:

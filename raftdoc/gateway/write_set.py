@@ -67,9 +67,10 @@ class _PathIndex:
 class WriteSet:
     """Of one collection. A thread may use it while the command of its transaction waits."""
 
-    def __init__(self, collection: str, unique: UniqueValues) -> None:
+    def __init__(self, collection: str) -> None:
         self.collection = collection
-        self.unique = unique
+        self.unique: UniqueValues | None = None
+        """None: no write has needed them yet."""
         self.documents: dict[bytes, HeldDocument] = {}
         """By id key."""
         self.bytes_max = 0
@@ -80,9 +81,6 @@ class WriteSet:
         """By unique value, the last document that has taken it."""
         self._givers: dict[bytes, bytes] = {}
         """By unique value, the document that is stored with it, and has given it up."""
-
-    def moves(self, writes: Iterable[HeldWrite]) -> list[Move]:
-        return [self.unique.move(write.before, write.after) for write in writes]
 
     def add(self, writes: Sequence[HeldWrite], moves: Sequence[Move]) -> None:
         for write, move in zip(writes, moves, strict=True):

@@ -582,6 +582,17 @@ class DatabaseMachine:
         """The size of all documents."""
         return sum([collection.document_bytes for collection in self._collections.values()])
 
+    def constrained_fields(self, name: str) -> list[str] | None:
+        """Return the top-level fields that the indexes of a collection have. None: it is not known which fields decide
+        whether it takes a document."""
+        collection = self._collections.get(name)
+        if collection is None or collection.rules is not None:
+            return None
+        definitions = [index.definition for index in collection.indexes]
+        if any(definition.partial is not None for definition in definitions):
+            return None
+        return [path.partition(".")[0] for definition in definitions for path, _ in definition.fields]
+
     def has_collection(self, name: str) -> bool:
         return name in self._collections
 

@@ -9,7 +9,7 @@ from pymongo.errors import OperationFailure
 
 
 async def test_an_update_in_a_transaction_ends_at_the_document_that_is_too_much(client: Any) -> None:
-    await client.shop.items.insert_many([{"_id": id, "n": 1} for id in range(20)] + [{"_id": 20, "n": "no number"}])
+    await client.shop.items.insert_many([{"_id": id, "n": 1} for id in range(70)] + [{"_id": 70, "n": "no number"}])
     async with client.start_session() as session:
         await session.start_transaction()
         with pytest.raises(OperationFailure, match="a transaction is over the limit"):

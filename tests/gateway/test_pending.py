@@ -9,7 +9,7 @@ from typing import Any
 import msgpack
 import pytest
 from pymongo import UpdateOne
-from pymongo.errors import DuplicateKeyError
+from pymongo.errors import DuplicateKeyError, OperationFailure
 
 from raftdoc.gateway import held_writes, pending, write_set
 from raftdoc.query.filters.filter import Filter
@@ -59,7 +59,7 @@ async def test_a_document_is_sent_once_however_often_it_was_written(
         assert await (await orders.aggregate([{"$match": {"n": 20}}], session=session)).to_list() == [
             {"_id": 1, "n": 20}
         ]
-    assert max(counts) == 2
+    assert counts == [1]
     assert await orders.find_one() == {"_id": 1, "n": 20}
 
 
@@ -74,6 +74,26 @@ async def test_a_chain_of_moved_unique_values_is_not_followed_to_its_end(
         assert await orders.distinct("_id", {"place": 10}, session=session) == [11]
     assert max(counts) <= 4
     assert await orders.distinct("place") == [*range(-1, 19)]
+
+
+async def test_an_update_is_tried_only_if_an_index_or_a_schema_may_refuse_it(
+    client: Any, orders: Any, counts: list[int]
+) -> None:
+    await orders.create_index("of.name")
+    await orders.insert_one({"_id": 1, "of": {"name": "ada"}})
+    async with client.start_session() as session:
+        await session.start_transaction()
+        await orders.update_one({"_id": 1}, {"$set": {"n": 1}}, session=session)
+        assert not counts
+        with pytest.raises(OperationFailure) as refused:
+            await orders.update_one({"_id": 1}, {"$set": {"of.name": "x" * 3000}}, session=session)
+        assert refused.value.code == 17280
+        await session.abort_transaction()
+        await client.shop.command("collMod", "orders", validator={"$jsonSchema": {"properties": {"n": {"maximum": 0}}}})
+        await session.start_transaction()
+        with pytest.raises(OperationFailure) as refused:
+            await orders.update_one({"_id": 1}, {"$set": {"n": 1}}, session=session)
+        assert refused.value.code == 121
 
 
 async def test_a_costly_filter_tests_few_held_documents_and_leaves_the_parser_free(

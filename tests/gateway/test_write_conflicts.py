@@ -21,7 +21,6 @@ from raftdoc.gateway.command import Command
 from raftdoc.gateway.commands.commits import Commits
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.gateway.unique_values import Move
 from raftdoc.telemetry.metrics import Registry
 
 from .users import PASSWORD, add_user
@@ -170,6 +169,19 @@ async def test_a_long_transaction_still_notices_that_its_first_read_is_outdated(
     assert await one.do(update("ink")) == CONFLICT
 
 
+async def test_a_later_statement_of_a_command_may_be_the_first_query(world: World, programs: list[Program]) -> None:
+    """Until then, a database with one part does not keep its changes."""
+    one, _ = programs
+    query = {"q": {"qty": 5}, "u": {"$inc": {"qty": 1}}}
+    assert await one.begin(update("ink")) == await one.commit() == DONE
+    database = world.database(one.node)
+    info = await database.database_info(world.request(), "shop")
+    assert info.parts or not info.changes.is_on
+    assert await one.begin({"update": "stock", "updates": [*update("new")["updates"], query]}) == DONE
+    assert await one.commit() == DONE
+    assert await one.stock() == {"ink": 4, "pen": 6}
+
+
 async def test_transactions_that_write_different_documents_are_both_committed(programs: list[Program]) -> None:
     one, other = programs
     assert await one.begin(update("ink")) == await other.begin(update("pen")) == DONE
@@ -213,12 +225,11 @@ async def test_a_transaction_that_ends_during_its_write_is_in_nobodys_way(
 ) -> None:
     one, other = programs
 
-    async def end(_: object, command: Command, *__: object) -> list[Move]:
+    async def end(_: object, __: object, command: Command) -> None:
         one.server._dispatcher.transactions.end(command)
-        return [Move()]
 
     with monkeypatch.context() as patch:
-        patch.setattr(held_writes.HeldWrites, "_moves", end)
+        patch.setattr(held_writes, "check_rivals", end)
         assert await one.begin(update("ink")) != DONE
     assert await other.begin(update("ink")) == await other.commit() == DONE
 

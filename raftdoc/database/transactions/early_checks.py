@@ -36,6 +36,21 @@ class EarlyChecks:
         self._queries = queries
         road.open(OUTDATED, self._are_outdated_here)
 
+    def has_all_here(self, database: str) -> bool:
+        """Return whether a database has one group, of which this node has a replica."""
+        return self._directory.replica(database) is not None
+
+    def constrained_fields(self, request: Request, database: str, collection: str, id: DocumentId) -> list[str] | None:
+        """Return the top-level fields for whose values an update of a document may be refused, as this node knows them.
+
+        None: any field may be among them.
+        """
+        replica = self._directory.replica(database) or self._places.replica(request, database, collection, id)
+        if replica is None:
+            return None
+        request.indexes = ((replica.group, replica.machine.applied_index),)
+        return database_machine(replica).constrained_fields(collection)
+
     async def try_here(
         self, request: Request, database: str, collection: str, ids: Sequence[DocumentId], pending: bytes
     ) -> bool:

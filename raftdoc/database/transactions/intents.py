@@ -82,8 +82,10 @@ class Intents:
         owner, ended = Owner(*fields), set[Owner]()
         # Another transaction may take a document while the nodes are asked.
         while rivals := self._rivals(owner, documents) - ended:
-            nodes = sorted({rival.node for rival in rivals})
-            if any(await together(self._are_writing(node, rivals, request.deadline_ns) for node in nodes)):
+            if any(map(self._is_writing_here, rivals)):
+                return False
+            nodes = sorted({rival.node for rival in rivals} - {self._node.node})
+            if nodes and any(await together(self._are_writing(node, rivals, request.deadline_ns) for node in nodes)):
                 return False
             ended |= rivals
         for document in documents:
@@ -105,5 +107,8 @@ class Intents:
             return False
 
     async def _are_writing_here(self, _: Request, owners: Sequence[Sequence[Any]]) -> bool:
-        writers = [self._writers.get(Owner(*fields)) for fields in owners]
-        return any(writer is not None and writer.is_writing for writer in writers)
+        return any(self._is_writing_here(Owner(*fields)) for fields in owners)
+
+    def _is_writing_here(self, owner: Owner) -> bool:
+        writer = self._writers.get(owner)
+        return writer is not None and writer.is_writing

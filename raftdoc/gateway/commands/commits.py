@@ -77,32 +77,43 @@ class Commits:
         Raises:
             CommandRefused: the database has just lost its name. Or see `_claim`.
         """
-        await self._keep_changes(command, transaction.database, collection)
+        database = transaction.database
+        if self._database.level >= 2 and self._database.early_checks.has_all_here(database):
+            # The change log makes every write of the database dearer, and documents that are read by id do without it.
+            transaction.before_query = partial(self._keep_changes_if_there, database)
+        elif not self._keeps_changes(database):
+            await in_database(
+                self._database, command, partial(self._follow, command, database, collection), name=database
+            )
         transaction.record = transaction.record or self._database.record_of(transaction.database)
         if transaction.record is None:
             raise overtaken(NotFound("database", transaction.database))
         transaction.limits = limits_at(self._database.level)
         await self._claim(command, transaction)
 
-    async def _keep_changes(self, command: Command, database: str, collection: str) -> None:
-        """Have the database of a new transaction keep its changes: by these the commit tells whether reads still hold.
+    def _keeps_changes(self, database: str) -> bool:
+        home, (followed, until_ns) = self._database.home_of(database), self._followed.get(database, (None, 0))
+        return home is not None and home == followed and until_ns > self._database.now_ns()
+
+    async def _keep_changes_if_there(self, database: str, command: Command, collection: str) -> None:
+        if not self._keeps_changes(database):
+            # The query finds that too.
+            with suppress(NotFound):
+                await self._follow(command, database, collection)
+            if command.request.barriers is not None:
+                # The query must be of a state that has the log.
+                command.request.barriers.clear()
+
+    async def _follow(self, command: Command, database: str, collection: str) -> None:
+        """Have a database keep its changes: by these the commit tells whether queries still hold.
 
         It would begin by itself with the first check, but refuse that one.
         """
-        now_ns, home = self._database.now_ns(), self._database.home_of(database)
-        followed, until_ns = self._followed.get(database, (None, 0))
-        if home is not None and home == followed and until_ns > now_ns:
-            return
-        await in_database(self._database, command, partial(self._follow, command, database, collection), name=database)
-        self._followed[database] = self._database.home_of(database), now_ns + FOLLOWED_MS * NS_PER_MS
-
-    async def _follow(self, command: Command, database: str, collection: str) -> None:
-        long_ago = ((CATALOG_GROUP, Index(0)),)
+        long_ago, until_ns = ((CATALOG_GROUP, Index(0)),), self._database.now_ns() + FOLLOWED_MS * NS_PER_MS
         asked = TransactionCheck(collection, None, checks.unchanged(None, long_ago))
-        try:
+        with suppress(TransactionConflict):
             await self._send(command.step(), database, [asked])
-        except TransactionConflict:
-            return
+        self._followed[database] = self._database.home_of(database), until_ns
 
     async def _claim(self, command: Command, transaction: Transaction) -> None:
         """Make this node the only one that has a transaction, if its driver may begin it on another one too.
