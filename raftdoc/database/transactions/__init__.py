@@ -7,7 +7,7 @@
     reading        reads beside open transactions               shared_reading   one question for many readers
     found          updates of one document that a filter finds  bulks            bulks that belong together
     asked          the checks and writes of a request
-    intents        which open transaction writes a document     early_checks     outdated reads, before the commit
+    intents        which open transaction writes a document     early_checks     what the commit would refuse
 
 What they do at apply is in `statemachine`: `prepare_commands`, `decide_commands` and `locks`.
 """

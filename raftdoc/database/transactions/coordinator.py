@@ -57,7 +57,9 @@ QUICK_STEP_COUNT: Final = 512
 """The number of checks and writes that a busy machine prepares within a second."""
 FIRST_SLOW_COUNT_MAX: Final = 3
 """If the coordinator dies, the locks of a first attempt stay for 8 s at most: less than a request waits by default.
-Those of a transaction with thousands of writes stay twice as long."""
+Those of a transaction that needs level 3 stay for 16 s."""
+HUGE_STEP_COUNT: Final = 32_768
+"""From this number of checks and writes on, an attempt may take twice as long again, and has twice TRANSACTION_MS."""
 WAIT_S_MIN: Final = 0.002
 WAIT_S_MAX: Final = 0.05
 REPEATED_BYTES_MAX: Final = 64 * KIB
@@ -147,11 +149,11 @@ class Coordinator:
             while True:
                 try:
                     # The groups judge by their log time, and this node's clock may be far behind that.
-                    end_ms = max(self._wall_ms(), log_ms) + TRANSACTION_MS
+                    end_ms = max(self._wall_ms(), log_ms) + TRANSACTION_MS * (2 if slow_count > SLOW_COUNT_MAX else 1)
                     id = commands.transaction_id(end_ms, self._random.randbytes(7), slow_count)
                     return await self._attempt(id, work, deadline_ns, is_patient=attempt > 0)
                 except _Lost as lost:
-                    slow_count = min(slow_count + lost.was_slow, SLOW_COUNT_MAX)
+                    slow_count += lost.was_slow and slow_count < SLOW_COUNT_MAX
                     log_ms = max(log_ms, lost.time_ms)
                     is_unsettled |= lost.is_unsettled
                     await self._rest(attempt, deadline_ns, str(lost))
@@ -314,7 +316,7 @@ def _first_slow_count(work: Work) -> int:
     The deadline of a large transaction has no room for several attempts, and its retry begins with the first again.
     """
     if work.step_count > SMALL.write_count + SMALL.check_count:
-        return SLOW_COUNT_MAX
+        return SLOW_COUNT_MAX + (work.step_count >= HUGE_STEP_COUNT)
     return min((work.step_count // QUICK_STEP_COUNT).bit_length(), FIRST_SLOW_COUNT_MAX)
 
 

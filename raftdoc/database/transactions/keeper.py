@@ -122,7 +122,7 @@ class TransactionKeeper:
                 time_ms = clock.wall_ms()
                 if machine.log_time_ms > time_ms + LEFT_AFTER_MS:
                     # An earlier leader's clock was ahead. Now log time stands still, and nothing seems to grow old.
-                    time_ms = machine.log_time_ms + TRANSACTION_MS
+                    time_ms = machine.log_time_ms + 2 * TRANSACTION_MS
                 await settle(self.ask, group, owner.group, machine.transactions, time_ms, deadline_ns)
         self._busy.discard(group)
 
