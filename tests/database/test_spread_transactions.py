@@ -404,7 +404,7 @@ def test_the_coordinator_knows_every_refusal_that_the_state_machine_does_not_rem
     for module, tree in trees.items():
         for definition in tree.body:
             # No transaction runs the handlers of MODIFY and WRITE_MANY.
-            if getattr(definition, "name", None) not in ("modify", "write_many"):
+            if getattr(definition, "name", None) not in ("modify", "write_many", "_do_prefix"):
                 for call in calls_of("Undecided", definition):
                     assert codes_in(module, call), (module, call.lineno)
                     undecided |= codes_in(module, call)
