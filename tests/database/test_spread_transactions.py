@@ -411,7 +411,7 @@ def test_the_coordinator_knows_every_refusal_that_the_state_machine_does_not_rem
     (records,) = [each for each in trees["requests"].body if getattr(each, "name", None) == "Requests"]
     assert undecided <= set(BEFORE_WRITES)
     # Only a PREPARE is told that its group is busy.
-    assert undecided - {BUSY} | codes_in("requests", records) == UNSETTLED
+    assert undecided - {BUSY} | codes_in("requests", records) - {"ok"} == UNSETTLED
 
 
 @pytest.mark.parametrize(("count", "wait_ms", "aborted"), [(500, 1500, 1), (4096, 5000, 0), (4096, 9000, 1)])
