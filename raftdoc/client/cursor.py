@@ -18,6 +18,7 @@ from raftdoc.client.values import DocumentT, encode
 PAGE_DOCUMENTS: Final = 1000
 PAGE_DOCUMENTS_MAX: Final = 10_000
 """The number of documents per request; a node sends fewer if they are large."""
+QUERY_BYTES_PER_DOCUMENT: Final = 4
 QUICK_SHARE: Final = 0.1
 """The next page may be larger if the last one took less than this share of the call's time."""
 
@@ -125,7 +126,7 @@ class AsyncCursor(NamesElsewhere, Generic[DocumentT]):
     async def to_list(self, length: int | None = None) -> list[DocumentT]:
         """Return all documents, or the first `length` of them."""
         if length is None:
-            return [document async for document in self]
+            return [document async for page in self.pages() for document in page]
         check_count("length", length)
         cursor = self._with(limit=_least(length, self._query.limit))
         return [document async for document in cursor] if length else []
@@ -163,7 +164,8 @@ class AsyncCursor(NamesElsewhere, Generic[DocumentT]):
         left = self._query.limit or None
         skip = self._query.skip
         cursor: str | None = None
-        size = PAGE_DOCUMENTS
+        # A node parses and plans the query for each page. For a long list of ids, that would be most of its work.
+        size = min(max(PAGE_DOCUMENTS, len(query) // QUERY_BYTES_PER_DOCUMENT), PAGE_DOCUMENTS_MAX)
         while left is None or left > 0:
             documents, cursor = await self._page(caller, query, min(left or size, size), skip, cursor, left)
             if self._reads_again(len(documents)):

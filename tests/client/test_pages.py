@@ -72,6 +72,17 @@ async def test_a_limit_holds_if_the_caller_changes_the_pages(factor: int) -> Non
     assert ids == [1, 2]
 
 
+@pytest.mark.parametrize(("id_count", "limit"), [(10, 1000), (10_000, 10_000)])
+async def test_a_long_list_of_ids_is_sent_for_few_pages(id_count: int, limit: int) -> None:
+    async def act(request: Received, writer: asyncio.StreamWriter) -> None:
+        writer.write(answer(200, b'{"documents":[],"cursor":null}'))
+
+    server = ScriptedServer(act)
+    async with running(server) as urls, AsyncClient(urls) as client:
+        await client["d"]["c"].find({"_id": {"$in": list(range(id_count))}}).to_list()
+    assert [json.loads(request.body)["limit"] for request in server.received] == [limit]
+
+
 @pytest.mark.parametrize(("limit", "sent"), [(0, None), (5, 5), (10_001, 10_000)])
 async def test_explain_asks_for_no_more_than_a_page_can_have(limit: int, sent: int | None) -> None:
     async def act(request: Received, writer: asyncio.StreamWriter) -> None:
