@@ -30,7 +30,9 @@ from raftdoc.query.reads.answers import FindAnswer, Stats
 from raftdoc.query.reads.paging import NO_LIMIT, Bookmark, Paging, Rest, read_page
 
 RESULTS_MAX: Final = 20_000
-IDLE_S_MAX: Final = 600
+RENEW_S: Final = 30
+"""A reader that still has documents of an earlier page reads on after this long, so that the result stays."""
+IDLE_S_MAX: Final = 600 + RENEW_S
 LINGER_S: Final = 30
 """How long a result stays after its last page, which a retry may ask for again."""
 UNUSED_S: Final = 10
@@ -134,9 +136,17 @@ class Results:
     # The node that keeps --------------------------------------------------------------------------
 
     def keep(self, request: Request, answer: FindAnswer) -> FindAnswer:
-        """Keep the rest of an answer, whose file the caller hands over. Return the answer with a bookmark for it."""
+        """Keep the rest of an answer, whose file the caller hands over. Return the answer with a bookmark for it.
+
+        Raises:
+            OverBudget: the node has too many results, and this is that of a pipeline.
+        """
         if not isinstance(answer.rest, Rest):
             return answer
+        if len(self._kept) >= RESULTS_MAX and answer.after is not None:
+            # A find goes on from its last key.
+            self._queries.close_files([answer.rest.spool.file])
+            return answer._replace(rest=None)
         return answer._replace(rest=self.add(request, answer.rest, answer.stats.index_name))
 
     def add(self, request: Request, rest: Rest, index_name: str | None = None, until_ns: int | None = None) -> Bookmark:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from random import Random
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -143,7 +144,7 @@ async def test_a_pipeline_holds_only_the_documents_that_it_counts() -> None:
             return texts
 
     documents = [b'{"_id":1}', b'{"_id":2}', b'{"_id":3}']
-    sources = Sources(cast(Any, None), cast(Any, Plain()), new_cursors(Clock()))
+    sources = Sources(cast(Any, SimpleNamespace(now_ns=lambda: 0)), cast(Any, Plain()), new_cursors(Clock()))
     batch = await Made(sources, FindAnswer(documents, None, Stats(0, 0, None)), None).fetch(command(), 2)
     assert batch.held_bytes == sum(map(len, documents)) == 9
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
+from itertools import accumulate
 from random import Random
 from typing import Any
 
@@ -24,6 +25,7 @@ from raftdoc.api.server import HttpServer
 from raftdoc.api.settings import HttpSettings
 from raftdoc.database.results import IDLE_S_MAX
 from raftdoc.errors import AccessDenied
+from raftdoc.gateway import cursors
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.ids import NodeId
@@ -222,3 +224,68 @@ async def test_no_node_keeps_a_result_while_an_older_release_runs() -> None:
             Asked.of(parse_aggregate({"pipeline": []}), aggregate_work).paged(Paging(1, 1), database.level).paging
             is None
         )
+
+
+@with_and_without_parts
+async def test_a_page_does_not_fail_for_later_pages_that_nobody_has_asked_for(shop: Shop) -> None:
+    fails_last = {"text": 1, "q": {"$divide": [0, "$k"]}}
+    for body, bytes_max in ((BY_K | {"projection": fails_last}, 1 << 30), (BY_K, 0)):
+        for member in shop.world.members.values():
+            member.spill.bytes_max, member.spill.after_bytes = bytes_max, 1 << 30
+        first = await shop.post("n4", "query", body | {"limit": 5})
+        second = await shop.post("n4", "query", body | {"limit": 5, "cursor": first["cursor"]})
+        assert [each["_id"] for each in second["documents"]] == [each["_id"] for each in SORTED[5:10]]
+    assert (await shop.post("n4", "query", BY_K | {"limit": 5}, Prefer="read-ahead=all"))["code"] == "query_over_budget"
+
+
+async def test_a_find_goes_on_by_its_keys_where_a_node_keeps_no_more_results(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftdoc.database.results.RESULTS_MAX", 0)
+    assert await shop.orders.find().sort("k", -1).to_list() == SORTED
+    await shop.until_no_files()
+
+
+async def test_the_result_of_a_pipeline_stays_as_long_as_a_driver_asks_for_batches(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cursor, databases = await shop.orders.aggregate(PIPELINE, batchSize=2), [*map(shop.world.database, shop.world.ids)]
+    found, now_ns = await cursor.to_list(2), databases[0].now_ns
+    for wait_s in accumulate([20, cursors.IDLE_S_MAX - 1] * 2):
+        for database in databases:
+            for owner, name in ((database, "now_ns"), (database.results, "_now_ns")):
+                monkeypatch.setattr(owner, name, lambda wait_s=wait_s: now_ns() + wait_s * NS_PER_S)
+            database.results._expire()
+        found += await cursor.to_list(2)
+    assert found + await cursor.to_list() == SORTED
+
+
+@pytest.mark.parametrize("stage", ["$out", "$merge"])
+async def test_a_pipeline_that_writes_is_run_again_if_its_result_is_lost_on_the_way(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, stage: str
+) -> None:
+    results = shop.world.database("n4").results
+    page, offsets = results.page, []
+
+    async def page_after_a_restart(request: Any, bookmark: Any, paging: Paging) -> Any:
+        offsets.append(bookmark.offset)
+        if len(offsets) == 3:
+            shop.world.database(bookmark.node).results.close(bookmark)
+        return await page(request, bookmark, paging)
+
+    monkeypatch.setattr(results, "page", page_after_a_restart)
+    await shop.orders.aggregate([*PIPELINE, {"$unset": "_id"}, {stage: "copy"}])
+    assert offsets.count(0) == 2
+    assert await shop.orders.database.copy.count_documents({}) == COUNT
+    await shop.until_no_files()
+
+
+@with_and_without_parts
+async def test_a_kept_page_names_the_state_that_it_is_of(shop: Shop) -> None:
+    url, body = f"{shop.urls['n4']}/v1/dbs/shop/collections/orders/aggregate", {"pipeline": PIPELINE, "limit": 5}
+    async with shop.session.post(url, json=body) as first:
+        cursor = (await first.json())["cursor"]
+    await shop.orders.drop()
+    async with shop.session.post(url, json=body | {"cursor": cursor}) as second:
+        assert (await second.json())["documents"] == SORTED[5:10]
+    assert second.headers["Raftdoc-Index"] == first.headers["Raftdoc-Index"]

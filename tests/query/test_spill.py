@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import closing
+from functools import reduce
 from typing import Any
 
 import orjson
@@ -11,7 +12,7 @@ import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
-from raftdoc.errors import QueryOverBudget, RaftdocError
+from raftdoc.errors import InvalidQuery, QueryOverBudget, RaftdocError
 from raftdoc.limits import MIB, PIPELINE_BYTES_MAX
 from raftdoc.query.aggregate import parse_pipeline
 from raftdoc.query.context import Budget, Context
@@ -149,6 +150,12 @@ def test_one_group_has_a_limit() -> None:
     documents = ({"text": "x" * (PIPELINE_BYTES_MAX // 8)} for _ in range(12))
     with pytest.raises(QueryOverBudget, match=str(PIPELINE_BYTES_MAX)):
         run([{"$group": {"_id": 1, "all": {"$push": "$text"}}}], documents, spilling(MemorySpillStore(after_bytes=MIB)))
+
+
+def test_a_group_refuses_too_deep_an_id_also_when_it_spills() -> None:
+    deep: dict[str, Any] = reduce(lambda inner, _: {"a": inner}, range(505), {})
+    with pytest.raises(InvalidQuery, match="levels"):
+        run([{"$group": {"_id": "$a"}}], [{}, deep], spilling(MemorySpillStore(after_bytes=0)))
 
 
 def test_a_sort_past_the_quota_is_refused_and_its_request_frees_the_files() -> None:

@@ -45,13 +45,18 @@ def decode_continuation(data: bytes) -> Continuation:
     return Continuation(None if position is None else decode_position(position), Bookmark(*bookmark))
 
 
-def rows_ahead(prefer: bytes, limit: int, begin: Continuation) -> int | None:
-    """Return for how many documents to sort, from a page of `limit` on. None: for this page alone.
+def rows_wanted(prefer: bytes, limit: int) -> int | None:
+    """Return how many documents the caller will read, from a page of `limit` on. None: he does not tell.
 
     `prefer` is the header (RFC 7240). Unlike a member of the body, it does no harm at a node of an earlier release.
     """
-    if (told := _READ_AHEAD.search(prefer)) is not None:
-        return NO_LIMIT if told[1] == b"all" else max(limit, int(told[1]))
+    if (told := _READ_AHEAD.search(prefer)) is None:
+        return None
+    return NO_LIMIT if told[1] == b"all" else max(limit, int(told[1]))
+
+
+def rows_expected(limit: int, begin: Continuation) -> int | None:
+    """Return for how many documents to sort if the caller does not tell. None: for this page alone."""
     if begin.after is None:
         return None
     return PAGES_AHEAD * limit if begin.bookmark is None else NO_LIMIT

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, TypeAlias, TypeVar
@@ -23,7 +23,7 @@ from raftdoc.api.protocol.parsing import Parser
 from raftdoc.api.protocol.request_fields import accepted_media
 from raftdoc.api.resources.documents import checked_name
 from raftdoc.api.resources.generated_ids import IdSource, derived_line_id
-from raftdoc.api.resources.page_cursors import Continuation, decode_continuation, rows_ahead
+from raftdoc.api.resources.page_cursors import Continuation, decode_continuation, rows_expected, rows_wanted
 from raftdoc.api.resources.query_parameters import find_body
 from raftdoc.api.resources.transactions import read_pending
 from raftdoc.api.settings import HttpSettings
@@ -33,7 +33,15 @@ from raftdoc.database.cancellation import Cancellation, told_if_cancelled
 from raftdoc.database.outputs.asked import Output, split_output
 from raftdoc.database.results import STREAMED
 from raftdoc.document import DocumentId, encode_json
-from raftdoc.errors import AccessDenied, Fatal, InvalidRequest, RaftdocError, UnknownOption, UpgradeUnfinished
+from raftdoc.errors import (
+    AccessDenied,
+    Fatal,
+    InvalidQuery,
+    InvalidRequest,
+    RaftdocError,
+    UnknownOption,
+    UpgradeUnfinished,
+)
 from raftdoc.limits import BODY_DEPTH_MAX, NS_PER_MS, QUERY_PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.query.plans.position_token import decode_position
 from raftdoc.query.reads import answers, requests
@@ -251,11 +259,15 @@ class Queries:
                 return kept
         if begin.after is not None:
             query = requests.go_on(query, begin.after, limit=limit)
-        paging = None
-        if query.sort is not None:
-            row_count = rows_ahead(call.message.header.fields.get(b"prefer", b""), limit, begin)
-            paging = None if row_count is None else Paging(limit, query.bytes_max, row_count)
-        return await self._run(call, replace(request, query=query), answers.find_work, paging)
+        request = replace(request, query=query)
+        if query.sort is not None and self._backend.level >= KEPT_SINCE:
+            if row_count := rows_wanted(call.message.header.fields.get(b"prefer", b""), limit):
+                return await self._run(call, request, answers.find_work, Paging(limit, query.bytes_max, row_count))
+            if row_count := rows_expected(limit, begin):
+                # Later pages may need room that the node lacks, or fail at a document. Nobody has asked for them.
+                with suppress(InvalidQuery):
+                    return await self._run(call, request, answers.find_work, Paging(limit, query.bytes_max, row_count))
+        return await self._run(call, request, answers.find_work)
 
     async def _lines(
         self, call: Call, request: ReadRequest[Any], query: FindQuery, scope: tuple[str, ...], page: FindAnswer

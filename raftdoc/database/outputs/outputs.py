@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from typing import Final
 
 from raftdoc.access.staging import parse_staged
@@ -21,6 +21,7 @@ from raftdoc.document import DocumentId
 from raftdoc.errors import (
     AccessDenied,
     DuplicateKey,
+    InvalidCursor,
     InvalidRequest,
     NotFound,
     PreconditionFailed,
@@ -30,6 +31,7 @@ from raftdoc.errors import (
 )
 from raftdoc.limits import MIB
 from raftdoc.query.reads.answers import FindAnswer
+from raftdoc.query.spill import Spill
 
 Make = Callable[[], Awaitable[MadeDocuments]]
 RunPipeline = Callable[[], Awaitable[FindAnswer | Sequence[bytes]]]
@@ -96,8 +98,7 @@ class Outputs:
             progress = Progress(self._store, request, output, bytes_max)
             try:
                 with self._store.spilling() as spill:
-                    made = MadeDocuments(self._store, request, output, spill)
-                    return await self._write(progress, request, output, pipeline, made, new_id, bytes_max)
+                    return await self._write(progress, request, output, pipeline, spill, new_id, bytes_max)
             except NotFound as error:
                 named = self._store.record_of(output.database)
                 if error.outcome != "not_applied" or progress.has_begun or bound is None or named is None:
@@ -111,7 +112,7 @@ class Outputs:
         request: Request,
         output: Output,
         pipeline: RunPipeline,
-        made: MadeDocuments,
+        spill: Spill,
         new_id: Callable[[int], DocumentId],
         bytes_max: int,
     ) -> Written:
@@ -119,18 +120,22 @@ class Outputs:
 
         async def make() -> MadeDocuments:
             nonlocal is_reading
-            is_reading = True
-            documents = await pipeline()
-            if self._renamed_at(request) != renamed_at:
-                # Safety: the database may have its name back, but the pipeline has read another one, or none.
-                self._close(documents)
-                raise NotFound("database", output.database)
-            is_reading = False
-            async with aclosing(self._pages(request, documents)) as pages:
-                async for page in pages:
-                    await made.add(page, new_id, bytes_max)
-            await made.put_in_order()
-            return made
+            while True:
+                is_reading = True
+                documents = await pipeline()
+                if self._renamed_at(request) != renamed_at:
+                    # Safety: the database may have its name back, but the pipeline has read another one, or none.
+                    self._close(documents)
+                    raise NotFound("database", output.database)
+                is_reading = False
+                made = MadeDocuments(self._store, request, output, spill)
+                # The node that has the result may be lost. Nothing is written yet, so another one computes it again.
+                with suppress(InvalidCursor):
+                    async with aclosing(self._pages(request, documents)) as pages:
+                        async for page in pages:
+                            await made.add(page, new_id, bytes_max)
+                    await made.put_in_order()
+                    return made
 
         try:
             if output.name == "$merge":

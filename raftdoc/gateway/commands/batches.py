@@ -15,13 +15,14 @@ from typing import Final, NamedTuple
 from raftdoc.access.caller import Caller
 from raftdoc.database.database import Database
 from raftdoc.database.requests import Request
+from raftdoc.database.results import RENEW_S
 from raftdoc.errors import AccessDenied, InvalidCursor, NotFound, RaftdocError
 from raftdoc.gateway.command import Command
 from raftdoc.gateway.converter import Converter
 from raftdoc.gateway.cursors import BATCH_BYTES, FIRST_PAGE, Batch, Cursors
 from raftdoc.gateway.encoding import DocumentArray
 from raftdoc.gateway.failures import CURSOR_NOT_FOUND, QUERY_PLAN_KILLED, CommandRefused
-from raftdoc.limits import KIB, LIST_LIMIT_MAX
+from raftdoc.limits import KIB, LIST_LIMIT_MAX, NS_PER_S
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.answers import FindAnswer
 from raftdoc.query.reads.asked import Asked
@@ -221,6 +222,7 @@ class Made:
         self._first = first
         self._documents = first.documents
         self._next = first.rest
+        self._read_ns = self._database.now_ns()
 
     @property
     def held_bytes(self) -> int:
@@ -230,7 +232,10 @@ class Made:
         if self._reader is not None and not _has_same_rights(command.request.caller, self._reader):
             raise AccessDenied("what you may read has changed: send the query again")
         if len(self._documents) < (size or 1) and self.held_bytes < BATCH_BYTES:
-            await self._fill(command)
+            await self._fill(command, FIRST_PAGE)
+        elif self._database.now_ns() - self._read_ns >= RENEW_S * NS_PER_S:
+            # A driver may take hours for one page, in small batches. The result would expire meanwhile.
+            await self._fill(command, Paging(1, 1))
         stop = byte_count = 0
         end = len(self._documents) if size is None else min(len(self._documents), size)
         while stop < end and byte_count < BATCH_BYTES:
@@ -244,15 +249,15 @@ class Made:
         if self._first.rest is not None:
             self._database.results.close(self._first.rest)
 
-    async def _fill(self, command: Command) -> None:
+    async def _fill(self, command: Command, paging: Paging) -> None:
         if not isinstance(self._next, Bookmark):
             return
         try:
-            page = await self._database.results.page(command.request, self._next, FIRST_PAGE)
+            page = await self._database.results.page(command.request, self._next, paging)
         except InvalidCursor as error:
             raise CommandRefused(error.detail, CURSOR_NOT_FOUND) from None
         self._documents += page.documents
-        self._next = page.rest
+        self._next, self._read_ns = page.rest, self._database.now_ns()
 
 
 def _has_same_rights(caller: Caller | None, earlier: Caller | None) -> bool:

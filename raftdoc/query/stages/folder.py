@@ -173,6 +173,7 @@ class Folder:
         if self._spilled is None:
             self._spilled = ExternalSorter(None, self._pointer, self._context)
         self._count += 1
+        check_extent(id)
         row = _pack_values([self._count, is_partial, id, *values])
         return self._spilled.add(encode_key(id), row, len(row))
 
