@@ -130,6 +130,7 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
                 "peers: the share of a part in a pipeline names the order into which its stages were rewritten",
                 "peers: that share can be a page, whose skipped documents are not sent",
                 "updates: a command does the statements of a driver up to the first that is refused (`Mode.PREFIX`)",
+                "peers: the calls by which a node has the leader hold back the other writes of a busy document",
                 "queries: nodes keep long results, and ask each other for their pages; cursors name such a result",
                 "idempotency: the command PUT_MANY, whose puts share one record",
                 "transactions: they may have 100,000 writes and 200,000 checks, more bytes and more entries of indexes",

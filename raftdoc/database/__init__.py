@@ -19,6 +19,7 @@ The other modules, by subject:
 
 - a request: `requests`, `callers`, `cancellation`, `outcomes`, `pacing`
 - retries: `fingerprints`, `request_fates`
+- busy documents: `hold_calls`
 - queries: `cursors`, `index_uses`, `memory_breaker`, `output_lease`, `results`
 - administration: `backup_schedules`, `change_settings`, `operations`, `renames`, `restores`
 - work in several groups at once: `together`

@@ -29,6 +29,7 @@ from raftdoc.database.feeds.feeds import Feeds, Since, told_to
 from raftdoc.database.feeds.scope import Scope
 from raftdoc.database.files.files import Files
 from raftdoc.database.files.layout import COLLECTIONS as FILE_COLLECTIONS
+from raftdoc.database.hold_calls import HoldCalls
 from raftdoc.database.indexes.indexes import Indexes, IndexStatus, index_of
 from raftdoc.database.members.membership import KINDS, Membership
 from raftdoc.database.members.rebalancing import KIND, Rebalancing
@@ -128,8 +129,7 @@ class Database:
         self._membership = membership
         self._rebalancing = rebalancing
         self._upgrade = upgrade
-        self.access = gate
-        self.accounts = accounts
+        self.access, self.accounts = gate, accounts
         self.backups = backups
         self.diagnostics = diagnostics
         # Deadlines count on the second clock.
@@ -145,7 +145,8 @@ class Database:
         self._queries = Queries(node, self._reads, diagnostics.indexes.uses, breaker, spill)
         self.results = Results(node, road, self._queries, random)
         self.finish_steps, self.aside_if_large = self._queries.finish, self._queries.aside_if_large
-        self._updates = Updates(node, self._writes, self._reads, self._queries, places, self._change_at)
+        holds = HoldCalls(node, directory, road, keeper.begin)
+        self._updates = Updates(holds, self._writes, self._reads, self._queries, places, self._change_at)
         self.patch_document = places.newest(self._updates.patch)
         self._feeds = Feeds(node, directory, self._reads, router, self._queries)
         self.end_feeds = self._feeds.end

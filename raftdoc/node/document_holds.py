@@ -19,22 +19,32 @@ HELD_OPS: Final = frozenset(
 
 
 class DocumentHold:
-    __slots__ = ("_admitted", "_collection", "_keys")
+    __slots__ = ("_admitted", "_collection", "_held", "_keys")
 
     def __init__(self, collection: str, id_keys: Iterable[bytes]) -> None:
         self._collection: bytes = msgpack.packb(collection)
         self._keys: list[bytes] = [msgpack.packb(key) for key in id_keys]
         self._admitted: bytes | None = None
+        self._held: dict[int, bytes] = {}
+        """By their identity: a rival may have sent the same bytes as the holder."""
+
+    def overlaps(self, other: DocumentHold) -> bool:
+        return self._collection == other._collection and any(key in other._keys for key in self._keys)
 
     def admit(self, id_key: bytes, revision: int) -> None:
-        """Let a command pass that expects this revision of a document."""
+        """Let a command pass that expects this revision of a document, unless it is held already."""
         self._admitted = msgpack.packb(id_key) + msgpack.packb(revision)
 
     def holds(self, command: bytes) -> bool:
         """Return whether a command has to wait."""
+        if id(command) in self._held:
+            return True
         if self._collection not in command or not any(key in command for key in self._keys):
             return False
         if self._admitted is not None and self._admitted in command:
             return False
         # The later chunks of an unordered bulk must not pass an earlier one.
-        return op_of(command) in HELD_OPS and unordered_bulk_of(command) is None
+        if op_of(command) not in HELD_OPS or unordered_bulk_of(command) is not None:
+            return False
+        self._held[id(command)] = command
+        return True

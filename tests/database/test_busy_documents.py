@@ -37,6 +37,7 @@ async def change(world: World, on: str, **wanted: Any) -> Changed:
         {"filter": {"_id": "a"}, "update": ADD_BY_PIPELINE},
         {"filter": {"kind": "count"}, "update": ADD_BY_PIPELINE},
         {"filter": {"kind": "count"}, "update": ADD_BY_PIPELINE, "multi": True},
+        {"filter": {"kind": "count"}, "update": ADD_BY_PIPELINE, "multi": True, "atomic": True},
         {"filter": {"kind": "count"}, "update": ADD},
         {"filter": {"kind": "count"}, "update": ADD, "multi": True},
         {"filter": {"kind": "count"}, "update": ADD, "sort": {"kind": 1}},
@@ -54,12 +55,38 @@ async def test_a_change_by_revision_does_not_starve(world: World, wanted: Any) -
         return count
 
     others = asyncio.gather(*map(keep_adding, ["n1", "n2", "n3"] * 2))
-    needs_leader = "multi" in wanted and wanted["update"] is ADD_BY_PIPELINE
-    done.append(await change(world, leader if needs_leader else min({"n1", "n2"} - {leader}), **wanted))
+    done.append(await change(world, min({"n1", "n2"} - {leader}), **wanted))
     counts = await others
     assert max(counts) < 20
     (stored,), _ = await find(world.database(leader), world.request(), "shop", "jobs", {})
     assert stored["n"] == 2 + sum(counts)
+
+
+@pytest.mark.parametrize("rivals", ["by id", "by filter"])
+@pytest.mark.parametrize("multi", [False, True])
+async def test_a_change_over_parts_does_not_starve(rivals: str, multi: bool) -> None:
+    async with World(3) as world:
+        await world.database("n1").create_database(world.request(), "shop", {"parts": 2})
+        await change(world, "n1", filter={"_id": "a", "kind": "count"}, update=ADD, upsert=True)
+        filter = {"_id": "a"} if rivals == "by id" else {"kind": "count"}
+        done: list[Changed] = []
+
+        async def keep_adding(on: str) -> int:
+            count = 0
+            while len(done) < 3 and count < 100:
+                count += (await change(world, on, filter=filter, update=ADD)).modified
+            return count
+
+        async def add_once(on: str) -> None:
+            done.append(await change(world, on, filter={"kind": "count"}, update=ADD_BY_PIPELINE, multi=multi))
+
+        nodes = ["n1", "n2", "n3"]
+        counts, _ = await asyncio.gather(
+            asyncio.gather(*map(keep_adding, nodes * 2)), asyncio.gather(*map(add_once, nodes))
+        )
+        assert max(counts) < 50
+        (stored,), _ = await find(world.database("n1"), world.request(), "shop", "jobs", {})
+        assert stored["n"] == 4 + sum(counts)
 
 
 @pytest.mark.parametrize("sort", [{"due": 1}, None])

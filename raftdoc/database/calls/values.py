@@ -43,6 +43,7 @@ from raftdoc.database.feeds.token import Reached
 from raftdoc.database.indexes.indexes import IndexStatus
 from raftdoc.database.request_fates import Fate
 from raftdoc.database.requests import Cut, OperationInfo, Pin, Pinned, Request
+from raftdoc.database.updates.holds import Ticket
 from raftdoc.database.updates.plan import Wanted
 from raftdoc.database.updates.task import Changed, RefusedUpdate
 from raftdoc.errors import RaftdocError
@@ -290,6 +291,9 @@ DECISIONS: Final[Kind[Sequence[bool | None]]] = Kind("decisions", _same, _same)
 OUTDATED: Final[Kind[bool]] = Kind("outdated", _same, _same)
 INTEND: Final[Kind[bool]] = Kind("intend", _same, _same, is_of_node=True)
 ARE_WRITING: Final[Kind[bool]] = Kind("are_writing", _same, _same, is_of_node=True)
+RESERVE: Final[Kind[Ticket | None]] = Kind("reserve", _same, _same)
+ADMIT: Final[Kind[None]] = Kind("admit", _same, _same)
+RELEASE: Final[Kind[None]] = Kind("release", _same, _same)
 CUT: Final[Kind[Cut]] = Kind(
     "cut", _same, lambda value: Cut(Pin(*value[0]), tuple([Pinned(*place) for place in value[1]]))
 )
@@ -308,7 +312,7 @@ KINDS: Final[dict[str, Kind[Any]]] = {
         RESULT_PAGE, CLOSE_RESULT,
         GET, QUERY, CHANGE, COLLECTIONS, COLLECTION, CREATE_COLLECTION, SET_COLLECTION, INDEXES, CREATE_INDEX, REQUEST,
         OPERATION, FOLLOW, CHANGES, UNSETTLED, SHARES, DECISIONS, DIAGNOSE, CUT, HOLD, PIN, LET_GO, CHECKSUMS,
-        IS_SETTLED, OUTDATED, INTEND, ARE_WRITING,
+        IS_SETTLED, OUTDATED, INTEND, ARE_WRITING, RESERVE, ADMIT, RELEASE,
     )
 }  # fmt: skip
 

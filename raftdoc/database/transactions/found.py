@@ -2,7 +2,8 @@
 
 The document may be in any group, and a repeated request may find another one elsewhere. So the home group decides under
 the request's key which one it was, as for a transaction, and also that there was none. The document is looked for here
-first; if another write has changed it since, nothing is decided, and it is looked for again.
+first; if another write has changed it since, nothing is decided, and it is looked for again. If it is found each time,
+it is reserved.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from raftdoc.database.router import Router
 from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.database.transactions.over_groups import GroupTransactions
 from raftdoc.database.updates.plan import Found, Plan, Wanted
+from raftdoc.database.updates.reservation import Reservation
 from raftdoc.database.updates.rivals import Rivals, name_rivals
 from raftdoc.database.updates.task import FORGOTTEN, Changed, change_of_one
 from raftdoc.database.updates.updates import Updates
@@ -94,6 +96,7 @@ class FoundChanges:
         plan: Plan | None = None
         is_elsewhere = wanted.multi or named_id(wanted.filter) is not None
         attempt = 0
+        reservation = self._updates.reservation(request, database, collection)
         async with AsyncExitStack() as turn:
             while True:
                 if is_elsewhere or len(self._places.all(database, collection)) < 2:
@@ -108,7 +111,7 @@ class FoundChanges:
                     if attempt == 1:
                         await turn.enter_async_context(self._rivals.turn(database, collection, request.deadline_ns))
                     try:
-                        outcome = await self._attempt(request, database, collection, plan)
+                        outcome = await self._attempt(request, database, collection, plan, reservation)
                     except REFUSALS as error:
                         # An earlier attempt may have found another document, or the collection was dropped since then.
                         outcome = await self._transactions.refuse(request, database, error)
@@ -116,6 +119,8 @@ class FoundChanges:
                         if attempt:
                             name_rivals(error)
                         raise
+                    finally:
+                        reservation.release()
                     if outcome.code not in MISSED:
                         told = as_told(request, database, collection, outcome)
                         return await _changed(self._queries, told, collection, plan)
@@ -150,11 +155,13 @@ class FoundChanges:
                     error.outcome = "unknown"
             raise
 
-    async def _attempt(self, request: Request, database: str, collection: str, plan: Plan) -> Outcome:
+    async def _attempt(
+        self, request: Request, database: str, collection: str, plan: Plan, reservation: Reservation
+    ) -> Outcome:
         """Return the outcome for the document that matches now. With a code of MISSED, nothing is decided."""
         wanted, commit = plan.wanted, partial(self._transactions.commit, request, database, [])
         wanted.check_not_refused()
-        found = await self._find(request, database, collection, plan)
+        found = await self._find(request, database, collection, plan, reservation)
         if found is None and not wanted.upsert:
             if request.idempotency is None:
                 return Outcome(OK, data={"results": ()})
@@ -171,12 +178,15 @@ class FoundChanges:
             # refusal under the key if another write was quicker to change the document, or to take a unique value.
             return Outcome(PreconditionFailed.code)
         write = TransactionWrite(collection, BulkItem(id, step, None, len(after)))
+        await reservation.admit([step])
         outcome = await commit([write], bytes_max=wanted.bytes_max, answer=remembered, undecided=MISSED)
         if not outcome.is_ok or outcome.replayed:
             return outcome
         return outcome._replace(data={**outcome.data, "answer": answer})
 
-    async def _find(self, request: Request, database: str, collection: str, plan: Plan) -> Found | None:
+    async def _find(
+        self, request: Request, database: str, collection: str, plan: Plan, reservation: Reservation
+    ) -> Found | None:
         """Return the first document that matches, with its revision."""
         query = {"filter": plan.wanted.filter, "sort": plan.wanted.sort, "limit": 1}
         body = {name: value for name, value in query.items() if value is not None}
@@ -192,6 +202,7 @@ class FoundChanges:
                     return None
                 queried = answer.documents[0]
                 id = await self._queries.aside_if_large(len(queried), _id_of, queried)
+                await reservation.take_if_busy(self._places.locator(database, collection)(id), id_key(id))
                 stored = await self._road.do(calls.GET, reading, database, collection, id)
                 # The query may have found what is due only since the plan was made.
                 plan.renew(self._reads.wall_ms())
@@ -201,6 +212,7 @@ class FoundChanges:
                     )
                     if found is not None:
                         return found
+                reservation.release()
                 await self._rest(request, attempt)
                 attempt += 1
         except NotFound as error:

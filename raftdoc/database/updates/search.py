@@ -20,6 +20,7 @@ from raftdoc.database.requests import Request
 from raftdoc.database.updates.plan import STEP_EFFORT_MAX, Found, Plan
 from raftdoc.document import DocumentId, id_key
 from raftdoc.errors import DeadlineExceeded, NotFound, PreconditionFailed, RaftdocError, Unavailable
+from raftdoc.ids import GroupId
 from raftdoc.limits import KIB
 from raftdoc.node.replica import Replica
 from raftdoc.query.context import Context
@@ -271,6 +272,10 @@ class Search:
                 error.outcome = "unknown"
             raise
         return bool(self._reads.has_outcome_here(self._request, self._database, key))
+
+    async def group(self) -> GroupId:
+        """Return the group that has the documents."""
+        return (await self._reads.find(self._request, self._database)).group
 
     def recorded(self, key: Idempotency) -> Outcome | None:
         """Return the outcome of an earlier attempt at a command, if this node has it."""

@@ -150,8 +150,6 @@ class UpdateTask:
         self.is_overtaken = False
         """It tries again, because another write has changed what it found."""
         self._has_turn = self._has_lost_guard = False
-        self._tried_key: bytes | None = None
-        """The document that it has last tried to change in its turn."""
 
     # One document ---------------------------------------------------------------------------------
 
@@ -222,9 +220,9 @@ class UpdateTask:
     async def _modify_found(self, step: Step) -> Changed | None:
         """Do the step for a document that was found; return None if its guard does not match any more."""
         subject = self._database, self._collection, step[1]
-        self._reservation.admit([step])
         self._rivals.writing.add(subject)
         try:
+            await self._reservation.admit([step])
             return await self._modify(step, aim=Aim.FOUND)
         except NotFound as error:
             if error.what != "document" or error.replayed:
@@ -235,12 +233,7 @@ class UpdateTask:
             self._rivals.writing.discard(subject)
 
     async def _reserve_if_busy(self, key: bytes) -> None:
-        """Reserve a document that is still the first, although another write has changed it."""
-        if key == self._tried_key:
-            await self._reservation.take([key])
-        else:
-            self._reservation.release()
-        self._tried_key = key
+        await self._reservation.take_if_busy(await self._search.group(), key)
 
     async def _make_first(self, step: Step, id_: DocumentId) -> Changed | None:
         """Create the document of an upsert whose filter matched nothing; return None if another write has created
@@ -388,7 +381,7 @@ class UpdateTask:
                 await turn.enter_async_context(self._shares.turn(self._database, self._collection, deadline_ns))
             if left:
                 if self.is_overtaken and not is_guarded:
-                    await self._reservation.take(left)
+                    await self._reservation.take(await self._search.group(), left)
                 found, unread = await self._search.again(left, CHUNK_RESULT_BYTES)
                 after, is_last = before.after, before.is_last
             else:
@@ -422,7 +415,7 @@ class UpdateTask:
     async def _send_chunk(
         self, steps: list[Step], resume: Resume, key: Idempotency | None, refused: list[RefusedUpdate]
     ) -> tuple[Resume, list[bytes]]:
-        self._reservation.admit(steps)
+        await self._reservation.admit(steps)
         outcome = await self._write(self._chunk_command(steps, resume, key, Mode.UNORDERED))
         reached = self._take_in(outcome, refused)
         # A retry that searched and sent each chunk again would use up its time before it got to new ones.
@@ -611,9 +604,14 @@ class UpdateTask:
 
     async def change_atomically(self) -> Changed:
         """Change all documents that match with one command, or none."""
+        steps: list[Step] = []
+        busy: list[bytes] = []
         while True:
             new_id: DocumentId | None = None
+            revisions = {step[1]: step[2] for step in steps}
             try:
+                if busy:
+                    await self._reservation.take(await self._search.group(), busy)
                 steps = await self._all_steps()
                 if not steps and self._plan.wanted.upsert:
                     step, new_id = await self._search.upsert_step()
@@ -624,6 +622,9 @@ class UpdateTask:
             except RaftdocError as error:
                 await self._check_decided(error)
                 steps = []
+            changed = [step[1] for step in steps if revisions.get(step[1], step[2]) != step[2]]
+            busy = [*dict.fromkeys(changed + busy)]
+            await self._reservation.admit(steps)
             resume = Resume(None, True, (), None if new_id is None else encode_json(new_id))
             command = self._chunk_command(steps, resume, self._request.idempotency, Mode.ATOMIC)
             try:
@@ -639,6 +640,7 @@ class UpdateTask:
                 return self._count(outcome)
             # Another write came between: nothing was done, and nothing is decided.
             self.is_overtaken = True
+            self._reservation.release()
             self._search.restart()
 
     async def _all_steps(self) -> list[Step]:

@@ -24,7 +24,7 @@ from raftdoc.database.requests import Request
 from raftdoc.database.updates import statement_batch
 from raftdoc.database.updates.long_changes import LongChanges, Modification
 from raftdoc.database.updates.plan import Plan, Wanted
-from raftdoc.database.updates.reservation import Reservation
+from raftdoc.database.updates.reservation import Leaders, Reservation
 from raftdoc.database.updates.rivals import BEHIND_PARTS, Rivals, name_rivals
 from raftdoc.database.updates.search import Search
 from raftdoc.database.updates.task import CHUNK_BYTES, Changed, UpdateTask, change_of_one
@@ -32,7 +32,6 @@ from raftdoc.database.writes.writes import Writes
 from raftdoc.document import DocumentId, JsonValue, id_key
 from raftdoc.errors import Cancelled, DeadlineExceeded, NotFound, PreconditionFailed, RaftdocError, Unavailable
 from raftdoc.ids import GroupId, NodeId
-from raftdoc.node.node import Node
 from raftdoc.query.filters.named import named_id
 from raftdoc.query.plans.brevity import is_long as is_long_request
 from raftdoc.statemachine import commands, update_steps
@@ -41,6 +40,8 @@ from raftdoc.statemachine.update_steps import PREFIX_LEVEL, Aim, Answer, ChangeK
 
 SPEC_PARTS_MAX: Final = 500
 """Of the filter and the update of a request that is parsed on the loop: some 3 ms."""
+LONG_LEVEL: Final = 3
+"""Below this level, the leader may run a release that refuses long filters and updates."""
 
 ChangeAt: TypeAlias = Callable[[NodeId, GroupId, Request, str, str, Wanted], Awaitable[Changed | None]]
 """Has a node do a change in a group; None: it cannot be asked."""
@@ -48,9 +49,9 @@ ChangeAt: TypeAlias = Callable[[NodeId, GroupId, Request, str, str, Wanted], Awa
 
 class Updates:
     def __init__(
-        self, node: Node, writes: Writes, reads: Reads, queries: Queries, places: Places, change_at: ChangeAt
+        self, leaders: Leaders, writes: Writes, reads: Reads, queries: Queries, places: Places, change_at: ChangeAt
     ) -> None:
-        self._node = node
+        self._leaders = leaders
         self._places = places
         self._writes = writes
         self._change_at = change_at
@@ -96,7 +97,7 @@ class Updates:
             if changed is not None:
                 return changed
             wanted = replace(wanted, following=())
-        reservation = Reservation(self._node, self._reads, request, database, collection)
+        reservation = self.reservation(request, database, collection)
         search = Search(self._queries, self._reads, request, database, collection, plan, placed_by)
         task = UpdateTask(
             self._writes,
@@ -124,6 +125,10 @@ class Updates:
             raise
         finally:
             reservation.release()
+
+    def reservation(self, request: Request, database: str, collection: str) -> Reservation:
+        """Return the reservation of an update, which holds nothing yet."""
+        return Reservation(self._leaders, request, database, collection)
 
     async def _change_together(self, request: Request, database: str, collection: str, first: Plan) -> Changed | None:
         """Do a statement and some of those that follow it by one command. None: the statement has to be done alone."""
@@ -170,6 +175,8 @@ class Updates:
         leader = replica.core.leader
         if request.is_sent_on or replica.is_leader or leader is None:
             return None
+        if self._writes.level < LONG_LEVEL and _is_long(wanted):
+            return None
         # The answer must not name the state that was read here: it comes from the leader.
         request.indexes = request.oldest = ()
         return await self._change_at(leader, replica.group, request, database, collection, wanted)
@@ -182,14 +189,17 @@ class Updates:
         """
         wanted = _permitted(request, database, collection, wanted)
         now_ms, seed = self._moment(request)
-        is_long = is_long_request(
-            [wanted.filter, wanted.update, wanted.array_filters, wanted.projection], SPEC_PARTS_MAX
-        )
-        return await self._queries.aside(Plan, wanted, now_ms, seed) if is_long else Plan(wanted, now_ms, seed)
+        if _is_long(wanted):
+            return await self._queries.aside(Plan, wanted, now_ms, seed)
+        return Plan(wanted, now_ms, seed)
 
     def _moment(self, request: Request) -> tuple[int, int]:
         """Return the time and the seed for a plan of a request."""
         return request.now_ms or self._reads.wall_ms(), self._reads.now_ns()
+
+
+def _is_long(wanted: Wanted) -> bool:
+    return is_long_request([wanted.filter, wanted.update, wanted.array_filters, wanted.projection], SPEC_PARTS_MAX)
 
 
 def _permitted(request: Request, database: str, collection: str, wanted: Wanted) -> Wanted:
