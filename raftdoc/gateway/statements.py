@@ -21,7 +21,7 @@ from raftdoc.database.updates.plan import Plan, Wanted
 from raftdoc.database.updates.task import Changed
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import encode_json, id_text
-from raftdoc.errors import DuplicateKey, NotFound, RaftdocError
+from raftdoc.errors import AccessDenied, DuplicateKey, LoginRequired, NotFound, RaftdocError
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
 from raftdoc.gateway.command import Command, shown_bson
 from raftdoc.gateway.databases import in_database
@@ -29,7 +29,7 @@ from raftdoc.gateway.failures import CommandRefused, describe_write, is_for_all
 from raftdoc.gateway.framing import Body
 from raftdoc.gateway.held_writes import HeldWrites
 from raftdoc.gateway.hints import Hints, UnusableIndex, check_has_all, order_of
-from raftdoc.gateway.retries import ends_command, keyed_request
+from raftdoc.gateway.retries import ends_command, key_of, keyed_request
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions import Transactions
 from raftdoc.gateway.values import json_of
@@ -70,6 +70,10 @@ class Statement(NamedTuple):
     wanted: Wanted
     item: BulkItem | None
     """What does all of it at apply; None: it needs a search, or goes by itself."""
+
+
+class NoDatabase(Changed):
+    """The result of a statement whose database is missing."""
 
 
 Want: TypeAlias = Callable[[Body, int], Wanted]
@@ -171,8 +175,11 @@ class Statements:
         while len(results) < len(statements) and not (is_ordered and results and error_in(results[-1]) is not None):
             start = len(results)
             offered = _batch(statements[start : start + 1 + offer_max])[1:] if may_batch and start >= next_offer else ()
-            done = await self._run_one(command, collection, statements[start], offered)
+            done = await self._run_one(command, collection, statements[start], offered, is_ordered=is_ordered)
             results += done
+            if _is_undecided(command, done[0]) and not (is_ordered and error_in(done[0]) is not None):
+                # Safety: another attempt may do those behind it under this one's key. So they share its result.
+                results += done[:1] * (len(_batch(statements[start:])) - len(done))
             if offered:
                 # What is offered and not done was worked out in vain, so offers follow what has been taken.
                 offer_max = min(STEPS_MAX - 1, 2 * len(done))
@@ -186,6 +193,8 @@ class Statements:
         collection: str,
         statement: Statement | RaftdocError,
         offered: tuple[Wanted, ...],
+        *,
+        is_ordered: bool,
     ) -> list[Result]:
         """Return what became of a statement, and of those behind it that were done with it."""
         if isinstance(statement, RaftdocError):
@@ -193,7 +202,7 @@ class Statements:
         if statement.position and not statement.position % STATEMENTS_PER_TURN:
             await asyncio.sleep(0)
         command.request.check_wanted()
-        wanted = replace(statement.wanted, following=offered) if offered else statement.wanted
+        wanted = replace(statement.wanted, following=offered, is_ordered=is_ordered) if offered else statement.wanted
         try:
             request = keyed_request(command, statement.asked, statement.position)
             changed = await self.change(command, collection, wanted, request, statement.asked.get("hint"))
@@ -254,7 +263,7 @@ class Statements:
         except NotFound as error:
             if error.what not in ("database", "collection") or wanted.upsert or error.changed_before:
                 raise
-            return Changed()
+            return NoDatabase() if error.what == "database" else Changed()
 
 
 def _read(given: Sequence[Any], want: Want, first: int, now_ms: int | None) -> list[Statement | RaftdocError]:
@@ -294,6 +303,19 @@ def _batch(statements: Sequence[Statement | RaftdocError]) -> tuple[Wanted, ...]
             break
         batch.append(each.wanted)
     return tuple(batch)
+
+
+def _is_undecided(command: Command, result: Result) -> bool:
+    """Return whether a statement has ended without a record under its key, so that a retry may still do it."""
+    if isinstance(result, NoDatabase):
+        # An upsert behind it must not be told that nothing matches.
+        is_unrecorded = not command.makes_database
+    elif isinstance(result, AccessDenied):
+        # Apply refuses single documents for the filter of a grant, and records that.
+        is_unrecorded = command.request.caller is None or not command.request.caller.rights.has_filters
+    else:
+        is_unrecorded = isinstance(result, LoginRequired)
+    return is_unrecorded and key_of(command) is not None and not command.is_in_transaction
 
 
 def _makes(statements: Sequence[Statement | RaftdocError]) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from itertools import chain
 from random import Random
 from typing import Any
@@ -12,6 +13,10 @@ from bson import Binary, Int64
 from pymongo import UpdateOne
 from world import World
 
+from raftdoc.database.updates import statement_batch
+from raftdoc.database.updates.plan import Plan, Wanted
+from raftdoc.document import id_key
+from raftdoc.errors import AccessDenied, LoginRequired, NotFound
 from raftdoc.gateway import statements
 from raftdoc.gateway.server import GatewayServer
 
@@ -87,3 +92,44 @@ async def test_a_retry_that_makes_other_batches_does_nothing_twice(
     assert told(answers[0]) == told(answers[1])
     assert sorted([each["n"] async for each in orders.find()]) == [1, 1, *[2] * 13]
     await wire.close()
+
+
+@pytest.mark.parametrize("error", [NotFound("database", "shop"), AccessDenied("no right"), LoginRequired("no login")])
+@pytest.mark.parametrize("attempt", [0, 1], ids=["in the first attempt", "in the retry"])
+async def test_a_statement_that_ends_before_the_log_lets_no_other_be_done_twice(
+    world: World, gateway: GatewayServer, orders: Any, monkeypatch: pytest.MonkeyPatch, error: Exception, attempt: int
+) -> None:
+    await orders.insert_many([{"_id": id, "code": id, "n": 0} for id in range(3)])
+    database = world.database("n1")
+    change = database.change_documents
+
+    def fail_once(*_: Any) -> None:
+        monkeypatch.setattr(database, "change_documents", change)
+        raise error
+
+    updates = [{"q": {"code": code}, "u": {"$inc": {"n": 1}}} for code in range(3)]
+    wire = await Wire.open(gateway.port)
+    for number in range(2):
+        if number == attempt:
+            monkeypatch.setattr(database, "change_documents", fail_once)
+        await wire.command("shop", update="orders", updates=updates, ordered=False, **KEYED)
+    await wire.close()
+    assert await orders.distinct("n") == [1]
+
+
+def test_an_ordered_statement_finds_nothing_only_after_the_writes_before_it_are_done() -> None:
+    """Else it could miss a document whose writer has seen that these were not done yet."""
+    change = partial(Wanted, update={"$inc": {"n": 1}}, is_ordered=True)
+    documents = {id_key(id): b'{"_id":%d,"code":%d}' % (id, id) for id in (1, 2)}
+    plans = [Plan(change(filter={"code": code}), 0) for code in (0, 1, 2, 3, 1)]
+    decided = [*statement_batch.decide_each(plans, documents)]
+    assert [each.step is not None for each in decided] == [False, True, True]
+
+
+async def test_a_document_with_several_entries_in_an_index_is_changed_once(orders: Any) -> None:
+    await orders.create_index("tags")
+    await orders.create_index("code")
+    await orders.insert_many([{"_id": id, "code": id, "tags": [id, id + 1, id + 2]} for id in range(300)])
+    for filter in ({"tags": {"$in": [2, 3]}}, {"$or": [{"tags": {"$gt": 1, "$lt": 4}}, {"code": {"$lt": 4}}]}):
+        assert (await orders.update_many(filter, {"$inc": {"n": 1}})).modified_count == 4
+    assert await orders.distinct("n") == [2]

@@ -191,9 +191,10 @@ def _encode_wanted(arguments: Sequence[Any]) -> Plain:
 
 def _members_of(wanted: Wanted) -> Plain:
     members = {field.name: getattr(wanted, field.name) for field in fields(wanted)}
-    # Nodes below level 3 do not know this member.
-    if following := members.pop("following"):
-        members["following"] = [_members_of(each) for each in following]
+    # Nodes below level 3 do not know these members.
+    following, is_ordered = members.pop("following"), members.pop("is_ordered")
+    if following:
+        members |= {"following": [_members_of(each) for each in following], "is_ordered": is_ordered}
     return members
 
 

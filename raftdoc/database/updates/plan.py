@@ -82,6 +82,8 @@ class Wanted:
     following: tuple[Wanted, ...] = ()
     """For one document: the caller's next statements, each also for one, without an answer. Some of them may be done
     with this one (`statement_batch`). Only from level 3 on."""
+    is_ordered: bool = False
+    """Each of `following` has to take effect after the statements before it."""
 
     def check_not_refused(self) -> None:
         if self.refusal is not None:

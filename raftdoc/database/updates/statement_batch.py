@@ -12,7 +12,7 @@ done. So every attempt goes on at the same statement, whether it has sent the fi
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Generator, Hashable, Iterable, Sequence
+from collections.abc import Callable, Generator, Hashable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -124,14 +124,28 @@ def decide(
     with suppress(InvalidRequest):
         stored = (yield from _find(plans, reader, context)) if len(plans) > 1 else None
         if stored is not None:
-            documents, byte_count, id_bytes = _Documents(stored), 0, 0
-            for plan in plans:
-                decided.append(one := _decide_one(plan, documents))
-                byte_count, id_bytes = byte_count + one.byte_count, id_bytes + len(one.upserted)
-                if byte_count >= WRITTEN_BYTES_MAX or id_bytes >= ID_BYTES_MAX:
-                    break
+            for one in decide_each(plans, stored):
+                decided.append(one)
                 yield None
     yield decided
+
+
+def decide_each(plans: Sequence[Plan], stored: dict[bytes, bytes]) -> Iterator[Decided]:
+    """Yield what the first statements do. `stored` is the JSON of all documents that they match, by id key.
+
+    Raises:
+        InvalidRequest: the next one is refused.
+    """
+    documents, byte_count, id_bytes = _Documents(stored), 0, 0
+    for plan in plans:
+        one = _decide_one(plan, documents)
+        # Safety: apply cannot check that nothing matches. That is known only of the time before the earlier writes.
+        if one.step is None and byte_count and plans[0].wanted.is_ordered:
+            return
+        yield one
+        byte_count, id_bytes = byte_count + one.byte_count, id_bytes + len(one.upserted)
+        if byte_count >= WRITTEN_BYTES_MAX or id_bytes >= ID_BYTES_MAX:
+            return
 
 
 def _find(
