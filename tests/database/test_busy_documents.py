@@ -14,7 +14,10 @@ from world import World
 from raftdoc.database.store import find
 from raftdoc.database.updates.plan import Wanted
 from raftdoc.database.updates.task import Changed
-from raftdoc.statemachine.update_steps import Answer
+from raftdoc.document import id_key
+from raftdoc.node.document_holds import DocumentHold
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.update_steps import Answer, Mode, delete
 
 ADD = {"$inc": {"n": 1}}
 ADD_BY_PIPELINE = [{"$set": {"n": {"$add": ["$n", 1]}}}]
@@ -107,3 +110,12 @@ async def test_workers_take_each_job_once_and_by_turns(world: World, sort: Any) 
     taken = await asyncio.gather(*[work() for _ in range(8)])
     assert sorted([job for jobs in taken for job in jobs]) == list(range(48))
     assert min(map(len, taken)) >= 4
+
+
+def test_a_hold_keeps_out_a_rival_that_expects_the_same_revision() -> None:
+    key = id_key("a")
+    rival, own = [commands.write_many("jobs", [delete(key, expected=7)], mode=Mode.ATOMIC) for _ in range(2)]
+    hold = DocumentHold("jobs", [key])
+    assert hold.holds(rival)
+    hold.admit(key, 7)
+    assert (hold.holds(rival), hold.holds(own)) == (True, False)
