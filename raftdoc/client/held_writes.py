@@ -31,7 +31,7 @@ class HeldWrites:
         self._created: list[bytes] = []
         """The documents that a write may create, or replace as a whole."""
         self._whole: list[tuple[bytes, Body]] = []
-        """Those that a write has brought as a whole."""
+        """The same, each with the fields that it has before any update."""
         self._whole_by_path: dict[str, tuple[int, dict[bytes, list[bytes]]]] = {}
         """By path: how many of these were looked at, and the documents by the keys of their values."""
         self._updated: dict[str, dict[str, dict[bytes, set[bytes]]]] = {}
@@ -45,8 +45,9 @@ class HeldWrites:
         self.needs_stored |= kind != "insert"
         if kind in ("insert", "replace") or members.get("upsert"):
             self._created.append(key)
-        if kind in ("insert", "replace"):
-            self._whole.append((key, members if kind == "insert" else members["document"]))
+            # Every such write brings the id, and a filter may ask for a member of that.
+            fields = members if kind == "insert" else members.get("document", {})
+            self._whole.append((key, {**fields, "_id": members.get("_id")}))
         paths: list[tuple[str, bytes]] | None = []
         if kind == "update":
             self._new_updates.append(members["_id"])

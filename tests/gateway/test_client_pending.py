@@ -68,6 +68,20 @@ async def test_each_read_answers_as_it_would_without_a_transaction(shop: AsyncDa
     await shop.transaction(compare)
 
 
+async def test_a_query_by_a_part_of_the_id_sees_every_kind_of_new_document(shop: AsyncDatabase) -> None:
+    ids = [{"city": "Ulm", "number": number} for number in range(3)]
+
+    async def build(txn: AsyncTransaction) -> Any:
+        houses = txn["houses"]
+        houses.insert_one({"_id": {"city": "Bonn", "number": 0}})
+        houses.insert_one({"_id": ids[0]})
+        houses.put(ids[1], {"floors": 2})
+        houses.update_one({"_id": ids[2]}, {"$set": {"floors": 3}}, upsert=True)
+        return await houses.distinct("_id", {"_id.city": "Ulm"})
+
+    assert await shop.transaction(build) == ids
+
+
 async def test_rounds_of_a_query_and_a_write_do_not_repeat_the_earlier_writes(
     shop: AsyncDatabase, counts: list[int]
 ) -> None:
