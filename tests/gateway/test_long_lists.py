@@ -103,3 +103,22 @@ async def test_a_transaction_with_a_long_update_overwrites_no_other_write(orders
             await session.commit_transaction()
     assert refused.value.has_error_label("TransientTransactionError")
     assert await orders.distinct("n") == [10]
+
+
+@pytest.mark.parametrize("count", [FILTER_VALUES_MAX, FILTER_VALUES_MAX + 1])
+async def test_a_transaction_can_check_a_list_of_ids_that_are_all_in_one_part(
+    world: World, client: Any, count: int
+) -> None:
+    await world.database("n1").create_database(world.request(), "shop", {"parts": 3})
+    await world.database("n1").create_collection(world.request(), "shop", "orders", {"near": "/"})
+    orders, listed = client.shop.orders, {"_id": {"$in": [f"ada/{number}" for number in range(count)]}}
+    async with client.start_session() as session:
+        async with await session.start_transaction():
+            assert await orders.count_documents(listed, session=session) == 0
+            await orders.insert_one({"_id": "ada/0"}, session=session)
+        await session.start_transaction()
+        assert await orders.count_documents(listed, session=session) == 1
+        await orders.insert_one({"_id": "bob/0"}, session=session)
+        await orders.insert_one({"_id": "ada/1"})
+        with pytest.raises(OperationFailure, match="WriteConflict"):
+            await session.commit_transaction()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from raftdoc.limits import FILTER_VALUES_MAX
 from raftdoc.query.filters.ast import All, And, Compare, In, Node
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.plans.bounds import conjunction_of
@@ -50,5 +51,8 @@ def _naming_ids(node: Node) -> Iterator[Node]:
         case And() | All():
             for child in node.children:
                 yield from _naming_ids(child)
+        case In() if len(node.values) > FILTER_VALUES_MAX:
+            # A check has no room for this list, and goes to every part. Each must have answered the query.
+            pass
         case In(path) | Compare(path, "$eq") if path == ID_PATH:
             yield node
