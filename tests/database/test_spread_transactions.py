@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import inspect
 import time
 from collections.abc import Coroutine, Sequence
 from importlib import import_module
@@ -49,6 +50,11 @@ def test_transactions_over_groups_are_atomic_serializable_and_done_once(seed) ->
 @pytest.mark.parametrize("fault", sampled(FAULTS, every=3), ids=lambda fault: fault.name)
 def test_each_rule_is_needed(fault: Fault) -> None:
     assert first_found(fault, (fault.seed, *SEEDS_OF_A_FAULT)) is not None
+
+
+@pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.name)
+def test_text_of_the_fault_is_there_exactly_once(fault: Fault) -> None:
+    assert inspect.getsource(import_module(fault.piece.module)).count(fault.piece.old) == 1
 
 
 async def test_a_node_whose_clock_is_slow_commits_by_the_time_of_the_groups() -> None:

@@ -202,8 +202,8 @@ NODES = (
     Fault(
         "a check of what a filter finds that sees no phantoms",
         "raftdoc.statemachine.changes_since",
-        "_parsed(change.old, change.document)",
-        "_parsed(change.old)",
+        "documents = parsed(change.old, change.document)",
+        "documents = parsed(change.old)",
     ),
     Fault(
         "a check of what a filter finds, from the commit on",
@@ -277,8 +277,8 @@ NODES = (
     Fault(
         "a part that answers a query as of an earlier state",
         "raftdoc.database.parts.queries",
-        "            own.part, own.cut = group, request.cut\n",
-        '            own.part, own.cut, own.consistency = group, request.cut, "stale"\n',
+        "own = Request(request.deadline_ns, request.consistency, ",
+        'own = Request(request.deadline_ns, "stale", ',
         test="database/test_parts.py::test_a_query_waits_for_a_part_that_lags_on_its_node",
     ),
     Fault(
