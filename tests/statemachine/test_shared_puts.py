@@ -78,6 +78,19 @@ def test_a_command_that_has_done_nothing_keeps_a_late_copy_from_doing_something(
     assert (done(runner.one(command)), runner.machine.collection("c").document_count) == ([], 0)
 
 
+def test_a_grant_judges_each_put_by_itself() -> None:
+    runner = Runner()
+    runner.one(alone(key_of(9), "c", 7))
+    puts = [(key_of(0), "a", 7), (key_of(1), "b", 1), (key_of(2), "c", 1)]
+    assert done(runner.one(commands.guarded(together(*puts), lambda _: b'{"n":1}'))) == [1]
+    again = [runner.one(commands.guarded(alone(*put), lambda _: b'{"n":1}')) for put in puts]
+    assert [(each.code, each.replayed) for each in again] == [
+        ("access_denied", False),
+        ("ok", True),
+        ("access_denied", False),
+    ]
+
+
 def test_the_change_log_tells_each_put_as_a_write_of_its_own() -> None:
     runner = Runner()
     runner.run(commands.create_collection("c"), commands.set_changes(ChangesAction.KEEP))

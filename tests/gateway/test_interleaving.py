@@ -1,0 +1,135 @@
+"""Transactions of drivers that run at once read and write what plain commands do in the order of the commits.
+
+A seed makes the transactions, the writes of another client, and the order of all their steps. A twin database gets the
+steps of each transaction at its commit, as plain commands. For a longer search, widen `SEEDS`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from dataclasses import dataclass, field
+from inspect import isawaitable
+from itertools import compress
+from random import Random
+from typing import Any
+
+import pytest
+from pymongo.errors import OperationFailure
+from world import World
+
+from raftdoc.gateway import pending, write_conflicts
+from raftdoc.statemachine import filter_index
+
+from .test_pending import some_call
+from .test_serial_order import IDS, NAMES, Step, do, some_other_write, some_read, some_write
+
+SEEDS = range(18)
+USERS = "users"
+"""Has a unique index."""
+
+
+@dataclass
+class Program:
+    session: Any
+    steps: list[Step]
+    seen: list[Any] = field(default_factory=list)
+
+
+def some_step(random: Random, *, is_of_users: bool) -> Step:
+    """The steps of a seed keep to few documents, so that they meet."""
+    if not is_of_users:
+        return some_read(random) if random.random() < 0.5 else some_write(random, searches=True)
+    id, n = {"_id": random.randrange(3, 7)}, {"n": random.randrange(3)}
+    calls = [some_call(random), ("find_one", [id]), ("count_documents", [n]), ("update_one", [id, {"$set": n}])]
+    return Step(USERS, *random.choice(calls), {})
+
+
+def some_plain_write(random: Random, *, is_of_users: bool) -> Step:
+    step = some_step(random, is_of_users=True) if is_of_users else some_other_write(random)
+    return step._replace(options={"dropTarget": True}) if step.method == "rename" else step
+
+
+async def fill(databases: list[Any], random: Random) -> None:
+    contents = {name: [{"_id": id, "qty": random.randrange(1, 4)} for id in IDS[:-1]] for name in NAMES}
+    contents[USERS] = [{"_id": number, "u": number, "n": number % 3} for number in range(5)]
+    for database in databases:
+        for name, documents in contents.items():
+            await database[name].delete_many({})
+            await database[name].insert_many(documents)
+
+
+async def is_committed(program: Program) -> bool:
+    with suppress(OperationFailure):
+        await program.session.commit_transaction()
+        return True
+    return False
+
+
+async def revision_of_mark(world: World, program: Program) -> int:
+    (mark,) = program.steps[0].arguments
+    found = world.database("n1").get_document(world.request(), "shop", "marks", mark["_id"])
+    return int((await found if isawaitable(found) else found).revision)
+
+
+async def judge(world: World, client: Any, seed: int, *, commits_at_once: bool) -> int:
+    """Compare the two databases for one seed. Return how many transactions were committed."""
+    random, shop, twin = Random(seed), client.shop, client.twin
+    is_of_users = seed % 3 > 0
+    await fill([shop, twin], random)
+    running, ready, count = list[Program](), list[Program](), 0
+
+    for number in range(3):
+        # The revision of this document tells the order of the commits.
+        mark = Step("marks", "insert_one", [{"_id": f"{seed}-{number}"}], {})
+        running.append(
+            Program(
+                client.start_session(),
+                [mark, *[some_step(random, is_of_users=is_of_users) for _ in range(random.randint(2, 6))]],
+            )
+        )
+        await running[-1].session.start_transaction()
+    while running:
+        program = random.choice(running)
+        if random.random() < 0.1:
+            write = some_plain_write(random, is_of_users=is_of_users)
+            for database in (shop, twin):
+                with suppress(OperationFailure):
+                    await do(database, write, session=None)
+        try:
+            program.seen.append(await do(shop, program.steps[len(program.seen)], session=program.session))
+        except OperationFailure:
+            running.remove(program)
+            await program.session.end_session()
+        if len(program.seen) == len(program.steps):
+            running.remove(program)
+            ready.append(program)
+        if ready and (not running or not commits_at_once or random.random() < 0.3):
+            outcomes = await asyncio.gather(*map(is_committed, ready))
+            committed = {await revision_of_mark(world, each): each for each in compress(ready, outcomes)}
+            for _, each in sorted(committed.items()):
+                assert each.seen == [await do(twin, step, session=None) for step in each.steps], (seed, each.steps)
+            for each in ready:
+                await each.session.end_session()
+            ready, count = [], count + len(committed)
+    for name in (*NAMES, USERS, "marks"):
+        stored = [await database[name].find(sort=[("_id", 1)]).to_list() for database in (shop, twin)]
+        assert stored[0] == stored[1], (seed, name)
+    return count
+
+
+@pytest.mark.parametrize("parts", [1, 3])
+async def test_committed_transactions_did_what_plain_commands_do_in_their_order(
+    world: World, client: Any, monkeypatch: pytest.MonkeyPatch, parts: int
+) -> None:
+    # The short cuts for large transactions are taken from the first step on.
+    monkeypatch.setattr(pending, "FEW", 0)
+    monkeypatch.setattr(filter_index, "HASHED_MIN", 1)
+    monkeypatch.setattr(write_conflicts, "BACKOFF_S_MAX", 0)
+    for name in ("shop", "twin"):
+        await world.database("n1").create_database(world.request(), name, {"parts": parts})
+        await world.database("n1").create_collection(world.request(), name, USERS, {"whole": True} if parts > 1 else {})
+        await client[name][USERS].create_index("u", unique=True)
+    # The revisions of different parts have no order.
+    counts = [await judge(world, client, seed, commits_at_once=parts == 1) for seed in SEEDS]
+    assert sum(counts) > len(counts)
