@@ -12,12 +12,14 @@ from hypothesis import strategies as st
 from raftdoc.errors import QueryOverBudget
 from raftdoc.query.context import Context
 from raftdoc.query.plans import costs
+from raftdoc.query.plans.counters import Counters
 from raftdoc.query.reads import by_index
 from raftdoc.query.reads.asked import KINDS
 from raftdoc.query.stages import join_source, stage
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.reader import DatabaseReader
 from tests.conformance.database import NOW, Database
+from tests.conformance.parts import PartedDatabase
 
 from . import some
 
@@ -153,3 +155,41 @@ def test_a_join_finds_the_same_with_an_index(
             patch.setattr(DatabaseReader, "finder", lambda *_: None)
             assert by_indexes == answer(plain, pipeline)[0], pipeline
             patch.undo()
+
+
+@pytest.mark.parametrize("index", [{"fields": {"tenant": 1, "k": 1}}, {"fields": {"k": 1}, "partial": {"tenant": 0}}])
+def test_a_join_stops_scanning_for_each_document_if_the_index_of_its_field_is_of_no_use(
+    monkeypatch: pytest.MonkeyPatch, index: Body
+) -> None:
+    database = Database()
+    database.add_index("others", index)
+    database.insert("others", [{"_id": n, "k": n, "tenant": n % 2} for n in range(100)])
+    database.insert("c", [{"_id": n, "k": n} for n in range(50, 100)])
+    runs: list[Counters] = []
+
+    def noted(**options: Any) -> Counters:
+        runs.append(Counters(**options))
+        return runs[-1]
+
+    monkeypatch.setattr("raftdoc.query.reads.head.Counters", noted)
+    found, _ = answer(database, [join("k", pipeline=[{"$limit": 1}])])
+    assert [[other["k"] for other in each["found"]] for each in found] == [[n] for n in range(50, 100)]
+    assert sum(each.documents_examined for each in runs) < 600
+
+
+@pytest.mark.parametrize("has_index", [False, True])
+def test_parts_do_not_send_a_large_collection_to_a_join_that_needs_little_of_it(
+    monkeypatch: pytest.MonkeyPatch, has_index: bool
+) -> None:
+    # Without an index, the parts scan for each batch. With one, they are asked for many batches.
+    sizes = {"spread.joined.SMALL_COLLECTION": 200 if has_index else 10, "spread.joined._InParts.values_max": 2}
+    sizes |= {"spread.joined.SMALL_COLLECTION_BYTES": 100_000, "spread.joined.TABLE_BYTES_MAX": 100_000}
+    for name, size in sizes.items():
+        monkeypatch.setattr(f"raftdoc.query.{name}", size)
+    database = PartedDatabase(2)
+    database.add_index("others", BY_K if has_index else {"fields": {"other": 1}})
+    database.insert("others", [{"_id": n, "k": n, "text": "x" * 2000} for n in range(150)])
+    database.insert("c", [{"_id": n, "k": n} for n in range(40)])
+    found, _ = answer(database, [join("k")])
+    assert [[other["k"] for other in each["found"]] for each in found] == [[n] for n in range(40)]
+    assert database.sent_bytes < 50 * 2000

@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Final
 
 from raftdoc.document.path import Path
 from raftdoc.query.context import Context, Equality
 from raftdoc.query.filters.ast import In
 from raftdoc.query.plans.execute import Rows
-from raftdoc.query.plans.orders import ID_PATH, fields_of
+from raftdoc.query.plans.orders import ID_FIELDS, ID_PATH, fields_of
+from raftdoc.query.plans.plan import Plan
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.head import EVERYTHING, Head, HeadRun, head_of
 from raftdoc.query.reads.selection import Selection
 from raftdoc.query.stages.join_source import TABLE_BYTES_MAX
 from raftdoc.query.stages.stage import Items, Runnable
+
+SCAN_SHARE: Final = 16
+"""A run counts as a scan if it examines one in this many documents of the collection."""
 
 _ALL: Final = head_of(())
 _ANY_PLAN: Final = Selection(filter=EVERYTHING)
@@ -25,6 +30,8 @@ class ByIndex:
     def __init__(self, reader: DocumentReader) -> None:
         self._reader = reader
         self._examined = 0
+        self._scanned: Counter[frozenset[Path]] = Counter()
+        """What scans have examined, by the paths that gave their ranges."""
         self._last: tuple[Runnable, Head] | None = None
         """A pipeline that runs for each document is taken apart once."""
 
@@ -34,7 +41,9 @@ class ByIndex:
         return self._examined >= 2 * reader.document_count and reader.document_bytes <= TABLE_BYTES_MAX
 
     def cost_of_run(self, path: Path) -> int | None:
-        # Other conditions of a pipeline may give the fields of an index before the path.
+        # Other conditions of a pipeline may give the fields of an index before the path. Only its runs show that.
+        if sum([count for ranged, count in self._scanned.items() if path not in ranged]) > self._reader.document_count:
+            return None
         paths = [field.path for index in self._reader.indexes for field in fields_of(index)]
         return 0 if path == ID_PATH or path in paths else None
 
@@ -67,3 +76,13 @@ class ByIndex:
             budget.joined_count += row is not None
             yield None if row is None else row.decoded()
         self._examined += run.counters.documents_examined
+        examined = max(run.counters.documents_examined, run.counters.keys_examined)
+        if examined * SCAN_SHARE >= self._reader.document_count:
+            self._scanned[_ranged_paths(run.plan)] += examined
+
+
+def _ranged_paths(plan: Plan) -> frozenset[Path]:
+    if plan.branches:
+        return frozenset().union(*map(_ranged_paths, plan.branches))
+    fields = ID_FIELDS if plan.index is None else fields_of(plan.index)
+    return frozenset([field.path for field in fields[: plan.bounded_count] if plan.is_bounded])

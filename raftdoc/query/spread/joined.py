@@ -15,7 +15,7 @@ import orjson
 from raftdoc.document.path import MISSING, Path
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery
-from raftdoc.limits import INTEGER_MAX, MIB
+from raftdoc.limits import INTEGER_MAX, KIB, MIB
 from raftdoc.query.context import Context, Equality
 from raftdoc.query.expressions.expression import evaluate, parse_expression
 from raftdoc.query.expressions.scope import Reading
@@ -26,6 +26,7 @@ from raftdoc.query.spec_size import SHORT, fits
 from raftdoc.query.spread.rows import check_memory, merged, rows_of
 from raftdoc.query.spread.share import Needed, ShareAnswer, total
 from raftdoc.query.stages.facet import Facet
+from raftdoc.query.stages.join_source import TABLE_BYTES_MAX
 from raftdoc.query.stages.join_table import with_any
 from raftdoc.query.stages.joins import Lookup, UnionWith
 from raftdoc.query.stages.plain import Match
@@ -42,7 +43,12 @@ COST_OF_REQUEST: Final = 100
 REQUESTS_BEFORE_WHOLE: Final = 16
 SMALL_COLLECTION: Final = 1000
 """After REQUESTS_BEFORE_WHOLE requests, a collection of up to this many documents is read once for all later ones."""
+SMALL_COLLECTION_BYTES: Final = 4 * MIB
+"""Its size at most, as the documents that were sent so far suggest."""
+DOCUMENT_BYTES_GUESS: Final = KIB
 
+_ALL: Final[JsonValue] = {"$match": {}}
+_COUNT: Final[JsonValue] = {"$count": "n"}
 _SORT_AND_LIMIT: Final[JsonValue] = [{} for _ in range(SORT_FIELDS_MAX + 4)]
 """As large as the stages that may follow the `$match` of a request."""
 _BINDING: Final = frozenset({"$let", "$map", "$filter", "$reduce"})
@@ -62,7 +68,7 @@ class Joins:
             yield self._requests.pop()
 
     def documents(self, collection: str) -> Items:
-        return self.finder(collection).documents([{"$match": {}}])
+        return self.finder(collection).documents([_ALL])
 
     def finder(self, collection: str) -> _InParts:
         if collection not in self._finders:
@@ -82,10 +88,15 @@ class _InParts:
         self._last: tuple[bytes, Sequence[ShareAnswer]] = b"", ()
         """The last request, and its answers."""
         self._whole: Sequence[ShareAnswer] | None = None
+        self._document_count: int | None = None
+        """It is asked for when the parts have scanned twice."""
+        self._sent_count, self._sent_bytes = 1, DOCUMENT_BYTES_GUESS
 
     @property
     def prefers_whole(self) -> bool:
-        return self._whole is not None or self._scan_count > 1
+        # The parts would send all of a large collection before the table is seen to overflow.
+        count = self._document_count
+        return self._whole is not None or (count is not None and count < self._count_in(TABLE_BYTES_MAX))
 
     def cost_of_run(self, path: Path) -> int | None:
         return None if self._scan_count else COST_OF_REQUEST
@@ -115,11 +126,23 @@ class _InParts:
         """Yield what the parts make of their documents by some stages, or else all documents."""
         self._request_count += 1
         if self._request_count == REQUESTS_BEFORE_WHOLE:
-            first = yield from self._answers([{"$match": {}}, {"$limit": SMALL_COLLECTION}])
-            self._whole = first if sum([each.rest[0] for each in first]) < SMALL_COLLECTION else None
+            count_max = min(SMALL_COLLECTION, self._count_in(SMALL_COLLECTION_BYTES))
+            # For a count behind a limit, the parts send rows without content.
+            first = yield from self._answers([_ALL, {"$limit": count_max}, _COUNT])
+            if sum([each.rest[0] for each in first]) < count_max:
+                self._whole = yield from self._answers([_ALL])
         answers = self._whole if self._whole is not None else (yield from self._answers(stages))
+        if self._scan_count > 1 and self._document_count is None:
+            counts = yield from self._answers([_ALL, _COUNT])
+            self._document_count = sum([row[1] for each in counts for row in rows_of(each)])
         for row in merged(map(rows_of, answers)):
+            if row is not None:
+                self._sent_count, self._sent_bytes = self._sent_count + 1, self._sent_bytes + len(row[1])
             yield None if row is None else orjson.loads(row[1])
+
+    def _count_in(self, byte_count: int) -> int:
+        """Return about how many documents have a size together, and at least one."""
+        return 1 + byte_count * self._sent_count // self._sent_bytes
 
     def _answers(self, stages: list[JsonValue]) -> Generator[None, None, Sequence[ShareAnswer]]:
         asked = encode_result(stages)

@@ -81,7 +81,7 @@ class Needed(NamedTuple):
 
     collection: str
     stages: list[JsonValue]
-    """A `$match`, and perhaps a `$sort` and a `$limit`."""
+    """A `$match`, and perhaps a `$sort`, a `$limit` and a `$count`."""
     take: Callable[[Sequence[ShareAnswer]], None]
     """Call this with what the parts send for `split.share_of_join`. A collection that does not exist is empty."""
 

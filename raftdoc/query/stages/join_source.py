@@ -220,6 +220,9 @@ class _ByEquality:
                 continue
             if not self._size:
                 self._begin()
+            elif self._matches_max == 0:
+                # The runs so far may have shown that no index serves them.
+                self._choose()
             self._batch.append(each)
             if self._whole is None and self._finder is not None and len(self._batch) < self._size:
                 value_count, byte_count = (
@@ -235,7 +238,11 @@ class _ByEquality:
     def _begin(self) -> None:
         """Choose the way. The other collection is not touched before the first document."""
         join = self._join
-        finder = self._finder = None if join.own is not None else _finder_of(join.collection, self._context)
+        self._finder = None if join.own is not None else _finder_of(join.collection, self._context)
+        self._choose()
+
+    def _choose(self) -> None:
+        join, finder = self._join, self._finder
         cost = None if finder is None else finder.cost_of_run(self._path)
         if join.pipeline is not None and (join.correlation is not None or join.pipeline.row_count is not None):
             self._matches_max = cost
