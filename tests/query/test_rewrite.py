@@ -157,6 +157,7 @@ def test_a_planned_pipeline_gives_what_the_written_one_gives(monkeypatch: pytest
     "pipeline",
     [
         [{"$match": {"a": {"$ne": 0}}}, {"$match": {"$expr": {"$divide": [1, "$a"]}}}],
+        [{"$sort": {"list": -1}}, {"$match": {"$expr": {"$divide": [1, "$a"]}}}, {"$limit": 2}],
         [{"$unwind": "$list"}, {"$match": {"$expr": {"$divide": [1, "$a"]}}}],
         [
             {"$sort": {"_id": -1}},

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from raftdoc.document.tagged import tag_of
+
 _UNKNOWN: Final = frozenset({"$rand", "$getField", "$meta"})
 """Operators that draw by chance, or read the document without a field path."""
 _DOCUMENT: Final = frozenset({"$$ROOT", "$$CURRENT"})
+_TAKE_ANY: Final = frozenset({"$and", "$or", "$not", "$eq", "$ne", "$gt", "$gte", "$lt", "$lte", "$ifNull", "$type"})
+"""Operators that have a result for all operands."""
 
 
 def fields_read(spec: Any) -> set[str] | None:
@@ -31,6 +35,15 @@ def fields_read(spec: Any) -> set[str] | None:
             if not first.startswith("$$"):
                 names.add(first[1:])
     return names
+
+
+def only_compares(spec: Any) -> bool:
+    """Return whether a valid expression has only operators that take any value, so that it raises no error."""
+    if isinstance(spec, list):
+        return all(map(only_compares, spec))
+    if not isinstance(spec, dict) or "$literal" in spec or tag_of(spec) is not None:
+        return True
+    return spec.keys() <= _TAKE_ANY and only_compares([*spec.values()])
 
 
 def is_field_path(spec: Any) -> bool:

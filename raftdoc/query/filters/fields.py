@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from raftdoc.query.expressions.fields_read import fields_read
+from raftdoc.query.expressions.fields_read import fields_read, only_compares
 from raftdoc.query.filters.ast import Always, And, ExprMatch, Node, Nor, Not, Or, SchemaMatch
 
 
@@ -15,6 +15,15 @@ def flattened(node: Node) -> Iterator[Node]:
             yield from flattened(child)
     elif not isinstance(node, Always) or not node.result:
         yield node
+
+
+def may_fail(node: Node) -> bool:
+    """Return whether an expression in a filter may refuse the values of a document."""
+    if isinstance(node, And | Or | Nor):
+        return any(map(may_fail, node.children))
+    if isinstance(node, Not):
+        return may_fail(node.child)
+    return isinstance(node, ExprMatch) and not only_compares(node.spec)
 
 
 def fields_of_filter(root: Node) -> frozenset[str] | None:

@@ -14,7 +14,7 @@ from typing import Final
 
 from raftdoc.limits import INTEGER_MAX
 from raftdoc.query.filters.ast import ExprMatch, Node
-from raftdoc.query.filters.fields import fields_of_filter, flattened
+from raftdoc.query.filters.fields import fields_of_filter, flattened, may_fail
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.stages.fields import Replace, Set
 from raftdoc.query.stages.joins import Lookup
@@ -44,7 +44,11 @@ def best_order(stages: Sequence[Stage], *, projects_first: bool = False) -> list
         if 0 < place < MOVED_MAX:
             # Without a limit, it may be cheaper to sort what a projection leaves.
             is_whole_sort = isinstance(stage, SortStage) and needed(stages[place + 1 :]) is None
+            # Behind a sort, a limit keeps a filter from the later documents. Before the sort, it would see all.
+            stays_sorted = isinstance(stage, Match) and _is_limited(stages[place:]) and may_fail(stage.filter.root)
             while at and _may_pass(stage, stages[order[at - 1]], projects_first=projects_first or is_whole_sort):
+                if stays_sorted and isinstance(stages[order[at - 1]], SortStage):
+                    break
                 at -= 1
             # Filters that meet stay in their written order.
             while at < len(order) and isinstance(stages[order[at]], Match):
@@ -109,6 +113,10 @@ def implied_conditions(stages: Sequence[Stage]) -> Iterator[Node]:
                         yield node
         elif not _keeps(stage, frozenset()):
             return
+
+
+def _is_limited(stages: Sequence[Stage]) -> bool:
+    return any(isinstance(stage, Limit) for stage in stages)
 
 
 def _has_expression(node: Node) -> bool:
