@@ -22,6 +22,7 @@ from tests.conformance.parts import PartedDatabase
 Body = dict[str, Any]
 COUNT = 3000
 INDEXES = [{"user": 1, "at": -1}, {"state": 1, "at": -1}, {"at": 1}, {"mail": 1}, {"tags": 1, "at": 1}]
+INDEXES += [{"items.sku": 1, "items.at": 1}, {"rank": 1, "_id": 1}]
 NEWEST = [{"$sort": {"at": -1}}, {"$limit": 5}]
 USERS = {"$match": {"_id": {"$lt": 4}}}
 JOIN = {"$lookup": {"from": "c", "localField": "user", "foreignField": "_id", "as": "j"}}
@@ -50,6 +51,13 @@ CASES: dict[str, tuple[tuple[str, Body], int, int]] = {
     "$or of 300 branches": (find({"$or": [{"user": n, "at": n} for n in range(300)]}, limit=500), 300, 300),
     "$in with a sort": (find({"state": {"$in": [0, 2]}}, {"at": -1}), 6, 30),
     "an element with a sort": (find({"tags": "all"}, {"at": -1}), 6, 15),
+    "the rarest of $all": (find({"items.sku": {"$all": [0, "s77"]}}), 1, 1),
+    "$elemMatch of two members": (find({"items": {"$elemMatch": {"sku": 0, "at": {"$gte": COUNT - 2}}}}), 2, 2),
+    "a page among equal values": (
+        find({"$or": [{"rank": {"$gt": 0}}, {"rank": 0, "_id": {"$gt": 900}}]}, {"rank": 1, "_id": 1}),
+        6,
+        30,
+    ),
     "ids that descend": (find({"state": 1}, {"at": -1, "_id": -1}), 6, 15),
     "a long skip in a pipeline": (pipeline(NEWEST[0], {"$skip": 2500}, NEWEST[1], JOIN), 10, 2520),
     "a long skip": (find({}, {"at": -1}, skip=2500), 6, 2520),
@@ -89,7 +97,7 @@ CASES: dict[str, tuple[tuple[str, Body], int, int]] = {
 def orders() -> list[Body]:
     return [
         {"_id": n, "user": n % 300, "state": n % 3 if n < COUNT - 3 else 7, "at": n, "mail": f"m{n}"}
-        | {"tags": ["all", f"t{n % 3}"]}
+        | {"tags": ["all", f"t{n % 3}"], "items": [{"sku": 0, "at": n}, {"sku": f"s{n}"}], "rank": n // 1000}
         for n in range(COUNT)
     ]
 

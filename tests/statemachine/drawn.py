@@ -83,3 +83,30 @@ class Drawn:
         if self.random.random() < 0.4:
             sort.setdefault(self.random.choice(["_id", "_id", *NAMES]), self.random.choice([1, -1]))
         return sort or None
+
+
+class Elements(Drawn):
+    """Arrays of objects, with several conditions on their members."""
+
+    def _document(self, number: int) -> Body:
+        return {"d": [self._element() for _ in range(self.random.randrange(4))]}
+
+    def _element(self) -> Any:
+        e, f = self.value(), self.value()
+        return self.random.choice(
+            [{"e": e, "f": f}] * 4 + [{"e": e}, {"f": f}, {}, {"e": [e, f], "f": f}, e, [{"e": e}]]
+        )
+
+    def indexes(self) -> list[Body]:
+        kinds = [{}, {"sparse": True}, {"partial": {"d.e": {"$type": self.random.choice(["number", "string", "int"])}}}]
+        shapes = [{"d.e": 1}, {"d.e": 1, "d.f": -1}, {"d.f": -1, "d.e": 1}]
+        return [{"name": f"i{n}", "fields": fields, **self.random.choice(kinds)} for n, fields in enumerate(shapes)]
+
+    def filter(self, depth: int = 2) -> Body:
+        return {"$and": [self._conjunct() for _ in range(self.random.randint(1, 3))]}
+
+    def _conjunct(self) -> Body:
+        name = self.random.choice(["d.e", "d.f"])
+        bound = {"d": {"$elemMatch": {"e": self.condition(), "f": self.condition()}}}
+        others = [{name: self.condition()}, {name: None}, {name: {"$all": self.some_values()}}]
+        return self.random.choice([bound, bound, *others])

@@ -16,7 +16,7 @@ from raftdoc.document.path import MISSING, values_at
 from raftdoc.query.context import Context
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.plans.counters import Counters
-from raftdoc.query.plans.execute import Skip
+from raftdoc.query.plans.execute import Skip, run_plan
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.planner import candidates
 from raftdoc.query.plans.position_token import Position
@@ -29,8 +29,8 @@ from raftdoc.query.reads.selection import Plans, Selection
 from raftdoc.query.sort import parse_sort
 from tests.long import examples
 
-from .drawn import NAMES, Drawn
-from .test_plans import collection, in_order, key_of, plans, stored
+from .drawn import NAMES, Drawn, Elements
+from .test_plans import collection, in_order, key_of, page, plans, stored
 
 
 @pytest.fixture(autouse=True)
@@ -110,3 +110,33 @@ def test_every_plan_gives_what_the_plain_evaluation_gives() -> None:
             check_order(drawn, reader, query, sort, met)
             check_totals(reader, filter, drawn.random.choice(NAMES))
     assert met.keys() == {"union", "sorted union", "merge", "keys", "covered", "read", "turn", "sort"}
+
+
+def test_every_plan_finds_what_several_conditions_find_in_one_array() -> None:
+    for seed in range(examples(40)):
+        drawn = Elements(seed)
+        reader = collection(drawn.documents(20), drawn.indexes())
+        for _ in range(12):
+            filter = drawn.filter()
+            print(seed, filter)  # noqa: T201 - shown if the test fails
+            check_order(drawn, reader, FindQuery(filter=parse_filter(filter), limit=3), None, Counter())
+            check_totals(reader, filter, "d.e")
+
+
+@pytest.mark.parametrize("filter", [{"a": 1, "$or": [{"b": 1}, {"b": 3}]}, {"a": 1, "b": {"$all": [1, 3]}}])
+def test_a_cursor_of_an_index_goes_on_in_the_ranges_that_it_began_in(filter: Any) -> None:
+    documents = [{"a": 1, "b": b} for b in ([0, 1, 3], [1, 3], [1, 2, 3], [1], [1], [0, 3])]
+    reader = collection(documents, [{"name": "i", "fields": {"a": 1, "b": 1}}])
+    query = FindQuery(filter=parse_filter(filter), limit=100, hint="i")
+    (plan,) = candidates(wanted_of(query)._replace(uses_branches=False, is_ordered=False), reader)
+    rows = [row for row in run_plan(plan, reader, query.filter.bind(None), Counters()) if row is not None]
+    rest = page(replace(query, after=rows[0].position), reader).documents
+    assert sorted(rest) == sorted([row.text() for row in rows[1:]])
+
+
+@pytest.mark.parametrize(
+    ("alias", "value", "is_used"), [("string", "x", True), ("string", 1, False), ("int", 1, False)]
+)
+def test_an_equality_implies_the_type_of_a_partial_index(alias: str, value: Any, is_used: bool) -> None:
+    reader = collection([{"a": value}], [{"name": "i", "fields": {"a": 1}, "partial": {"a": {"$type": alias}}}])
+    assert ("i" in plans(reader, {"a": value})) == is_used

@@ -2,8 +2,10 @@
 
 Rules that make a plan correct, not only fast:
 1. If any document had an array on a field's path, only one condition gives its bounds, because another element may
-   match the next condition. For the same reason, two fields below the same array are never bounded together.
-2. A sparse or partial index is used only if the filter implies that the index has all matching documents.
+   match the next condition. For the same reason, two fields below the same array are never bounded together,
+   unless one `$elemMatch` binds both to one element.
+2. A sparse or partial index is used only if the filter implies that the index has all matching documents. A sparse one
+   may still lack the entry of an element without the field, so null gives no bounds below an array.
 3. A field with arrays never stands in for the document: it neither filters keys nor covers a query.
 """
 
@@ -16,12 +18,21 @@ from math import prod
 from typing import Final, NamedTuple
 
 from raftdoc.document.path import Path, is_index
-from raftdoc.query.filters.ast import And, Node
+from raftdoc.query.filters.ast import And, ElemMatch, Node
 from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition
 from raftdoc.query.plans.bounds import Condition, Conjunction, width
 from raftdoc.query.plans.conjuncts import Conjunct, Conjuncts, conditions_of
 from raftdoc.query.plans.implication import Implication
-from raftdoc.query.plans.intervals import EVERYTHING, Intervals, KeyRange, are_points, intersection, ranges_of
+from raftdoc.query.plans.intervals import (
+    EVERYTHING,
+    NULL,
+    Intervals,
+    KeyRange,
+    are_points,
+    contains,
+    intersection,
+    ranges_of,
+)
 from raftdoc.query.plans.key_filter import KeyFilter, can_decide
 from raftdoc.query.plans.orders import ID_FIELDS, ID_PATH, Field, Order, fields_of, order_of, with_id
 from raftdoc.query.plans.plan import Plan, SortKind
@@ -33,6 +44,8 @@ RUNS_MAX: Final = 4096
 """The maximal number of ranges that are merged for an order."""
 CONDITIONS_MAX: Final = 16
 """The maximal number of conditions on one path whose intervals are intersected."""
+CHOICES_MAX: Final = 4
+"""The maximal number of equalities on one array that each get a plan. Only estimates tell which one is the rarest."""
 
 _ALL_KEYS: Final[Sequence[KeyRange]] = ((b"", None),)
 
@@ -44,20 +57,24 @@ class _Bounds(NamedTuple):
     are_points: bool
     decided: list[Condition]
     """The conditions that hold for every entry in the intervals."""
+    element: ElemMatch | None
+    """See `Condition`."""
 
 
 class Ways:
     """The plans for a request, or for one branch of its `$or`."""
 
-    def __init__(self, wanted: Wanted, conjuncts: Conjuncts) -> None:
+    def __init__(self, wanted: Wanted, conjuncts: Conjuncts, choice: int = 0) -> None:
+        """`choice`: of the conditions on an array, this many narrower ones are passed over."""
         self._wanted = wanted
+        self._choice = choice
         self._conjuncts = conjuncts
         self._keys = with_id(() if wanted.sort is None else wanted.sort.fields)
         self._by_path: dict[Path, list[Condition]] = {}
         for condition in conditions_of(conjuncts):
             self._by_path.setdefault(condition.path, []).append(condition)
-        self._known_bounds: dict[tuple[Path, bool], _Bounds | None] = {}
-        self._known_ranges: dict[Field, list[tuple[bytes, bytes]]] = {}
+        self._known_bounds: dict[tuple[Path, bool, bool, int], _Bounds | None] = {}
+        self._known_ranges: dict[tuple[int, bool], list[tuple[bytes, bytes]]] = {}
         """Many indexes may have the same field."""
         self._implication: Implication | None = None
         """Made when the first sparse or partial index is examined."""
@@ -66,10 +83,23 @@ class Ways:
         """Return the plan by ids and those of each index that can answer and is of use; with a hint, only its plans."""
         hint = self._wanted.hint
         plans = [self.by_id()] if hint in (None, ID_INDEX_NAME) else []
+        others: dict[int, Ways] = {}
         for index in indexes:
             if hint in (None, index.name):
                 plans += self.by_index(index)
+                for choice in range(1, self._choice_count(index)):
+                    if choice not in others:
+                        others[choice] = Ways(self._wanted, self._conjuncts, choice)
+                    plans += others[choice].by_index(index)
         return plans
+
+    def _choice_count(self, index: IndexDefinition) -> int:
+        """Return the number of equalities that may give the bounds of an index's first field with arrays."""
+        if not index.is_multikey or not self._wanted.uses_branches:
+            return 1
+        path = next(field.path for field in fields_of(index) if field.is_multikey)
+        conditions = self._by_path.get(path, [])[:CONDITIONS_MAX]
+        return min(CHOICES_MAX, sum([len(each.intervals) == 1 and are_points(each.intervals) for each in conditions]))
 
     def by_id(self) -> Plan:
         """Return the plan that reads the documents in the order of their ids."""
@@ -101,7 +131,7 @@ class Ways:
             return []
         if not self._has_all(index):
             return []
-        bounds = self._ranged(fields)
+        bounds = self._ranged(fields, is_sparse=index.sparse)
         decided = [condition for each in bounds for condition in each.decided]
         is_exact = not self._undecided(decided)
         key_filter, needs_predicate = (None, False) if is_exact else self._key_filter(fields, len(bounds), decided)
@@ -148,13 +178,16 @@ class Ways:
 
     # Ranges ---------------------------------------------------------------------------------------
 
-    def _ranged(self, fields: tuple[Field, ...]) -> list[_Bounds]:
+    def _ranged(self, fields: tuple[Field, ...], *, is_sparse: bool) -> list[_Bounds]:
         """Return the bounds of the first fields that make the ranges: points, and then one that may be wider."""
         found: list[_Bounds] = []
-        arrays: set[str] = set()
+        arrays: dict[str, ElemMatch | None] = {}
         count = 1
         for field in fields:
-            bounds = None if field.is_multikey and field.path[0] in arrays else self._bounds(field)
+            element = arrays.get(field.path[0]) if field.is_multikey and self._wanted.uses_branches else None
+            if field.is_multikey and field.path[0] in arrays and element is None:
+                break
+            bounds = self._bounds(field, element, is_sparse=is_sparse)
             if bounds is None:
                 break
             length = len(bounds.intervals)
@@ -163,24 +196,31 @@ class Ways:
             count *= length
             found.append(bounds)
             if field.is_multikey:
-                arrays.add(field.path[0])
+                arrays[field.path[0]] = bounds.element
             if not bounds.are_points:
                 break
         return found
 
-    def _bounds(self, field: Field) -> _Bounds | None:
-        """Return the bounds for the values of a field. None: it can have any."""
+    def _bounds(self, field: Field, element: ElemMatch | None = None, *, is_sparse: bool = False) -> _Bounds | None:
+        """Return the bounds for the values of a field, or for those in one element. None: it can have any."""
         if field.path not in self._by_path:
             return None
-        key = field.path, field.is_multikey
+        lacks_nulls = is_sparse and field.is_multikey and len(field.path) > 1
+        key = field.path, field.is_multikey, lacks_nulls, id(element)
         if key not in self._known_bounds:
-            self._known_bounds[key] = _bounds_of(self._by_path[field.path], is_multikey=field.is_multikey)
+            conditions = self._by_path[field.path]
+            if element is not None:
+                conditions = [each for each in conditions if each.element is element]
+            if lacks_nulls:
+                conditions = [each for each in conditions if not contains(each.intervals, (NULL,))]
+            self._known_bounds[key] = _bounds_of(conditions, self._choice, is_multikey=field.is_multikey)
         return self._known_bounds[key]
 
     def _ranges_of(self, field: Field, bounds: _Bounds) -> list[tuple[bytes, bytes]]:
-        if field not in self._known_ranges:
-            self._known_ranges[field] = ranges_of(bounds.intervals, is_descending=field.is_descending)
-        return self._known_ranges[field]
+        key = id(bounds), field.is_descending
+        if key not in self._known_ranges:
+            self._known_ranges[key] = ranges_of(bounds.intervals, is_descending=field.is_descending)
+        return self._known_ranges[key]
 
     def _ranges(self, fields: tuple[Field, ...], bounds: list[_Bounds]) -> Sequence[KeyRange]:
         """Return the ranges of whole value keys."""
@@ -271,12 +311,12 @@ class Ways:
         return None
 
 
-def _bounds_of(conditions: list[Condition], *, is_multikey: bool) -> _Bounds | None:
+def _bounds_of(conditions: list[Condition], choice: int, *, is_multikey: bool) -> _Bounds | None:
     if is_multikey:
         conditions = [each for each in conditions if each.with_arrays != "wrong"]
         # The width is only a guess, so an `$or` displaces no range that the filter states itself.
         stated = [each for each in conditions if not each.is_of_branches and each.intervals != (EVERYTHING,)]
-        conditions = nsmallest(1, stated or conditions, key=width)
+        conditions = nsmallest(1 + choice, stated or conditions, key=width)[-1:]
     elif len(conditions) > CONDITIONS_MAX:
         # The filter tests the other conditions.
         conditions = nsmallest(CONDITIONS_MAX, conditions, key=width)
@@ -284,4 +324,4 @@ def _bounds_of(conditions: list[Condition], *, is_multikey: bool) -> _Bounds | N
     if intervals == (EVERYTHING,):
         return None
     decided = [each for each in conditions if each.is_exact and (not is_multikey or each.with_arrays == "exact")]
-    return _Bounds(intervals, are_points(intervals), decided)
+    return _Bounds(intervals, are_points(intervals), decided, conditions[0].element)

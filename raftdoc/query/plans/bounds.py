@@ -48,6 +48,8 @@ _TYPE_TAGS: Final = {
     "bool": b"\x70",
     "date": b"\x78",
 }
+_TYPES_OF_KEYS: Final = frozenset({"number", "string", "binData", "objectId", "bool", "date"})
+"""The types that have their tag for themselves."""
 _PREFIX: Final = re.compile(r"(?:\^|\\A)([^\x00-\x1f#$()*+.?\[\\\]^`{|}\x7f\U00010000-\U0010ffff]+)")
 _AFTER_OPTIONAL: Final = ("*", "?", "{", "(?", r"\Q", r"\E")
 """The character before these may be missing: a quantifier also reaches over a comment, flags or an empty quotation."""
@@ -65,6 +67,8 @@ class Condition(NamedTuple):
     one too; or a matching document may have none."""
     is_of_branches: bool = False
     """It follows from an `$or`."""
+    element: ElemMatch | None = None
+    """It is about a member of the one element that this node asks for."""
 
 
 class Conjunction(NamedTuple):
@@ -108,6 +112,12 @@ def width(condition: Condition) -> tuple[bool, bool, int]:
     return intervals == (EVERYTHING,), not are_points(intervals), len(intervals)
 
 
+def of_type(node: TypeIs) -> Intervals | None:
+    """Return intervals whose values all have one of the types of a node. None: keys do not tell them from others."""
+    known = node.aliases & _TYPES_OF_KEYS
+    return union([around(_TYPE_TAGS[alias]) for alias in known]) if known else None
+
+
 def _collect(node: Node, conditions: list[Condition]) -> bool:
     """Add the conditions of a node. Return whether they are equivalent to it."""
     if isinstance(node, And):
@@ -121,16 +131,19 @@ def _collect(node: Node, conditions: list[Condition]) -> bool:
     if isinstance(node, ElemMatch) and not node.is_value:
         below_it = conjunction_of(node.child)
         # A number may be a place in an element that is an array itself. Indexes do not enter such elements.
-        conditions += [
-            Condition(node.path + inner.path, inner.intervals, False, inner.implies_presence)
-            for inner in below_it.conditions
-            if not is_index(inner.path[0])
-        ]
+        conditions += [_of_element(node, inner) for inner in below_it.conditions if not is_index(inner.path[0])]
         return False
     condition = _condition(node)
     if condition is not None:
         conditions.append(condition)
     return condition is not None and condition.is_exact
+
+
+def _of_element(node: ElemMatch, inner: Condition) -> Condition:
+    # A longer path may lead through another array, whose elements the node does not bind.
+    is_member = len(inner.path) == 1 and not any(map(is_index, node.path))
+    element = node if is_member else None
+    return Condition(node.path + inner.path, inner.intervals, False, inner.implies_presence, element=element)
 
 
 def _condition(node: Node) -> Condition | None:

@@ -53,12 +53,14 @@ def estimated_keys(plan: Plan, estimate: Estimate) -> int:
 def set_costs(plans: list[Plan], wanted: Wanted, conjuncts: Conjuncts) -> None:
     """Give estimated plans their costs. The narrowest plan limits the number of documents that can match."""
     matches = min(plan.estimated_keys for plan in plans)
+    # A union begins where the page does. One index has to pass the equal values of earlier pages.
+    has_union = any(plan.branches and plan.is_exact and plan.sort == "index" for plan in plans)
     for plan in plans:
         keys, share = plan.estimated_keys, 1.0
         if plan.sort != "memory" and wanted.row_count is not None and keys:
             matched = 1.0
             if not plan.is_exact:
-                matched_max = 1.0 if _is_next_page(plan, wanted, conjuncts) else MATCHED_SHARE
+                matched_max = 1.0 if not has_union and _is_next_page(plan, wanted, conjuncts) else MATCHED_SHARE
                 matched = max(min(matched_max, matches / keys), 1 / keys)
             share = min(1.0, wanted.row_count / matched / keys)
         parts = plan.branches or (plan,)

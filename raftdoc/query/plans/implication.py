@@ -6,9 +6,9 @@ from collections import defaultdict
 from typing import Any, Final
 
 from raftdoc.document.path import Path
-from raftdoc.query.filters.ast import Always, And, Compare, Exists, In, Node, Or
+from raftdoc.query.filters.ast import Always, And, Compare, Exists, In, Node, Or, TypeIs
 from raftdoc.query.indexes.definition import IndexDefinition
-from raftdoc.query.plans.bounds import Condition, Conjunction, conjunction_of
+from raftdoc.query.plans.bounds import Condition, Conjunction, conjunction_of, of_type
 from raftdoc.query.plans.intervals import contains
 
 COMPARISONS_MAX: Final = 50_000
@@ -48,7 +48,7 @@ class Implication:
             return any(self.holds(child) for child in wanted.children)
         if isinstance(wanted, Exists):
             return self.has_one_of({wanted.path})
-        return isinstance(wanted, Compare | In) and self._is_within(wanted)
+        return isinstance(wanted, Compare | In | TypeIs) and self._is_within(wanted)
 
     def _is_part(self, wanted: Node) -> bool:
         parts = self._parts.get(_path_of(wanted), ())
@@ -57,13 +57,17 @@ class Implication:
         # For Python, 1 equals true, and the order of members does not count.
         return any(wanted == part and repr(wanted) == repr(part) for part in parts)
 
-    def _is_within(self, wanted: Compare | In) -> bool:
+    def _is_within(self, wanted: Compare | In | TypeIs) -> bool:
         conditions = self._conditions.get(wanted.path, ())
         if not conditions or not self._may_compare(len(conditions)):
             return False
-        (limit,) = conjunction_of(wanted).conditions
-        return limit.is_exact and any(
-            condition.is_exact and bool(condition.intervals) and contains(limit.intervals, condition.intervals)
+        if isinstance(wanted, TypeIs):
+            allowed = of_type(wanted)
+        else:
+            (limit,) = conjunction_of(wanted).conditions
+            allowed = limit.intervals if limit.is_exact else None
+        return allowed is not None and any(
+            condition.is_exact and bool(condition.intervals) and contains(allowed, condition.intervals)
             for condition in conditions
             if condition.with_arrays != "wrong"
         )

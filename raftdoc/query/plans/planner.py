@@ -71,8 +71,8 @@ def _by_cost(
 ) -> list[Plan]:
     before = None
     for plan in plans:
-        # The two plans of one index have the same ranges.
-        is_same = before is not None and before.index is plan.index
+        # Plans of one index may differ only in their order.
+        is_same = before is not None and before.index is plan.index and before.ranges is plan.ranges
         plan.estimated_keys = before.estimated_keys if before and is_same else estimated_keys(plan, estimate)
         before = plan
     if wanted.hint is None:

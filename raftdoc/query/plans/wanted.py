@@ -24,7 +24,7 @@ class Wanted(NamedTuple):
     is_ordered: bool = True
     """Whether the order matters. Without a sort, it is that of the ids."""
     uses_branches: bool = True
-    """Whether `$or`, `$expr`, negations and very long lists give ranges."""
+    """Whether `$or`, `$expr`, negations and very long lists give ranges, and arrays more than one: not in 0.1.0."""
     skip: int = 0
     is_distinct: bool = False
     """Whether only the different values at the one path are needed."""

@@ -7,13 +7,14 @@ for step in find(query, reader, context): ...               # None: a pause; at 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple
 
 from raftdoc.document.path import Path
-from raftdoc.errors import InvalidCursor
+from raftdoc.errors import InvalidCursor, InvalidQuery
 from raftdoc.limits import LIST_BYTES_MAX
 from raftdoc.query.context import Context
 from raftdoc.query.plans.counters import Counters
@@ -96,11 +97,16 @@ def _for_page(query: FindQuery, reader: DocumentReader, wanted: Wanted, plans: l
     """Return the plans that can give a page, the best first."""
     if query.after is not None:
         goes_on = partial(_goes_on, query.after, is_sorted=query.sort is not None)
+        # Release 0.1.0 took fewer ranges from a filter, so it may have read in another direction.
+        plain = partial(candidates, wanted._replace(uses_branches=False), reader)
+        if query.after.kind in KINDS_OF_INDEXES:
+            # Safety: a document with an array comes at its first entry, which depends on the ranges.
+            with suppress(InvalidQuery):
+                plans = list(filter(goes_on, plain())) or plans
         plans = (
             list(filter(goes_on, plans))
             or list(filter(goes_on, candidates(wanted, reader)))
-            # Release 0.1.0 took no ranges from `$expr` and `$or`, so it may have read in another direction.
-            or list(filter(goes_on, candidates(wanted._replace(uses_branches=False), reader)))
+            or list(filter(goes_on, plain()))
         )
         if not plans:
             raise InvalidCursor("the index that the cursor is of cannot answer the query any more")
