@@ -7,10 +7,11 @@ in the order of their ids, so a sorted list can be continued after any of them.
 
 from __future__ import annotations
 
+from itertools import repeat
 from typing import Any, Final, NamedTuple
 
 from raftdoc.document import encode_key
-from raftdoc.document.key import INVERTED, ascending_key
+from raftdoc.document.key import INVERTED, ascending_key, ascending_keys
 from raftdoc.document.path import MISSING, Path, Reached, is_index, parse_path
 from raftdoc.document.tagged import tag_of
 from raftdoc.document.value import JsonValue
@@ -68,6 +69,23 @@ class Sort(NamedTuple):
                 keys.append(_scalar_key(value, is_descending=is_descending))
         return b"".join(keys)
 
+    def scalar_keys(self, documents: list[dict[str, JsonValue]]) -> list[bytes] | None:
+        """Return the `key` of each document, field by field. None: a path meets an array, or ends at an object.
+
+        The documents need only the members with which the paths begin.
+        """
+        columns = []
+        for path, is_descending in self.fields:
+            if len(path) == 1:
+                values = [*map(dict.get, documents, repeat(path[0]))]
+            else:
+                values = [None if (value := _walked(each, path)) is MISSING else value for each in documents]
+            if not _PLAIN.issuperset(map(type, values)) and not all(map(_is_scalar, values)):
+                return None
+            keys = ascending_keys(values)
+            columns.append([key.translate(INVERTED) for key in keys] if is_descending else keys)
+        return [*map(b"".join, zip(*columns, strict=True))] if columns else [b""] * len(documents)
+
 
 def parse_sort(spec: JsonValue, pointer: str) -> Sort:
     """Return the sort for an object of paths to 1 or -1.
@@ -109,6 +127,10 @@ def _refuse_meta(value: dict[str, JsonValue], pointer: str) -> None:
     raise InvalidQuery(
         "this query has no score to sort by: $meta cannot be used here", pointer=pointer, mongo_code=code
     )
+
+
+def _is_scalar(value: Any) -> bool:
+    return type(value) in _PLAIN or (type(value) is dict and tag_of(value) is not None)
 
 
 def _walked(document: dict[str, JsonValue], path: Path) -> Any:

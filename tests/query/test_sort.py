@@ -6,6 +6,8 @@ from random import Random
 from typing import Any
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from raftdoc.document import encode_key
 from raftdoc.errors import InvalidQuery, QueryOverBudget
@@ -13,10 +15,21 @@ from raftdoc.limits import SORT_BYTES_MAX
 from raftdoc.query.sort import parse_sort
 from raftdoc.query.sorter import RUN_ROWS, Sorter
 
+from . import some
+
 
 def ordered(sort: Any, values: list[dict[str, Any]]) -> list[Any]:
     documents = [{"_id": place, **value} for place, value in enumerate(values)]
     return [document["_id"] for document in sorted(documents, key=parse_sort(sort, "").key)]
+
+
+@given(
+    st.lists(some.documents, max_size=3),
+    st.dictionaries(st.sampled_from(["a", "b", "a.b", "a.0"]), st.sampled_from([1, -1]), max_size=2),
+)
+def test_keys_that_are_made_together_are_those_of_each_document(documents: list[Any], spec: Any) -> None:
+    sort = parse_sort(spec, "")
+    assert sort.scalar_keys(documents) in (None, [*map(sort.key, documents)])
 
 
 def test_order_is_the_total_order_with_missing_as_null_and_empty_arrays_first() -> None:

@@ -20,6 +20,8 @@ from raftdoc.query.external_sort import ExternalSorter
 from raftdoc.query.reads.long_finds import long_find_work
 from raftdoc.query.reads.paging import NO_LIMIT, Paging, Rest, read_page
 from raftdoc.query.reads.requests import go_on, parse_aggregate, parse_find
+from raftdoc.query.reads.sorted_rows import BATCH_ROWS
+from raftdoc.query.sort import parse_sort
 from raftdoc.query.spill import MemorySpillStore, Spill
 from raftdoc.query.spool import BLOCK_BYTES, Spool
 from tests.conformance.database import last_of
@@ -125,6 +127,18 @@ def test_a_find_that_is_sorted_ahead_has_the_documents_of_one_long_page(
                 break
             query = go_on(query, after)
         assert found == ask(pair.one, "find", body | {"limit": 100}).documents
+
+
+@settings(max_examples=60, deadline=None)
+@given(st.lists(some.documents, max_size=8), st.sampled_from([{"a": 1}, {"b": -1}, {"a.b": -1, "b": 1}]), st.booleans())
+def test_a_sort_that_decodes_one_end_of_documents_has_the_order_of_whole_ones(
+    documents: list[Any], sort: Any, is_at_head: bool
+) -> None:
+    rest = {"text": "x" * 300, "inner": {"z": 0, "a": 7, "b": 7, "text": 7}}
+    usual = [{"a": n % 3, "b": n % 5} for n in range(BATCH_ROWS + 1)]
+    pair = Pair([each | rest if is_at_head else rest | each for each in usual + documents], part_count=1)
+    found = ask(pair.one, "find", {"sort": sort, "limit": 100}).documents
+    assert [*map(orjson.loads, found)] == sorted(pair.one.documents("c"), key=parse_sort(sort, "").key)
 
 
 @pytest.mark.parametrize(

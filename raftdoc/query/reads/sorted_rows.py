@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
 from typing import Final, Protocol
 
+from raftdoc.document.members import decode_members
 from raftdoc.limits import KIB, LIST_LIMIT_MAX, SCAN_SLICE_BYTES, SORT_BYTES_MAX
 from raftdoc.query.context import Context
 from raftdoc.query.external_sort import ExternalSorter
-from raftdoc.query.plans.execute import PAUSE_ROWS, Row, Rows
+from raftdoc.query.plans.execute import PAUSE_ROWS, Document, Row, Rows
 from raftdoc.query.plans.position_token import Position
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.sort import Sort
@@ -15,6 +17,9 @@ from raftdoc.query.values.extent import encode_result
 
 BODY_BYTES_MAX: Final = 16 * KIB
 """A long sort reads a larger document again. That costs no more than to spill it."""
+BATCH_ROWS: Final = 64
+BATCH_BYTES: Final = 32 * KIB
+"""Of the rows whose keys are made together."""
 
 
 class Ordered(Protocol):
@@ -43,23 +48,59 @@ def sorted_rows(rows: Rows, query: Ordered, reader: DocumentReader, context: Con
     # A document above its share of the memory is read again: a page of large ones ends long before its limit.
     is_long = query.limit > LIST_LIMIT_MAX and context.budget.spill is not None
     body_bytes_max = BODY_BYTES_MAX if is_long else SORT_BYTES_MAX // 4 // row_count
-    key_of, takes, add = query.sort.key, sorter.takes, sorter.add
+    takes, add = sorter.takes, sorter.add
+    for batch in _keyed(rows, query.sort):
+        if batch is None:
+            yield None
+            continue
+        for sort_key, (position, body, document) in batch:
+            key = sort_key + position.id_key
+            if takes(key) and (after is None or key > after):
+                # Without a body, it was made from the entry of an index, and is small.
+                kept = encode_result(document) if body is None else body if len(body) <= body_bytes_max else b""
+                if add(key, (len(sort_key), kept), len(kept)):
+                    yield from sorter.settle()
+    yield from _kept_rows(sorter, reader)
+
+
+def _keyed(rows: Rows, sort: Sort) -> Iterator[Iterable[tuple[bytes, Row]] | None]:
+    """Yield batches of rows, each behind its sort key, and None as pauses.
+
+    As long as the values are scalars, only the end of the documents that has them is decoded.
+    """
+    names, has_scalars = {field.path[0] for field in sort.fields}, True
+    for batch in _batches(rows):
+        if batch is None:
+            yield None
+        elif has_scalars and (keys := sort.scalar_keys(_decoded(batch, names))) is not None:
+            yield zip(keys, batch, strict=True)
+        else:
+            has_scalars = False
+            for start in range(0, len(batch), PAUSE_ROWS):
+                yield ((sort.key(row.decoded()), row) for row in batch[start : start + PAUSE_ROWS])
+                yield None
+
+
+def _decoded(batch: list[Row], names: set[str]) -> list[Document]:
+    """Return the documents of rows, with at least the members of these names."""
+    bodies = [row.body for row in batch if row.document is None and row.body is not None]
+    return decode_members(bodies, names) if len(bodies) == len(batch) else [*map(Row.decoded, batch)]
+
+
+def _batches(rows: Rows) -> Iterator[list[Row] | None]:
+    """Yield lists of rows, and None as pauses."""
+    batch, byte_count = list[Row](), 0
     for row in rows:
         if row is None:
             yield None
             continue
-        sort_key = key_of(row.decoded())
-        key = sort_key + row.position.id_key
-        if takes(key) and (after is None or key > after):
-            body = row.body
-            if body is None:
-                # It was made from the entry of an index, and is small.
-                body = encode_result(row.document)
-            elif len(body) > body_bytes_max:
-                body = b""
-            if add(key, (len(sort_key), body), len(body)):
-                yield from sorter.settle()
-    yield from _kept_rows(sorter, reader)
+        batch.append(row)
+        byte_count += len(row.body or b"")
+        if len(batch) >= BATCH_ROWS or byte_count >= BATCH_BYTES:
+            yield batch
+            batch, byte_count = [], 0
+    if batch:
+        yield batch
 
 
 def _kept_rows(sorter: ExternalSorter, reader: DocumentReader) -> Rows:
