@@ -372,8 +372,12 @@ async def test_an_inner_join_that_cannot_read_the_whole_collection_ends_with_the
     monkeypatch.setattr("raftdoc.query.spread.rows.PIPELINE_BYTES_MAX", 1000)
     monkeypatch.setattr("raftdoc.query.spread.rows.CHUNK_BYTES", chunk_bytes)
     inner = [{"$match": {"$expr": {"$eq": [{"$divide": [2, "$_id"]}, 1]}}}]
-    join = {"$lookup": {"from": "orders", "localField": "_id", "foreignField": "_id", "pipeline": inner, "as": "j"}}
-    pipeline = [{"$match": {"_id": 2}}, {"$facet": {"f": [join, {"$project": {"j._id": 1}}]}}]
+    join = {"from": "orders", "pipeline": inner, "as": "j"}
+    pipeline, by_id = (
+        [{"$match": {"_id": 2}}, {"$facet": {"f": [{"$lookup": join | fields}, {"$project": {"j._id": 1}}]}}]
+        for fields in ({}, {"localField": "_id", "foreignField": "_id"})
+    )
+    assert await (await spread.aggregate(by_id)).to_list() == [{"f": [{"_id": 2, "j": [{"_id": 2}]}]}]
     with pytest.raises(OperationFailure, match=r"division by zero, in the \$match of a join .* \(at /pipeline\)"):
         await spread.aggregate(pipeline)
     await spread.delete_one({"_id": 0})

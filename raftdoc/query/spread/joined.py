@@ -148,11 +148,15 @@ class _InParts:
         asked = encode_result(stages)
         if asked != self._last[0]:
             taken: list[Sequence[ShareAnswer]] = []
-            self._requests.append(Needed(self._collection, stages, taken.append))
+
+            def take(answers: Sequence[ShareAnswer]) -> None:
+                check_memory(answers, "/pipeline")
+                taken.append(answers)
+
+            self._requests.append(Needed(self._collection, stages, take))
             while not taken:
                 yield
             (answers,) = taken
-            check_memory(answers, "/pipeline")
             sent = sum([each.rest[0] for each in answers])
             self._scan_count += total(answers).documents_examined > 2 * sent + SMALL_COLLECTION
             self._last = asked, answers
