@@ -24,6 +24,7 @@ from raftdoc.statemachine.outcome import Idempotency, Outcome, Whole
 from raftdoc.statemachine.requests import (
     FORGET_PER_ENTRY_MAX,
     INLINE_BYTES_MAX,
+    KEEPING_LEVEL,
     PART_MARK,
     SESSION_PREFIX,
     RequestBounds,
@@ -366,8 +367,9 @@ def test_number_of_records_is_held_and_the_oldest_go_first(level, make_key) -> N
     assert [key for key in keys if runner.machine.request_outcome(key)] == keys[-3:]
 
 
-def test_own_key_stays_its_time_however_many_follow() -> None:
-    runner = _runner(requests_max=3)
+@pytest.mark.parametrize("level", range(KEEPING_LEVEL, LEVEL_MAX + 1))
+def test_own_key_stays_its_time_however_many_follow(level: int) -> None:
+    runner = _runner(requests_max=3, level=level)
     first = runner.one(_put("order-17"))
     for number in range(200):
         runner.one(_put(f"k{number}" if number % 2 else uuid7(1, number)))
