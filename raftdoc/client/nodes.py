@@ -112,7 +112,9 @@ def parse_node(url: str) -> NodeState:
         InvalidUse: it is no such address.
     """
     try:
-        return NodeState(*parse_url(url))
+        # Programs may give a URL with a query or a fragment, which mean nothing. With a password, it is refused whole.
+        is_plain = isinstance(url, str) and "@" not in url
+        return NodeState(*parse_url(url.partition("?")[0].partition("#")[0] if is_plain else url))
     except ValueError as error:
         shown = "" if may_hold_secret(repr(url)) else f", not {url!r:.100}"
         raise InvalidUse(f"an address must be {error}{shown}") from None

@@ -27,7 +27,7 @@ def advertising(url: str) -> HttpSettings:
 
 def test_a_node_advertises_only_what_the_client_takes() -> None:
     starts = ["http://h", "https://[::1]", "ftp://h", "http://ada:pw@h", "http://"]
-    paths = ["", "/", "/db", "/a/b/", "/v1", "/ui/", "/a/../b", "/a b", "//a", "?a", "#a"]
+    paths = ["", "/", "/db", "/a/b/", "/v1", "/ui/", "/a/../b", "/a b", "//a"]
     for url in map("".join, product(starts, ["", ":8101", ":0", ":99999"], paths)):
         try:
             node = parse_node(url)
@@ -61,3 +61,10 @@ async def test_a_node_answers_with_its_prefix_and_without(world: World) -> None:
     assert made["Location"].startswith("/db/v1/dbs/shop/")
     await wire.close()
     await server.close(drain_s=1)
+
+
+@pytest.mark.parametrize("ending", ["?x=1", "/#/data"])
+def test_no_node_advertises_a_query_or_a_fragment_and_the_client_ignores_them(ending: str) -> None:
+    with pytest.raises(InvalidSettings):
+        advertising("http://db.example:8101" + ending)
+    assert parse_node("http://db.example:8101" + ending).url == "http://db.example:8101"
