@@ -114,7 +114,7 @@ async def test_the_costs_of_a_query_do_not_tell_what_is_in_another_ones_document
 async def test_a_join_shows_only_what_may_be_read(
     bobs: Ask, monkeypatch: pytest.MonkeyPatch, *, is_by_index: bool
 ) -> None:
-    monkeypatch.setattr(by_index, "COST_OF_SEARCH", 0 if is_by_index else 1000)
+    monkeypatch.setattr(by_index.ByIndex, "prefers_whole", not is_by_index)
     lookup = {"$lookup": {"from": "orders", "localField": "order", "foreignField": "_id", "as": "orders"}}
     union = {"$unionWith": {"coll": "orders", "pipeline": [{"$match": {"_id": "2"}}] if is_by_index else []}}
     pipelines: list[list[Any]] = [[lookup], [union, {"$match": {"customer": "eve"}}]]

@@ -679,7 +679,8 @@ def test_a_copy_into_parts_goes_on_if_it_creates_a_collection_with_a_unique_inde
     else:
         _after_the_first_line(monkeypatch, lambda: shop["staged"].rename("users", drop_target=True))
     _run(cluster, lambda own: copy_database.fill(own, shop.name, NewDatabase(own, name), Progress(""), 2))
-    assert capsys.readouterr().err == ""
+    (told,) = capsys.readouterr().err.splitlines()
+    assert told.startswith(f"raftdoc: not spread over the parts of {name}")
     assert _options(client[name]).items() >= {"orders": {}, "users": {"whole": True}}.items()
     assert _contents(client[name]) == _contents(shop)
 

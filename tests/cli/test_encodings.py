@@ -46,7 +46,8 @@ def test_json_stays_valid_in_any_encoding_of_the_output(monkeypatch: pytest.Monk
 @pytest.mark.usefixtures("latin_locale")
 def test_typed_json_may_have_the_letters_of_the_locale() -> None:
     assert _id(Word('="é"')) == "é"
-    assert _fault(argparse.Namespace(plain=False, filter='{"a": "é"}'), "json", None, is_folder=False) is None
+    arguments = argparse.Namespace(plain=False, verbatim=False, filter='{"a": "é"}')
+    assert _fault(arguments, "json", None, is_folder=False) is None
 
 
 @pytest.mark.usefixtures("latin_locale")

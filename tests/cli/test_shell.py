@@ -272,7 +272,7 @@ def test_completion_offers_what_the_usage_has_at_that_place(line: str, kind: str
     assert wanted(line) == kind
 
 
-@pytest.mark.parametrize("url", ["foo", "http://127.0.0.1", "ftp://127.0.0.1:1"])
+@pytest.mark.parametrize("url", ["foo", "http://127.0.0.1:port", "ftp://127.0.0.1:1"])
 def test_what_is_no_address_is_a_mistake_in_the_command(url: str) -> None:
     done = raftdoc("shell", "--url", url, "-c", "dbs")
     assert done.returncode == 2

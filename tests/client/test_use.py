@@ -40,7 +40,7 @@ def test_the_client_sends_every_pipeline_that_writes_as_a_write() -> None:
     assert WRITING_STAGES == WRITING
 
 
-@pytest.mark.parametrize("urls", ["http://127.0.0.1:8101", [], ["127.0.0.1:8101"], ["http://host"], ["ftp://h:1"]])
+@pytest.mark.parametrize("urls", ["http://127.0.0.1:8101", [], ["127.0.0.1:8101"], ["http://:1"], ["ftp://h:1"]])
 def test_what_is_no_list_of_addresses_is_refused_at_once(urls: list[str]) -> None:
     with pytest.raises(errors.InvalidUse):
         AsyncClient(urls)

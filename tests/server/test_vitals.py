@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from raftdoc.cluster.directory import Directory
 from raftdoc.server.config import load_settings
 from raftdoc.server.runtime import Runtime
 from tests.server.test_lost_log import fail
@@ -13,9 +15,12 @@ from tests.server.test_lost_log import fail
 
 @pytest.mark.parametrize("setting", ["http", "mongo"])
 @pytest.mark.parametrize("host", ["127.0.0.1", "0.0.0.0"])
-async def test_each_port_for_clients_can_expose_a_node(tmp_path: Path, setting: str, host: str) -> None:
+async def test_each_port_for_clients_can_expose_a_node(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, setting: str, host: str
+) -> None:
     flags = {"node": "n1", "cluster_id": "c", "data": str(tmp_path), "insecure": True, setting: f"{host}:1"}
-    # The node is not started, so it listens nowhere.
+    # The node is not started, so it listens nowhere, and has no catalog.
+    monkeypatch.setattr(Directory, "catalog", SimpleNamespace(backups={}))
     node = Runtime.open(load_settings(flags), on_fatal=fail)
     node._directory.is_open = True
     is_exposed = node.process.vitals().is_exposed
