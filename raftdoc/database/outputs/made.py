@@ -103,11 +103,9 @@ class MadeDocuments:
             return []
         return await self._finish(self._read(place, count, bytes_max), Budget(on_loop=not self._spool.file.is_on_disk))
 
-    async def batches(self, place: bytes = b"") -> AsyncIterator[list[Made]]:
-        """Yield all documents behind a place."""
-        while batch := await self.after(place, BATCH_COUNT):
-            place = batch[-1].place
-            yield batch
+    def batches(self, place: bytes = b"") -> AsyncIterator[list[Made]]:
+        """Return all documents behind a place. The caller may stop early, and has nothing to close."""
+        return _Batches(self, place)
 
     def _sort(self) -> Iterator[None]:
         by_place = ExternalSorter(None, self._output.pointer, Context(budget=self._budget))
@@ -160,6 +158,21 @@ class MadeDocuments:
             return await self._store.finish_steps(
                 steps, budget, self._request.deadline_ns, cancellation=self._request.cancellation
             )
+
+
+class _Batches(AsyncIterator[list[Made]]):
+    """No generator: one that a refused or cancelled write leaves behind keeps its batch until a task closes it."""
+
+    def __init__(self, made: MadeDocuments, place: bytes) -> None:
+        self._made = made
+        self._place = place
+
+    async def __anext__(self) -> list[Made]:
+        batch = await self._made.after(self._place, BATCH_COUNT)
+        if not batch:
+            raise StopAsyncIteration
+        self._place = batch[-1].place
+        return batch
 
 
 def _then_true(pauses: Iterator[None]) -> Steps[bool]:
