@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from raftdoc.limits import QUERY_PARTS_MAX
+
 from .conftest import PASSWORD, Ask
 
 ORDERS = "/v1/dbs/shop/collections/orders"
@@ -15,7 +17,7 @@ def any_of(count: int) -> dict[str, Any]:
 
 
 async def grant_large_filters(ask: Ask, role_count: int) -> None:
-    """Create an order, and `bob` with roles whose filters have more than half of the parts that a filter can have."""
+    """Create an order, and `bob` with roles whose filters have more than half of the parts that grants can have."""
     roles = [f"region{number}" for number in range(role_count)]
     for number, role in enumerate(roles):
         own = {"filter": any_of(600 + number)}
@@ -38,7 +40,7 @@ async def test_a_refusal_for_the_size_of_grants_names_them(locked: Ask) -> None:
 
 async def test_a_refusal_names_grants_only_if_the_filter_fits_alone(locked: Ask) -> None:
     await grant_large_filters(locked, 1)
-    for count, names_grants in (600, True), (1100, False):
+    for count, names_grants in (QUERY_PARTS_MAX // 2 - 1, True), (QUERY_PARTS_MAX // 2, False):
         refused = await locked("POST", ORDERS + "/delete", {"filter": any_of(count)}, by="bob")
         assert (refused.code, "grants" in refused.json()["detail"]) == ("invalid_query", names_grants)
 

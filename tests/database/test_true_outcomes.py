@@ -7,6 +7,7 @@ from broken_requests import IMPLIED, ORDERS, PASSWORD, SHOP, Ask, Case, Layout, 
 
 from raftdoc.api.operations.operation import Access
 from raftdoc.api.operations.table import OPERATIONS
+from raftdoc.levels import LEVEL_MAX
 from tests.long import long
 
 NEW = f"{SHOP}/collections/new"
@@ -65,7 +66,7 @@ CASES = OF_DATA | {
     "note_restore parts": Case(RESTORE, (COPY,)),
     "rename_collection": Case(Ask("POST", f"{ORDERS}/rename", {"to": "new"})),
     "update_documents atomic": Case(Ask("POST", f"{ORDERS}/update?atomic=true", INCREASE | {"multi": True})),
-    "add_member": Case(Ask("POST", "/v1/cluster/members", JOINING | {"level_max": 2})),
+    "add_member": Case(Ask("POST", "/v1/cluster/members", JOINING | {"level_max": LEVEL_MAX})),
     "remove_member": Case(Ask("DELETE", "/v1/cluster/members/n3"), nodes_min=3),
     "drain_member": Case(Ask("POST", "/v1/cluster/drain", {"node": "n3"}), nodes_min=3),
     "transfer_leader": Case(Ask("POST", "/v1/cluster/transfer-leader", {"group": 1}), nodes_min=2, shows_leader=True),

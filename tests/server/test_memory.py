@@ -92,8 +92,10 @@ def test_a_node_ends_a_pipeline_that_passes_its_memory_and_goes_on() -> None:
     with LocalCluster(1, settings={"memory-bytes-max": "1MiB"}) as cluster, Client(cluster.urls) as client:
         shop = client.create_database("shop")
         shop["orders"].insert_many([{"_id": id, "lines": [{}] * 1000} for id in range(2000)])
+        # These 6 MB of JSON are too few to spill. A sort holds them as they are, a group as two million objects.
+        held = {"$group": {"_id": "$_id", "lines": {"$push": "$lines"}}}
         with pytest.raises(RaftdocError, match="its memory_bytes_max is 1 MiB") as refused:
-            shop["orders"].aggregate([{"$sort": {"n": 1}}, {"$out": "report"}])
+            shop["orders"].aggregate([held, {"$out": "report"}])
         assert (refused.value.code, refused.value.outcome) == ("query_over_budget", "not_applied")
         assert shop.list_collection_names() == ["orders"]
         assert shop["orders"].aggregate([{"$count": "n"}]) == [{"n": 2000}]
