@@ -87,7 +87,7 @@ async def test_a_function_whose_cursor_has_lost_its_collection_is_not_committed(
             async for document in txn[name].find():
                 txn[name].delete_one({"_id": document["_id"]})
 
-    monkeypatch.setattr(cursor, "PAGE_DOCUMENTS", 1)
+    monkeypatch.setattr(cursor, "PAGE_DOCUMENTS_MAX", 1)
     rename_during(2, renames)
     with pytest.raises((NotFound, InvalidRequest)):
         await own["shop"].transaction(clear)
@@ -171,7 +171,7 @@ async def test_a_page_of_another_database_has_the_function_run_again(
         txn["shelf"].put("red", {})
         return await txn["stock"].find().to_list()
 
-    monkeypatch.setattr(cursor, "PAGE_DOCUMENTS", 1)
+    monkeypatch.setattr(cursor, "PAGE_DOCUMENTS_MAX", 1)
     rename_during(2, SWAP)
     assert await own["shop"].transaction(read) == STOCK
 
