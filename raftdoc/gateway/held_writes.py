@@ -112,8 +112,9 @@ class HeldWrites:
         transaction.check_database(command.database)
         if transaction.unchecked is not None and transaction.unchecked.statement_count >= CHECKED_EVERY:
             await check_conflicts(self._database, transaction, command)
+            command.request.barriers = {}
         if transaction.unchecked is None:
-            transaction.unchecked, command.request.barriers = Unchecked(), {}
+            transaction.unchecked, command.request.barriers = Unchecked(), command.request.barriers or {}
         transaction.unchecked.statement_count += 1
 
     def _parsed(self, parse: Callable[[], T], asked: object) -> Awaitable[T]:

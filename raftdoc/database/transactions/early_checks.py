@@ -36,9 +36,18 @@ class EarlyChecks:
         self._queries = queries
         road.open(OUTDATED, self._are_outdated_here)
 
-    def has_all_here(self, database: str) -> bool:
-        """Return whether a database has one group, of which this node has a replica."""
-        return self._directory.replica(database) is not None
+    async def has_all_here(self, request: Request, database: str) -> bool:
+        """Return whether the database that has a name now has one group, of which this node has a replica.
+
+        This takes a read barrier, because the node may have missed that the name has gone to another database.
+        """
+        if self._directory.replica(database) is None:
+            return False
+        try:
+            await self._reads.barrier(request, database)
+        except (NotFound, NotHosted):
+            return False
+        return True
 
     def constrained_fields(self, request: Request, database: str, collection: str, id: DocumentId) -> list[str] | None:
         """Return the top-level fields for whose values an update of a document may be refused, as this node knows them.

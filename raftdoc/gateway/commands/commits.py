@@ -77,8 +77,11 @@ class Commits:
         Raises:
             CommandRefused: the database has just lost its name. Or see `_claim`.
         """
-        database = transaction.database
-        if self._database.level >= 2 and self._database.early_checks.has_all_here(database):
+        database, request = transaction.database, command.step()
+        request.barriers = {}
+        if self._database.level >= 2 and await self._database.early_checks.has_all_here(request, database):
+            # The reads of the command share the barrier that has confirmed the name.
+            command.request.barriers = request.barriers
             # The change log makes every write of the database dearer, and documents that are read by id do without it.
             transaction.before_query = partial(self._keep_changes_if_there, database)
         elif not self._keeps_changes(database):
