@@ -65,6 +65,7 @@ CASES: dict[str, tuple[tuple[str, Body], int, int]] = {
     "$not": (find({"at": {"$not": {"$gte": 3}}}), 3, 3),
     "a range in an expression": (find({"$expr": {"$gt": ["$at", COUNT - 3]}}), 2, 2),
     "a pattern without a prefix": (("count", {"filter": {"mail": {"$regex": "^M77$", "$options": "i"}}}), 0, COUNT),
+    "a page by such a pattern": (find({"mail": {"$regex": "^M2777$", "$options": "i"}}, limit=100), 150, COUNT),
     "a range before a range": (find({"state": {"$gte": 0}, "at": {"$lt": 2}}, hint="state_1_at_-1"), 2, 100),
     "count of an element": (("count", {"filter": {"tags": "all"}}), 0, COUNT),
     "count of an $or": (("count", {"filter": {"$or": [{"state": 1}, {"user": 5}]}}), 0, 1020),
@@ -153,6 +154,7 @@ def test_no_query_examines_much_more_than_in_mongodb() -> None:
             (told,) = theirs.system.profile.find({"command.comment": name})
             documents, keys = examined(filled(1), kind, body)
             # MongoDB takes `$first` and `$last` from the keys. We fetch up to three documents for each of four groups.
-            assert documents <= 2 * told["docsExamined"] + 12, name
+            # A scan has a head start where the index lacks the order of ids, which MongoDB does not promise.
+            assert documents <= 2 * told["docsExamined"] + (150 if "such a pattern" in name else 12), name
             # A sample passes some hundred ids, which MongoDB's engine can jump over.
             assert keys <= 2 * (told["keysExamined"] + told["docsExamined"]) + (512 if "$sample" in name else 100), name

@@ -150,7 +150,7 @@ def test_a_node_encodes_no_long_branches_to_decide_who_reads_the_parts(monkeypat
     reader = collection([{"a": 1}], [{"fields": {"a": 1}}])
     body: Any = {"filter": {"$or": [{"a": {"$in": list(range(1000))}}, {"a": -1}]}}
     shared = share("count", parse_count(body).query, body, Moment(0, 0))
-    monkeypatch.delattr("raftdoc.query.plans.bounds.points")
+    monkeypatch.delattr("raftdoc.query.filters.ast.ascending_key")
     assert not shared.reads_much(reader)
 
 
@@ -158,5 +158,5 @@ def test_the_branches_of_grants_are_not_encoded_for_each_query(monkeypatch: pyte
     """A brief query is planned on the loop, however long the grants of its user are."""
     reader = collection([{"a": 1}, {"a": -2}], [{"fields": {"a": 1}}])
     grants = parse_filter({"$or": [{"a": {"$in": list(range(1000))}}, {"a": -1}]})
-    monkeypatch.delattr("raftdoc.query.plans.bounds.points")
+    monkeypatch.delattr("raftdoc.query.filters.ast.ascending_key")
     assert len(page(FindQuery(filter=parse_filter({}).within(grants), limit=5), reader).documents) == 1

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
+from raftdoc.document.key import ascending_key
 from raftdoc.document.path import Path
 from raftdoc.document.value import RANK_ARRAY, RANK_BINARY, RANK_OBJECT, JsonValue, rank_of, sort_key
 from raftdoc.query.expressions.parsed import Expression
@@ -86,6 +87,11 @@ class KeySets(NamedTuple):
 class In:
     path: Path
     values: tuple[JsonValue, ...]
+
+    @cached_property
+    def keys(self) -> list[bytes]:
+        """The keys of the values in an index: in order, and different. Kept, because each page is planned anew."""
+        return sorted(dict.fromkeys(map(ascending_key, self.values)))
 
     @cached_property
     def sets(self) -> KeySets:

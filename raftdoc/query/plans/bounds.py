@@ -21,6 +21,7 @@ from raftdoc.query.plans.intervals import (
     NULL,
     Interval,
     Intervals,
+    Points,
     above,
     are_points,
     around,
@@ -157,7 +158,7 @@ def _condition(node: Node) -> Condition | None:
         case In(path, values):
             kinds = set(map(type, values))
             if list not in kinds:
-                return _exact(path, points(values), has_null=type(None) in kinds)
+                return _exact(path, Points(node.keys), has_null=type(None) in kinds)
             intervals = union([interval for value in values for interval in _equal(value, is_element=False)])
             return Condition(path, intervals, False, not contains(intervals, (NULL,)))
         case Exists(path):

@@ -3,12 +3,12 @@
 There are two ways to find them, and no estimate tells which one is shorter: ids often grow with time, and so do the
 values in filters. A scan in the order of ids may find the matches at once, or after millions of other documents. The
 index has to be read to the end of its range, and then all ids are known. So both run in turn until one is done. The
-longer the scan finds nothing, the more turns the index gets.
+longer the scan finds nothing, the more turns the index gets; and all of them, if the scan is too slow to win.
 """
 
 from __future__ import annotations
 
-from itertools import chain, islice
+from itertools import chain, count, islice
 from typing import Final
 
 from raftdoc.query.plans.counters import Counters
@@ -37,14 +37,18 @@ def race(
     """Yield the rows after a position, as `run_plan` does. The plan of the counters is the one that gave the last."""
     rows = run_plan(scan, reader, predicate, counters, after, skip=skip)
     chunks = entries_of(index, reader, counters, after, row_count)
-    pause_count = idle_count = 0
+    pause_count = idle_count = found = 0
     for row in rows:
         yield row
         if row is not None:
-            idle_count = 0
+            idle_count, found = 0, found + 1
             continue
         pause_count, idle_count = pause_count + 1, idle_count + 1
-        for _ in range(1 + idle_count // HEAD_START if pause_count > HEAD_START else 0):
+        if pause_count <= HEAD_START:
+            continue
+        # At the rate of its matches so far, the rest of the scan would cost this much.
+        is_hopeless = counters.documents_examined * (row_count - found) > index.cost * (found + 1)
+        for _ in count() if is_hopeless else range(1 + idle_count // HEAD_START):
             first = list(islice(chunks, 1))
             if first == [[]]:
                 yield None
