@@ -31,7 +31,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, over
 from raftdoc.client.client import AsyncClient, AsyncClientView
 from raftdoc.client.collection import AsyncCollection, Filter
 from raftdoc.client.copies import copied
-from raftdoc.client.cursor import AsyncCursor, Sort
+from raftdoc.client.cursor import AsyncCursor, Sort, has_last_page
 from raftdoc.client.database import AsyncDatabase
 from raftdoc.client.elsewhere import NamesElsewhere
 from raftdoc.client.errors import InvalidUse
@@ -257,21 +257,28 @@ class Cursor(NamesElsewhere, Generic[DocumentT]):
 
     def pages(self) -> Iterator[list[DocumentT]]:
         """Yield the documents in lists, as they come from the nodes."""
-        return _each_page(self._portal, self._inner.pages())
+        return _each_page(self._portal, self._inner.pages(), lambda: has_last_page(self._inner))
 
     to_list = _blocking(AsyncCursor[DocumentT].to_list)
     first = _blocking(AsyncCursor[DocumentT].first)
     explain = _blocking(AsyncCursor[DocumentT].explain)
 
 
-def _each_page(portal: Portal, pages: AsyncIterator[list[DocumentT]]) -> Iterator[list[DocumentT]]:
-    # The way into the other thread takes longer than a document does: it is gone once a page.
-    while True:
-        try:
-            page = portal.run(anext(pages))
-        except StopAsyncIteration:
-            return
+def _each_page(
+    portal: Portal, pages: AsyncIterator[list[DocumentT]], is_last: Callable[[], bool] = lambda: False
+) -> Iterator[list[DocumentT]]:
+    """The way into the other thread takes longer than a document does. It is gone once a page, and not for the end."""
+
+    async def next_page() -> list[DocumentT] | None:
+        page = await anext(pages, None)
+        if is_last():
+            await anext(pages, None)
+        return page
+
+    while (page := portal.run(next_page())) is not None:
         yield page
+        if is_last():
+            return
 
 
 class Watch(Generic[DocumentT]):

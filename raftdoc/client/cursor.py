@@ -101,7 +101,7 @@ class AsyncCursor(NamesElsewhere, Generic[DocumentT]):
         self._path = path
         self._options = options
         self._query = query
-        self._is_started = False
+        self._is_started = self._has_last_page = False
         self.stats: list[Mapping[str, Any]] = []
         """The cost of each page: `docs_examined`, `keys_examined`, `index`, `time_ms`.
 
@@ -173,6 +173,7 @@ class AsyncCursor(NamesElsewhere, Generic[DocumentT]):
             # This comes first, because the caller may change the list.
             if left is not None:
                 left -= len(documents)
+            self._has_last_page = cursor is None or left == 0
             if documents:
                 yield documents
             skip = 0
@@ -247,6 +248,11 @@ def _read_page(
         raise answer.invalid(f"the answer's cursor leads nowhere: {following!r:.60}")
     documents = answer.checked(page, "documents", list)
     return read_typed(documents) if options.typed else documents, following
+
+
+def has_last_page(cursor: AsyncCursor[Any]) -> bool:
+    """Return whether no page follows the one that a cursor has yielded last."""
+    return cursor._has_last_page
 
 
 def separate_reads(cursor: AsyncCursor[Any], new_caller: Callable[[], Caller]) -> None:

@@ -240,7 +240,7 @@ def test_a_loop_over_a_cursor_waits_once_a_page(raftdoc_database: Database, monk
 
     monkeypatch.setattr(Portal, "run", counted)
     assert [document["_id"] for document in docs.find()] == list(range(2500))
-    assert len(waits) == 4  # the last one finds the end
+    assert len(waits) == 3
     assert [len(page) for page in docs.find(limit=1200).pages()] == [1000, 200]
 
 
