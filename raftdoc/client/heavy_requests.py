@@ -113,8 +113,8 @@ def _update(name: str, collection: str, update: Any, path: str = "update", **mem
 
 
 def _conditions(count: int) -> dict[str, Any]:
-    """Return a filter whose conditions go through all elements of `a`, each for itself."""
-    return {"$nor": [{"a": -1 - k} for k in range(count)]}
+    """Return a filter whose conditions go through all elements of `a`, each for itself. Equalities would not."""
+    return {"$nor": [{"a": {"$lt": -1 - k}} for k in range(count)]}
 
 
 def _nested_conditions(count: int) -> dict[str, Any]:
