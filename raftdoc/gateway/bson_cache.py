@@ -1,6 +1,6 @@
 """Documents that drivers read again and again, kept as BSON.
 
-The key is the JSON text itself. So an entry is never stale, whoever wrote the text: a replica, a transaction's pending
+The key is the JSON text itself. So an entry is never stale, whatever wrote the text: a replica, a transaction's pending
 write, a projection, another node. A changed document has another key, and its old entry ages out.
 """
 

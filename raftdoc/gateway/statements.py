@@ -181,7 +181,7 @@ class Statements:
                 # Safety: another attempt may do those behind it under this one's key. So they share its result.
                 results += done[:1] * (len(_batch(statements[start:])) - len(done))
             if offered:
-                # What is offered and not done was worked out in vain, so offers follow what has been taken.
+                # What is offered and not done is wasted work, so offers follow what has been taken.
                 offer_max = min(STEPS_MAX - 1, 2 * len(done))
                 alone_count = 1 if len(done) > 1 else min(STEPS_MAX, 2 * alone_count)
                 next_offer = start + alone_count

@@ -86,7 +86,7 @@ class Found:
         self._bookmark: Bookmark | None = None
         self._ahead: _Ahead | None = None
         self._reads_ahead = True
-        """False: a batch was read in vain."""
+        """False: a batch was read and not used."""
 
     async def fetch(self, command: Command, size: int | None) -> Batch:
         request, is_first = command.request, self._request.query.after is None

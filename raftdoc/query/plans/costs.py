@@ -13,7 +13,7 @@ from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.wanted import Wanted
 
 RANGES_ESTIMATED_MAX: Final = 64
-"""Ranges often differ in size. So many of them are estimated, as long as they are small."""
+"""Ranges often differ in size, so this many are estimated, as long as they are small."""
 LARGE_RANGES_ESTIMATED_MAX: Final = 4
 LARGE_RANGE_KEYS: Final = 256
 COST_OF_KEY: Final = 0.3
