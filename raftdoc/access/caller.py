@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
 from raftdoc.access.rights import Rights
+from raftdoc.errors import AccessDenied
 
 CredentialKind = Literal["password", "token", "session", "certificate", "secret"]
 
@@ -37,3 +38,14 @@ class Caller:
     @property
     def name(self) -> str:
         return self.identity.user
+
+
+def has_same_rights(caller: Caller | None, earlier: Caller | None) -> bool:
+    """Return whether a caller may have what was read for an earlier one. None: the cluster has no users."""
+    return caller is None or (earlier is not None and caller.rights.are_those_of(earlier.rights))
+
+
+def check_same_rights(caller: Caller | None, earlier: Caller | None) -> None:
+    """Raises: AccessDenied: the caller may not have what was read for the earlier one."""
+    if not has_same_rights(caller, earlier):
+        raise AccessDenied("what you may read has changed: send the query again")

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import Final
 
+from raftdoc.access.caller import check_same_rights
 from raftdoc.database.calls import values as calls
 from raftdoc.database.calls.route import goes_on
 from raftdoc.database.queries import Queries
@@ -192,7 +193,7 @@ class Results:
                 f"node {self._me} no longer has the result of the query: it was not read for {IDLE_S_MAX} s, was read "
                 "to its end, or the node has restarted. Send the query again"
             )
-        _check_rights(request, kept.request)
+        check_same_rights(request.caller, kept.request.caller)
         rest, budget = kept.rest, Budget(on_loop=not kept.rest.spool.file.is_on_disk)
         kept.reader_count += 1
         try:
@@ -238,9 +239,3 @@ class Results:
         # Writes may have filled the disk meanwhile.
         self.make_room()
         self._schedule()
-
-
-def _check_rights(request: Request, first: Request) -> None:
-    caller = request.caller
-    if caller is not None and (first.caller is None or not caller.rights.are_those_of(first.caller.rights)):
-        raise AccessDenied("what you may read has changed: send the query again")

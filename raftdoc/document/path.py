@@ -161,6 +161,17 @@ def _collect_through(array: list[JsonValue], search: _Search, depth: int) -> Non
             _collect(element, search, depth + 1)
 
 
+def elements_at(document: dict[str, JsonValue], path: Path) -> list[JsonValue]:
+    """Return the values that exist at a path as for `values_at`, with the elements of an array in its place."""
+    values: list[JsonValue] = []
+    for reached in values_at(document, path, expand_leaf=False):
+        if isinstance(reached, list):
+            values += reached
+        elif reached is not MISSING:
+            values.append(reached)
+    return values
+
+
 def get_path(document: JsonValue, path: Path) -> Reached:
     """Return the value at exactly this place: names in objects, indices in arrays, no fan-out."""
     value: JsonValue = document

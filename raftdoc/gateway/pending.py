@@ -39,7 +39,7 @@ class Got(NamedTuple):
 
     text: bytes | None
     revision: int | None = None
-    """Of the stored document; 0: there is none. None: the transaction has written it, so nothing was read."""
+    """The revision of the stored document, or 0 if it is absent. None: the transaction has written it."""
 
 
 class Pending:

@@ -29,6 +29,7 @@ from raftdoc.query.indexes.keys import IndexKeyMaker
 from raftdoc.query.plans.brevity import LARGE_DOCUMENT_BYTES
 from raftdoc.query.plans.counters import Counters
 from raftdoc.query.reader import DocumentReader
+from raftdoc.query.reads.answers import Answer, Work
 from raftdoc.query.reads.find import FindQuery, choose, ordered_rows, projected
 from raftdoc.query.reads.selection import Selection, rows_of
 from raftdoc.statemachine.outcome import Idempotency, Outcome, StoredDocument
@@ -116,14 +117,7 @@ class Search:
             PreconditionFailed: it has not the revision that it has to have.
             Overtaken: the caller has to search again.
         """
-        key, queried = await self._queries.run(
-            self._request,
-            self._database,
-            self._collection,
-            self._first_work,
-            max_time_ms=None,
-            asked=self._plan.wanted.filter,
-        )
+        key, queried = await self._query(self._first_work)
         if key is None:
             if self.placed_by is not None:
                 await self._barrier()
@@ -138,6 +132,11 @@ class Search:
                 return self._checked(found)
         await self.turn()
         raise Overtaken
+
+    def _query(self, work: Work[Answer]) -> Awaitable[Answer]:
+        return self._queries.run(
+            self._request, self._database, self._collection, work, max_time_ms=None, asked=self._plan.wanted.filter
+        )
 
     def _first_work(self, reader: DocumentReader, context: Context) -> Generator[_Match | None, None, None]:
         """Yield None as pauses, and then the first match. Unlike a page, it reads nothing behind that."""
@@ -292,14 +291,7 @@ class Search:
     async def _find_ids(self) -> list[bytes] | None:
         ids = self._ids
         if ids is None:
-            ids = self._ids = await self._queries.run(
-                self._request,
-                self._database,
-                self._collection,
-                self._id_work,
-                max_time_ms=None,
-                asked=self._plan.wanted.filter,
-            )
+            ids = self._ids = await self._query(self._id_work)
             self.total = ids.total
         return ids.keys
 

@@ -12,11 +12,11 @@ from copy import copy
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from raftdoc.access.caller import Caller
+from raftdoc.access.caller import Caller, check_same_rights, has_same_rights
 from raftdoc.database.database import Database
 from raftdoc.database.requests import Request
 from raftdoc.database.results import RENEW_S
-from raftdoc.errors import AccessDenied, InvalidCursor, NotFound, RaftdocError
+from raftdoc.errors import InvalidCursor, NotFound, RaftdocError
 from raftdoc.gateway.command import Command
 from raftdoc.gateway.converter import Converter
 from raftdoc.gateway.cursors import BATCH_BYTES, FIRST_PAGE, Batch, Cursors
@@ -157,7 +157,7 @@ class Found:
     async def _take_ahead(self, ahead: _Ahead, request: Request, wanted: int) -> _Prepared | None:
         """Return the batch that was read ahead, if it is the one that a request would get now."""
         try:
-            if wanted == ahead.wanted and _has_same_rights(request.caller, ahead.request.caller):
+            if wanted == ahead.wanted and has_same_rights(request.caller, ahead.request.caller):
                 prepared = await ahead.task
                 if prepared is not None and await self._is_current(request, ahead.request):
                     self._ahead = None
@@ -229,8 +229,8 @@ class Made:
         return sum(map(len, self._documents))
 
     async def fetch(self, command: Command, size: int | None) -> Batch:
-        if self._reader is not None and not _has_same_rights(command.request.caller, self._reader):
-            raise AccessDenied("what you may read has changed: send the query again")
+        if self._reader is not None:
+            check_same_rights(command.request.caller, self._reader)
         if len(self._documents) < (size or 1) and self.held_bytes < BATCH_BYTES:
             await self._fill(command, FIRST_PAGE)
         elif self._database.now_ns() - self._read_ns >= RENEW_S * NS_PER_S:
@@ -258,7 +258,3 @@ class Made:
             raise CommandRefused(error.detail, CURSOR_NOT_FOUND) from None
         self._documents += page.documents
         self._next, self._read_ns = page.rest, self._database.now_ns()
-
-
-def _has_same_rights(caller: Caller | None, earlier: Caller | None) -> bool:
-    return caller is None or (earlier is not None and caller.rights.are_those_of(earlier.rights))

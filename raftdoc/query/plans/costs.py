@@ -37,7 +37,7 @@ Estimate: TypeAlias = Callable[[IndexDefinition | None, bytes, bytes | None], in
 
 def estimated_keys(plan: Plan, estimate: Estimate) -> int:
     """Return about how many entries there are in the ranges of a plan without branches."""
-    if plan.are_points and (plan.index is None or plan.index.unique):
+    if plan.has_unique_points:
         return len(plan.ranges)
     keys_left = LARGE_RANGES_ESTIMATED_MAX * LARGE_RANGE_KEYS
     counts: list[int] = []

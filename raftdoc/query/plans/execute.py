@@ -130,7 +130,7 @@ def entries_of(
         raise InvalidCursor("the cursor belongs to a query with another order")
     place = None if after is None else (after.first, after.id_key)
     chunks = EntryScan(plan, reader, counters).chunks(plan.ranges, reverse=plan.reverse, after=place)
-    if plan.index is None or not plan.index.is_multikey or (plan.are_points and len(plan.ranges) == 1):
+    if plan.has_one_entry_per_document:
         return chunks
     return first_entries(chunks, plan, reader, counters, is_from_start=after is None)
 

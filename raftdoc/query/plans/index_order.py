@@ -18,7 +18,6 @@ from raftdoc.query.plans.counters import Counters
 from raftdoc.query.plans.entries import CHUNK_FIRST, CHUNK_MAX, Chunks, EntryScan
 from raftdoc.query.plans.intervals import KeyRange
 from raftdoc.query.plans.key_fields import beyond, first_fields, from_prefix, split_fields, within
-from raftdoc.query.plans.orders import ID_FIELDS, fields_of
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.position_token import Position
 from raftdoc.query.plans.sorted_ids import IDS_MAX, sorted_ids
@@ -82,7 +81,7 @@ class _Run:
         """`ids_first` and `ids_max`: see `sorted_ids`."""
         assert plan.order is not None, plan.name
         self._order = plan.order
-        self._fields = ID_FIELDS if plan.index is None else fields_of(plan.index)
+        self._fields = plan.fields
         self._has_ids_in_keys = plan.index is not None and not plan.index.unique
         self._ranges = ranges
         self._scan = scan
@@ -114,7 +113,7 @@ class _Run:
             yield b"", None
 
     def _small_groups(self, ranges: Sequence[KeyRange]) -> Generator[list[IndexEntry], None, bytes | None]:
-        """Yield entries up to the first large group, and return the prefix of its keys. None: there is none."""
+        """Yield entries up to the first large group, and return the prefix of its keys. None: no group is large."""
         order, scan = self._order, self._scan
         is_whole, size_max = order.tied == len(self._fields), TURNED_MAX if order.groups == "turn" else SORTED_MAX
         group: list[IndexEntry] = []

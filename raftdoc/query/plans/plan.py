@@ -11,7 +11,7 @@ from raftdoc.errors import StateCorrupt
 from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition
 from raftdoc.query.plans.intervals import KeyRange
 from raftdoc.query.plans.key_filter import KeyFilter
-from raftdoc.query.plans.orders import Order
+from raftdoc.query.plans.orders import ID_FIELDS, Field, Order, fields_of
 
 SortKind = Literal["none", "index", "ids", "memory"]
 """Not needed; given by the order of reading; the same, but with equal documents sorted by id; or sorted in memory."""
@@ -68,6 +68,21 @@ class Plan:
         if self.index is not None:
             return self.index.name
         return next((branch.index.name for branch in self.branches if branch.index is not None), None)
+
+    @property
+    def fields(self) -> tuple[Field, ...]:
+        """The fields of its keys. A plan with branches has none of its own."""
+        return ID_FIELDS if self.index is None else fields_of(self.index)
+
+    @property
+    def has_one_entry_per_document(self) -> bool:
+        """Whether no document is twice in its ranges. An array has an entry for each different element."""
+        return self.index is None or not self.index.is_multikey or (self.are_points and len(self.ranges) == 1)
+
+    @property
+    def has_unique_points(self) -> bool:
+        """Whether each range has at most one document."""
+        return self.are_points and (self.index is None or self.index.unique)
 
     @property
     def is_by_id(self) -> bool:

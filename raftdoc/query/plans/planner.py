@@ -96,7 +96,7 @@ def _ideal(plans: list[Plan], wanted: Wanted) -> Plan | None:
 
 def _reads_only_the_answer(plan: Plan, wanted: Wanted) -> bool:
     index = plan.index
-    if plan.are_points and len(plan.ranges) <= 1 and (index is None or index.unique):
+    if plan.has_unique_points and len(plan.ranges) <= 1:
         return True
     if not plan.is_exact or plan.run_count > FEW_RUNS:
         return False
@@ -107,7 +107,7 @@ def _reads_only_the_answer(plan: Plan, wanted: Wanted) -> bool:
 
 
 def _preference(plan: Plan) -> tuple[object, ...]:
-    is_single = plan.are_points and len(plan.ranges) <= 1 and (plan.index is None or plan.index.unique)
+    is_single = plan.has_unique_points and len(plan.ranges) <= 1
     return (
         not is_single,
         plan.values_field is None,

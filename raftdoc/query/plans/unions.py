@@ -15,7 +15,7 @@ from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.plans.access import Ways
 from raftdoc.query.plans.conjuncts import Conjuncts, conditions_of
 from raftdoc.query.plans.costs import Estimate, estimated_keys, set_costs
-from raftdoc.query.plans.orders import ID_FIELDS, fields_of, with_id
+from raftdoc.query.plans.orders import with_id
 from raftdoc.query.plans.plan import Plan, SortKind
 from raftdoc.query.plans.wanted import Wanted
 
@@ -122,5 +122,4 @@ class _Branches:
 
 
 def _has_one_of(plan: Plan, paths: frozenset[Path]) -> bool:
-    fields = ID_FIELDS if plan.index is None else fields_of(plan.index)
-    return any(field.path in paths for field in fields[: plan.bounded_count])
+    return any(field.path in paths for field in plan.fields[: plan.bounded_count])

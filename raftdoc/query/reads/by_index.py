@@ -9,7 +9,7 @@ from raftdoc.document.path import Path
 from raftdoc.query.context import Context, Equality
 from raftdoc.query.filters.ast import In
 from raftdoc.query.plans.execute import Rows
-from raftdoc.query.plans.orders import ID_FIELDS, ID_PATH, fields_of
+from raftdoc.query.plans.orders import ID_PATH, fields_of
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.head import EVERYTHING, Head, HeadRun, head_of
@@ -84,5 +84,4 @@ class ByIndex:
 def _ranged_paths(plan: Plan) -> frozenset[Path]:
     if plan.branches:
         return frozenset().union(*map(_ranged_paths, plan.branches))
-    fields = ID_FIELDS if plan.index is None else fields_of(plan.index)
-    return frozenset([field.path for field in fields[: plan.bounded_count] if plan.is_bounded])
+    return frozenset([field.path for field in plan.fields[: plan.bounded_count] if plan.is_bounded])

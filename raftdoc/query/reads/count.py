@@ -42,7 +42,7 @@ def counted(
     if query.filter.is_everything:
         return reader.document_count
     steps: Iterator[int]
-    if _has_one_key_for_each(plan):
+    if plan.is_exact and not plan.branches and plan.has_one_entry_per_document:
         steps = _key_counts(plan, reader, counters)
     elif plan.needs_predicate:
         steps = (row is not None for row in Run(plans, query, reader, context, counters).rows(None))
@@ -55,12 +55,6 @@ def counted(
         if not (found and plan.needs_predicate):
             yield
     return total
-
-
-def _has_one_key_for_each(plan: Plan) -> bool:
-    if not plan.is_exact or plan.branches:
-        return False
-    return plan.index is None or not plan.index.is_multikey or (plan.are_points and len(plan.ranges) == 1)
 
 
 def _key_counts(plan: Plan, reader: DocumentReader, counters: Counters) -> Iterator[int]:

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import orjson
 
-from raftdoc.document.path import MISSING, Path, values_at
+from raftdoc.document.path import MISSING, Path, elements_at
 from raftdoc.document.tagged import tag_of
 from raftdoc.document.value import JsonValue, sort_key
 from raftdoc.errors import QueryOverBudget
@@ -24,7 +24,7 @@ from raftdoc.query.indexes.keys import EMPTY_ARRAY_KEY, EMPTY_ARRAY_KEY_DESCENDI
 from raftdoc.query.plans.brevity import LARGE_DOCUMENT_BYTES
 from raftdoc.query.plans.counters import Counters
 from raftdoc.query.plans.entries import EntryScan
-from raftdoc.query.plans.execute import Document, Rows
+from raftdoc.query.plans.execute import Rows
 from raftdoc.query.plans.intervals import behind
 from raftdoc.query.plans.key_fields import first_fields
 from raftdoc.query.plans.plan import Plan
@@ -65,7 +65,7 @@ def _add_rows(values: DistinctValues, rows: Rows, path: Path) -> Iterator[None]:
         if row is None:
             yield
         else:
-            values.add_all(_elements(row.decoded(), path))
+            values.add_all(elements_at(row.decoded(), path))
 
 
 def _add_entries(
@@ -108,7 +108,7 @@ def _add_document(
     counters.examine()
     counters.budget.on_loop &= len(body) <= LARGE_DOCUMENT_BYTES
     yield
-    values.add_all(_elements(orjson.loads(body), path))
+    values.add_all(elements_at(orjson.loads(body), path))
 
 
 def _is_shortest(value: Any) -> bool:
@@ -175,11 +175,3 @@ def _in_order(keys: Iterable[tuple[object, ...]]) -> Iterator[tuple[object, ...]
         yield key
         if count % RUN_KEYS == 0:
             yield None
-
-
-def _elements(document: Document, path: Path) -> Iterator[JsonValue]:
-    for reached in values_at(document, path, expand_leaf=False):
-        if isinstance(reached, list):
-            yield from reached
-        elif reached is not MISSING:
-            yield reached

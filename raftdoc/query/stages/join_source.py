@@ -18,7 +18,7 @@ from contextlib import suppress
 from itertools import islice
 from typing import Final, NamedTuple
 
-from raftdoc.document.path import MISSING, Path, values_at
+from raftdoc.document.path import MISSING, Path, elements_at
 from raftdoc.errors import InvalidQuery
 from raftdoc.limits import MIB
 from raftdoc.query.context import Context, Equality, Finder
@@ -128,13 +128,7 @@ def _finder_of(collection: str | None, context: Context) -> Finder | None:
 
 def _local_values(document: Document, path: Path) -> list[Value]:
     """Return the values to look up: the elements of arrays, or null if there is no value in the whole document."""
-    values: list[Value] = []
-    for value in values_at(document, path, expand_leaf=False):
-        if isinstance(value, list):
-            values += value
-        elif value is not MISSING:
-            values.append(value)
-    return values or [None]
+    return elements_at(document, path) or [None]
 
 
 class JoinSource:

@@ -67,8 +67,12 @@ def fused(stages: Sequence[Stage]) -> tuple[Stage, ...]:
     done: list[Stage] = []
     for stage in stages:
         before = done[-1] if done else None
-        is_open = isinstance(before, Lookup) and before.unwind is None
-        if is_open and isinstance(before, Lookup) and isinstance(stage, Unwind) and stage.path == before.target:
+        if (
+            isinstance(before, Lookup)
+            and before.unwind is None
+            and isinstance(stage, Unwind)
+            and stage.path == before.target
+        ):
             done[-1] = replace(before, unwind=stage)
         else:
             done.append(stage)

@@ -300,7 +300,7 @@ function warningOf(rows, isTyped) {
   const totals = totalsLineOf(rows);
   const warnings = [];
   if (guarded) warnings.push(`Line ${guarded} has an apostrophe before what looks like a formula. Such apostrophes are left out: raftdoc import --verbatim keeps them.`);
-  if (totals) warnings.push(`Line ${totals} looks like a row of totals, but is read as a document. If it is none, delete it.`);
+  if (totals) warnings.push(`Line ${totals} looks like a row of totals, but is read as a document. Delete it if it is no data.`);
   if (joined) warnings.push(`Line ${joined} has a quoted cell with line breaks and separators. If those are rows of their own, export the table as CSV or JSON.`);
   if (mixed.length) warnings.push(`These columns stay texts, with all their numbers: ${mixed.join(", ")}. If you need numbers, correct such cells, or use raftdoc import with --infer.`);
   return warnings.join(" ");
