@@ -18,7 +18,28 @@ class Metric(NamedTuple):
 
 
 def manual(name: str) -> str:
+    """Return the text of a file, named from the root of the repository: `docs/guide/start.md`."""
     return (REPOSITORY / name).read_text(encoding="utf-8")
+
+
+def pages() -> list[str]:
+    """Return the name of every page under docs/, at any depth, as `manual` takes it."""
+    return sorted(path.relative_to(REPOSITORY).as_posix() for path in (REPOSITORY / "docs").rglob("*.md"))
+
+
+def section(name: str, title: str) -> str:
+    """Return the text under a heading of a page, with its subsections."""
+    found = re.search(rf"^(#+) {re.escape(title)}\n", manual(name), re.M)
+    assert found, f"{name} has no heading {title!r}"
+    # A line that begins with `#` inside a code block is a comment, not a heading.
+    body = re.match(rf"(?:```.*?^```\n|(?!#{{1,{len(found[1])}}} )[^\n]*\n)*", found.string[found.end() :], re.M | re.S)
+    assert body
+    return body[0]
+
+
+def code_blocks(text: str, language: str) -> list[str]:
+    """Return the fenced code blocks of one language, in their order."""
+    return re.findall(rf"^```{language}\n(.*?)^```$", text, re.M | re.S)
 
 
 @cache

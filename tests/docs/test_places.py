@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from .manual import REPOSITORY, manual
+from .manual import REPOSITORY, manual, pages
 
 ROOTS = (REPOSITORY / "raftdoc", REPOSITORY, REPOSITORY / "jepsen-lite")
 PLACE = re.compile(r"`((?:[\w-]+/)+\w+\.\w+|\w+\.py)`(?:: ((?:`\w+`(?:, )?)+))?")
@@ -14,13 +14,13 @@ def test_the_files_that_the_manual_names_are_there_and_have_what_it_says() -> No
     # A file without its folder lies beside one that the page has named before.
     anywhere = {path.name for folder in ("raftdoc", "tests") for path in (REPOSITORY / folder).rglob("*.py")}
     missing = []
-    for page in sorted((REPOSITORY / "docs").glob("*.md")):
-        for path, words in PLACE.findall(manual(f"docs/{page.name}")):
+    for page in pages():
+        for path, words in PLACE.findall(manual(page)):
             text = next((file.read_text() for root in ROOTS if (file := root / path).is_file()), None)
             if text is None and path not in anywhere:
-                missing.append((page.name, path))
+                missing.append((page, path))
             missing += [
-                (page.name, path, word)
+                (page, path, word)
                 for word in re.findall(r"\w+", words)
                 if not re.search(
                     rf"^\s*(?:async def |def |class |self\.|export const |const )?{word}\b", text or "", re.M

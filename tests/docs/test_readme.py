@@ -41,7 +41,7 @@ def test_ci_installs_and_tests_as_the_readme_says() -> None:
 
 def test_every_link_of_the_manuals_leads_somewhere() -> None:
     broken = []
-    for path in [REPOSITORY / "README.md", *(REPOSITORY / "docs").glob("*.md")]:
+    for path in [REPOSITORY / "README.md", *(REPOSITORY / "docs").rglob("*.md")]:
         for target in re.findall(r"\]\(([^)#:]+)(?:#[^)]*)?\)", path.read_text(encoding="utf-8")):
             if not (path.parent / target).exists():
                 broken.append(f"{path.name}: {target}")
