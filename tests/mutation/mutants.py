@@ -1,0 +1,218 @@
+"""Finds the small changes that can be made to the functions of a module, and makes one in the running process.
+
+Only the bodies of functions change. Messages, logging and assertions do not: no test should hold their wording.
+"""
+
+from __future__ import annotations
+
+import ast
+import copy
+import hashlib
+import inspect
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from importlib import import_module
+from types import CodeType, FunctionType
+from typing import NamedTuple
+
+Function = ast.FunctionDef | ast.AsyncFunctionDef
+
+_COMPARISONS = (ast.Lt, ast.LtE), (ast.Gt, ast.GtE), (ast.Eq, ast.NotEq), (ast.Is, ast.IsNot), (ast.In, ast.NotIn)
+_PAIRS = *_COMPARISONS, (ast.And, ast.Or), (ast.Add, ast.Sub)
+OTHER_OPERATOR = {one: other for pair in _PAIRS for one, other in (pair, pair[::-1])}
+OTHER_FUNCTION = {"any": "all", "all": "any", "min": "max", "max": "min"}
+LOGGERS = {"log", "logger", "_log"}
+PROBE = "_mutation_probe"
+
+
+class Mutant(NamedTuple):
+    module: str
+    function: str
+    change: str
+    """`old => new`. Unlike a line number, it outlasts changes to other code."""
+    line: int
+    statement: str
+    """What a test must reach to notice the change, as `probe` reports it."""
+    node_offset: int
+    """In the walk over the function."""
+    replacement: ast.AST
+
+    @property
+    def key(self) -> str:
+        return f"{self.module} :: {self.function} :: {self.change}"
+
+
+def mutants_of(module: str) -> list[Mutant]:
+    """Return all mutants of a module, in the order of its source."""
+    found = []
+    for name, function in _functions(_parse(module)):
+        offsets = {node: offset for offset, node in enumerate(ast.walk(function))}
+        counts: Counter[str] = Counter()
+        for node, parent, statement in _sites(function, function):
+            for replacement in (*_other_expressions(node), *_other_statements(node)):
+                change = _describe(node, replacement, parent)
+                counts[change] += 1
+                if counts[change] > 1:
+                    change += f" (#{counts[change]})"
+                reached = f"{module}:{name}:{offsets[statement]}"
+                line = getattr(node, "lineno", statement.lineno)
+                found.append(Mutant(module, name, change, line, reached, offsets[node], replacement))
+    return found
+
+
+def draw(mutants: Iterable[Mutant], seed: int, count: int) -> list[Mutant]:
+    """Return a sample. Each mutant has its own rank, so a seed draws nearly the same after the code has changed."""
+    return sorted(mutants, key=lambda mutant: hashlib.sha256(f"{seed} {mutant.key}".encode()).digest())[:count]
+
+
+def plant(mutant: Mutant) -> None:
+    """Change the function for the rest of this process, also for modules that have imported it by name."""
+    tree = _parse(mutant.module)
+    function = dict(_functions(tree))[mutant.function]
+    old = list(ast.walk(function))[mutant.node_offset]
+    _replace(function, old, ast.copy_location(mutant.replacement, old))
+    _install(mutant.module, tree, [(mutant.function, function)])
+
+
+def probe(module: str, report: Callable[[str], object]) -> None:
+    """Let each statement in the functions of a module report that it is reached, for the rest of this process.
+
+    A trace function would slow down all other code, too.
+    """
+    tree = _parse(module)
+    functions = list(_functions(tree))
+    for name, function in functions:
+        offsets = {node: offset for offset, node in enumerate(ast.walk(function))}
+        for node in offsets:
+            for field, block in ast.iter_fields(node):
+                if isinstance(block, list) and block and isinstance(block[0], ast.stmt):
+                    calls = [ast.parse(f"{PROBE}('{module}:{name}:{offsets[each]}')").body[0] for each in block]
+                    setattr(node, field, [each for pair in zip(calls, block, strict=True) for each in pair])
+    vars(import_module(module))[PROBE] = report
+    _install(module, tree, functions)
+
+
+def _parse(module: str) -> ast.Module:
+    return ast.parse(inspect.getsource(import_module(module)))
+
+
+def _functions(scope: ast.Module | ast.ClassDef, prefix: str = "") -> Iterator[tuple[str, Function]]:
+    """Iterate over functions and methods. An inner function is a piece of the outer one."""
+    last_by_name = {node.name: node for node in scope.body if isinstance(node, ast.ClassDef | Function)}
+    for name, node in last_by_name.items():
+        if isinstance(node, ast.ClassDef):
+            yield from _functions(node, f"{prefix}{name}.")
+        else:
+            yield prefix + name, node
+
+
+def _sites(parent: ast.AST, statement: ast.stmt) -> Iterator[tuple[ast.AST, ast.AST, ast.stmt]]:
+    """Iterate over the nodes that may change, each with its parent and the statement that it belongs to."""
+    for node in parent.body if isinstance(parent, Function) else ast.iter_child_nodes(parent):
+        if _is_exempt(node, parent):
+            continue
+        inner = node if isinstance(node, ast.stmt) else statement
+        yield node, parent, inner
+        if not isinstance(node, ast.Raise):
+            yield from _sites(node, inner)
+
+
+def _is_exempt(node: ast.AST, parent: ast.AST) -> bool:
+    match node:
+        case ast.Assert() | ast.JoinedStr() | ast.pattern() | ast.Expr(ast.Constant()):
+            return True
+        case ast.Expr(ast.Call(ast.Name("assert_never"))):
+            return True
+        case ast.Expr(ast.Call(ast.Attribute(owner))):
+            return ast.unparse(owner).rpartition(".")[2] in LOGGERS
+        case ast.Constant():
+            return isinstance(parent, ast.keyword) and parent.arg == "strict"
+    return isinstance(parent, ast.AnnAssign) and node is parent.annotation
+
+
+def _other_expressions(node: ast.AST) -> Iterator[ast.AST]:
+    match node:
+        case ast.Compare(ops=operators):
+            for offset, operator in enumerate(operators):
+                other = OTHER_OPERATOR[type(operator)]()
+                yield _with(node, ops=[*operators[:offset], other, *operators[offset + 1 :]])
+        case ast.BoolOp(operator, values):
+            yield _with(node, op=OTHER_OPERATOR[type(operator)]())
+            for dropped in values:
+                rest = [value for value in values if value is not dropped]
+                yield rest[0] if len(rest) == 1 else _with(node, values=rest)
+        case ast.UnaryOp(ast.Not(), operand):
+            yield operand
+        case ast.BinOp(op=ast.Add() | ast.Sub() as operator):
+            yield _with(node, op=OTHER_OPERATOR[type(operator)]())
+        case ast.Call(ast.Name(name)) if name in OTHER_FUNCTION:
+            yield _with(node, func=ast.Name(OTHER_FUNCTION[name], ast.Load()))
+        case ast.Constant(bool(value)):
+            yield ast.Constant(not value)
+        case ast.Constant(int(value)):
+            yield ast.Constant(value + 1)
+        case ast.IfExp(_, body, orelse):
+            yield from (body, orelse)
+        case ast.comprehension(ifs=[_, *_]):
+            yield _with(node, ifs=[])
+
+
+def _other_statements(node: ast.AST) -> Iterator[ast.AST]:
+    match node:
+        case ast.If():
+            yield _with(node, test=ast.Constant(False))
+        case ast.Break():
+            yield ast.Continue()
+        case ast.Continue():
+            yield ast.Break()
+        # Without the assignment of a local name there is only a NameError, which every test notices.
+        case ast.Assign([ast.Attribute() | ast.Subscript()]) | ast.AugAssign() | ast.Delete():
+            yield ast.Pass()
+        case ast.Expr(ast.Call() | ast.Await()):
+            yield ast.Pass()
+
+
+def _with(node: ast.AST, **fields: object) -> ast.AST:
+    changed = copy.copy(node)
+    vars(changed).update(fields)
+    return changed
+
+
+def _describe(old: ast.AST, new: ast.AST, parent: ast.AST) -> str:
+    if isinstance(old, ast.Constant):
+        return f"{_head(old)} => {_head(new)} in {_head(parent)}"
+    return f"{_head(old)} => {_head(new)}"
+
+
+def _head(node: ast.AST) -> str:
+    return ast.unparse(node).strip().partition("\n")[0].removesuffix(":")
+
+
+def _replace(function: Function, old: ast.AST, new: ast.AST) -> None:
+    for node in list(ast.walk(function)):
+        for field, value in ast.iter_fields(node):
+            if value is old:
+                setattr(node, field, new)
+            elif isinstance(value, list) and old in value:
+                value[value.index(old)] = new
+
+
+def _install(module: str, tree: ast.Module, functions: Iterable[tuple[str, Function]]) -> None:
+    """Give functions of the loaded module the code that they have in the tree."""
+    loaded = import_module(module)
+    compiled = compile(ast.fix_missing_locations(tree), inspect.getfile(loaded), "exec", dont_inherit=True)
+    for name, _ in functions:
+        code, owner = compiled, loaded
+        for step in name.split("."):
+            code = [each for each in code.co_consts if isinstance(each, CodeType) and each.co_name == step][-1]
+            owner = vars(owner)[step]
+        _unwrap(owner).__code__ = code
+
+
+def _unwrap(member: object) -> FunctionType:
+    """Return the function behind a property, a static method or a decorator."""
+    for attribute in ("fset", "fget", "func", "__wrapped__"):
+        if (inner := getattr(member, attribute, None)) is not None:
+            return _unwrap(inner)
+    assert isinstance(member, FunctionType), member
+    return member

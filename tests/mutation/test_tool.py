@@ -1,0 +1,94 @@
+"""The tool tells the mutants that tests catch from those that survive, and its lists follow the product."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.mutation import scope
+from tests.mutation.mutants import draw, mutants_of
+
+REPOSITORY = Path(__file__).parents[2]
+SHOP = '''
+import logging
+
+log = logging.getLogger("shop")
+
+
+class Cart:
+    @staticmethod
+    def is_free(total):
+        """Shipping."""
+        assert total >= 0
+        log.debug("total=%d", total + 1)
+        if total is None:
+            raise ValueError(f"{total - 1}", 2)
+        return total >= 50
+
+
+def drain(items):
+    while items:
+        items.pop()
+
+
+def unused(items):
+    return any(items)
+'''
+TESTS = """
+from shop import Cart, drain
+
+def test_small_orders_pay():
+    assert not Cart.is_free(10)
+
+def test_large_orders_do_not():
+    assert Cart.is_free(90)
+
+def test_that_always_fails():
+    assert Cart.is_free(49)
+
+def test_drain():
+    drain([1])
+"""
+
+
+def test_a_mutant_is_caught_only_by_a_test_that_fails_or_hangs_because_of_it(tmp_path: Path) -> None:
+    (tmp_path / "shop.py").write_text(SHOP)
+    (tmp_path / "test_shop.py").write_text(TESTS)
+    options = ["--modules", "shop", "--tests", "test_shop.py", "--test-cpu-seconds", "0.3"]
+    run = subprocess.run(
+        [sys.executable, "-m", "tests.mutation", *options],
+        cwd=tmp_path,
+        env={**os.environ, "PYTHONPATH": str(REPOSITORY), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    rows = [line.split("\t") for line in run.stdout.splitlines() if "\t" in line]
+    assert {key: detail if outcome == "survived" else outcome for outcome, key, _, detail in rows} == {
+        "shop :: Cart.is_free :: if total is None => if False": "faced 2 of 2 tests",
+        "shop :: Cart.is_free :: total is None => total is not None": "caught",
+        "shop :: Cart.is_free :: total >= 50 => total > 50": "faced 2 of 2 tests",
+        "shop :: Cart.is_free :: 50 => 51 in total >= 50": "faced 2 of 2 tests",
+        "shop :: drain :: items.pop() => pass": "caught",
+        "shop :: unused :: any(items) => all(items)": "faced 0 of 0 tests",
+    }, run.stdout + run.stderr
+    assert "2 caught, 0 equivalent, 4 survived" in run.stdout
+    assert run.returncode == 1
+
+
+def test_a_seed_draws_the_same_mutants_after_others_have_gone() -> None:
+    mutants = mutants_of("tests.mutation.mutants")
+    drawn = draw(mutants, 1, 10)
+    assert draw([*mutants[::-2], *(each for each in drawn if each not in mutants[::-2])], 1, 10) == drawn
+    assert draw(mutants, 2, 10) != drawn
+
+
+@pytest.mark.long
+def test_the_lists_name_only_tests_and_mutants_that_exist() -> None:
+    assert [path for path in scope.TESTS if not (REPOSITORY / path).exists()] == []
+    keys = {mutant.key for module in scope.MODULES for mutant in mutants_of(module)}
+    assert scope.read_equivalent().keys() - keys == set()

@@ -1,0 +1,166 @@
+"""Runs collected tests in forked processes: once to learn what each reaches, then against each mutant."""
+
+from __future__ import annotations
+
+import hashlib
+import inspect
+import json
+import os
+import signal
+import time
+import traceback
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from importlib import import_module
+from itertools import groupby, zip_longest
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+from _pytest.runner import runtestprotocol
+
+from tests.mutation.mutants import Mutant, plant, probe
+
+HANG_FACTOR = 3
+"""A test hangs if it needs so many times its usual CPU time, and the limit of a test on top."""
+WAIT_S_MAX = 45
+"""Wall time, for a test that hangs without using the CPU."""
+
+
+class Run(NamedTuple):
+    """Of one test."""
+
+    has_passed: bool
+    cpu_s: float = 0.0
+    wall_s: float = 0.0
+    statements: Sequence[str] = ()
+
+
+class Verdict(NamedTuple):
+    caught_by: str | None
+    faced_count: int
+    """Tests that ran against the mutant."""
+    reaching_count: int
+    """Tests that reach its statement."""
+
+
+class Trials:
+    def __init__(
+        self, items: Sequence[pytest.Item], modules: Sequence[str], cache: Path, test_cpu_s_max: float
+    ) -> None:
+        """A test that needs more CPU time is not used. Unlike wall time, it hardly depends on the machine's load."""
+        self._test_cpu_s_max = test_cpu_s_max
+        self._items = {item.nodeid: item for item in items}
+        self._modules = modules
+        self._cache = cache
+        self._usual: dict[str, Run] = {}
+        """The tests that pass without a mutant."""
+        self._reaching: dict[str, list[str]] = {}
+        self._catchers: dict[tuple[str, str], set[str]] = {}
+        """By module and function."""
+        self._reached: set[str] = set()
+
+    def measure(self) -> int:
+        """Learn which statements each test reaches, and return the number of tests that can be used.
+
+        The cache keeps the result for a test file until that file or one of the modules changes.
+        """
+        sources = "".join(inspect.getsource(import_module(module)) for module in self._modules).encode()
+        for path, items in groupby(self._items.values(), key=lambda item: item.path):
+            names = [item.nodeid for item in items]
+            digest = hashlib.sha256(sources + path.read_bytes() + repr(names).encode()).hexdigest()
+            kept = self._cache / f"{path.stem}-{digest[:16]}.json"
+            if not kept.exists():
+                kept.write_text(json.dumps(self._measure(names)))
+            runs = {name: Run(*run) for name, run in json.loads(kept.read_text()).items()}
+            self._usual |= {name: run for name, run in runs.items() if run.has_passed}
+        for name, run in self._usual.items():
+            for statement in run.statements:
+                self._reaching.setdefault(statement, []).append(name)
+        return len(self._usual)
+
+    def judge(self, mutant: Mutant, cpu_s_max: float) -> Verdict:
+        """Run the tests that reach a mutant until one fails or hangs, or until they have used `cpu_s_max`."""
+        reaching = self._reaching.get(mutant.statement, [])
+        catchers = self._catchers.setdefault((mutant.module, mutant.function), set())
+        waiting, faced_count = self._choose(reaching, catchers, cpu_s_max), 0
+        while waiting:
+            runs = list(self._run(waiting, partial(plant, mutant)))
+            faced_count += len(runs)
+            last, waiting = waiting[len(runs) - 1], waiting[len(runs) :]
+            # A test may also fail from load, or from running alone.
+            if not runs[-1].has_passed and all(run.has_passed for run in self._run([last], lambda: None)):
+                catchers.add(last)
+                return Verdict(last, faced_count, len(reaching))
+        return Verdict(None, faced_count, len(reaching))
+
+    def _choose(self, names: Sequence[str], catchers: set[str], cpu_s_max: float) -> list[str]:
+        """Return first the tests that have caught a neighbour, then the quickest, with a fair share for each file."""
+        spent_s: Counter[Path] = Counter()
+        ranks = {}
+        for name in sorted(names, key=self._cost_s):
+            spent_s[self._items[name].path] += self._cost_s(name)
+            ranks[name] = name not in catchers, spent_s[self._items[name].path]
+        chosen = []
+        for name in sorted(names, key=ranks.__getitem__):
+            if cpu_s_max > 0:
+                chosen.append(name)
+                cpu_s_max -= self._cost_s(name)
+        return chosen
+
+    def _cost_s(self, name: str) -> float:
+        # Waiting costs no CPU time, but the user's.
+        return max(self._usual[name].cpu_s, self._usual[name].wall_s / 4)
+
+    def _measure(self, names: Sequence[str]) -> dict[str, Run]:
+        def prepare() -> None:
+            for module in self._modules:
+                probe(module, self._reached.add)
+
+        runs: list[Run] = []
+        while len(runs) < len(names):
+            runs += self._run(names[len(runs) :], prepare)
+        return dict(zip(names, runs, strict=True))
+
+    def _run(self, names: Sequence[str], prepare: Callable[[], None]) -> Iterator[Run]:
+        """Run tests in a child process, up to the first that fails."""
+        reader, writer = os.pipe()
+        child = os.fork()
+        if child == 0:
+            self._be_child(names, prepare, writer)
+        os.close(writer)
+        with open(reader) as lines:
+            is_prepared = bool(lines.readline())
+            yield from (Run(*json.loads(line)) for line in lines)
+        _, status = os.waitpid(child, 0)
+        if os.WIFSIGNALED(status):
+            yield Run(has_passed=False)
+        elif status != 0 or not is_prepared:
+            raise RuntimeError("the process that runs the tests has failed")
+
+    def _be_child(self, names: Sequence[str], prepare: Callable[[], None], writer: int) -> None:
+        try:
+            prepare()
+            os.write(writer, b"prepared\n")
+            for name, following in zip_longest(names, names[1:]):
+                run = self._run_one(name, following)
+                os.write(writer, json.dumps(run).encode() + b"\n")
+                if not run.has_passed:
+                    break
+            os._exit(0)
+        finally:
+            # Only an exception comes here. The child must never return into the loop of its parent.
+            traceback.print_exc()
+            os._exit(1)
+
+    def _run_one(self, name: str, following: str | None) -> Run:
+        usual_s = self._usual[name].cpu_s if name in self._usual else 0
+        # Nothing handles these signals, so they end the process.
+        signal.setitimer(signal.ITIMER_PROF, self._test_cpu_s_max + HANG_FACTOR * usual_s)
+        signal.alarm(WAIT_S_MAX)
+        self._reached.clear()
+        cpu_s, wall_s = time.process_time(), time.monotonic()
+        reports = runtestprotocol(self._items[name], log=False, nextitem=self._items.get(following))
+        has_passed = not any(report.failed for report in reports)
+        return Run(has_passed, time.process_time() - cpu_s, time.monotonic() - wall_s, sorted(self._reached))
