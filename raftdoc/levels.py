@@ -31,7 +31,7 @@ LEVEL_MAX: Final = 3
 """The highest level that this release knows."""
 
 CALLS_SINCE: Final = 2
-"""From this level of the cluster on, nodes ask each other for what is in a database by calls (`database.road`). Below
+"""From this level of the cluster on, nodes ask each other for what is in a database by calls (`routing.dispatcher`). Below
 it, `api` hands requests on by HTTP."""
 
 

@@ -100,7 +100,7 @@ an upload that breaks off with its node."""
 
 # The catalog ------------------------------------------------------------------------------------
 DATABASES_MAX: Final = 256
-PARTS_MAX: Final = 64
+SHARDS_MAX: Final = 64
 """Of one database."""
 GROUPS_MAX: Final = 1024
 """Of all databases: a home group for each, and one for each part."""

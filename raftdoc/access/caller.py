@@ -16,8 +16,8 @@ class Identity(NamedTuple):
 
     user: str
     credential: CredentialKind
-    life: int | bytes = 0
-    """Of the password (`UserRecord.life`), or the hash of the token: another one is another identity."""
+    epoch: int | bytes = 0
+    """Of the password (`UserRecord.epoch`), or the hash of the token: another one is another identity."""
     token: str = ""
     """Name of the token."""
     expires_ms: int | None = None

@@ -20,7 +20,7 @@ class Staged(NamedTuple):
     document_count: int
     """Only this tells a whole result from one that a dead node left unfinished."""
     scope: str
-    """Which documents of the target the result replaces: see `database.access.permits.scope_of`."""
+    """Which documents of the target the result replaces: see `auth.permissions.scope_of`."""
 
     def name(self, attempt: int) -> str:
         return f"{self.target}.out-{self.document_count}-{self.scope}{attempt % 16**8:08x}"

@@ -35,8 +35,8 @@ class Claims(NamedTuple):
     user: str
     expires_ms: int
     """Wall time."""
-    life: int = 0
-    """Of the user's credentials: see `UserRecord.life`."""
+    epoch: int = 0
+    """Of the user's credentials: see `UserRecord.epoch`."""
 
 
 def token_text(secret: bytes) -> str:

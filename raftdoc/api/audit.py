@@ -8,8 +8,8 @@ from typing import Final
 from raftdoc.api.operations.operation import READ_WRITE, Audience
 from raftdoc.api.protocol.credentials import credential_of
 from raftdoc.api.protocol.exchange import Call, Route
-from raftdoc.database.access.audit import Audit
-from raftdoc.database.access.gate import Gate
+from raftdoc.auth.audit import Audit
+from raftdoc.auth.authenticator import Authenticator
 from raftdoc.errors import LoginRequired
 
 NOT_LET_IN: Final = (401, 429)
@@ -17,7 +17,7 @@ NOT_LET_IN: Final = (401, 429)
 
 
 class RequestAudit:
-    def __init__(self, audit: Audit, gate: Gate) -> None:
+    def __init__(self, audit: Audit, gate: Authenticator) -> None:
         self._audit = audit
         self._gate = gate
 

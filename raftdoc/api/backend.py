@@ -9,18 +9,22 @@ from __future__ import annotations
 from collections.abc import Awaitable, Sequence
 from typing import Protocol
 
-from raftdoc.database.access.accounts import Accounts
-from raftdoc.database.access.gate import Gate
-from raftdoc.database.backup_schedules import BackupSchedules
-from raftdoc.database.cursors import CursorKey
-from raftdoc.database.diagnostics.diagnostics import Diagnostics
-from raftdoc.database.feeds.batches import Told
-from raftdoc.database.feeds.feeds import Since
-from raftdoc.database.feeds.scope import Scope
+from raftdoc.auth.accounts import Accounts
+from raftdoc.auth.authenticator import Authenticator
+from raftdoc.cluster.diagnostics.diagnostics import Diagnostics
+from raftdoc.database.backups.schedules import BackupSchedules
+from raftdoc.database.changes.batches import FeedBatch
+from raftdoc.database.changes.feeds import Since
+from raftdoc.database.changes.scope import Scope
 from raftdoc.database.files.files import Files
 from raftdoc.database.indexes.indexes import IndexStatus
 from raftdoc.database.outputs.outputs import Outputs
-from raftdoc.database.requests import (
+from raftdoc.database.reads.cursors import CursorKey
+from raftdoc.database.store import CatalogStore, DocumentStore, IndexStore, QueryStore
+from raftdoc.database.writes.shared_puts import SharedPuts
+from raftdoc.document import DocumentId, JsonValue
+from raftdoc.ids import GroupId, Index, NodeId
+from raftdoc.routing.requests import (
     ClusterStatus,
     DatabaseInfo,
     JoiningNode,
@@ -30,10 +34,6 @@ from raftdoc.database.requests import (
     Request,
     UpgradeInfo,
 )
-from raftdoc.database.store import CatalogStore, DocumentStore, IndexStore, QueryStore
-from raftdoc.database.writes.shared_puts import SharedPuts
-from raftdoc.document import DocumentId, JsonValue
-from raftdoc.ids import GroupId, Index, NodeId
 from raftdoc.statemachine.outcome import CollectionInfo, Outcome
 from raftdoc.statemachine.update_steps import ChangeKind
 
@@ -41,7 +41,7 @@ from raftdoc.statemachine.update_steps import ChangeKind
 class DocumentBackend(DocumentStore, Protocol):
     """Documents. The bytes handed over and back are in normal form, `_id` first."""
 
-    access: Gate
+    access: Authenticator
     shared_puts: SharedPuts
 
     @property
@@ -255,7 +255,7 @@ class CursorBackend(Protocol):
 class QueryBackend(QueryStore, CursorBackend, Protocol):
     """Reading of many documents, and writing what a pipeline makes of them."""
 
-    access: Gate
+    access: Authenticator
     outputs: Outputs
 
     @property
@@ -266,11 +266,11 @@ class QueryBackend(QueryStore, CursorBackend, Protocol):
 class FeedBackend(CursorBackend, Protocol):
     """Feeds of changes."""
 
-    access: Gate
+    access: Authenticator
 
     def follow(
         self, request: Request, database: str, scope: Scope, since: Since, /, *, wait_ms: int
-    ) -> Awaitable[Told]:
+    ) -> Awaitable[FeedBatch]:
         """Return what comes next in a feed: nothing, if nothing does within the time.
 
         Raises:
@@ -286,7 +286,7 @@ class FeedBackend(CursorBackend, Protocol):
 class AccessBackend(Protocol):
     """Who gets in."""
 
-    access: Gate
+    access: Authenticator
     accounts: Accounts
 
     def wall_ms(self) -> int:

@@ -21,16 +21,16 @@ from raftdoc.api.protocol.heads import Heads
 from raftdoc.api.protocol.known_header import KnownHeader
 from raftdoc.api.protocol.outbox import Outbox
 from raftdoc.errors import MalformedHttp, RaftdocError
+from raftdoc.http.bodies import NO_BODY, Body
+from raftdoc.http.fields import read_header
+from raftdoc.http.requests import RequestHead, RequestParser
+from raftdoc.http.responses import WITHOUT_BODY
 from raftdoc.limits import HTTP_PIPELINE_MAX, LOOP_BLOCK_MS_MAX, NS_PER_MS
 from raftdoc.tls.certificates import common_name
 from raftdoc.tls.progress import acknowledged_bytes, end_with_reset, has_ended
-from raftdoc.transport.door import TLS_HANDSHAKE
-from raftdoc.transport.entrance import ClientTls, is_local
-from raftdoc.transport.standstills import Standstills
-from raftdoc.wire.http_answers import WITHOUT_BODY
-from raftdoc.wire.http_bodies import NO_BODY, Body
-from raftdoc.wire.http_fields import read_header
-from raftdoc.wire.http_requests import RequestHead, RequestParser
+from raftdoc.transport.acceptor import TLS_HANDSHAKE
+from raftdoc.transport.client_listener import ClientTls, is_local
+from raftdoc.transport.pause_detector import PauseDetector
 
 CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 NO_REQUEST: Final = RequestHead("?", "", "1.1", read_header(b""), True)
@@ -54,7 +54,7 @@ class Host(Protocol):
     outbox: Outbox
     is_closing: bool
     linger_s: float
-    standstills: Standstills
+    pause_detector: PauseDetector
     tls: ClientTls
 
     def opened(self, connection: Connection) -> RaftdocError | None:
@@ -71,7 +71,7 @@ class Connection(asyncio.Protocol):
         """`refusal`: the only answer, whatever the client asks."""
         self._host = host
         self._loop = loop
-        self._standstills_before = host.standstills.count
+        self._standstills_before = host.pause_detector.count
         self._parser = RequestParser(self)
         self.create_future = loop.create_future
         self._transport: asyncio.Transport | None = None
@@ -278,7 +278,7 @@ class Connection(asyncio.Protocol):
         return has_ended(self._transport)
 
     def is_given_up(self, call: Call) -> bool:
-        return self._host.standstills.may_have_waited(call.started_ns) and self.has_ended()
+        return self._host.pause_detector.may_have_waited(call.started_ns) and self.has_ended()
 
     def respond(self, call: Call, status: int, fields: str, body: bytes) -> None:
         if self._transport is None:
@@ -421,9 +421,9 @@ class Connection(asyncio.Protocol):
 
     def end_if_outdated(self) -> bool:
         """Take no more requests if the node has stood still since this connection was made. Return whether it has."""
-        standstills = self._host.standstills
-        standstills.notice()
-        if standstills.count == self._standstills_before:
+        pause_detector = self._host.pause_detector
+        pause_detector.notice()
+        if pause_detector.count == self._standstills_before:
             return False
         self._is_deaf = True
         self._waiting.clear()

@@ -18,6 +18,7 @@ from raftdoc.access.tokens import CLUSTER
 from raftdoc.api.audit import RequestAudit
 from raftdoc.api.forwarding import Forwarding, is_forwarded
 from raftdoc.api.http_metrics import HttpMetrics
+from raftdoc.api.in_flight import InFlight
 from raftdoc.api.operations.operation import EVENTS, JSON, PATCH_MEDIA, Audience, Body
 from raftdoc.api.operations.table import OPERATIONS
 from raftdoc.api.protocol.answers import state_fields
@@ -34,9 +35,9 @@ from raftdoc.api.protocol.bodies import (
 from raftdoc.api.protocol.credentials import credential_of
 from raftdoc.api.protocol.errors import problem_response
 from raftdoc.api.protocol.exchange import Call, Channel, Handler, Later, Reply, Response, Route, Streamed
-from raftdoc.api.protocol.guests import Guests
 from raftdoc.api.protocol.idempotency import note_key
 from raftdoc.api.protocol.known_header import KnownHeader, Terms
+from raftdoc.api.protocol.origin_checks import OriginChecks
 from raftdoc.api.protocol.packing import may_be_packed, packed
 from raftdoc.api.protocol.parsing import settle
 from raftdoc.api.protocol.pretty import NAME, prettified, take_pretty
@@ -49,12 +50,9 @@ from raftdoc.api.protocol.targets import read_query, split_target
 from raftdoc.api.router import Router
 from raftdoc.api.settings import HttpSettings
 from raftdoc.api.slow import note_slow
-from raftdoc.api.underway import Underway
-from raftdoc.database.access.audit import Audit
-from raftdoc.database.access.gate import Gate
-from raftdoc.database.cancellation import WHY
-from raftdoc.database.diagnostics.slow import SlowLog
-from raftdoc.database.requests import Request
+from raftdoc.auth.audit import Audit
+from raftdoc.auth.authenticator import Authenticator
+from raftdoc.cluster.diagnostics.slow import SlowLog
 from raftdoc.document.document import check_text_length, parse_name, text_room
 from raftdoc.errors import (
     Cancelled,
@@ -72,6 +70,11 @@ from raftdoc.errors import (
     UnsupportedVersion,
     UpgradeUnfinished,
 )
+from raftdoc.http.bodies import NO_BODY
+from raftdoc.http.bodies import Body as Payload
+from raftdoc.http.fields import Fields
+from raftdoc.http.requests import RequestHead
+from raftdoc.http.responses import WITHOUT_BODY
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
 from raftdoc.levels import LEVEL_MIN
 from raftdoc.limits import (
@@ -81,16 +84,13 @@ from raftdoc.limits import (
     OPTIONS_BYTES_MAX,
     QUERY_BODY_BYTES_MAX,
 )
-from raftdoc.transport.standstills import GIVEN_UP
-from raftdoc.wire.http_answers import WITHOUT_BODY
-from raftdoc.wire.http_bodies import NO_BODY
-from raftdoc.wire.http_bodies import Body as Payload
-from raftdoc.wire.http_fields import Fields
-from raftdoc.wire.http_requests import RequestHead
+from raftdoc.routing.cancellation import WHY
+from raftdoc.routing.requests import Request
+from raftdoc.transport.pause_detector import GIVEN_UP
 
 log = logging.getLogger("raftdoc.api")
 
-Answer: TypeAlias = "Reply | Later | Awaitable[Reply]"
+HandlerResult: TypeAlias = "Reply | Later | Awaitable[Reply]"
 
 JSON_ONLY: Final = (JSON,)
 VERSIONS: Final = ("1.1", "1.0")
@@ -120,7 +120,7 @@ class Dispatcher:
         catalog_index: Callable[[], Index],
         level: Callable[[], int],
         readiness: Callable[[], Sequence[str]],
-        gate: Gate,
+        gate: Authenticator,
         audit: Audit | None,
         slow: SlowLog,
     ) -> None:
@@ -140,7 +140,7 @@ class Dispatcher:
         self._readiness = readiness
         self._gate = gate
         self._audit = None if audit is None else RequestAudit(audit, self._gate)
-        self._guests = Guests(
+        self._origin_checks = OriginChecks(
             settings.http_names,
             settings.cors_origins,
             advertised_name=settings.advertised_name,
@@ -159,7 +159,7 @@ class Dispatcher:
             Body.ACCOUNT: ACCOUNT_BYTES_MAX,
             Body.WRITES: settings.transaction_bytes_max,
         }
-        self.underway = Underway()
+        self.underway = InFlight()
         self.waiting = self.underway.calls
         self._id_prefix = id_prefix
         self._id_count = 0
@@ -203,7 +203,7 @@ class Dispatcher:
         call = Call(message, NO_BODY, channel, now_ns, Request(now_ns))
         self._answer(call, self._problem(call, error))
 
-    def _answer(self, call: Call, answer: Answer) -> None:
+    def _answer(self, call: Call, answer: HandlerResult) -> None:
         if type(answer) is Response or type(answer) is Streamed:
             self._respond(call, answer)
             return
@@ -254,7 +254,7 @@ class Dispatcher:
             fields = fields.replace("Location: /v1/", f"Location: {self._prefix}/v1/")
         origin = call.fields.get(b"origin")
         if origin is not None:
-            fields += self._guests.fields(call, origin.decode("latin-1"))
+            fields += self._origin_checks.fields(call, origin.decode("latin-1"))
         state = state_fields(call.request, self._renamed_at)
         fields = f"{fields}{state}X-Request-Id: {call.request_id or self._name(call)}\r\n"
         if self._audit is not None:
@@ -314,7 +314,7 @@ class Dispatcher:
 
     # Checks ---------------------------------------------------------------------------------------
 
-    def _check(self, call: Call) -> Answer:
+    def _check(self, call: Call) -> HandlerResult:
         message, channel = call.message, call.channel
         if message.version not in VERSIONS:
             raise UnsupportedVersion(f"this server speaks HTTP/1.1, not HTTP/{message.version}")
@@ -331,7 +331,7 @@ class Dispatcher:
         call.request_id = known.request_id
         if not known.is_plain:
             if b"origin" in known.fields:
-                self._guests.check_origin(call, known.fields[b"origin"].decode("latin-1"))
+                self._origin_checks.check_origin(call, known.fields[b"origin"].decode("latin-1"))
             if PAGE in known.fields:
                 take_session(call, self._gate.session_name)
         resource, call.parameters = self._router.find(path)
@@ -366,7 +366,7 @@ class Dispatcher:
         if is_forwarded(call) and call.route.needs is not Audience.EVERYBODY and not self._gate.is_open:
             raise InvalidRequest("only nodes of a cluster at level 1 send Raftdoc-Forwarded, and this one is locked")
 
-    def _let_in(self, call: Call, known: KnownHeader) -> Answer:
+    def _let_in(self, call: Call, known: KnownHeader) -> HandlerResult:
         """Find out who sends a call, and go on if he may."""
         channel = call.channel
         admitted = channel.admitted
@@ -378,7 +378,7 @@ class Dispatcher:
                 return self._take_in(call)
         credential = credential_of(call.fields, channel.certificate_name)
         if self._gate.is_open and not credential.secret.startswith(CLUSTER):
-            self._guests.check(call)
+            self._origin_checks.check(call)
             known.is_guest = True
             return self._take_in(call)
         admission = self._gate.admit(credential, channel.address, call.request.deadline_ns)
@@ -389,16 +389,16 @@ class Dispatcher:
     async def _let_in_later(self, call: Call, caller: Awaitable[Caller | None]) -> Reply:
         return await _settled(call, self._admitted(call, await caller))
 
-    def _admitted(self, call: Call, caller: Caller | None) -> Answer:
+    def _admitted(self, call: Call, caller: Caller | None) -> HandlerResult:
         if caller is None:
-            self._guests.check(call)
+            self._origin_checks.check(call)
         else:
             call.channel.admitted = call.fields.get(b"authorization"), caller
             call.request.caller = caller
             check_rights(caller, call.route, call.parameters)
         return self._take_in(call)
 
-    def _take_in(self, call: Call) -> Answer:
+    def _take_in(self, call: Call) -> HandlerResult:
         """Check what comes with a call, and handle it."""
         route = call.route
         if self._audit is not None:
@@ -407,7 +407,7 @@ class Dispatcher:
             return self._take_in_before_body(call, route)
         return self._take_in_now(call, route)
 
-    def _take_in_before_body(self, call: Call, route: Route) -> Answer:
+    def _take_in_before_body(self, call: Call, route: Route) -> HandlerResult:
         """Do first what has to be known before a body is asked for, or refused."""
         # Java and some proxies send every request in chunks, also one that has no body.
         is_unwanted = route.is_bodiless or (route.body not in STREAMED_BODIES and b"content-type" not in call.fields)
@@ -423,7 +423,7 @@ class Dispatcher:
         await step()
         return await _settled(call, self._take_in_now(call, route))
 
-    def _take_in_now(self, call: Call, route: Route) -> Answer:
+    def _take_in_now(self, call: Call, route: Route) -> HandlerResult:
         if route.is_bodiless:
             if call.fields and not _ABOUT_BODIES.isdisjoint(call.fields):
                 self._check_no_body(call, route)
@@ -443,7 +443,7 @@ class Dispatcher:
         if b"idempotency-key" in fields:
             note_key(call, self._retention_ms)
 
-    def _with_body(self, call: Call, route: Route) -> Answer:
+    def _with_body(self, call: Call, route: Route) -> HandlerResult:
         fields = call.fields
         if route.body is Body.PATCH:
             _check_patch_media(fields)
@@ -462,7 +462,7 @@ class Dispatcher:
         check_length(call, limit, room)
         return self._receive(call, route, limit, room)
 
-    def _call(self, call: Call, route: Route) -> Answer:
+    def _call(self, call: Call, route: Route) -> HandlerResult:
         if route.body is Body.READ and len(call.body) > (limit := self._other_bytes_max[Body.OBJECT]):
             if b'"pending"' not in call.body:
                 raise TooLarge("a query without pending writes", limit=limit, came=len(call.body))
@@ -472,7 +472,7 @@ class Dispatcher:
             note_key(call, self._retention_ms)
         return self._handle(call, route)
 
-    def _handle(self, call: Call, route: Route) -> Answer:
+    def _handle(self, call: Call, route: Route) -> HandlerResult:
         # The route does not tell yet whether a pipeline writes.
         if call.message.method not in ("GET", "HEAD") and call.channel.is_given_up(call):
             raise Unavailable(GIVEN_UP)
@@ -516,7 +516,7 @@ class Dispatcher:
 
     # The edge -------------------------------------------------------------------------------------
 
-    def _attempt(self, call: Call, act: Callable[[Call], Answer]) -> Answer:
+    def _attempt(self, call: Call, act: Callable[[Call], HandlerResult]) -> HandlerResult:
         """Return the answer of `act`, or the problem that it raised."""
         try:
             return act(call)
@@ -568,7 +568,7 @@ def _check_patch_media(fields: Fields) -> None:
         raise
 
 
-async def _settled(call: Call, answer: Answer) -> Reply:
+async def _settled(call: Call, answer: HandlerResult) -> Reply:
     if isinstance(answer, Later):
         return await settle(call, answer)
     return answer if isinstance(answer, Response | Streamed) else await answer

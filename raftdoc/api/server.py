@@ -39,11 +39,11 @@ from raftdoc.api.resources.transactions import Transactions
 from raftdoc.api.resources.updates import Updates
 from raftdoc.api.resources.welcome import show_welcome
 from raftdoc.api.settings import HttpSettings
-from raftdoc.database.access.audit import Audit
+from raftdoc.auth.audit import Audit
 from raftdoc.errors import RaftdocError, TlsRequired
 from raftdoc.telemetry.metrics import Registry
-from raftdoc.transport.entrance import ClientTls, Entrance
-from raftdoc.transport.standstills import STOOD_STILL, Standstills
+from raftdoc.transport.client_listener import ClientListener, ClientTls
+from raftdoc.transport.pause_detector import STOOD_STILL, PauseDetector
 
 __all__ = ["HttpServer", "HttpSettings"]
 
@@ -94,8 +94,8 @@ class HttpServer:
         self.linger_s = settings.linger_s_max
         self.is_closing = False
         self.tls = tls or ClientTls()
-        self.standstills = Standstills(backend.now_ns, self._drop_waiting)
-        self._entrance = Entrance[Connection](
+        self.pause_detector = PauseDetector(backend.now_ns, self._drop_waiting)
+        self._listener = ClientListener[Connection](
             lambda refusal: Connection(self, asyncio.get_running_loop(), refusal),
             self.tls,
             without_tls=TlsRequired,
@@ -109,16 +109,16 @@ class HttpServer:
     @property
     def sockets(self) -> tuple[socket.socket, ...]:
         """Where the server listens; none before `start` and after `close`."""
-        return self._entrance.sockets
+        return self._listener.sockets
 
     @property
     def port(self) -> int:
         """The port that the server listens on, also where it was asked for any."""
-        return self._entrance.port
+        return self._listener.port
 
     @property
     def connection_count(self) -> int:
-        return len(self._entrance.connections)
+        return len(self._listener.connections)
 
     async def start(self, host: str, port: int) -> None:
         """Listen. Port 0 is any free one.
@@ -129,8 +129,8 @@ class HttpServer:
         assert not self.sockets, "started twice"
         loop = asyncio.get_running_loop()
         self.heads.set_time(int(time.time()))
-        self.standstills.start()
-        await self._entrance.open(host, port)
+        self.pause_detector.start()
+        await self._listener.open(host, port)
         self._date_answers(loop)
         self._close_idle(loop)
 
@@ -138,38 +138,38 @@ class HttpServer:
         """Stop accepting, let what is under way be answered for up to drain_s, then end every connection."""
         self.is_closing = True
         self._feeds.end()
-        await self._entrance.close()
-        await self._entrance.end_connections(drain_s, self.dispatcher.cancel)
+        await self._listener.close()
+        await self._listener.end_connections(drain_s, self.dispatcher.cancel)
 
     async def close(self, drain_s: float = 10.0) -> None:
         """Drain, then end the timers, the parser and the audit."""
         await self.drain(drain_s)
         for timer in self._timers:
             timer.cancel()
-        self.standstills.close()
+        self.pause_detector.close()
         await self.dispatcher.close()
         if self.audit is not None:
             await self.audit.close()
         self._parser.close()
 
     def _drop_waiting(self) -> None:
-        self._entrance.turn_away()
-        for connection in list(self._entrance.connections):
+        self._listener.turn_away()
+        for connection in list(self._listener.connections):
             self.refused(connection.address, STOOD_STILL)
             connection.end_if_outdated()
 
     # What connections call --------------------------------------------------------------------------
 
     def opened(self, connection: Connection) -> RaftdocError | None:
-        refusal = self._entrance.opened(connection)
+        refusal = self._listener.opened(connection)
         self._metrics.refused_connections.value += refusal is not None
         return refusal
 
     def lost(self, connection: Connection) -> None:
-        self._entrance.lost(connection)
+        self._listener.lost(connection)
 
     def refused(self, address: str, reason: str) -> None:
-        self._entrance.note(address, reason)
+        self._listener.note(address, reason)
 
     # Timers -----------------------------------------------------------------------------------------
 
@@ -179,7 +179,7 @@ class HttpServer:
         self._again(loop, 1.0 - now_s % 1.0 + 0.001, self._date_answers)
 
     def _close_idle(self, loop: asyncio.AbstractEventLoop) -> None:
-        for connection in list(self._entrance.connections):
+        for connection in list(self._listener.connections):
             connection.check_idle(IDLE_CHECKS)
         self._again(loop, self._settings.idle_s_max / IDLE_CHECKS, self._close_idle)
 

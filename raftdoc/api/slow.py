@@ -6,10 +6,10 @@ from typing import Any, Final
 
 import orjson
 
+from raftdoc.api.in_flight import doing_of
 from raftdoc.api.operations.operation import EVENTS, Body
 from raftdoc.api.protocol.exchange import Call
-from raftdoc.api.underway import doing_of
-from raftdoc.database.diagnostics.slow import QUERY_BYTES_MAX, SlowLog
+from raftdoc.cluster.diagnostics.slow import QUERY_BYTES_MAX, SlowLog
 
 QUERY: Final = ("filter", "sort", "projection", "limit", "skip", "pipeline", "hint")
 """The members of a body, or of a query string, that say what is read."""

@@ -23,10 +23,10 @@ from raftdoc.cli.commands import (
     whole_number,
 )
 from raftdoc.cli.connection import add_connection, control_of, options_of, urls_of
-from raftdoc.limits import PARTS_MAX
+from raftdoc.limits import SHARDS_MAX
 
 if TYPE_CHECKING:
-    from raftdoc.client.load_plan import LoadReport, NodeReport, Progress
+    from raftdoc.tools.bench.plan import LoadReport, NodeReport, Progress
 
 DESCRIPTION = """\
 Each connection sends one request at a time. The requests write or read documents of --document-bytes, with --keys
@@ -77,7 +77,7 @@ def add_parser(commands: Subparsers) -> None:
     )
     parser.add_argument(
         "--parts",
-        type=number(1, PARTS_MAX),
+        type=number(1, SHARDS_MAX),
         metavar="PARTS",
         help="create the database with so many parts; each connection uses the documents of one part (1)",
     )
@@ -115,10 +115,10 @@ def add_parser(commands: Subparsers) -> None:
 def run(arguments: argparse.Namespace) -> int:
     if arguments.workload == "neighbours":
         return run_neighbours(arguments)
-    from raftdoc.cli.load_plot import plot
-    from raftdoc.client.load import LoadFailed, run_load
-    from raftdoc.client.load_plan import THROUGH_CLIENT, LoadPlan
-    from raftdoc.client.load_watch import LoadWatch
+    from raftdoc.tools.bench.load import LoadFailed, run_load
+    from raftdoc.tools.bench.monitor import LoadWatch
+    from raftdoc.tools.bench.plan import THROUGH_CLIENT, LoadPlan
+    from raftdoc.tools.bench.plot import plot
 
     if arguments.through == "client" and arguments.workload not in THROUGH_CLIENT:
         complain(f"--through client is for the workloads {', '.join(THROUGH_CLIENT)}, not for {arguments.workload}")
@@ -134,7 +134,7 @@ def run(arguments: argparse.Namespace) -> int:
         batch=arguments.batch,
         database=arguments.database,
         parts=arguments.parts,
-        part_of=part_of_key,
+        shard_of=shard_of_key,
         any_node=arguments.any_node,
         fill=not arguments.no_fill,
         scans=arguments.scans,
@@ -171,12 +171,12 @@ def run(arguments: argparse.Namespace) -> int:
     return EXIT_BAD_NEWS if report.errors or not report.requests else 0
 
 
-def part_of_key(key: str, part_count: int) -> int:
+def shard_of_key(key: str, part_count: int) -> int:
     """Return the part that has a document, from 0 on."""
     from raftdoc.document import id_key
-    from raftdoc.document.place import part_of, place_of
+    from raftdoc.document.shard_hash import hash_of, shard_of
 
-    return part_of(place_of(id_key(key)), part_count)
+    return shard_of(hash_of(id_key(key)), part_count)
 
 
 def _show_progress(progress: Progress) -> None:

@@ -13,7 +13,7 @@ from raftdoc.cli.connection import options_of, urls_of
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raftdoc.client.neighbours import Row
+    from raftdoc.tools.bench.neighbours import Row
 
 HEAD: Final = (
     "REQUEST",
@@ -29,8 +29,8 @@ HEAD: Final = (
 
 
 def run_neighbours(arguments: argparse.Namespace) -> int:
-    from raftdoc.client.neighbours import NeighboursFailed
-    from raftdoc.client.neighbours import run_neighbours as drive
+    from raftdoc.tools.bench.neighbours import NeighboursFailed
+    from raftdoc.tools.bench.neighbours import run_neighbours as drive
 
     try:
         rows = drive(

@@ -13,7 +13,7 @@ from raftdoc.cli.commands import EXIT_BAD_NEWS, Subparsers, add_group, complain,
 from raftdoc.cli.connection import add_action, control_of
 
 if TYPE_CHECKING:
-    from raftdoc.client.control import Answer
+    from raftdoc.client.control import ControlResponse
 
 DESCRIPTION = """\
 To add a node, start it with an empty data directory, a name that no node ever had, and the URL of any node:
@@ -268,7 +268,7 @@ def _change(
     return _follow(arguments, answer.json()["operation"]) if is_long else 0
 
 
-def _refused(answer: Answer) -> int:
+def _refused(answer: ControlResponse) -> int:
     problem = answer.json()
     complain(f"{problem['code']}: {problem['detail']}", *outcome_lines(problem.get("outcome")))
     return EXIT_BAD_NEWS
@@ -313,7 +313,7 @@ def _follow(arguments: argparse.Namespace, operation: str) -> int:
     return EXIT_BAD_NEWS if fault else 0
 
 
-def _call(arguments: argparse.Namespace, method: str, path: str, body: dict[str, Any] | None = None) -> Answer:
+def _call(arguments: argparse.Namespace, method: str, path: str, body: dict[str, Any] | None = None) -> ControlResponse:
     """Return the answer of the first node that answers."""
     sent = None if body is None else {name: value for name, value in body.items() if value is not None}
     return control_of(arguments).ask(method, path, sent)

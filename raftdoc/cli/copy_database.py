@@ -22,14 +22,14 @@ from raftdoc.cli.commands import (
     whole_number,
 )
 from raftdoc.cli.connection import add_connection, for_other_cluster, options_of, refusal, urls_of
-from raftdoc.cli.progress import Progress
-from raftdoc.limits import PARTS_MAX
+from raftdoc.limits import SHARDS_MAX
+from raftdoc.tools.progress import Progress
 
 if TYPE_CHECKING:
-    from raftdoc.backup.records import Record
-    from raftdoc.cli.backup_taking import End, Taking
-    from raftdoc.cli.new_database import NewDatabase
     from raftdoc.client.client import AsyncClient
+    from raftdoc.tools.backup.new_database import NewDatabase
+    from raftdoc.tools.backup.records import Record
+    from raftdoc.tools.backup.take import End, Taking
 
 DESCRIPTION = """\
   raftdoc copy shop shop-test
@@ -77,13 +77,13 @@ def add_parser(commands: Subparsers) -> None:
     parser.add_argument("database", type=database_name)
     parser.add_argument("name", type=database_name, help="name of the new database")
     parser.add_argument("--to", metavar="URL", action="append", help="node of the other cluster (default: the same)")
-    parser.add_argument("--parts", metavar="N", type=whole_number(1, PARTS_MAX), help="spread it (default: as it is)")
+    parser.add_argument("--parts", metavar="N", type=whole_number(1, SHARDS_MAX), help="spread it (default: as it is)")
     parser.add_argument("--follow", action="store_true", help="go on with what changes, until Ctrl-C")
 
 
 def run(arguments: argparse.Namespace) -> int:
-    from raftdoc.backup.manifest import ArchiveFault
     from raftdoc.client.errors import RaftdocError
+    from raftdoc.tools.backup.manifest import ArchiveFault
 
     try:
         with Progress("records") as progress:
@@ -132,15 +132,15 @@ class Batch(list["Record"]):
 
 
 async def _copy(arguments: argparse.Namespace, progress: Progress) -> None:
-    from raftdoc.cli.new_database import NewDatabase
-    from raftdoc.cli.telling_client import TellingClient
     from raftdoc.client.client import AsyncClient
     from raftdoc.client.errors import LoginRequired
+    from raftdoc.tools.backup.new_database import NewDatabase
+    from raftdoc.tools.reporting_client import ReportingClient
 
     there = for_other_cluster(arguments, arguments.to) if arguments.to else arguments
     async with (
         AsyncClient(urls_of(arguments), options_of(arguments)) as source,
-        TellingClient(urls_of(there), options_of(there)) as target,
+        ReportingClient(urls_of(there), options_of(there)) as target,
     ):
         await _check_login(target, there)
         new, until = NewDatabase(target, arguments.name), _until_signal if arguments.follow else None
@@ -249,11 +249,11 @@ async def _first_copy(
     An attempt that was broken off goes on, if the changes since then are still kept. One into parts begins anew when a
     collection is renamed. One that has all documents gives way only to the database that it has them from.
     """
-    from raftdoc.backup.manifest import HOME
-    from raftdoc.cli.backup_taking import Taking
-    from raftdoc.cli.new_database import CannotFollow
     from raftdoc.client.errors import RaftdocError
     from raftdoc.ids import REVISION_ORDINAL_BITS
+    from raftdoc.tools.backup.manifest import HOME
+    from raftdoc.tools.backup.new_database import CannotFollow
+    from raftdoc.tools.backup.take import Taking
 
     note, taking = await new.left(), Taking(client, database)
     state = State(await taking.cluster_id(), database, parts)
@@ -324,10 +324,10 @@ class Copy:
         return self._state.has_all
 
     def _read_anew(self) -> Taking:
-        from raftdoc.cli.backup_taking import Taking
+        from raftdoc.tools.backup.take import Taking
 
         taking = Taking(self._client, self._state.database, token=self._state.token)
-        self.new.options_of = taking.options_in_parts if (self._state.parts or 1) > 1 else taking.options_of
+        self.new.options_of = taking.options_in_shards if (self._state.parts or 1) > 1 else taking.options_of
         return taking
 
     async def make_equal(self) -> None:
@@ -336,9 +336,9 @@ class Copy:
         Raises:
             ArchiveFault: they differ.
         """
-        from raftdoc.backup.chains import digests_of
-        from raftdoc.cli.backup_taking import read_checksums
         from raftdoc.statemachine.checksum import SEPARATOR
+        from raftdoc.tools.backup.chains import digests_of
+        from raftdoc.tools.backup.take import read_checksums
 
         checksums: dict[str, str] = {}
         # It asks only once for the settings of the change log.
@@ -386,7 +386,7 @@ class Copy:
 
     async def take_until(self, end: End | None, find_end: Callable[[], Awaitable[End]] | None = None) -> End:
         """Do what the feed tells up to an end, and return that: see `Taking.records_until`."""
-        from raftdoc.cli.backup_taking import End
+        from raftdoc.tools.backup.take import End
 
         batch = Batch()
         async for record in self.taking.records_until(end, find_end):
@@ -446,7 +446,7 @@ async def follow(copy: Copy, ended: asyncio.Event) -> None:
 
     The feed tells nothing of indexes and rules. They are looked up with each state, and follow behind its documents.
     """
-    from raftdoc.backup.manifest import have_same_forms, shown_time
+    from raftdoc.tools.backup.manifest import have_same_forms, shown_time
 
     known: End | None = None
     is_built, is_told = True, False

@@ -65,12 +65,12 @@ def add_parser(commands: Subparsers) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    from raftdoc.cli.dev_cluster import DevCluster
-    from raftdoc.cli.dev_place import CERTIFICATES, CannotStart, open_place, taken_ports
+    from raftdoc.tools.dev.cluster import DevCluster
+    from raftdoc.tools.dev.directory import CERTIFICATES, CannotStart, open_destination, taken_ports
 
     data = Path(tempfile.mkdtemp(prefix="raftdoc-dev-")) if arguments.ephemeral else arguments.data
     try:
-        place = open_place(
+        place = open_destination(
             data,
             node_count=arguments.nodes,
             http_port=arguments.port,

@@ -23,10 +23,10 @@ from raftdoc.cli.commands import (
     not_empty,
 )
 from raftdoc.cli.connection import add_connection, client_of, options_of, refusal, urls_of
-from raftdoc.cli.files.bad_file import BadFile
-from raftdoc.cli.files.names import SEPARATORS, STANDARD, format_of, is_device, output_name
-from raftdoc.cli.progress import Progress
 from raftdoc.errors import MalformedJson, shown
+from raftdoc.tools.progress import Progress
+from raftdoc.tools.transfer.files.bad_file import BadFile
+from raftdoc.tools.transfer.files.names import SEPARATORS, STANDARD, format_of, is_device, output_name
 
 CALL_TIMEOUT_S: Final = 60.0
 """A page of a filter that few documents meet may take long."""
@@ -110,9 +110,9 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _to_file(arguments: argparse.Namespace, kind: str, fields: list[str] | None) -> int:
-    from raftdoc.cli.export_fields import find_fields, looked_for, tell_missing
-    from raftdoc.cli.files.outputs import open_output, write_documents
     from raftdoc.client.options import CallOptions
+    from raftdoc.tools.transfer.export_fields import find_fields, looked_for, tell_missing
+    from raftdoc.tools.transfer.files.outputs import open_output, write_documents
 
     options = CallOptions(timeout_s=CALL_TIMEOUT_S)
     with (
@@ -142,8 +142,8 @@ def _with_all_fields(
     Raises:
         BadFile: the documents have too many fields, or the temporary folder is full.
     """
-    from raftdoc.cli.files.columnar import stored_documents, temporarily_stored
-    from raftdoc.cli.files.table_output import columns_of, write_table
+    from raftdoc.tools.transfer.files.columnar import stored_documents, temporarily_stored
+    from raftdoc.tools.transfer.files.table_output import columns_of, write_table
 
     with temporarily_stored(documents) as (stored, _, kind):
         columns = columns_of(kind)
@@ -160,9 +160,9 @@ def fields_advice(columns: Sequence[tuple[str, ...]]) -> str:
 
 
 def _to_folder(arguments: argparse.Namespace, fields: list[str] | None) -> int:
-    from raftdoc.cli.export_folder import Selection, export_folder
-    from raftdoc.cli.files.outputs import open_folder
     from raftdoc.client.options import CallOptions
+    from raftdoc.tools.transfer.export_folder import Selection, export_folder
+    from raftdoc.tools.transfer.files.outputs import open_folder
 
     selection = Selection(
         urls=urls_of(arguments),

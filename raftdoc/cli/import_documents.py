@@ -24,15 +24,15 @@ from raftdoc.cli.commands import (
     whole_number,
 )
 from raftdoc.cli.connection import add_connection, options_of, refusal, unavailable, urls_of
-from raftdoc.cli.files.bad_file import BadFile, Unclear
-from raftdoc.cli.files.names import FORMATS, STANDARD, TYPES, is_standard_input
-from raftdoc.cli.import_runs import CannotGoOn, Policy
 from raftdoc.errors import InvalidName, shown
+from raftdoc.tools.transfer.files.bad_file import BadFile, Unclear
+from raftdoc.tools.transfer.files.names import FORMATS, STANDARD, TYPES, is_standard_input
+from raftdoc.tools.transfer.import_runs import CannotGoOn, Policy
 
 if TYPE_CHECKING:
-    from raftdoc.cli.files.notes import Notes
-    from raftdoc.cli.files.reading import Reading, ReadOptions
-    from raftdoc.cli.import_sending import Tally
+    from raftdoc.tools.transfer.files.notes import Notes
+    from raftdoc.tools.transfer.files.reading import Reading, ReadOptions
+    from raftdoc.tools.transfer.import_sending import Tally
 
 DESCRIPTION = """\
 Creates the documents that a file holds: NDJSON, JSON (an array, or objects one after the other, also as mongoexport
@@ -128,10 +128,10 @@ def add_parser(commands: Subparsers) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    from raftdoc.cli.files.notes import Notes
-    from raftdoc.cli.files.reading import open_documents
-    from raftdoc.cli.import_report import ask
-    from raftdoc.cli.progress import Progress
+    from raftdoc.tools.progress import Progress
+    from raftdoc.tools.transfer.files.notes import Notes
+    from raftdoc.tools.transfer.files.reading import open_documents
+    from raftdoc.tools.transfer.import_report import ask
 
     if arguments.keep and (arguments.drop or arguments.restart):
         other = "--drop" if arguments.drop else "--restart"
@@ -176,7 +176,7 @@ def _fault_of_names(arguments: argparse.Namespace) -> str | None:
 
 def _show(source: Reading, notes: Notes, skip: int) -> int:
     """Print the documents that would be created."""
-    from raftdoc.cli.import_report import advise, ask
+    from raftdoc.tools.transfer.import_report import advise, ask
 
     try:
         for record in islice(source.records, skip, None):
@@ -194,9 +194,9 @@ def _show(source: Reading, notes: Notes, skip: int) -> int:
 
 
 def _create(arguments: argparse.Namespace, source: Reading, notes: Notes) -> int:
-    from raftdoc.cli.import_report import ask
-    from raftdoc.cli.import_sending import Tally
     from raftdoc.client.errors import RaftdocError, Unreachable
+    from raftdoc.tools.transfer.import_report import ask
+    from raftdoc.tools.transfer.import_sending import Tally
 
     tally = Tally(notes)
     try:
@@ -235,7 +235,7 @@ def _create(arguments: argparse.Namespace, source: Reading, notes: Notes) -> int
 
 
 def _tell_hints(arguments: argparse.Namespace, notes: Notes, tally: Tally) -> None:
-    from raftdoc.cli.import_report import advise
+    from raftdoc.tools.transfer.import_report import advise
 
     if arguments.upsert and not tally.is_alone:
         # The caller corrects some documents of a collection, and a command with --drop would delete all others.
@@ -262,15 +262,15 @@ def _next_step(arguments: argparse.Namespace, tally: Tally) -> str:
 
 
 async def _send(arguments: argparse.Namespace, source: Reading, tally: Tally) -> None:
-    from raftdoc.cli.import_first_release import first_keys
-    from raftdoc.cli.import_sending import Import
-    from raftdoc.cli.telling_client import TellingClient
     from raftdoc.client.options import CallOptions
+    from raftdoc.tools.reporting_client import ReportingClient
+    from raftdoc.tools.transfer.import_first_release import first_keys
+    from raftdoc.tools.transfer.import_sending import Import
 
     old_keys = partial(
         first_keys, arguments.database, arguments.collection, arguments.file, infer=arguments.infer, skip=arguments.skip
     )
-    async with TellingClient(urls_of(arguments), options_of(arguments), CallOptions(timeout_s=60)) as client:
+    async with ReportingClient(urls_of(arguments), options_of(arguments), CallOptions(timeout_s=60)) as client:
         work = Import(
             client,
             arguments.database,
@@ -300,8 +300,8 @@ def _place(file: str) -> str | None:
 
 
 def _read_options(arguments: argparse.Namespace) -> ReadOptions:
-    from raftdoc.cli.files.reading import ReadOptions
-    from raftdoc.cli.files.tables import TableOptions
+    from raftdoc.tools.transfer.files.reading import ReadOptions
+    from raftdoc.tools.transfer.files.tables import TableOptions
 
     table = TableOptions(
         infer=arguments.infer,

@@ -14,7 +14,7 @@ from raftdoc.errors import Fatal
 from raftdoc.ids import GroupId, Index
 
 if TYPE_CHECKING:
-    from raftdoc.cli.stopped_node import StoppedNode
+    from raftdoc.tools.recovery.stopped_node import StoppedNode
 
 DESCRIPTION = """\
 Reads the log and the state of one node as a start would, and changes nothing. The node must be stopped. Its
@@ -55,8 +55,8 @@ def add_parser(commands: Subparsers) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    from raftdoc.cli.stopped_node import open_stopped
     from raftdoc.server.crash import exit_code
+    from raftdoc.tools.recovery.stopped_node import open_stopped
 
     try:
         with open_stopped(arguments.data) as node:
@@ -93,7 +93,7 @@ def _fault(node: StoppedNode, *, with_entries: bool) -> Fatal | None:
 
 
 def _print_entries(node: StoppedNode, group: GroupId, first: Index, count: int) -> int:
-    from raftdoc.cli.stopped_node import describe_entry
+    from raftdoc.tools.recovery.stopped_node import describe_entry
 
     if group not in node.log.groups:
         complain(f"the log has no group {group}; it has {', '.join(map(str, sorted(node.log.groups))) or 'none'}")

@@ -14,10 +14,10 @@ from raftdoc.errors import Fatal, InvalidSettings, LogCorrupt, StateCorrupt, Wro
 from raftdoc.ids import CATALOG_GROUP, BootId, ClusterId, NodeId, StoreId
 
 if TYPE_CHECKING:
-    from raftdoc.cli.quorum_recovery import Catalog, GroupPlan
-    from raftdoc.cli.recovery_reports import Report
-    from raftdoc.cli.stopped_node import StoppedNode
     from raftdoc.statemachine.catalog_records import NodeRecord
+    from raftdoc.tools.recovery.reports import Report
+    from raftdoc.tools.recovery.rewrite import Catalog, GroupPlan
+    from raftdoc.tools.recovery.stopped_node import StoppedNode
 
 DESCRIPTION = """\
 THIS LOSES DATA. Use it only if groups have lost a majority of their nodes for good. As long as a lost
@@ -82,8 +82,8 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _report(path: Path, file: Path) -> int:
-    from raftdoc.cli.recovery_reports import report_of, write_report
-    from raftdoc.cli.stopped_node import open_stopped
+    from raftdoc.tools.recovery.reports import report_of, write_report
+    from raftdoc.tools.recovery.stopped_node import open_stopped
 
     with open_stopped(path) as node:
         _check(node)
@@ -93,10 +93,10 @@ def _report(path: Path, file: Path) -> int:
 
 
 def _recover(path: Path, survivors: tuple[NodeId, ...], files: list[Path], *, is_accepted: bool) -> int:
-    from raftdoc.cli import quorum_recovery as recovery
-    from raftdoc.cli.recovery_agreement import agree, share_of
-    from raftdoc.cli.recovery_reports import read_report, report_of
-    from raftdoc.cli.stopped_node import open_stopped
+    from raftdoc.tools.recovery import rewrite as recovery
+    from raftdoc.tools.recovery.agreement import agree, share_of
+    from raftdoc.tools.recovery.reports import read_report, report_of
+    from raftdoc.tools.recovery.stopped_node import open_stopped
 
     catalog: recovery.Catalog
     with open_stopped(path) as node:

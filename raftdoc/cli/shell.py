@@ -22,15 +22,15 @@ from raftdoc.cli.commands import (
     require_input,
 )
 from raftdoc.cli.connection import add_connection, client_of, control_of, unavailable
-from raftdoc.cli.shell_elsewhere import hint, misread
-from raftdoc.cli.shell_words import BadLine, cut, is_open
+from raftdoc.tools.shell.foreign_commands import hint, misread
+from raftdoc.tools.shell.words import BadLine, cut, is_open
 
 if TYPE_CHECKING:
     from prompt_toolkit import PromptSession
     from prompt_toolkit.history import History
 
-    from raftdoc.cli.shell_session import ShellSession
     from raftdoc.client.errors import BulkWriteError, RaftdocError
+    from raftdoc.tools.shell.session import ShellSession
 
 DESCRIPTION = """\
 A prompt with history (~/.raftdoc_history) that completes the names of commands, databases and collections. `help`
@@ -64,7 +64,7 @@ def add_parser(commands: Subparsers) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    from raftdoc.cli.shell_session import ShellSession
+    from raftdoc.tools.shell.session import ShellSession
 
     with client_of(arguments) as client:
         session = ShellSession(client, arguments.database, control=lambda: control_of(arguments))
@@ -89,7 +89,7 @@ def _sent() -> Iterable[str]:
 
 
 def _run_all(session: ShellSession, lines: Iterable[str]) -> int:
-    from raftdoc.cli.shell_session import ENDS
+    from raftdoc.tools.shell.session import ENDS
 
     # The next line of a pipe can come much later, so only a command that is unsafe without it waits.
     for command in _commands(lines, may_go_on=_lacks_checks):
@@ -115,7 +115,7 @@ def _commands_in(*texts: str) -> list[str]:
 
 def _commands(lines: Iterable[str], *, may_go_on: Callable[[str], bool]) -> Iterator[str]:
     """Yield the commands in some lines. One that may go on takes the following lines that begin with no command."""
-    from raftdoc.cli.shell_session import COMMANDS, ENDS
+    from raftdoc.tools.shell.session import COMMANDS, ENDS
 
     pending = ""
     for piece in _pieces(lines):
@@ -155,8 +155,8 @@ def _run(session: ShellSession, line: str) -> bool:
     Raises:
         LoginRequired: no other line would succeed either.
     """
-    from raftdoc.cli.shell_session import run_line
     from raftdoc.client.errors import LoginRequired, RaftdocError, Unreachable
+    from raftdoc.tools.shell.session import run_line
 
     try:
         # Before the line is cut: what other shells take is no JSON.
@@ -204,7 +204,7 @@ def _failures(error: BulkWriteError) -> list[str]:
 
 
 def _converse(session: ShellSession) -> int:
-    from raftdoc.cli.shell_session import ENDS
+    from raftdoc.tools.shell.session import ENDS
 
     cluster = session.client.cluster()
     print(f"raftdoc shell, {len(cluster['members'])} nodes; `help` lists the commands, Tab completes, Ctrl-D ends")
@@ -240,7 +240,7 @@ def _prompt(session: ShellSession) -> PromptSession[str]:
     from prompt_toolkit.auto_suggest import AutoSuggestFromHistory
     from prompt_toolkit.filters import Condition
 
-    from raftdoc.cli.shell_completion import ShellCompleter
+    from raftdoc.tools.shell.completion import ShellCompleter
 
     prompt: PromptSession[str] = PromptSession(
         history=history(),

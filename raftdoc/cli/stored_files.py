@@ -36,10 +36,10 @@ from raftdoc.cli.commands import (
     table,
 )
 from raftdoc.cli.connection import add_connection, client_of
-from raftdoc.cli.files.names import behind_links, is_device, is_standard_input, output_name
-from raftdoc.cli.progress import Progress
 from raftdoc.limits import FILE_NAME_BYTES_MAX
 from raftdoc.storage.folders import make_folder, mode_of, naming, sync_folder
+from raftdoc.tools.progress import Progress
+from raftdoc.tools.transfer.files.names import behind_links, is_device, is_standard_input, output_name
 
 if TYPE_CHECKING:
     from raftdoc.client.blocking import Database
@@ -267,7 +267,7 @@ def run_get(database: Database, arguments: argparse.Namespace) -> int:
     if name != arguments.name and any(info.name == arguments.name for info in database.files(arguments.name)):
         raise CannotRun(f"the name {arguments.name} is no plain path: rename the file with a driver")
     if arguments.target == STANDARD:
-        from raftdoc.cli.files.outputs import open_output
+        from raftdoc.tools.transfer.files.outputs import open_output
 
         with open_output(STANDARD) as output:
             output.writelines(database.download(name))
@@ -368,8 +368,8 @@ def _fetch(database: Database, info: FileInfo, path: Path, on_progress: Callable
     Raises:
         CannotRun: another command is fetching it; or other bytes have come than those that were stored.
     """
-    from raftdoc.cli.files.bad_file import BadFile
-    from raftdoc.cli.files.outputs import beside, keep_owner, keep_permissions, open_alone
+    from raftdoc.tools.transfer.files.bad_file import BadFile
+    from raftdoc.tools.transfer.files.outputs import beside, keep_owner, keep_permissions, open_alone
 
     part = beside(path, f".{info.revision.strip(chr(34))}.raftdoc.part")
     try:
@@ -397,8 +397,8 @@ def _fetch(database: Database, info: FileInfo, path: Path, on_progress: Callable
 
 def _delete_old_parts(paths: set[Path]) -> None:
     """Delete what interrupted commands have fetched of other versions of these files: no command goes on with it."""
-    from raftdoc.cli.files.bad_file import BadFile
-    from raftdoc.cli.files.outputs import beside, open_alone
+    from raftdoc.tools.transfer.files.bad_file import BadFile
+    from raftdoc.tools.transfer.files.outputs import beside, open_alone
 
     for folder, files in groupby(sorted(paths, key=lambda path: path.parent), lambda path: path.parent):
         # The files are there. A folder that cannot be listed does not make that a failure.

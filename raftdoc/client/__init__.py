@@ -1,7 +1,7 @@
 """The client library, and other programs that use a cluster by HTTP. This package imports nothing of the server.
 
 `client` and `blocking` are the client library (`from raftdoc import AsyncClient, Client`). From the top down:
-`collection` and `database` make calls, `retry` repeats them, `vigil` watches calls that wait long, `topology` and
+`collection` and `database` make calls, `retry` repeats them, `hedged` watches calls that wait long, `topology` and
 `nodes` choose a node, and `lease`, `pool` and `connection` send the request. `load` generates the load of `raftdoc
 bench`; `control` has simple calls for it and for `raftdoc status`.
 

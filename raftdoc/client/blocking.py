@@ -33,11 +33,11 @@ from raftdoc.client.collection import AsyncCollection, Filter
 from raftdoc.client.copies import copied
 from raftdoc.client.cursor import AsyncCursor, Sort, has_last_page
 from raftdoc.client.database import AsyncDatabase
-from raftdoc.client.elsewhere import NamesElsewhere
 from raftdoc.client.errors import InvalidUse
 from raftdoc.client.exchange import Projection
 from raftdoc.client.files import AsyncDownload, Body, Content, FileInfo
 from raftdoc.client.options import CallOptions, ClientOptions, Session
+from raftdoc.client.pymongo_names import PymongoNames
 from raftdoc.client.transaction import AsyncTransaction, AsyncTransactionCollection
 from raftdoc.client.values import Document, DocumentT
 from raftdoc.client.watch import AsyncWatch, Change
@@ -228,7 +228,7 @@ def _at_hand(value: object) -> object:
     return list(map(copied, value)) if isinstance(value, Iterable) and not isinstance(value, Sized) else value
 
 
-class Cursor(NamesElsewhere, Generic[DocumentT]):
+class Cursor(PymongoNames, Generic[DocumentT]):
     """The documents of a query; see `AsyncCursor`."""
 
     def __init__(self, portal: Portal, inner: AsyncCursor[DocumentT]) -> None:
@@ -334,7 +334,7 @@ async def _end(items: AsyncIterator[Any]) -> None:
         await items.aclose()
 
 
-class Collection(NamesElsewhere, Generic[DocumentT]):
+class Collection(PymongoNames, Generic[DocumentT]):
     """One collection; see `AsyncCollection`."""
 
     def __init__(self, portal: Portal, inner: AsyncCollection[DocumentT]) -> None:
@@ -462,7 +462,7 @@ class Transaction:
         return self.collection(name)
 
 
-class Database(NamesElsewhere):
+class Database(PymongoNames):
     """One database; see `AsyncDatabase`."""
 
     def __init__(self, portal: Portal, inner: AsyncDatabase) -> None:
@@ -547,7 +547,7 @@ class Database(NamesElsewhere):
     info = _blocking(AsyncDatabase.info)
 
 
-class Client(NamesElsewhere):
+class Client(PymongoNames):
     """One cluster, from any thread. `close`, or `with`, ends it; see `AsyncClient`."""
 
     def __init__(
@@ -649,7 +649,7 @@ class Client(NamesElsewhere):
     drop_token = _blocking(AsyncClient.drop_token)
 
 
-class ClientView(NamesElsewhere):
+class ClientView(PymongoNames):
     """A client with other options for its calls."""
 
     def __init__(self, portal: Portal, inner: AsyncClientView) -> None:

@@ -16,9 +16,9 @@ import orjson
 from raftdoc.client.errors import InvalidAnswer, InvalidUse
 from raftdoc.client.generated_ids import uuid7
 from raftdoc.client.options import CallOptions
+from raftdoc.http.codings import CODINGS, pack
+from raftdoc.http.fields import unquoted
 from raftdoc.limits import PACKED_AT_ONCE_BYTES_MAX, PACKED_BYTES_MIN
-from raftdoc.wire.codings import CODINGS, pack
-from raftdoc.wire.http_fields import unquoted
 
 JSON: Final = "application/json"
 NDJSON: Final = "application/x-ndjson"

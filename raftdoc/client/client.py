@@ -35,17 +35,17 @@ from raftdoc.client.call import Answer, Call, key_of_run, make_call, outcome_pat
 from raftdoc.client.connection import Head
 from raftdoc.client.credentials import credentials_of
 from raftdoc.client.database import AsyncDatabase
-from raftdoc.client.elsewhere import NamesElsewhere
 from raftdoc.client.errors import InvalidUse, missing_is_answer
 from raftdoc.client.generated_ids import KeySource
 from raftdoc.client.nodes import Balancer, parse_node, parse_nodes
 from raftdoc.client.options import CallOptions, ClientOptions, Session
+from raftdoc.client.pymongo_names import PymongoNames
 from raftdoc.client.retry import Retrier
 from raftdoc.client.topology import Topology
 from raftdoc.client.values import DatabaseInfo, encode
 
 
-class AsyncClient(NamesElsewhere):
+class AsyncClient(PymongoNames):
     """One cluster, for one event loop. The constructor does no I/O. Close the client with `aclose`, or use `async
     with`.
 
@@ -497,7 +497,7 @@ class AsyncClient(NamesElsewhere):
         self._lanes = Lanes(self._retrier, self.keys)
 
 
-class AsyncClientView(NamesElsewhere):
+class AsyncClientView(PymongoNames):
     """A client with other options for its calls."""
 
     def __init__(self, client: AsyncClient, options: CallOptions) -> None:

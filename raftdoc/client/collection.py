@@ -23,7 +23,6 @@ from raftdoc.client.cursor import (
     pipeline_pages,
     sort_document,
 )
-from raftdoc.client.elsewhere import NamesElsewhere
 from raftdoc.client.errors import BulkWriteError, InvalidUse, NotFound, RaftdocError, missing_is_answer
 from raftdoc.client.exchange import (
     KEY_REUSED,
@@ -45,6 +44,7 @@ from raftdoc.client.generated_ids import DocumentIds, derived_uuid7
 from raftdoc.client.index_build import wait_until_built
 from raftdoc.client.operations import Operation, Request, Update, check_replacement, check_update, request_of
 from raftdoc.client.options import CallOptions
+from raftdoc.client.pymongo_names import PymongoNames
 from raftdoc.client.typed import read_typed
 from raftdoc.client.values import (
     BulkWriteResult,
@@ -72,7 +72,7 @@ WRITING_STAGES: Final = frozenset({"$out", "$merge"})
 BULK: Final[dict[str, Any]] = {"media": NDJSON, "accept": NDJSON, "is_bulk": True}
 
 
-class AsyncCollection(NamesElsewhere, Generic[DocumentT]):
+class AsyncCollection(PymongoNames, Generic[DocumentT]):
     """One collection. Methods with names of pymongo do the same as there; `get`, `put` and `delete` need the id of a
     document."""
 
@@ -359,11 +359,11 @@ class AsyncCollection(NamesElsewhere, Generic[DocumentT]):
             details: dict[str, Any] = {**BULK, "key": _key_of_request(call_key, number)}
             if len(lines) == len(given):
                 return await self._post_or_repeat(form, first_form, **details)
-            return await self._post(*form, self._options_of_part(number, deadline_s), **details)
+            return await self._post(*form, self._options_of_shard(number, deadline_s), **details)
 
         async def send_alone(request: Request, number: int) -> Answer:
             verb = "delete" if request.kind == "delete" else "update"
-            options = self._options_of_part(number, deadline_s)
+            options = self._options_of_shard(number, deadline_s)
             return await self._post(verb, self._encode(request.members), options, key=_key_of_request(call_key, number))
 
         bulk = BulkWrite(requests, send_lines, send_alone, self._read, key=call_key, has_own_key=self._has_own_key)
@@ -595,7 +595,7 @@ class AsyncCollection(NamesElsewhere, Generic[DocumentT]):
         """Return the key of a write that may create documents: their ids are derived from it."""
         return options.idempotency_key or self._caller.keys.next_key()
 
-    def _options_of_part(self, number: int, deadline_s: float) -> CallOptions:
+    def _options_of_shard(self, number: int, deadline_s: float) -> CallOptions:
         """Return the options for one of several requests of a call: they share its time."""
         options = self._options
         if number == 0:
@@ -623,7 +623,7 @@ class AsyncCollection(NamesElsewhere, Generic[DocumentT]):
             is_refused = error.code == KEY_REUSED and error.outcome == "not_applied"
             if not (is_refused and self._has_own_key) or (first := first_form()) == form:
                 raise
-        return await self._post(*first, self._options_of_part(1, deadline_s), **details)
+        return await self._post(*first, self._options_of_shard(1, deadline_s), **details)
 
     def _lines(self, documents: Iterable[object]) -> bytes:
         return b"\n".join([self._encode(as_dict(document)) for document in documents])

@@ -14,10 +14,10 @@ from typing import Final, NamedTuple, cast
 from raftdoc import errors as protocol_errors
 from raftdoc.client.errors import InvalidAnswer, Lost, RaftdocError
 from raftdoc.client.nodes import stays_here
+from raftdoc.http.bodies import NO_BODY, Body
+from raftdoc.http.fields import Fields
+from raftdoc.http.responses import AnswerParser
 from raftdoc.tls.progress import end_with_reset, limit_read_ahead, progress_of
-from raftdoc.wire.http_answers import AnswerParser
-from raftdoc.wire.http_bodies import NO_BODY, Body
-from raftdoc.wire.http_fields import Fields
 
 BODY_BYTES_WAITING_MAX: Final = 512 * 1024
 """Of an answer that the caller does not read. After that, the node has to wait."""

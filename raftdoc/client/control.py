@@ -52,7 +52,7 @@ def _opener(tls: ssl.SSLContext | None) -> urllib.request.OpenerDirector:
 _DIRECT = _opener(None)
 
 
-class Answer(NamedTuple):
+class ControlResponse(NamedTuple):
     status: int
     headers: dict[str, str]
     """By name in lower case."""
@@ -85,7 +85,7 @@ class NodeUntrusted(NodeUnreachable):
 class NodeFailed(NodeUnreachable):
     """A node answers there, but not what it was asked for."""
 
-    def __init__(self, url: str, answer: Answer) -> None:
+    def __init__(self, url: str, answer: ControlResponse) -> None:
         is_problem = answer.headers.get("content-type") == PROBLEM_JSON
         said = answer.json().get("detail") if is_problem else answer.body[:200].decode(errors="replace")
         ConnectionError.__init__(self, f"{url} answers with status {answer.status}: {said}")
@@ -101,7 +101,7 @@ def call(
     tls: ssl.SSLContext | None = None,
     hint: str = "",
     **headers: str,
-) -> Answer:
+) -> ControlResponse:
     """Return the answer, whatever its status. Header names are written with underscores: `content_type=...`.
 
     `tls` is for HTTPS; None: the CAs of the system are trusted. `hint` is added if the node ends such a connection.
@@ -118,7 +118,7 @@ def call(
             # It is an answer as well, and its body can break off like any other.
             response = refusal
         with response:
-            return Answer(response.status, _lower(response.headers.items()), response.read())
+            return ControlResponse(response.status, _lower(response.headers.items()), response.read())
     except (OSError, http.client.HTTPException, ValueError) as error:
         reason = error.reason if isinstance(error, urllib.error.URLError) else error
         # urllib wraps an error only until it has sent the request.
@@ -135,18 +135,18 @@ def _lower(headers: Iterable[tuple[str, str]]) -> dict[str, str]:
     return {name.lower(): value for name, value in headers}
 
 
-def _is_unavailable(answer: Answer) -> bool:
+def _is_unavailable(answer: ControlResponse) -> bool:
     """Return whether a node has done nothing, for a reason that another node may not have."""
     # A node that is cut off waits for a leader until the deadline.
     statuses = http.HTTPStatus.SERVICE_UNAVAILABLE, http.HTTPStatus.GATEWAY_TIMEOUT
     return answer.status in statuses and _is_refusal(answer)
 
 
-def _is_refusal(answer: Answer) -> bool:
+def _is_refusal(answer: ControlResponse) -> bool:
     return answer.headers.get("content-type") == PROBLEM_JSON and answer.json().get("outcome") == "not_applied"
 
 
-def _with_doubt(answer: Answer, failure: NodeUnreachable | None) -> Answer:
+def _with_doubt(answer: ControlResponse, failure: NodeUnreachable | None) -> ControlResponse:
     """Return an answer with the outcome of all attempts: a node that refuses speaks only of its own."""
     if failure is None or not failure.is_in_doubt or not _is_refusal(answer):
         return answer
@@ -166,7 +166,7 @@ class Control:
 
     def call(
         self, method: str, url: str, body: bytes | None = None, *, timeout_s: float = CALL_TIMEOUT_S, **headers: str
-    ) -> Answer:
+    ) -> ControlResponse:
         """Return the answer of a node, whatever its status; see the function of this name.
 
         Raises:
@@ -192,14 +192,16 @@ class Control:
         """
         return self._trust.context() if url.startswith("https:") else None
 
-    def ask(self, method: str, path: str, body: dict[str, Any] | None = None, *, is_dry: bool = False) -> Answer:
+    def ask(
+        self, method: str, path: str, body: dict[str, Any] | None = None, *, is_dry: bool = False
+    ) -> ControlResponse:
         """Return the answer of the first node that answers, whatever its status; raises as `call` does.
 
         If a node has done nothing because it is not available, the next one is asked.
         `is_dry`: the request changes nothing, whatever its method.
         """
         failure: NodeUnreachable | None = None
-        refusal: Answer | None = None
+        refusal: ControlResponse | None = None
         data = None if body is None else json.dumps(body).encode()
         for url in self._in_turn():
             try:
@@ -266,7 +268,7 @@ class Control:
         self._helpful_url = max(views, key=lambda url: _reach(views[url], about))
         return views[self._helpful_url]
 
-    def _get(self, url: str) -> Answer:
+    def _get(self, url: str) -> ControlResponse:
         answer = self.call("GET", url)
         if answer.status != http.HTTPStatus.OK:
             raise NodeFailed(url, answer)

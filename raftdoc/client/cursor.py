@@ -9,9 +9,9 @@ from typing import Any, Final, Generic, TypeAlias
 
 from raftdoc.client.call import Answer
 from raftdoc.client.caller import Caller
-from raftdoc.client.elsewhere import NamesElsewhere
 from raftdoc.client.errors import InvalidUse
 from raftdoc.client.options import CallOptions
+from raftdoc.client.pymongo_names import PymongoNames
 from raftdoc.client.typed import read_typed
 from raftdoc.client.values import DocumentT, encode
 
@@ -85,7 +85,7 @@ class QueryOptions:
         return {name: value for name, value in members.items() if value is not None}
 
 
-class AsyncCursor(NamesElsewhere, Generic[DocumentT]):
+class AsyncCursor(PymongoNames, Generic[DocumentT]):
     """Read a cursor once, with `async for`, `pages`, `to_list` or `first`. Each page can come from any node.
 
     A page may see the writes before it. So a document can come twice, or be left out, if a field of the sort changes

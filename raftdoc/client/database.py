@@ -9,11 +9,11 @@ from raftdoc.client import files
 from raftdoc.client.call import path_of
 from raftdoc.client.caller import Caller
 from raftdoc.client.collection import AsyncCollection
-from raftdoc.client.elsewhere import NamesElsewhere
 from raftdoc.client.errors import InvalidUse
 from raftdoc.client.exchange import list_of
 from raftdoc.client.files import AsyncDownload, Content, FileInfo
 from raftdoc.client.options import CallOptions
+from raftdoc.client.pymongo_names import PymongoNames
 from raftdoc.client.transaction import AsyncTransaction, Attempts, commit
 from raftdoc.client.values import CollectionInfo, Document, DocumentT, encode
 from raftdoc.client.watch import AsyncWatch
@@ -21,7 +21,7 @@ from raftdoc.client.watch import AsyncWatch
 T = TypeVar("T")
 
 
-class AsyncDatabase(NamesElsewhere):
+class AsyncDatabase(PymongoNames):
     def __init__(self, caller: Caller, name: str, options: CallOptions) -> None:
         self._caller = caller
         self._options = options

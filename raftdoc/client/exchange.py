@@ -12,7 +12,7 @@ from raftdoc.client.call import JSON_PATCH, MERGE_PATCH, Answer, is_replay, segm
 from raftdoc.client.copies import copied
 from raftdoc.client.errors import BulkWriteError, InvalidUse
 from raftdoc.client.values import DocumentId, Json, OperationResult, WriteResult
-from raftdoc.wire.codings import CODINGS
+from raftdoc.http.codings import CODINGS
 
 Projection: TypeAlias = "Mapping[str, Any] | Sequence[str]"
 """A projection, or the names of the fields to return."""

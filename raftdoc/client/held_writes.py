@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
-from raftdoc.wire.equalities import key_of, keys_at, required_keys
+from raftdoc.read_sets.equalities import key_of, keys_at, required_keys
 
 Body = dict[str, Any]
 

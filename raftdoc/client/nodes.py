@@ -10,8 +10,8 @@ from typing import Final
 
 from raftdoc.client.errors import InvalidUse
 from raftdoc.client.options import Balance
+from raftdoc.http.urls import may_hold_secret, parse_url
 from raftdoc.pauses import doubled
-from raftdoc.wire.http_urls import may_hold_secret, parse_url
 
 BREAK_AFTER: Final = 2
 """Failures in a row that open the breaker: the node is asked last until it has rested."""

@@ -1,7 +1,7 @@
 """The client's only retry loop: one call, as many attempts as its deadline and the retry budget allow.
 
 An attempt sends a request on a connection of its own and reads the whole answer. Whatever ends it early ends the
-connection too: see `connection`. One that has to wait is watched over: see `vigil`.
+connection too: see `connection`. One that has to wait is watched over: see `hedged`.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from raftdoc.client.answers import problem_of
 from raftdoc.client.backoff import RetryBudget, backoff_s, final_error, is_move, may_repeat, wait_s
 from raftdoc.client.bulk_attempts import BulkAttempts
 from raftdoc.client.call import Answer, Call
+from raftdoc.client.checkout import IN_UPLOAD, Checkout, Overtaken
 from raftdoc.client.connection import Head
 from raftdoc.client.errors import DeadlineExceeded, InvalidAnswer, RaftdocError, TimedOut, Unreachable, Untrusted
-from raftdoc.client.lease import IN_UPLOAD, Lease, Overtaken
+from raftdoc.client.hedging import HedgedRequest, patience_s
 from raftdoc.client.nodes import Balancer, NodeState
 from raftdoc.client.pool import Pool
-from raftdoc.client.vigil import Vigil, patience_s
 
 
 class Cluster(Protocol):
@@ -61,7 +61,7 @@ REMEMBERED_STATUSES: Final = frozenset({404, 409, 412, 422})
 """Of refusals that the cluster keeps under the key of a write."""
 
 T = TypeVar("T")
-Begun = tuple[Head, Lease]
+Begun = tuple[Head, Checkout]
 """An answer whose body is still to be read."""
 
 
@@ -288,10 +288,10 @@ class Journey(Generic[T]):
         attempt = 0
         told: RaftdocError | None = None
         while True:
-            vigil = Vigil(self)
+            hedged = HedgedRequest(self)
             started_s = loop.time()
             try:
-                return await self._finish(await self._attempt(vigil.begin), call)
+                return await self._finish(await self._attempt(hedged.begin), call)
             except RaftdocError as error:
                 error.idempotency_key = call.idempotency_key
                 self.was_unknown = self.was_unknown or (call.is_write and error.outcome == "unknown")
@@ -300,9 +300,9 @@ class Journey(Generic[T]):
                 is_alone = len(set(self._tried)) >= len(retrier.cluster.nodes())
                 self._is_awaited = self._is_awaited or (error.retryable and not isinstance(error, Unreachable))
                 repeats = may_repeat(error, is_safe=call.is_safe, is_alone=is_alone and not self._is_awaited)
-                if vigil.has_relief:
+                if hedged.has_relief:
                     if repeats or isinstance(error, DeadlineExceeded):
-                        return await self._relieved(vigil, was_unknown=self.was_unknown)
+                        return await self._relieved(hedged, was_unknown=self.was_unknown)
                     # What another node was asked in the meantime may be done yet.
                     self.was_unknown = self.was_unknown or call.is_write
                 delay_s = max(wait_s(attempt, error, retrier.random), error.retry_after_s)
@@ -313,12 +313,12 @@ class Journey(Generic[T]):
                 if not goes_on:
                     return await self._conclude(told, was_unknown=self.was_unknown)
             finally:
-                vigil.end()
+                hedged.end()
             if delay_s:
                 await asyncio.sleep(delay_s)
             attempt += 1
 
-    async def _attempt(self, on_wait: Callable[[Lease], None] | None, node: NodeState | None = None) -> Begun:
+    async def _attempt(self, on_wait: Callable[[Checkout], None] | None, node: NodeState | None = None) -> Begun:
         """Ask a node, and return what it begins to answer. `on_wait` is called when that takes a while."""
         call, retrier, deadline_s = self._call, self._retrier, self._deadline_s
         cluster = retrier.cluster
@@ -338,7 +338,7 @@ class Journey(Generic[T]):
         except Unreachable:
             retrier.note_failure(node)
             raise
-        lease = Lease(pool, connection, call)
+        lease = Checkout(pool, connection, call)
         try:
             # Nobody reads the source of a long body twice at once.
             on_wait = on_wait if call.source is None else None
@@ -366,10 +366,10 @@ class Journey(Generic[T]):
             raise problem
         return head, lease
 
-    async def _relieved(self, vigil: Vigil[T], *, was_unknown: bool) -> T:
+    async def _relieved(self, hedged: HedgedRequest[T], *, was_unknown: bool) -> T:
         """Return what the node answers that was asked while the first one was silent."""
         try:
-            return await vigil.relief()
+            return await hedged.relief()
         except RaftdocError as error:
             return await self._conclude(error, was_unknown=was_unknown)
 
@@ -401,7 +401,7 @@ class Journey(Generic[T]):
 
     # What a vigil asks ------------------------------------------------------------------------------
 
-    async def silence(self, lease: Lease) -> None:
+    async def silence(self, lease: Checkout) -> None:
         """Return when the node of an attempt shows no life, and another may be asked."""
         call, retrier = self._call, self._retrier
         cluster, node = retrier.cluster, lease.node

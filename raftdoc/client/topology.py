@@ -15,10 +15,10 @@ from raftdoc.client.cluster_view import ClusterView, view_of
 from raftdoc.client.connection import Head
 from raftdoc.client.credentials import warn_of_listeners
 from raftdoc.client.errors import InvalidUse, LoginRequired, Lost, RaftdocError, TimedOut, Unreachable, WrongCluster
+from raftdoc.client.health_probe import HealthProbe, probe
 from raftdoc.client.nodes import BREAK_AFTER, NodeState
 from raftdoc.client.options import CallOptions, ClientOptions
 from raftdoc.client.pool import Pool
-from raftdoc.client.pulse import Pulse, probe
 from raftdoc.client.timeouts import timeout_at
 
 PROBE_TIMEOUT_S = 2.0
@@ -35,7 +35,7 @@ class Topology:
         """No I/O. `nodes` are those that the caller has named."""
         self._options = options
         self._loop = loop
-        self._pulse = Pulse(loop)
+        self._pulse = HealthProbe(loop)
         self._pools: dict[tuple[str, int, str], Pool] = {}
         self._nodes: list[NodeState] = []
         self._has_warned = False

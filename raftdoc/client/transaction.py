@@ -50,9 +50,9 @@ from raftdoc.client.operations import DeleteOne, InsertOne, Operation, ReplaceOn
 from raftdoc.client.options import CallOptions, indexes_of_documents
 from raftdoc.client.typed import read_typed
 from raftdoc.client.values import Document, DocumentId, Json, as_dict, encode
-from raftdoc.wire.equalities import key_of, required_keys
-from raftdoc.wire.id_lists import id_lists
-from raftdoc.wire.reads import read_by
+from raftdoc.read_sets.dependencies import read_by
+from raftdoc.read_sets.equalities import key_of, required_keys
+from raftdoc.read_sets.id_lists import id_lists
 
 Body = dict[str, Any]
 

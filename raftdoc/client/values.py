@@ -122,7 +122,7 @@ class DatabaseInfo:
     options: Mapping[str, Any]
     replicas: tuple[str, ...]
     """The nodes of its `group`. With parts, that is only the home group."""
-    part_replicas: tuple[tuple[str, ...], ...] = ()
+    shard_replicas: tuple[tuple[str, ...], ...] = ()
     """The nodes of each part."""
 
 

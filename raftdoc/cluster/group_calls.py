@@ -12,13 +12,13 @@ from enum import IntEnum
 from random import Random
 from typing import Final
 
-from raftdoc.cluster.leaders import Leaders
 from raftdoc.errors import NoLeader
 from raftdoc.ids import GroupId, Index, NodeId, Term
 from raftdoc.limits import NS_PER_S
 from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
 from raftdoc.raft import MembershipChange, Rejection, RejectReason
+from raftdoc.routing.leaders import Leaders
 from raftdoc.wire.messages import GroupAnswer, GroupCall
 
 CALL_TIMEOUT_S: Final = 1.0

@@ -9,12 +9,12 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from raftdoc.cluster.directory import Directory
 from raftdoc.cluster.factory import ReplicaFactory
 from raftdoc.errors import NotHosted, RaftdocError
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
 from raftdoc.node.node import Node
 from raftdoc.raft import Configuration
+from raftdoc.routing.directory import Directory
 from raftdoc.statemachine.access_records import AccessState
 from raftdoc.statemachine.catalog_machine import GroupRecord
 from raftdoc.storage.keyspace import GroupKeys

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 
-from raftdoc.cluster.directory import Directory
-from raftdoc.cluster.leaders import Leaders
 from raftdoc.ids import GroupId, NodeId
 from raftdoc.node.loads import NOTHING, Loads
+from raftdoc.routing.directory import Directory
+from raftdoc.routing.leaders import Leaders
 from raftdoc.sharding import GroupView, NodeView, View
 from raftdoc.statemachine.catalog_machine import GroupRecord
 

@@ -23,7 +23,7 @@ The other modules, by subject:
 - queries: `cursors`, `index_uses`, `memory_breaker`, `output_lease`, `results`
 - administration: `backup_schedules`, `change_settings`, `operations`, `renames`, `restores`
 - work in several groups at once: `together`
-- what the database needs of its process: `surroundings`
+- what the database needs of its process: `dependencies`
 
 Each call has one deadline for everything that it does, on all nodes. Every error says correctly whether a write was
 done.

@@ -13,41 +13,35 @@ from dataclasses import dataclass, field
 from functools import partial
 from random import Random
 
-from raftdoc.cluster.directory import Directory
+from raftdoc.auth.accounts import Accounts
+from raftdoc.auth.authenticator import Authenticator
+from raftdoc.cluster.diagnostics.diagnostics import Diagnostics
 from raftdoc.cluster.factory import MakeMachine, RaftTuning, ReplicaFactory, load_machine
 from raftdoc.cluster.group_calls import GroupCalls
-from raftdoc.cluster.leaders import Leaders
+from raftdoc.cluster.members.membership import Membership
+from raftdoc.cluster.members.rebalancing import Rebalancing
+from raftdoc.cluster.members.replica_scheduler import ReplicaScheduler
+from raftdoc.cluster.members.status import Status
+from raftdoc.cluster.members.upgrade import Upgrade
 from raftdoc.cluster.reach import reaches
 from raftdoc.cluster.reconcile import Reconciler
 from raftdoc.cluster.releases import THIS_RELEASE, Release, Releases, Store
 from raftdoc.cluster.view import ClusterView
-from raftdoc.database.access.accounts import Accounts
-from raftdoc.database.access.gate import Gate
-from raftdoc.database.backup_schedules import BackupSchedules
-from raftdoc.database.callers import Callers
-from raftdoc.database.catalog import Catalog
-from raftdoc.database.chores import Chores
+from raftdoc.database.backups.schedules import BackupSchedules
+from raftdoc.database.catalog.databases import Catalog
+from raftdoc.database.catalog.janitor import Janitor
 from raftdoc.database.database import Database
-from raftdoc.database.diagnostics.diagnostics import Diagnostics
-from raftdoc.database.files.keeper import FileKeeper
+from raftdoc.database.dependencies import Dependencies
+from raftdoc.database.files.garbage_collector import ChunkCollector
 from raftdoc.database.indexes.driver import IndexDriver
 from raftdoc.database.indexes.readiness import Readiness
-from raftdoc.database.members.conductor import Conductor
-from raftdoc.database.members.membership import Membership
-from raftdoc.database.members.rebalancing import Rebalancing
-from raftdoc.database.members.status import Status
-from raftdoc.database.members.steward import Steward
-from raftdoc.database.members.upgrade import Upgrade
-from raftdoc.database.memory_breaker import MemoryBreaker
-from raftdoc.database.parts.home import Home
-from raftdoc.database.places import Places
-from raftdoc.database.road import Road
-from raftdoc.database.router import Router
-from raftdoc.database.surroundings import Surroundings
+from raftdoc.database.reads.memory_breaker import MemoryBreaker
+from raftdoc.database.shards.primary import PrimaryShard
 from raftdoc.database.transactions.intents import Intents
-from raftdoc.database.transactions.keeper import TransactionKeeper
+from raftdoc.database.transactions.keeper import TransactionJanitor
 from raftdoc.ids import CATALOG_GROUP, BootId, ClusterId, NodeId
 from raftdoc.limits import ACCESS_GRACE_MS, FLUSH_APPLIED_BYTES, NODE_GROUPS_MAX, REPLICAS, SNAPSHOT_BYTES_PER_S
+from raftdoc.node.background_tasks import BackgroundTasks
 from raftdoc.node.clock import Clock
 from raftdoc.node.log_writer import Persister
 from raftdoc.node.maintenance import Maintenance
@@ -59,6 +53,12 @@ from raftdoc.node.snapshots import Snapshots
 from raftdoc.node.ticker import Ticker
 from raftdoc.query.spill import MemorySpillStore, SpillStore
 from raftdoc.raft import Configuration
+from raftdoc.routing.callers import Callers
+from raftdoc.routing.directory import Directory
+from raftdoc.routing.dispatcher import RpcDispatcher
+from raftdoc.routing.leaders import Leaders
+from raftdoc.routing.placement import Placements
+from raftdoc.routing.router import Router
 from raftdoc.statemachine.catalog_machine import NodeRecord
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.storage.engine import Engine
@@ -200,7 +200,7 @@ class Assembly:
         """Build the database on top of the node, and its caretakers."""
         node, directory, leaders, random = self.node, self.directory, self.leaders, platform.random
         is_connected = self._transport.connected
-        surroundings = Surroundings(
+        dependencies = Dependencies(
             is_connected=is_connected,
             refusal=self._transport.refusal,
             reconcile=self.reconciler.run,
@@ -213,14 +213,16 @@ class Assembly:
         )
         callers = Callers(directory, node.clock.wall_ms)
         router = Router(node, random, directory, leaders, callers)
-        places = Places(directory, router)
-        gate = Gate(node, directory, router, random, callers, settings.secret, settings.access_grace_ms)
+        places = Placements(directory, router)
+        gate = Authenticator(node, directory, router, random, callers, settings.secret, settings.access_grace_ms)
         accounts = Accounts(node, directory, router, random, status.spread)
-        road = Road(node, directory, router, places, leaders, random, callers)
-        home = Home(node, router, places, road)
-        self.chores = chores = Chores(node.clock.now_ns, platform.registry, platform.on_bug)
-        keeper = TransactionKeeper(node, directory, router, road, chores)
-        self.diagnostics = Diagnostics(node, directory, road, status, chores, settings.node_groups_max)
+        dispatcher = RpcDispatcher(node, directory, router, places, leaders, random, callers)
+        home = PrimaryShard(node, router, places, dispatcher)
+        self.background_tasks = background_tasks = BackgroundTasks(
+            node.clock.now_ns, platform.registry, platform.on_bug
+        )
+        keeper = TransactionJanitor(node, directory, router, dispatcher, background_tasks)
+        self.diagnostics = Diagnostics(node, directory, dispatcher, status, background_tasks, settings.node_groups_max)
         group_calls = GroupCalls(node, leaders, random)
         views = ClusterView(directory, leaders, node.loads, status.answers, node.can_lead)
         catalog = Catalog(node, directory, router, views, leaders, settings.replica_count, settings.node_groups_max)
@@ -233,7 +235,7 @@ class Assembly:
             directory,
             router,
             places,
-            road,
+            dispatcher,
             home,
             catalog,
             status,
@@ -245,21 +247,30 @@ class Assembly:
             backups,
             self.diagnostics,
             keeper,
-            Intents(node, road, leaders),
+            Intents(node, dispatcher, leaders),
             MemoryBreaker(platform.resident_bytes, platform.object_count, settings.memory_bytes_max),
             platform.spill,
             random,
         )
-        readiness = Readiness(directory, node.clock.now_ns, road.own_request, self.database.list_indexes)
-        self._index_driver = IndexDriver(node, directory, chores, readiness)
+        readiness = Readiness(directory, node.clock.now_ns, dispatcher.own_request, self.database.list_indexes)
+        self._index_driver = IndexDriver(node, directory, background_tasks, readiness)
         self.caretakers = (
-            Steward(
-                node, directory, router, catalog, home, settings.me, settings.cluster_id, surroundings, random, chores
+            Janitor(
+                node,
+                directory,
+                router,
+                catalog,
+                home,
+                settings.me,
+                settings.cluster_id,
+                dependencies,
+                random,
+                background_tasks,
             ),
-            Conductor(node, directory, router, views, group_calls, chores),
+            ReplicaScheduler(node, directory, router, views, group_calls, background_tasks),
             self._index_driver,
             keeper,
-            FileKeeper(node, directory, callers, self.database, chores),
+            ChunkCollector(node, directory, callers, self.database, background_tasks),
         )
 
     def host_groups(self) -> None:

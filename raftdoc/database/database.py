@@ -12,68 +12,51 @@ from functools import partial
 from random import Random
 from typing import TypeVar
 
-from raftdoc.cluster.directory import Directory
-from raftdoc.database.access.accounts import Accounts
-from raftdoc.database.access.gate import Gate
-from raftdoc.database.access.permits import require_rename
-from raftdoc.database.backup_schedules import BackupSchedules
-from raftdoc.database.calls import values as calls
-from raftdoc.database.calls.route import goes_on
-from raftdoc.database.catalog import Catalog
-from raftdoc.database.change_settings import ChangeSettings
-from raftdoc.database.cursors import CursorKey, cursor_key
-from raftdoc.database.cuts.cuts import Cuts
-from raftdoc.database.diagnostics.diagnostics import Diagnostics
-from raftdoc.database.feeds.batches import Told
-from raftdoc.database.feeds.feeds import Feeds, Since, told_to
-from raftdoc.database.feeds.scope import Scope
+from raftdoc.auth.accounts import Accounts
+from raftdoc.auth.authenticator import Authenticator
+from raftdoc.auth.permissions import require_rename
+from raftdoc.cluster.diagnostics.diagnostics import Diagnostics
+from raftdoc.cluster.members.membership import KINDS, Membership
+from raftdoc.cluster.members.rebalancing import KIND, Rebalancing
+from raftdoc.cluster.members.status import Status
+from raftdoc.cluster.members.upgrade import Upgrade
+from raftdoc.database import rpcs as calls
+from raftdoc.database.backups.restores import Restores
+from raftdoc.database.backups.schedules import BackupSchedules
+from raftdoc.database.catalog.databases import Catalog
+from raftdoc.database.catalog.renames import Renames
+from raftdoc.database.changes.batches import FeedBatch
+from raftdoc.database.changes.feeds import Feeds, Since, told_to
+from raftdoc.database.changes.scope import Scope
+from raftdoc.database.changes.settings import ChangeSettings
+from raftdoc.database.consistent_snapshots.coordinator import SnapshotCoordinator
 from raftdoc.database.files.files import Files
 from raftdoc.database.files.layout import COLLECTIONS as FILE_COLLECTIONS
-from raftdoc.database.hold_calls import HoldCalls
 from raftdoc.database.indexes.indexes import Indexes, IndexStatus, index_of
-from raftdoc.database.members.membership import KINDS, Membership
-from raftdoc.database.members.rebalancing import KIND, Rebalancing
-from raftdoc.database.members.status import Status
-from raftdoc.database.members.upgrade import Upgrade
-from raftdoc.database.memory_breaker import MemoryBreaker
 from raftdoc.database.operations import DatabaseOperations, Operations
-from raftdoc.database.outcomes import applied
-from raftdoc.database.output_lease import OutputLease
+from raftdoc.database.outputs.lease import OutputLease
 from raftdoc.database.outputs.outputs import Outputs
-from raftdoc.database.parts.bulks import PartBulks
-from raftdoc.database.parts.feeds import PartFeeds
-from raftdoc.database.parts.home import Home
-from raftdoc.database.parts.operations import PartOperations
-from raftdoc.database.parts.queries import PartQueries
-from raftdoc.database.parts.sizes import DocumentSizes
-from raftdoc.database.places import Places
-from raftdoc.database.queries import Queries
-from raftdoc.database.reads import Reads
-from raftdoc.database.renames import Renames
-from raftdoc.database.request_fates import Fate, RequestFates
-from raftdoc.database.requests import (
-    ClusterStatus,
-    DatabaseInfo,
-    JoiningNode,
-    MembershipInfo,
-    OperationInfo,
-    Page,
-    RebalancingInfo,
-    Request,
-    UpgradeInfo,
-)
-from raftdoc.database.restores import Restores
-from raftdoc.database.results import Results
-from raftdoc.database.road import Road
-from raftdoc.database.router import Router
+from raftdoc.database.reads.cursors import CursorKey, cursor_key
+from raftdoc.database.reads.documents import Reads
+from raftdoc.database.reads.memory_breaker import MemoryBreaker
+from raftdoc.database.reads.queries import Queries
+from raftdoc.database.reads.results import Results
+from raftdoc.database.request_status import RequestStatus, RequestStatuses
+from raftdoc.database.shards.bulks import ShardedBulks
+from raftdoc.database.shards.feeds import ShardedFeeds
+from raftdoc.database.shards.operations import ShardedOperations
+from raftdoc.database.shards.primary import PrimaryShard
+from raftdoc.database.shards.queries import ShardedQueries
+from raftdoc.database.shards.sizes import DocumentSizes
 from raftdoc.database.transactions.bulks import JoinedBulks
+from raftdoc.database.transactions.cross_shard import CrossShardTransactions
 from raftdoc.database.transactions.early_checks import EarlyChecks
 from raftdoc.database.transactions.found import FoundChanges
 from raftdoc.database.transactions.intents import Intents
-from raftdoc.database.transactions.keeper import TransactionKeeper
-from raftdoc.database.transactions.over_groups import GroupTransactions
+from raftdoc.database.transactions.keeper import TransactionJanitor
 from raftdoc.database.transactions.transactions import Transactions
-from raftdoc.database.updates.plan import Wanted
+from raftdoc.database.updates.hold_rpcs import HoldRpcs
+from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.updates.task import Changed
 from raftdoc.database.updates.updates import Updates
 from raftdoc.database.writes.bulk import Bulk
@@ -87,9 +70,26 @@ from raftdoc.levels import CALLS_SINCE
 from raftdoc.limits import LIST_BYTES_MAX
 from raftdoc.node.node import Node
 from raftdoc.query.reads.answers import FindAnswer, Work
-from raftdoc.query.reads.asked import Asked
-from raftdoc.query.rules.rules import check_options, new_options
+from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.spill import Spill, SpillStore
+from raftdoc.query.validation.rules import check_options, new_options
+from raftdoc.routing.directory import Directory
+from raftdoc.routing.dispatcher import RpcDispatcher
+from raftdoc.routing.outcomes import applied
+from raftdoc.routing.placement import Placements
+from raftdoc.routing.requests import (
+    ClusterStatus,
+    DatabaseInfo,
+    JoiningNode,
+    MembershipInfo,
+    OperationInfo,
+    Page,
+    RebalancingInfo,
+    Request,
+    UpgradeInfo,
+)
+from raftdoc.routing.router import Router
+from raftdoc.routing.rpc.attempts import goes_on
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog_machine import DatabaseRecord, NodeRecord
 from raftdoc.statemachine.catalog_records import RESTORING_SUFFIX
@@ -104,19 +104,19 @@ class Database:
         node: Node,
         directory: Directory,
         router: Router,
-        places: Places,
-        road: Road,
-        home: Home,
+        places: Placements,
+        dispatcher: RpcDispatcher,
+        home: PrimaryShard,
         catalog: Catalog,
         status: Status,
         membership: Membership,
         rebalancing: Rebalancing,
         upgrade: Upgrade,
-        gate: Gate,
+        gate: Authenticator,
         accounts: Accounts,
         backups: BackupSchedules,
         diagnostics: Diagnostics,
-        keeper: TransactionKeeper,
+        keeper: TransactionJanitor,
         intents: Intents,
         breaker: MemoryBreaker,
         spill: SpillStore,
@@ -134,75 +134,80 @@ class Database:
         self.diagnostics = diagnostics
         # Deadlines count on the second clock.
         self.wall_ms, self.now_ns = node.time_ms, node.clock.now_ns
-        self._router, self._road, self._places = router, road, places
-        self.own_step = road.own_step
+        self._router, self._dispatcher, self._placements = router, dispatcher, places
+        self.own_step = dispatcher.own_step
         self._reads = Reads(node, directory, router, places, keeper.see_committed)
         self._writes = Writes(directory, router, places, home)
         self._indexes = Indexes(directory, self._reads, self._writes)
-        self._fates = RequestFates(directory, self._reads, router, node.passed_time_ms)
+        self._statuses = RequestStatuses(directory, self._reads, router, node.passed_time_ms)
         self._operations = self._all_operations()
-        self._changes = ChangeSettings(directory, places, road, self._reads, self._writes, home)
+        self._changes = ChangeSettings(directory, places, dispatcher, self._reads, self._writes, home)
         self._queries = Queries(node, self._reads, diagnostics.indexes.uses, breaker, spill)
-        self.results = Results(node, road, self._queries, random)
+        self.results = Results(node, dispatcher, self._queries, random)
         self.finish_steps, self.aside_if_large = self._queries.finish, self._queries.aside_if_large
-        holds = HoldCalls(node, directory, road, keeper.begin)
+        holds = HoldRpcs(node, directory, dispatcher, keeper.begin)
         self._updates = Updates(holds, self._writes, self._reads, self._queries, places, self._change_at)
         self.patch_document = places.newest(self._updates.patch)
         self._feeds = Feeds(node, directory, self._reads, router, self._queries)
         self.end_feeds = self._feeds.end
-        over_groups = GroupTransactions(node, router, places, home, keeper, self._queries, random)
+        over_groups = CrossShardTransactions(node, router, places, home, keeper, self._queries, random)
         joined = JoinedBulks(
-            over_groups, router, self._reads.replay_here, DocumentSizes(places, road, node.clock.now_ns).mean_bytes
+            over_groups,
+            router,
+            self._reads.replay_here,
+            DocumentSizes(places, dispatcher, node.clock.now_ns).mean_bytes,
         )
-        bulks = PartBulks(
+        bulks = ShardedBulks(
             places, home, Bulk(directory, router, places), BulkWrites(self._writes, self._reads.replay_here), joined
         )
         self.create_documents = places.bound_to_newest(bulks.create)
         self.write_bulk = places.bound_to_newest(bulks.write)
-        transactions = Transactions(road, self._reads, self._queries, self._writes, places, over_groups)
+        transactions = Transactions(dispatcher, self._reads, self._queries, self._writes, places, over_groups)
         self.commit_transaction = places.newest(transactions.commit)
         self.intents = intents
-        self.early_checks = EarlyChecks(directory, places, road, self._reads, self._queries)
+        self.early_checks = EarlyChecks(directory, places, dispatcher, self._reads, self._queries)
         self.refuse_write = transactions.refuse
         self.get_document, self.put_document = self._reads.get, self._writes.put
         self.shared_puts = SharedPuts(directory, router, places, self._writes)
         self.files = Files(self, random)
         self.output_lease = partial(OutputLease, router, places, node.clock.now_ns, random)
         self.outputs = Outputs(self)
-        self._open_road()
-        self.cuts = Cuts(node, router, places, road, keeper.begin)
-        self._parts = PartOperations(places, road, home, self.cuts, self._reads, node.clock.now_ns)
-        PartQueries(directory, router, places, road, home, self.cuts, self._reads, self._queries, self.results)
-        PartFeeds(places, road, home, self.cuts, node.clock.now_ns)
-        self.rename_database = Renames(directory, places, road, catalog, status).rename
-        self.note_restore = Restores(catalog, places, road, self.cuts, self._writes, self._queries).note
-        FoundChanges(road, router, places, over_groups, self._updates, self._reads, self._queries, self._parts.change)
+        self._register_handlers()
+        self.cuts = SnapshotCoordinator(node, router, places, dispatcher, keeper.begin)
+        self._parts = ShardedOperations(places, dispatcher, home, self.cuts, self._reads, node.clock.now_ns)
+        ShardedQueries(directory, router, places, dispatcher, home, self.cuts, self._reads, self._queries, self.results)
+        ShardedFeeds(places, dispatcher, home, self.cuts, node.clock.now_ns)
+        self.rename_database = Renames(directory, places, dispatcher, catalog, status).rename
+        self.note_restore = Restores(catalog, places, dispatcher, self.cuts, self._writes, self._queries).note
+        FoundChanges(
+            dispatcher, router, places, over_groups, self._updates, self._reads, self._queries, self._parts.change
+        )
 
     def _all_operations(self) -> Operations:
         own = DatabaseOperations(
             self._directory,
             self._router,
-            self._road,
-            {"index": self._indexes.operation, "update": self._fates.operation},
+            self._dispatcher,
+            {"index": self._indexes.operation, "update": self._statuses.operation},
         )
         finders = dict.fromkeys(KINDS, self._membership.operation)
         finders |= {"index": own.get, "update": own.get, KIND: self._rebalancing.operation}
         return Operations(finders)
 
-    def _open_road(self) -> None:
+    def _register_handlers(self) -> None:
         """Register the operations on this node's replicas, for its own callers and for other nodes."""
-        road, reads = self._road, self._reads
-        reads.get_later = partial(road.do, calls.GET)
-        road.open(calls.GET, reads.get_here, answer=reads.get)
-        road.open(calls.QUERY, self._run_query_here)
-        road.open(calls.CHANGE, self._updates.change)
-        road.open(calls.COLLECTION, reads.collection)
-        road.open(calls.CREATE_COLLECTION, self._create_collection_here)
-        road.open(calls.SET_COLLECTION, self._set_collection_here)
-        road.open(calls.INDEXES, self._indexes.list)
-        road.open(calls.CREATE_INDEX, self._indexes.create)
-        road.open(calls.REQUEST, self._fates.get)
-        road.open(calls.FOLLOW, self._feeds.follow, lack_of=self._feeds.lack_of)
+        dispatcher, reads = self._dispatcher, self._reads
+        reads.get_later = partial(dispatcher.do, calls.GET)
+        dispatcher.open(calls.GET, reads.get_here, answer=reads.get)
+        dispatcher.open(calls.QUERY, self._run_query_here)
+        dispatcher.open(calls.CHANGE, self._updates.change)
+        dispatcher.open(calls.COLLECTION, reads.collection)
+        dispatcher.open(calls.CREATE_COLLECTION, self._create_collection_here)
+        dispatcher.open(calls.SET_COLLECTION, self._set_collection_here)
+        dispatcher.open(calls.INDEXES, self._indexes.list)
+        dispatcher.open(calls.CREATE_INDEX, self._indexes.create)
+        dispatcher.open(calls.REQUEST, self._statuses.get)
+        dispatcher.open(calls.FOLLOW, self._feeds.follow, lack_of=self._feeds.lack_of)
 
     def spilling(self) -> AbstractContextManager[Spill]:
         """Return the temporary files of one request, which end with the block."""
@@ -233,7 +238,7 @@ class Database:
     async def delete_document(
         self, request: Request, database: str, collection: str, id: DocumentId, *, if_match: int | None
     ) -> Outcome:
-        return await self._places.newest(self._writes.delete)(request, database, collection, id, if_match=if_match)
+        return await self._placements.newest(self._writes.delete)(request, database, collection, id, if_match=if_match)
 
     def get_by_unique(
         self, request: Request, database: str, collection: str, filter: Mapping[str, JsonValue]
@@ -246,15 +251,15 @@ class Database:
     ) -> Page:
         return await self._reads.page(request, database, collection, after, limit)
 
-    async def change_documents(self, request: Request, database: str, collection: str, wanted: Wanted) -> Changed:
-        return await self._road.do(calls.CHANGE, request, database, collection, wanted)
+    async def change_documents(self, request: Request, database: str, collection: str, wanted: UpdateSpec) -> Changed:
+        return await self._dispatcher.do(calls.CHANGE, request, database, collection, wanted)
 
     async def _change_at(
-        self, node: NodeId, group: GroupId, request: Request, database: str, collection: str, wanted: Wanted
+        self, node: NodeId, group: GroupId, request: Request, database: str, collection: str, wanted: UpdateSpec
     ) -> Changed | None:
         """See `ChangeAt`."""
         try:
-            return await self._road.do_at(node, group, calls.CHANGE, request, database, collection, wanted)
+            return await self._dispatcher.do_at(node, group, calls.CHANGE, request, database, collection, wanted)
         except RaftdocError as error:
             if not goes_on(error):
                 raise
@@ -263,40 +268,42 @@ class Database:
     async def run_query(
         self, request: Request, database: str, collection: str, work: Work[Found], *, max_time_ms: int | None
     ) -> Found:
-        """Return what the work answers over a collection as it is now; only an `Asked` can travel to another node.
+        """Return what the work answers over a collection as it is now; only an `PreparedRead` can travel to another node.
 
         Raises:
             UpgradeUnfinished: it has pending writes, and the cluster is at level 1.
         """
-        if isinstance(work, Asked) and work.value.pending is not None:
+        if isinstance(work, PreparedRead) and work.value.pending is not None:
             commands.refuse_early(work.value.pending, self._directory.level)
-        found: Found = await self._road.do(calls.QUERY, request, database, collection, work, max_time_ms)
+        found: Found = await self._dispatcher.do(calls.QUERY, request, database, collection, work, max_time_ms)
         return found
 
     def _run_query_here(
         self, request: Request, database: str, collection: str, work: Work[Found], max_time_ms: int | None
     ) -> Awaitable[Found | FindAnswer]:
-        if isinstance(work, Asked) and work.paging is not None:
+        if isinstance(work, PreparedRead) and work.paging is not None:
             return self._run_and_keep(request, database, collection, work, max_time_ms)
         return self._queries.run(request, database, collection, work, max_time_ms=max_time_ms)
 
     async def _run_and_keep(
-        self, request: Request, database: str, collection: str, work: Asked[FindAnswer], max_time_ms: int | None
+        self, request: Request, database: str, collection: str, work: PreparedRead[FindAnswer], max_time_ms: int | None
     ) -> FindAnswer:
         self.results.make_room()
         answer = await self._queries.run(request, database, collection, work, max_time_ms=max_time_ms)
         return self.results.keep(request, answer)
 
-    async def follow(self, request: Request, database: str, scope: Scope, since: Since, *, wait_ms: int) -> Told:
+    async def follow(self, request: Request, database: str, scope: Scope, since: Since, *, wait_ms: int) -> FeedBatch:
         """Return what comes next in a feed, from a node that has the data."""
-        known = self.home_of(database)
+        known = self.primary_of(database)
         try:
-            told = await self._road.do(calls.FOLLOW, request, database, scope, since, wait_ms)
+            told = await self._dispatcher.do(calls.FOLLOW, request, database, scope, since, wait_ms)
         except (DatabaseReplaced, InvalidRequest):
             # The token or the end may be of a database that got the name while this node was away.
-            if (await self._places.record(database, deadline_ns=request.deadline_ns, is_doubted=True)).group == known:
+            if (
+                await self._placements.record(database, deadline_ns=request.deadline_ns, is_doubted=True)
+            ).group == known:
                 raise
-            told = await self._road.do(calls.FOLLOW, request, database, scope, since, wait_ms)
+            told = await self._dispatcher.do(calls.FOLLOW, request, database, scope, since, wait_ms)
         return told_to(request, database, told)
 
     # Collections ----------------------------------------------------------------------------------
@@ -306,7 +313,7 @@ class Database:
     ) -> tuple[Outcome, CollectionInfo]:
         check_options(options)
         options = new_options(options)
-        return await self._road.do(calls.CREATE_COLLECTION, request, database, name, options)
+        return await self._dispatcher.do(calls.CREATE_COLLECTION, request, database, name, options)
 
     async def _create_collection_here(
         self, request: Request, database: str, name: str, options: dict[str, object]
@@ -323,7 +330,7 @@ class Database:
             UnknownOption, InvalidRequest: they cannot be so.
         """
         check_options(changes)
-        return await self._road.do(calls.SET_COLLECTION, request, database, name, changes)
+        return await self._dispatcher.do(calls.SET_COLLECTION, request, database, name, changes)
 
     async def _set_collection_here(
         self, request: Request, database: str, name: str, changes: dict[str, object]
@@ -342,7 +349,7 @@ class Database:
 
     async def drop_collection(self, request: Request, database: str, name: str) -> Outcome:
         command = commands.drop_collection(name, idempotency=request.idempotency)
-        return await self._places.newest(self._writes.write)(request, database, command, collection=name)
+        return await self._placements.newest(self._writes.write)(request, database, command, collection=name)
 
     async def rename_collection(
         self, request: Request, database: str, name: str, to: str, *, drop_target: bool = False
@@ -364,7 +371,7 @@ class Database:
                 detail = f"{each} is part of the files of the database, and cannot be renamed or replaced"
                 raise InvalidRequest(detail, pointer="/to" if each == to else None)
         command = commands.rename_collection(name, to, drop_target=drop_target, idempotency=request.idempotency)
-        return await self._places.bound_to_newest(self._rename)(request, database, name, to, command)
+        return await self._placements.bound_to_newest(self._rename)(request, database, name, to, command)
 
     async def _rename(
         self, request: Request, database: str, name: str, to: str, command: bytes
@@ -376,21 +383,21 @@ class Database:
 
     async def collections(self, request: Request, database: str, only: str | None = None) -> list[CollectionInfo]:
         """Return the collections that the caller may know of; `only` names a single one."""
-        caller, collections = request.caller, await self._road.do(calls.COLLECTIONS, request, database, only)
+        caller, collections = request.caller, await self._dispatcher.do(calls.COLLECTIONS, request, database, only)
         return collections if caller is None else [i for i in collections if caller.rights.sees(database, i.name)]
 
     async def collection_info(self, request: Request, database: str, name: str) -> CollectionInfo:
-        return await self._road.do(calls.COLLECTION, request, database, name)
+        return await self._dispatcher.do(calls.COLLECTION, request, database, name)
 
     # Indexes --------------------------------------------------------------------------------------
 
     async def create_index(
         self, request: Request, database: str, collection: str, specification: dict[str, object]
     ) -> tuple[Outcome, IndexStatus]:
-        return await self._road.do(calls.CREATE_INDEX, request, database, collection, specification)
+        return await self._dispatcher.do(calls.CREATE_INDEX, request, database, collection, specification)
 
     async def list_indexes(self, request: Request, database: str, collection: str) -> list[IndexStatus]:
-        return await self._road.do(calls.INDEXES, request, database, collection)
+        return await self._dispatcher.do(calls.INDEXES, request, database, collection)
 
     async def get_index(self, request: Request, database: str, collection: str, name: str) -> IndexStatus:
         return index_of(await self.list_indexes(request, database, collection), name)
@@ -398,7 +405,7 @@ class Database:
     async def drop_index(
         self, request: Request, database: str, collection: str, name: str, fields: tuple[tuple[str, int], ...] = ()
     ) -> Outcome:
-        return await self._places.newest(self._indexes.drop)(request, database, collection, name, fields)
+        return await self._placements.newest(self._indexes.drop)(request, database, collection, name, fields)
 
     async def drop_failed_index(
         self, request: Request, database: str, collection: str, name: str, made: Outcome
@@ -430,15 +437,15 @@ class Database:
         Raises:
             NotFound: no database has the name now.
         """
-        request.bound_to = await self._places.record(database, deadline_ns=request.deadline_ns)
+        request.bound_to = await self._placements.record(database, deadline_ns=request.deadline_ns)
 
     async def in_one_database(self, request: Request, database: str, act: Callable[[], Awaitable[Found]]) -> Found:
         async def do(_request: Request, _database: str) -> Found:
             return await act()
 
-        return await self._places.bound_to_newest(do)(request, database)
+        return await self._placements.bound_to_newest(do)(request, database)
 
-    def home_of(self, database: str) -> GroupId | None:
+    def primary_of(self, database: str) -> GroupId | None:
         """Return the home group of a database, as this node knows it. A later database of this name has another one."""
         record = self._directory.database(database)
         return None if record is None else record.group
@@ -450,7 +457,7 @@ class Database:
     async def refuse_unfinished(self, request: Request, database: str) -> None:
         """Raise Unfinished if a database is being restored."""
         # A stale read of a known database needs no leader.
-        is_local = request.consistency == "stale" and not request.min_index and self.home_of(database) is not None
+        is_local = request.consistency == "stale" and not request.min_index and self.primary_of(database) is not None
         if self.may_be_unfinished(database) and not is_local:
             await self._router.read_barrier(CATALOG_GROUP, request.deadline_ns)
         if database in self._directory.unfinished:
@@ -458,7 +465,7 @@ class Database:
 
     def checksums(self, request: Request, database: str) -> Awaitable[dict[str, str]]:
         """Return the checksum of the documents of each collection, as of one moment."""
-        return self._road.do(calls.CHECKSUMS, request, database)
+        return self._dispatcher.do(calls.CHECKSUMS, request, database)
 
     async def drop_database(self, request: Request, name: str) -> Outcome:
         outcome = await self._catalog.drop(request, name)
@@ -475,7 +482,7 @@ class Database:
         return databases if caller is None else [info for info in databases if caller.rights.sees(info.name)]
 
     async def database_info(self, request: Request, name: str) -> DatabaseInfo:
-        return await self._places.newest(self._describe)(request, name)
+        return await self._placements.newest(self._describe)(request, name)
 
     async def _describe(self, request: Request, name: str) -> DatabaseInfo:
         info = await self._catalog.info(request, name)
@@ -486,10 +493,10 @@ class Database:
         self, request: Request, name: str, *, old: bool | None, keep_ms: int | None
     ) -> tuple[Outcome, DatabaseInfo]:
         keep = partial(self._changes.keep, old=old, keep_ms=keep_ms)
-        return await self._places.bound_to_newest(self._set_database)(request, name, keep)
+        return await self._placements.bound_to_newest(self._set_database)(request, name, keep)
 
     async def stop_changes(self, request: Request, name: str) -> tuple[Outcome, DatabaseInfo]:
-        return await self._places.bound_to_newest(self._set_database)(request, name, self._changes.stop)
+        return await self._placements.bound_to_newest(self._set_database)(request, name, self._changes.stop)
 
     async def _set_database(
         self, request: Request, name: str, write: Callable[[Request, str], Awaitable[Outcome]]
@@ -501,13 +508,13 @@ class Database:
             # A copy, because the token of a description names only the catalog. A session needs that of the write.
             return outcome, await self._describe(replace(request), name)
 
-    def request_outcome(self, request: Request, database: str | None, key: str) -> Awaitable[Fate]:
+    def request_outcome(self, request: Request, database: str | None, key: str) -> Awaitable[RequestStatus]:
         if database is None:
-            return self._fates.get(request, database, key)
-        return self._road.do(calls.REQUEST, request, database, key)
+            return self._statuses.get(request, database, key)
+        return self._dispatcher.do(calls.REQUEST, request, database, key)
 
-    def transaction_outcome(self, request: Request, database: str, key: str) -> Awaitable[Fate]:
-        return self._road.do_at_home(calls.REQUEST, request, database, key)
+    def transaction_outcome(self, request: Request, database: str, key: str) -> Awaitable[RequestStatus]:
+        return self._dispatcher.do_on_primary(calls.REQUEST, request, database, key)
 
     def elsewhere(self, database: str) -> tuple[str, ...]:
         """Return the URLs to which a request about a database has to be handed on, the best first; else nothing.

@@ -13,14 +13,14 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TypeAlias
 
-from raftdoc.cluster.directory import Directory
-from raftdoc.database.access.permits import sees
-from raftdoc.database.calls.values import OPERATION
-from raftdoc.database.requests import OperationInfo, Request
-from raftdoc.database.road import Road
-from raftdoc.database.router import Router
+from raftdoc.auth.permissions import sees
+from raftdoc.database.rpcs import OPERATION
 from raftdoc.errors import NotFound
 from raftdoc.ids import CATALOG_GROUP, GroupId
+from raftdoc.routing.directory import Directory
+from raftdoc.routing.dispatcher import RpcDispatcher
+from raftdoc.routing.requests import OperationInfo, Request
+from raftdoc.routing.router import Router
 
 Finder: TypeAlias = Callable[[Request, str], Awaitable[OperationInfo]]
 """Returns the progress of the operation with an id, or raises NotFound."""
@@ -46,12 +46,14 @@ class Operations:
 class DatabaseOperations:
     """The operations of one database. The second part of their ids is its group, which knows the progress."""
 
-    def __init__(self, directory: Directory, router: Router, road: Road, finders: Mapping[str, Finder]) -> None:
+    def __init__(
+        self, directory: Directory, router: Router, dispatcher: RpcDispatcher, finders: Mapping[str, Finder]
+    ) -> None:
         self._directory = directory
         self._router = router
-        self._road = road
+        self._dispatcher = dispatcher
         self._finders = finders
-        road.open(OPERATION, self._get_here)
+        dispatcher.open(OPERATION, self._get_here)
 
     async def get(self, request: Request, id: str) -> OperationInfo:
         """Return the progress of an operation, from the node that has its database.
@@ -77,7 +79,7 @@ class DatabaseOperations:
             raise NotFound("operation", id)
         # Safety: another database may get the name, and have an operation with the same key.
         request.bound_to = record
-        return await self._road.do(OPERATION, request, record.name, id)
+        return await self._dispatcher.do(OPERATION, request, record.name, id)
 
     async def _get_here(self, request: Request, database: str, id: str) -> OperationInfo:
         return await self._finders[id.partition("-")[0]](request, id)

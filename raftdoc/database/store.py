@@ -12,14 +12,12 @@ from typing import Any, Protocol, TypeVar
 import orjson
 
 from raftdoc.access.caller import Caller
-from raftdoc.database.cancellation import Cancellation
 from raftdoc.database.indexes.indexes import IndexStatus
-from raftdoc.database.output_lease import OutputLease
-from raftdoc.database.request_fates import Fate
-from raftdoc.database.requests import DatabaseInfo, Request
-from raftdoc.database.results import Results
-from raftdoc.database.transactions.asked import TransactionCheck, TransactionWrite
-from raftdoc.database.updates.plan import Wanted
+from raftdoc.database.outputs.lease import OutputLease
+from raftdoc.database.reads.results import Results
+from raftdoc.database.request_status import RequestStatus
+from raftdoc.database.transactions.spec import TransactionCheck, TransactionWrite
+from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.updates.task import Changed
 from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult
 from raftdoc.document import DocumentId
@@ -27,9 +25,11 @@ from raftdoc.errors import Conflict, NotFound, RaftdocError
 from raftdoc.ids import GroupId, Index
 from raftdoc.query.context import Budget
 from raftdoc.query.reads.answers import Work, find_work
-from raftdoc.query.reads.asked import Asked
+from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_find
 from raftdoc.query.spill import Spill
+from raftdoc.routing.cancellation import Cancellation
+from raftdoc.routing.requests import DatabaseInfo, Request
 from raftdoc.statemachine.catalog_records import DatabaseRecord
 from raftdoc.statemachine.outcome import CollectionInfo, Outcome, StoredDocument
 from raftdoc.statemachine.update_steps import Mode
@@ -64,7 +64,7 @@ class DocumentStore(Protocol):
         """Create or replace a document. `if_match` is a revision; `if_none_match` means: only create it."""
 
     def change_documents(
-        self, request: Request, database: str, collection: str, wanted: Wanted, /
+        self, request: Request, database: str, collection: str, wanted: UpdateSpec, /
     ) -> Awaitable[Changed]:
         """Update or delete documents by filter.
 
@@ -183,7 +183,7 @@ class CatalogStore(Protocol):
 
     def drop_collection(self, request: Request, database: str, name: str, /) -> Awaitable[Outcome]: ...
 
-    def request_outcome(self, request: Request, database: str | None, key: str, /) -> Awaitable[Fate]:
+    def request_outcome(self, request: Request, database: str | None, key: str, /) -> Awaitable[RequestStatus]:
         """Return the outcome that is stored under an idempotency key of a database, or of the catalog if it is None.
 
         Raises:
@@ -224,7 +224,7 @@ class Store(DocumentStore, QueryStore, CatalogStore, IndexStore, Protocol):
     @property
     def access(self) -> Access: ...
 
-    def transaction_outcome(self, request: Request, database: str, key: str, /) -> Awaitable[Fate]:
+    def transaction_outcome(self, request: Request, database: str, key: str, /) -> Awaitable[RequestStatus]:
         """Return the outcome of a transaction whose key did not count as fresh. Home decides these: no part is asked.
 
         Raises:
@@ -286,7 +286,7 @@ async def find_texts(
     """Return the same as `find`, but do not parse the documents."""
     try:
         page = await store.run_query(
-            request, database, collection, Asked.of(parse_find(body), find_work), max_time_ms=None
+            request, database, collection, PreparedRead.of(parse_find(body), find_work), max_time_ms=None
         )
     except NotFound as error:
         if error.what != "collection":
@@ -308,7 +308,7 @@ async def ensure_collection(
     return True
 
 
-async def fate_of(store: Store, request: Request, database: str, key: str) -> Fate | None:
+async def status_of_request(store: Store, request: Request, database: str, key: str) -> RequestStatus | None:
     """Return what home has decided under the key of a transaction, also for another user; None: nothing.
 
     If there is something, `request` takes in the state that has told it.
@@ -318,10 +318,10 @@ async def fate_of(store: Store, request: Request, database: str, key: str) -> Fa
     """
     own = store.own_step(request)
     try:
-        fate = await store.transaction_outcome(own, database, key)
+        request_status = await store.transaction_outcome(own, database, key)
     except NotFound as error:
         if error.what != "request":
             raise
         return None
     request.take_in(own)
-    return fate
+    return request_status

@@ -1,4 +1,4 @@
-"""Change streams: feeds of the database (`database.feeds`), as MongoDB's clients read them.
+"""Change streams: feeds of the database (`database.changes`), as MongoDB's clients read them.
 
 A stream is a position in the change log. Its resume token is that of the HTTP feeds, so a stream continues after it on
 any node, and any token that was ever given is taken back.
@@ -21,13 +21,12 @@ from bson.raw_bson import RawBSONDocument
 from bson.timestamp import Timestamp
 
 from raftdoc.access.grants import Verb
-from raftdoc.database.access.permits import filter_of, require_whole
-from raftdoc.database.calls.route import ELSEWHERE
+from raftdoc.auth.permissions import filter_of, require_whole
+from raftdoc.database.changes.batches import EVENT_BYTES, Event, FeedBatch, divide_events
+from raftdoc.database.changes.feeds import Since
+from raftdoc.database.changes.scope import Scope, Subject
+from raftdoc.database.changes.token import Holder, Joint, Reached, encode_token
 from raftdoc.database.database import Database
-from raftdoc.database.feeds.batches import EVENT_BYTES, Event, Told, divide_events
-from raftdoc.database.feeds.feeds import Since
-from raftdoc.database.feeds.scope import Scope, Subject
-from raftdoc.database.feeds.token import Holder, Joint, Reached, encode_token
 from raftdoc.document import JsonValue
 from raftdoc.errors import AccessDenied, Compacted, DatabaseReplaced, InvalidCursor
 from raftdoc.errors.mongo_codes import BAD_VALUE
@@ -42,8 +41,9 @@ from raftdoc.node.parser import Parser
 from raftdoc.query.aggregate import Pipeline, parse_pipeline
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.calendar import tagged_date
-from raftdoc.query.plans.brevity import is_brief
+from raftdoc.query.plans.inline_cost import is_brief
 from raftdoc.query.spec_size import SHORT, check_spec_size
+from raftdoc.routing.rpc.attempts import ELSEWHERE
 from raftdoc.statemachine.guards import check_size_with_grants
 
 STAGE: Final = "$changeStream"
@@ -123,13 +123,13 @@ class ChangeStream:
         self._parser = parser
         self._name = command.database
         self._collection = collection
-        sight = self._find_sight(command)
-        check_size_with_grants(sight)
-        self._holder = Holder.of(self._name, sight)
+        row_filter = self._find_row_filter(command)
+        check_size_with_grants(row_filter)
+        self._holder = Holder.of(self._name, row_filter)
         self._options = self._read(pipeline)
         self._since = self._options.since
         self.is_resumed = self._since != "now"
-        self._scope = Scope(Subject(collection, sight, with_old=True))
+        self._scope = Scope(Subject(collection, row_filter, with_old=True))
         self._left: deque[_Shown] = deque()
         self._token: dict[str, str] = {}
         """How far the stream is."""
@@ -162,7 +162,7 @@ class ChangeStream:
 
         As in MongoDB, the time of a getMore limits only the wait for new changes. The first command waits for none.
         """
-        self._check_sight(command)
+        self._check_row_filter(command)
         now_ns, is_first = self._database.now_ns, command.name != "getMore"
         wait_ms = 0 if is_first else command.integer("maxTimeMS", 0) or AWAIT_MS
         wait_until_ns = min(now_ns() + wait_ms * NS_PER_MS, command.request.deadline_ns)
@@ -179,7 +179,7 @@ class ChangeStream:
             await asyncio.sleep(0)
             # His rights may have changed while he waited.
             command.request.caller = self._database.access.renewed(command.request.caller)
-            self._check_sight(command)
+            self._check_row_filter(command)
             batch = self._take(size)
             # A group has lost its leader, or a `drop` waits for a part.
             is_stuck = not wait_ms and self._since == since
@@ -211,7 +211,7 @@ class ChangeStream:
             self._left.clear()
             self._is_over = False
 
-    async def _ask(self, command: Command, wait_ms: int) -> Told:
+    async def _ask(self, command: Command, wait_ms: int) -> FeedBatch:
         """Return what comes next in the feed.
 
         A node that has lost the leader says so to a getMore, and the driver resumes the stream on any node. The first
@@ -232,7 +232,7 @@ class ChangeStream:
                     raise
             await asyncio.sleep(LEADER_PAUSE_MS / 1000)
 
-    async def _follow(self, command: Command, wait_ms: int) -> Told:
+    async def _follow(self, command: Command, wait_ms: int) -> FeedBatch:
         told = await self._ask(command, wait_ms)
         # Safety: the stream moves only after the last wait. After an error, the driver may ask for the same batch.
         events = self._tellable(told)
@@ -241,7 +241,7 @@ class ChangeStream:
             self._is_over = True
             return told
         reached = told.batch.reached if len(events) == len(told.batch.events) else events[-1].reached
-        self._since = encode_token(told.life, self._scope.name, reached)
+        self._since = encode_token(told.epoch, self._scope.name, reached)
         if self._left:
             # What comes behind the last event was looked at as well.
             self._left.append(_Shown(None, self._token_of(told, reached)))
@@ -249,7 +249,7 @@ class ChangeStream:
             self._token = self._token_of(told, reached)
         return told
 
-    def _tellable(self, told: Told) -> list[Event]:
+    def _tellable(self, told: FeedBatch) -> list[Event]:
         """Return the events up to the end of the stream, or before the first one that cannot be told.
 
         Raises:
@@ -272,7 +272,7 @@ class ChangeStream:
     def _ends_with(self, event: Event) -> bool:
         return event.operation in ENDING and self._collection is not None
 
-    async def _converted(self, told: Told, events: list[Event]) -> list[_Shown]:
+    async def _converted(self, told: FeedBatch, events: list[Event]) -> list[_Shown]:
         """Return events as the client gets them.
 
         One transaction can bring thousands, and to all streams at the same moment. So the loop converts only a few.
@@ -332,7 +332,7 @@ class ChangeStream:
 
     # Where it begins ------------------------------------------------------------------------------
 
-    def _find_sight(self, command: Command) -> JsonValue:
+    def _find_row_filter(self, command: Command) -> JsonValue:
         """Return the filter of the documents that there are for the reader; None: all.
 
         Raises:
@@ -343,9 +343,9 @@ class ChangeStream:
             require_whole(caller, Verb.READ, self._name, "follow")
         return filter_of(command.request, Verb.READ, self._name, self._collection or "")
 
-    def _check_sight(self, command: Command) -> None:
+    def _check_row_filter(self, command: Command) -> None:
         """Raises: AccessDenied: the reader may not see what he could see when the stream began, or more."""
-        if Holder.of(self._name, self._find_sight(command)) != self._holder:
+        if Holder.of(self._name, self._find_row_filter(command)) != self._holder:
             raise AccessDenied("what you may read has changed: begin the change stream anew")
 
     def _read(self, pipeline: list[Any]) -> StreamOptions:
@@ -385,8 +385,8 @@ class ChangeStream:
         except InvalidCursor as error:
             raise CommandRefused(error.detail, INVALID_TOKEN) from None
 
-    def _token_of(self, told: Told, reached: Reached | Joint) -> dict[str, str]:
-        token = encode_token(told.life, self._scope.name, reached)
+    def _token_of(self, told: FeedBatch, reached: Reached | Joint) -> dict[str, str]:
+        token = encode_token(told.epoch, self._scope.name, reached)
         return {TOKEN_DATA: self._holder.seal(self._database.cursor_key(), token)}
 
 

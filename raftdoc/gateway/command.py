@@ -16,7 +16,6 @@ from bson.code import Code
 from raftdoc.access.caller import Caller
 from raftdoc.access.grants import Verb
 from raftdoc.access.scram import Exchange
-from raftdoc.database.requests import Request
 from raftdoc.document import JsonValue, parse_name
 from raftdoc.errors import InvalidName, InvalidRequest, shown
 from raftdoc.errors.mongo_codes import BAD_VALUE, INVALID_NAMESPACE, INVALID_OPTIONS, TYPE_MISMATCH
@@ -30,6 +29,7 @@ from raftdoc.gateway.variables import Variables
 from raftdoc.limits import NS_PER_MS, REQUEST_TIMEOUT_MS_MAX
 from raftdoc.query.context import EPOCH, Context
 from raftdoc.query.expressions.calendar import tagged_date
+from raftdoc.routing.requests import Request
 
 WRITES_MAX: Final = 10_000
 """In one command. Drivers split longer lists."""
@@ -401,15 +401,15 @@ def parse_namespace(value: str) -> tuple[str, str]:
     return database, checked_namespace(database, collection)
 
 
-Answer: TypeAlias = "Body | Awaitable[Body]"
+CommandResult: TypeAlias = "Body | Awaitable[Body]"
 """Of a command that needs no wait, or of one that does."""
 
 
-async def settled(answer: Answer) -> Body:
+async def settled(answer: CommandResult) -> Body:
     return answer if isinstance(answer, dict) else await answer
 
 
-Handler: TypeAlias = "Callable[[Command], Answer]"
+Handler: TypeAlias = "Callable[[Command], CommandResult]"
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,8 +15,8 @@ from raftdoc.gateway.framing import HEADER, STREAMED_BYTES_MAX, BadFrame, parse_
 from raftdoc.limits import KIB
 from raftdoc.tls.certificates import common_name
 from raftdoc.tls.progress import has_ended, limit_read_ahead
-from raftdoc.transport.door import TLS_HANDSHAKE
-from raftdoc.transport.entrance import is_local
+from raftdoc.transport.acceptor import TLS_HANDSHAKE
+from raftdoc.transport.client_listener import is_local
 
 AHEAD_BYTES_MAX: Final = 64 * KIB
 """What a client may send ahead while it is answered; more is left in the socket."""

@@ -2,7 +2,7 @@
 
 They belong to the node that opened them, not to a connection: a driver has many of these. A cursor over a query holds
 a position, and the writes of its transaction that it shows; one over a pipeline holds a page of documents. Both may
-name a result that a node keeps for them (`database.results`), which ends with the cursor.
+name a result that a node keeps for them (`database.reads.results`), which ends with the cursor.
 """
 
 from __future__ import annotations

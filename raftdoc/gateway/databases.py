@@ -7,10 +7,10 @@ from typing import TypeVar
 
 from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
-from raftdoc.database.outcomes import not_applied
 from raftdoc.errors import Conflict, NotFound
 from raftdoc.gateway.command import Command
 from raftdoc.gateway.failures import DATABASE_DROP_PENDING, CommandRefused
+from raftdoc.routing.outcomes import not_applied
 
 T = TypeVar("T")
 

@@ -10,12 +10,11 @@ from random import Random
 from typing import Final
 
 from raftdoc.access.grants import Verb
-from raftdoc.database.access.audit import Audit
-from raftdoc.database.cancellation import WHY, Cancellation
+from raftdoc.auth.audit import Audit
 from raftdoc.database.database import Database
 from raftdoc.errors import AccessDenied, Cancelled, DeadlineExceeded, LoginRequired, RaftdocError
 from raftdoc.gateway.absent import INSTEAD
-from raftdoc.gateway.command import EVERYWHERE, Answer, Command, Row, Session, parse_namespace, settled
+from raftdoc.gateway.command import EVERYWHERE, Command, CommandResult, Row, Session, parse_namespace, settled
 from raftdoc.gateway.commands.bulk_writes import BulkWrites, places_of
 from raftdoc.gateway.commands.catalog import Catalog
 from raftdoc.gateway.commands.commits import TOKEN, Commits
@@ -46,7 +45,8 @@ from raftdoc.gateway.write_conflicts import back_off, check_conflicts
 from raftdoc.limits import NS_PER_S
 from raftdoc.node.parser import Parser
 from raftdoc.query.aggregate import is_writing
-from raftdoc.transport.entrance import NO_USERS_YET
+from raftdoc.routing.cancellation import WHY, Cancellation
+from raftdoc.transport.client_listener import NO_USERS_YET
 
 IN_TRANSACTIONS: Final = frozenset(
     {
@@ -125,7 +125,7 @@ class Dispatcher:
         if not gate.is_open and command is not None and command.request.caller is None and self.is_read(message):
             gate.renewed(None)
 
-    def answer(self, message: Message, session: Session, size: int) -> Answer:
+    def answer(self, message: Message, session: Session, size: int) -> CommandResult:
         """Return the answer to a command.
 
         Raises:
@@ -152,7 +152,7 @@ class Dispatcher:
             return self._do_in_doubt(command, row)
         return self._do_any(command, row)
 
-    def _do_any(self, command: Command, row: Row) -> Answer:
+    def _do_any(self, command: Command, row: Row) -> CommandResult:
         if row.is_for_anybody:
             return row.handle(command)
         if self._audit is not None:
@@ -166,7 +166,7 @@ class Dispatcher:
         answer = await settled(self._do_any(command, row))
         return {**answer, "writeConcernError": TOO_FEW_NODES}
 
-    def _do(self, command: Command, row: Row) -> Answer:
+    def _do(self, command: Command, row: Row) -> CommandResult:
         gate, caller = self._database.access, command.session.caller
         if caller is not None and not gate.still_admits(caller, self._database.now_ns()) and not gate.is_informed():
             return self._do_informed(command, row)
@@ -176,7 +176,7 @@ class Dispatcher:
         await self._database.access.inform(command.request.deadline_ns)
         return await settled(self._do_now(command, row))
 
-    def _do_now(self, command: Command, row: Row) -> Answer:
+    def _do_now(self, command: Command, row: Row) -> CommandResult:
         command.session.command = command
         if command.name in IN_STEPS:
             command.request.cancellation = Cancellation()
@@ -189,7 +189,7 @@ class Dispatcher:
         await self._database.refuse_unfinished(command.request, command.database)
         return await settled(self._handle(command, row))
 
-    def _handle(self, command: Command, row: Row) -> Answer:
+    def _handle(self, command: Command, row: Row) -> CommandResult:
         if not command.is_in_transaction:
             return row.handle(command)
         return self._end_transaction(command, row) if command.name in ENDS else self._do_in_transaction(command, row)

@@ -14,7 +14,6 @@ from typing import Any, ClassVar, Final
 
 import orjson
 
-from raftdoc.database.outcomes import DETAILS
 from raftdoc.document.tagged import date_ms_of
 from raftdoc.errors import (
     AccessDenied,
@@ -49,6 +48,7 @@ from raftdoc.errors import (
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.gateway.framing import Body
 from raftdoc.gateway.values import bson_of
+from raftdoc.routing.outcomes import DETAILS
 
 INTERNAL_ERROR: Final = 1
 HOST_UNREACHABLE: Final = 6

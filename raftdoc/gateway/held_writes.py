@@ -14,12 +14,11 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 import orjson
 
-from raftdoc.database.access.permits import narrowed
+from raftdoc.auth.permissions import narrowed
 from raftdoc.database.database import Database
-from raftdoc.database.queries import refused_write
-from raftdoc.database.requests import Request
-from raftdoc.database.transactions.asked import TransactionWrite
-from raftdoc.database.updates.plan import Plan, Wanted
+from raftdoc.database.reads.queries import refused_write
+from raftdoc.database.transactions.spec import TransactionWrite
+from raftdoc.database.updates.plan import Plan, UpdateSpec
 from raftdoc.database.updates.task import Changed
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_key, with_id
@@ -35,13 +34,14 @@ from raftdoc.limits import KIB, LIST_LIMIT_MAX, MIB
 from raftdoc.node.parser import Parser
 from raftdoc.query.context import Budget
 from raftdoc.query.filters.named import named_id, only_names_id
-from raftdoc.query.plans.brevity import LARGE_DOCUMENT_BYTES, is_long
+from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES, is_long
 from raftdoc.query.reads import answers, requests
-from raftdoc.query.reads.asked import Asked
 from raftdoc.query.reads.find import FindQuery
+from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import ReadRequest
+from raftdoc.routing.requests import Request
 from raftdoc.statemachine import update_steps
-from raftdoc.statemachine.update_steps import Answer, EncodedChange
+from raftdoc.statemachine.update_steps import EncodedChange, ReturnDocument
 
 T = TypeVar("T")
 
@@ -83,7 +83,7 @@ class HeldWrites:
         refused = await self._hold(transaction, command, collection, writes)
         return {} if refused is None else {[*items][refused.position]: refused.error}
 
-    async def change(self, transaction: Transaction, command: Command, collection: str, wanted: Wanted) -> Changed:
+    async def change(self, transaction: Transaction, command: Command, collection: str, wanted: UpdateSpec) -> Changed:
         """Hold an update or a deletion of what matches now; return what it will do.
 
         Raises:
@@ -141,7 +141,7 @@ class HeldWrites:
         return [got.text] if is_meant and got.text is not None else []
 
     async def _found(
-        self, transaction: Transaction, command: Command, request: Request, collection: str, wanted: Wanted
+        self, transaction: Transaction, command: Command, request: Request, collection: str, wanted: UpdateSpec
     ) -> list[bytes]:
         """Return the documents that are meant, as the transaction sees them.
 
@@ -169,7 +169,7 @@ class HeldWrites:
         self, transaction: Transaction, request: Request, collection: str, read: ReadRequest[FindQuery]
     ) -> answers.FindAnswer | None:
         """Return the next documents of a search. None: there is no such collection."""
-        asked = Asked.of(read, answers.find_work)
+        asked = PreparedRead.of(read, answers.find_work)
         try:
             with seeing():
                 return await self._database.run_query(
@@ -279,7 +279,7 @@ class HeldWrites:
                 if not await self._database.early_checks.try_here(request, command.database, collection, ids, pending):
                     # In a database with parts, only those are asked that have some of these documents.
                     read = replace(requests.parse_get_many({"ids": ids, "projection": {"_id": 1}}), pending=pending)
-                    asked = Asked.of(read, answers.get_many_work)
+                    asked = PreparedRead.of(read, answers.get_many_work)
                     await self._database.run_query(request, command.database, collection, asked, max_time_ms=None)
         except RaftdocError as error:
             if isinstance(error, NotFound) and error.what == "database":
@@ -315,7 +315,7 @@ def _matches(plan: Plan, text: bytes) -> bool:
     return plan.matches(orjson.loads(text))
 
 
-def _plan(wanted: Wanted, now_ms: int, *, seed: int) -> Plan:
+def _plan(wanted: UpdateSpec, now_ms: int, *, seed: int) -> Plan:
     """Return the plan of a change, in which `$currentDate` has become the date of now.
 
     The commit may do the change again, and would have a date of its own.
@@ -359,7 +359,7 @@ def _changed(
             byte_count += len(after)
             if byte_count > bytes_max:
                 raise TooLarge("a transaction", limit=bytes_max)
-        shown = after if wanted.answer == Answer.AFTER else before
+        shown = after if wanted.answer == ReturnDocument.AFTER else before
         plan.rest()
         yield None
     changed.modified = len(writes)
@@ -367,8 +367,8 @@ def _changed(
         id, made = plan.created()
         changed.upserted_id = id
         writes.append(HeldWrite(BulkItem(id, update_steps.insert(id, made), None, len(made)), None, made))
-        shown = made if wanted.answer == Answer.AFTER else b"null"
-    if wanted.answer != Answer.NONE and shown != b"null":
+        shown = made if wanted.answer == ReturnDocument.AFTER else b"null"
+    if wanted.answer != ReturnDocument.NONE and shown != b"null":
         changed.document = plan.shown(shown, before=document)
     yield changed, writes
 

@@ -8,9 +8,6 @@ from typing import Any, NamedTuple
 
 from raftdoc.database.database import Database
 from raftdoc.database.files.layout import CHUNKS
-from raftdoc.database.outcomes import error_of
-from raftdoc.database.pacing import paced
-from raftdoc.database.requests import Request
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import encode_json, id_text
 from raftdoc.errors import DuplicateKey, NotFound, RaftdocError
@@ -22,9 +19,12 @@ from raftdoc.gateway.failures import CommandRefused, is_for_all
 from raftdoc.gateway.held_writes import HeldWrites
 from raftdoc.gateway.retries import ends_command, keyed_request, object_id
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.gateway.spread_chunks import taken_chunks
+from raftdoc.gateway.sharded_chunks import taken_chunks
 from raftdoc.gateway.transactions import Transactions
 from raftdoc.node.parser import Parser
+from raftdoc.routing.outcomes import error_of
+from raftdoc.routing.pacing import paced
+from raftdoc.routing.requests import Request
 from raftdoc.statemachine import update_steps
 from raftdoc.statemachine.update_steps import Mode
 

@@ -6,8 +6,8 @@ from functools import partial
 from typing import Any
 
 from raftdoc.database.database import Database
-from raftdoc.database.outputs.asked import Output, split_output
 from raftdoc.database.outputs.outputs import RunPipeline
+from raftdoc.database.outputs.spec import Output, split_output
 from raftdoc.errors.mongo_codes import INVALID_OPTIONS
 from raftdoc.gateway.command import Command
 from raftdoc.gateway.databases import in_database

@@ -9,10 +9,9 @@ from typing import Any, Final, NamedTuple
 import orjson
 
 from raftdoc.access.grants import Verb
-from raftdoc.database.access.permits import filter_of
+from raftdoc.auth.permissions import filter_of
 from raftdoc.database.database import Database
-from raftdoc.database.requests import Request
-from raftdoc.database.transactions.asked import TransactionWrite
+from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.database.transactions.transactions import encode_transaction
 from raftdoc.document import DocumentId, JsonValue, id_key
 from raftdoc.errors import InvalidQuery, NotFound, QueryOverBudget
@@ -22,9 +21,10 @@ from raftdoc.gateway.write_set import WriteSet
 from raftdoc.query.context import Budget
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.filters.portable import portable_part
-from raftdoc.query.plans.brevity import LARGE_DOCUMENT_BYTES, is_brief
-from raftdoc.wire.equalities import required_keys
-from raftdoc.wire.reads import read_by
+from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES, is_brief
+from raftdoc.read_sets.dependencies import read_by
+from raftdoc.read_sets.equalities import required_keys
+from raftdoc.routing.requests import Request
 
 FEW: Final = 4
 """A query is sent with this many held documents without a look at them."""

@@ -11,13 +11,13 @@ from typing import Final
 
 from bson.objectid import ObjectId
 
-from raftdoc.database.fingerprints import Fingerprint
-from raftdoc.database.requests import Request
 from raftdoc.document import DocumentId, encode_json
 from raftdoc.errors import Cancelled, RaftdocError
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
 from raftdoc.gateway.command import Command
 from raftdoc.gateway.failures import CommandRefused, is_for_all
+from raftdoc.routing.fingerprints import Fingerprint
+from raftdoc.routing.requests import Request
 from raftdoc.statemachine.outcome import Idempotency
 from raftdoc.statemachine.requests import SESSION_PREFIX
 

@@ -14,10 +14,10 @@ from typing import Final
 from bson.errors import BSONError
 from bson.timestamp import Timestamp
 
-from raftdoc.database.access.audit import Audit
+from raftdoc.auth.audit import Audit
 from raftdoc.database.database import Database
 from raftdoc.errors import DeadlineExceeded, Fatal, InvalidRequest, OverBudget, RaftdocError, TooLarge, Unavailable
-from raftdoc.gateway.command import Answer, Session, convert_ahead
+from raftdoc.gateway.command import CommandResult, Session, convert_ahead
 from raftdoc.gateway.compression import Compressor
 from raftdoc.gateway.connection import STRANGER_BYTES_MAX, Connection
 from raftdoc.gateway.dispatcher import Dispatcher
@@ -33,13 +33,13 @@ from raftdoc.gateway.framing import (
     parse_message,
     size_of,
 )
+from raftdoc.gateway.in_flight import InFlight
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.gateway.underway import Underway
 from raftdoc.limits import MIB, MONGO_MESSAGE_BYTES_MAX, NS_PER_MS, NS_PER_S, PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.node.parser import Parser
 from raftdoc.telemetry.metrics import Registry
-from raftdoc.transport.entrance import ClientTls, Entrance
-from raftdoc.transport.standstills import GIVEN_UP, STANDSTILL_NS_MAX, STANDSTILL_S_MAX, STOOD_STILL, Standstills
+from raftdoc.transport.client_listener import ClientListener, ClientTls
+from raftdoc.transport.pause_detector import GIVEN_UP, STANDSTILL_NS_MAX, STANDSTILL_S_MAX, STOOD_STILL, PauseDetector
 
 log = logging.getLogger("raftdoc.gateway")
 
@@ -70,7 +70,7 @@ class GatewayServer:
         """Of large messages. Other work waits for the parser behind only one of them."""
         self._waiting_bytes = 0
         self._now_ns = database.now_ns
-        self._standstills = Standstills(database.now_ns, self._drop_waiting)
+        self._pause_detector = PauseDetector(database.now_ns, self._drop_waiting)
         self._wall_ms = database.wall_ms
         self._time_s, self._time_member, self._time_until_ns = 0, b"", database.now_ns()
         self._dispatcher = Dispatcher(database, settings, self._parser, random, audit)
@@ -81,7 +81,7 @@ class GatewayServer:
         cursors = self._dispatcher.cursors
         metrics.gauge("raftdoc_mongo_cursors", "Open cursors of MongoDB clients.", lambda: cursors.count)
         self._commands = metrics.counter("raftdoc_mongo_commands_total", "Commands of MongoDB clients answered.")
-        self._entrance = Entrance[Connection](
+        self._listener = ClientListener[Connection](
             lambda refusal: Connection(self, next(self._ids), refusal),
             tls or ClientTls(),
             without_tls=lambda: InvalidRequest(NEEDS_TLS),
@@ -91,20 +91,20 @@ class GatewayServer:
                 "raftdoc_mongo_tls_failures_total", "Connections of MongoDB clients that ended without a TLS handshake."
             ),
         )
-        connections = self._entrance.connections
+        connections = self._listener.connections
         metrics.gauge("raftdoc_mongo_connections", "Open connections of MongoDB clients.", lambda: len(connections))
-        self._underway = Underway(self._work.values(), database.diagnostics.slow)
-        database.diagnostics.activity.doors.append(self._underway)
+        self._in_flight = InFlight(self._work.values(), database.diagnostics.slow)
+        database.diagnostics.activity.doors.append(self._in_flight)
 
     @property
     def sockets(self) -> tuple[socket.socket, ...]:
         """Where the server listens; none before `start` and after `close`."""
-        return self._entrance.sockets
+        return self._listener.sockets
 
     @property
     def port(self) -> int:
         """The port that the server listens on, also where it was asked for any."""
-        return self._entrance.port
+        return self._listener.port
 
     async def start(self, host: str, port: int) -> None:
         """Listen. Port 0 is any free one.
@@ -112,14 +112,14 @@ class GatewayServer:
         Raises:
             OSError: the address cannot be had.
         """
-        self._standstills.start()
-        await self._entrance.open(host, port)
+        self._pause_detector.start()
+        await self._listener.open(host, port)
         self._forget_idle()
 
     async def close(self, drain_s: float = 10.0) -> None:
         """Stop accepting, let what is under way be answered for up to drain_s, then end every connection."""
-        await self._entrance.close()
-        await self._entrance.end_connections(drain_s)
+        await self._listener.close()
+        await self._listener.end_connections(drain_s)
         for work in self._work:
             work.cancel()
         if self._work:
@@ -127,7 +127,7 @@ class GatewayServer:
         await self._dispatcher.cursors.close_all()
         if self._timer is not None:
             self._timer.cancel()
-        self._standstills.close()
+        self._pause_detector.close()
         self._parser.close()
 
     def _forget_idle(self) -> None:
@@ -140,25 +140,25 @@ class GatewayServer:
 
         One that is not accepted yet has no write, because a driver first waits for the answer to its hello.
         """
-        for connection in list(self._entrance.connections):
+        for connection in list(self._listener.connections):
             self.refused(connection.session.address, STOOD_STILL)
             connection.close()
 
     # What connections call --------------------------------------------------------------------------
 
     def opened(self, connection: Connection) -> RaftdocError | None:
-        self._standstills.notice()
-        return self._entrance.opened(connection)
+        self._pause_detector.notice()
+        return self._listener.opened(connection)
 
     def lost(self, connection: Connection) -> None:
-        self._entrance.lost(connection)
+        self._listener.lost(connection)
 
     def bytes_max(self, session: Session) -> int:
         is_stranger = session.caller is None and not self._gate.is_open
         return STRANGER_BYTES_MAX if is_stranger else MONGO_MESSAGE_BYTES_MAX
 
     def refused(self, address: str, reason: str) -> None:
-        self._entrance.note(address, reason)
+        self._listener.note(address, reason)
 
     def serve(self, connection: Connection, data: bytes) -> None:
         """Answer a message: at once if nothing has to be waited for, as with most documents that are read by their ids.
@@ -175,13 +175,13 @@ class GatewayServer:
             connection.refuse(error)
             return
         # Safety: this follows the parsing, because the deadline of a command does not count that time.
-        if self._standstills.notice():
+        if self._pause_detector.notice():
             connection.abort()
             return
         if message is None:
-            self._work_on(connection, self._read(connection, data, size, self._standstills.awake_ns))
+            self._work_on(connection, self._read(connection, data, size, self._pause_detector.awake_ns))
             return
-        answer = self._begin(connection, message, size, self._standstills.awake_ns)
+        answer = self._begin(connection, message, size, self._pause_detector.awake_ns)
         if isinstance(answer, dict):
             connection.finished(self._encoded(connection, message, answer))
             return
@@ -209,9 +209,9 @@ class GatewayServer:
         work.add_done_callback(partial(self._answered, connection))
         return work
 
-    def _begin(self, connection: Connection, message: Message, size: int, came_ns: int) -> Answer:
+    def _begin(self, connection: Connection, message: Message, size: int, came_ns: int) -> CommandResult:
         """Return the answer to a command, or what will have it."""
-        if self._standstills.may_have_waited(came_ns) and self._is_given_up(connection, message):
+        if self._pause_detector.may_have_waited(came_ns) and self._is_given_up(connection, message):
             return describe(Unavailable(GIVEN_UP), message.body)
         try:
             return self._dispatcher.answer(message, connection.session, size)
@@ -256,10 +256,10 @@ class GatewayServer:
         finally:
             self._waiting_bytes -= size
 
-    async def _finish(self, connection: Connection, message: Message, answer: Answer) -> bytes | None:
+    async def _finish(self, connection: Connection, message: Message, answer: CommandResult) -> bytes | None:
         """Return an answer as the client gets it, when it is there."""
         try:
-            body = await self._underway.settled(connection.session, answer)
+            body = await self._in_flight.settled(connection.session, answer)
             self._dispatcher.check_open(message, connection.session)
         except Fatal:
             raise
@@ -283,7 +283,7 @@ class GatewayServer:
     def _encoded(self, connection: Connection, message: Message, body: Body) -> bytes | None:
         self._commands.value += 1
         now_ns = self._now_ns()
-        self._underway.end(connection.session, message.id, body, now_ns)
+        self._in_flight.end(connection.session, message.id, body, now_ns)
         if not message.is_answered:
             return None
         if now_ns >= self._time_until_ns:

@@ -14,10 +14,7 @@ from itertools import groupby
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftdoc.database.database import Database
-from raftdoc.database.outcomes import error_of
-from raftdoc.database.pacing import paced
-from raftdoc.database.requests import Request
-from raftdoc.database.updates.plan import Plan, Wanted
+from raftdoc.database.updates.plan import Plan, UpdateSpec
 from raftdoc.database.updates.task import Changed
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import encode_json, id_text
@@ -36,6 +33,9 @@ from raftdoc.gateway.values import json_of
 from raftdoc.limits import NS_PER_MS, QUERY_PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.node.parser import Parser
 from raftdoc.query.filters.named import named_id
+from raftdoc.routing.outcomes import error_of
+from raftdoc.routing.pacing import paced
+from raftdoc.routing.requests import Request
 from raftdoc.statemachine.update_steps import MISSING, PREFIX_LEVEL, STEPS_MAX, Flag, Mode, StepResult
 
 Result: TypeAlias = "Changed | RaftdocError"
@@ -67,7 +67,7 @@ class Statement(NamedTuple):
     position: int
     asked: Body
     """As JSON: a retry asks the same."""
-    wanted: Wanted
+    wanted: UpdateSpec
     item: BulkItem | None
     """What does all of it at apply; None: it needs a search, or goes by itself."""
 
@@ -76,7 +76,7 @@ class NoDatabase(Changed):
     """The result of a statement whose database is missing."""
 
 
-Want: TypeAlias = Callable[[Body, int], Wanted]
+Want: TypeAlias = Callable[[Body, int], UpdateSpec]
 """Reads a statement at a position."""
 
 
@@ -109,7 +109,7 @@ class Statements:
             RaftdocError: it is about none of them, and the command may be sent again.
         """
         # A statement that goes by itself is planned where it is done. Without a database, nothing would check it there.
-        is_alone = len(given) == 1 and self._database.home_of(command.database) is not None
+        is_alone = len(given) == 1 and self._database.primary_of(command.database) is not None
         now_ms = None if is_alone or command.is_in_transaction else self._database.wall_ms()
         read = partial(_read, given, want, first, now_ms)
         at_once = QUERY_PARSED_AT_ONCE_BYTES_MAX
@@ -192,7 +192,7 @@ class Statements:
         command: Command,
         collection: str,
         statement: Statement | RaftdocError,
-        offered: tuple[Wanted, ...],
+        offered: tuple[UpdateSpec, ...],
         *,
         is_ordered: bool,
     ) -> list[Result]:
@@ -215,7 +215,7 @@ class Statements:
             return [error]
         return [changed, *changed.following]
 
-    async def _hinted(self, command: Command, collection: str, wanted: Wanted, hint: object) -> Wanted:
+    async def _hinted(self, command: Command, collection: str, wanted: UpdateSpec, hint: object) -> UpdateSpec:
         """Return a write that takes its first match in the order of a hint. It chooses its index itself.
 
         Raises:
@@ -229,7 +229,7 @@ class Statements:
         return wanted if wanted.multi or wanted.sort else replace(wanted, sort=order_of(index))
 
     async def change(
-        self, command: Command, collection: str, wanted: Wanted, request: Request, hint: object
+        self, command: Command, collection: str, wanted: UpdateSpec, request: Request, hint: object
     ) -> Changed:
         """Do one update or deletion; within a transaction, hold it."""
         try:
@@ -248,7 +248,7 @@ class Statements:
         _name_taken_id(error_in(changed), wanted)
         return changed
 
-    async def _change(self, command: Command, collection: str, wanted: Wanted, request: Request) -> Changed:
+    async def _change(self, command: Command, collection: str, wanted: UpdateSpec, request: Request) -> Changed:
         transaction = self._transactions.around(command)
         if transaction is not None:
             return await self._held.change(transaction, command, collection, wanted)
@@ -282,7 +282,7 @@ def _read_one(given: Any, want: Want, position: int, now_ms: int | None) -> Stat
         return error
 
 
-def _item_of(wanted: Wanted, asked: Body, now_ms: int) -> BulkItem | None:
+def _item_of(wanted: UpdateSpec, asked: Body, now_ms: int) -> BulkItem | None:
     """Return the step that does a statement at apply, if its filter has the id."""
     id = named_id(wanted.filter)
     if wanted.multi or id is None or asked.get("hint") or wanted.sort:
@@ -295,7 +295,7 @@ def _item_of(wanted: Wanted, asked: Body, now_ms: int) -> BulkItem | None:
     return BulkItem(id, step, change, plan.change_size)
 
 
-def _batch(statements: Sequence[Statement | RaftdocError]) -> tuple[Wanted, ...]:
+def _batch(statements: Sequence[Statement | RaftdocError]) -> tuple[UpdateSpec, ...]:
     """Return the first statements, as far as one command may do them together."""
     batch = []
     for each in statements:
@@ -336,7 +336,7 @@ def _result_of(collection: str, statement: Statement, result: StepResult) -> Res
     return Changed(matched=1, modified=int(bool(result.flags & Flag.MODIFIED)))
 
 
-def _name_taken_id(error: RaftdocError | None, wanted: Wanted) -> None:
+def _name_taken_id(error: RaftdocError | None, wanted: UpdateSpec) -> None:
     """Give the error of an upsert the id that is taken, if the filter or the update plainly names it."""
     if wanted.upsert and isinstance(error, DuplicateKey) and error.index is None and error.key is None:
         update = wanted.update if isinstance(wanted.update, dict) else {}

@@ -16,9 +16,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Final
 
-from raftdoc.database.queries import refused_write
-from raftdoc.database.requests import Request
-from raftdoc.database.transactions.asked import TransactionCheck, TransactionRead, TransactionWrite
+from raftdoc.database.reads.queries import refused_write
+from raftdoc.database.transactions.spec import TransactionCheck, TransactionRead, TransactionWrite
 from raftdoc.document import DocumentId, JsonValue, encode_json, id_key
 from raftdoc.errors import OverBudget, RaftdocError, TooLarge
 from raftdoc.gateway.command import Command, Handler
@@ -36,6 +35,7 @@ from raftdoc.gateway.write_set import HeldWrite, WriteSet
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, MIB, NS_PER_MS, NS_PER_S
 from raftdoc.query.filters.portable import portable_part
+from raftdoc.routing.requests import Request
 from raftdoc.statemachine import checks
 from raftdoc.statemachine.catalog_records import DatabaseRecord
 from raftdoc.statemachine.transaction_limits import SMALL, TransactionLimits

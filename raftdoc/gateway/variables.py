@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from raftdoc.database.outputs.asked import NEW
+from raftdoc.database.outputs.spec import NEW
 from raftdoc.document.path import MISSING, mapped_value, parse_path
 from raftdoc.errors import escaped
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH

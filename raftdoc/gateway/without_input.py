@@ -17,10 +17,10 @@ from raftdoc.gateway.cursors import FIRST_PAGE
 from raftdoc.query.aggregate import parse_pipeline
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.calendar import tagged_date
-from raftdoc.query.plans.brevity import is_brief
+from raftdoc.query.plans.inline_cost import is_brief
 from raftdoc.query.reads import answers, requests
-from raftdoc.query.reads.asked import Asked
 from raftdoc.query.reads.paging import Rest
+from raftdoc.query.reads.prepared import PreparedRead
 
 SOURCE: Final = "$documents"
 NOTHING: Final[dict[str, Any]] = {"$match": {"$nor": [{}]}}
@@ -32,7 +32,7 @@ async def run_without_input(database: Database, command: Command, pipeline: list
     while (collection := await _any_collection(database, command, gone)) is not None:
         parse = partial(requests.parse_aggregate, {"pipeline": taking_nothing(pipeline)})
         request = await database.aside_if_large(command.size, parse)
-        work: answers.Work[answers.FindAnswer] = Asked.of(request, answers.aggregate_work).paged(
+        work: answers.Work[answers.FindAnswer] = PreparedRead.of(request, answers.aggregate_work).paged(
             FIRST_PAGE, database.level
         )
         try:

@@ -53,7 +53,7 @@ async def check_rivals(database: Database, transaction: Transaction, command: Co
     Raises:
         CommandRefused: another open transaction has written one of them.
     """
-    unchecked, home = transaction.unchecked, database.home_of(transaction.database)
+    unchecked, home = transaction.unchecked, database.primary_of(transaction.database)
     if unchecked is None or not unchecked.keys or home is None:
         return
     written, unchecked.keys = unchecked.keys, {}

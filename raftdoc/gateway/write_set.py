@@ -12,12 +12,12 @@ from typing import Final, NamedTuple
 
 import orjson
 
-from raftdoc.database.transactions.asked import TransactionWrite
+from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import DocumentId
 from raftdoc.gateway.unique_values import Move, UniqueValues
+from raftdoc.read_sets.equalities import keys_at
 from raftdoc.statemachine import update_steps
-from raftdoc.wire.equalities import keys_at
 
 PATHS_MAX: Final = 8
 """The paths of one collection by which held documents are looked up."""

@@ -32,7 +32,7 @@ from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.update_commands import Modify
 from raftdoc.wire.messages import Forward, Forwarded
 
-Answer = Callable[[NodeId, GroupId, Forwarded], None]
+Responder = Callable[[NodeId, GroupId, Forwarded], None]
 
 SMALL_WRITE_BYTES_MAX: Final = 16 * KIB
 """A bulk of one document travels with other writes up to this size."""
@@ -155,7 +155,7 @@ class Served:
 
     __slots__ = ("_answer", "_answers", "_left", "_peer", "_request")
 
-    def __init__(self, peer: NodeId, request: Forward, answer: Answer) -> None:
+    def __init__(self, peer: NodeId, request: Forward, answer: Responder) -> None:
         self._peer = peer
         self._request = request
         self._answer = answer

@@ -27,11 +27,11 @@ from raftdoc.levels import LEVEL_MIN
 from raftdoc.limits import APPLY_SLICE_MS, NS_PER_MS, PROPOSALS_WAITING_MAX, READ_QUEUE_MAX, WALL_CLOCK_SKEW_MS_MAX
 from raftdoc.node.admission import admit
 from raftdoc.node.applying import Applying
-from raftdoc.node.beside import Beside
 from raftdoc.node.campaigns import put_off
 from raftdoc.node.clock import Clock
 from raftdoc.node.digests import Digests
 from raftdoc.node.early import EarlyMessages
+from raftdoc.node.executors import Executors
 from raftdoc.node.forwarding import Forwarding, Served
 from raftdoc.node.health import Health
 from raftdoc.node.heartbeats import hear_all, note_late, split_responses
@@ -138,7 +138,7 @@ class Node:
         self._on_fatal = on_fatal
         self._on_applied = on_applied
         self._loop = asyncio.get_running_loop()
-        self.beside = Beside(self._loop)
+        self.beside = Executors(self._loop)
         self._is_scheduled = False
         self._is_closed = False
         self._inbox: list[tuple[NodeId, list[tuple[GroupId, Any]]]] = []
@@ -154,7 +154,7 @@ class Node:
         self._promise = Promise(election_timeout_ms)
         self._promises_ms: dict[NodeId, int] = {}
         """For how long each peer refuses votes after it has heard a leader, as it said last."""
-        self._lives: dict[NodeId, BootId | None] = {}
+        self._epochs: dict[NodeId, BootId | None] = {}
         """The newest life of each peer that was heard."""
         self._services: dict[type, Callable[[NodeId, GroupId, Any], None]] = {Promise: self._promised}
         self._companions: list[Companion] = []
@@ -532,8 +532,8 @@ class Node:
 
     def _take(self, peer: NodeId, items: list[tuple[GroupId, Any]], now_ns: int) -> None:
         boot_id = self._transport.peer_boot_id(peer)
-        if peer not in self._lives or self._lives[peer] != boot_id:
-            self._lives[peer] = boot_id
+        if peer not in self._epochs or self._epochs[peer] != boot_id:
+            self._epochs[peer] = boot_id
             self._meet(peer)
         for group, message in items:
             kind = type(message)

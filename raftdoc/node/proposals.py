@@ -60,7 +60,7 @@ class Proposal(NamedTuple):
 
 
 class Hold(NamedTuple):
-    """Keeps the writes of a group out of its log for a moment: see `raftdoc.database.cuts`."""
+    """Keeps the writes of a group out of its log for a moment: see `raftdoc.database.consistent_snapshots`."""
 
     cut: str
     """The name of the cut that it is for."""

@@ -13,7 +13,7 @@ from typing import NamedTuple, Protocol
 
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.indexes.definition import IndexDefinition
-from raftdoc.query.rules.rules import Rules
+from raftdoc.query.validation.rules import CollectionRules
 
 
 class IndexEntry(NamedTuple):
@@ -49,17 +49,17 @@ class DocumentReader(Estimates, Protocol):
         ...
 
     @property
-    def life(self) -> int:
+    def epoch(self) -> int:
         """A number of 32 bits that tells the collection from earlier and later ones of its name. 0: it is not known."""
         ...
 
     @property
-    def sight(self) -> Filter | None:
+    def row_filter(self) -> Filter | None:
         """This request only sees the documents that match it. None: it sees all."""
         ...
 
     @property
-    def rules(self) -> Rules | None:
+    def rules(self) -> CollectionRules | None:
         """The rules for documents. None: the collection has no rules."""
         ...
 

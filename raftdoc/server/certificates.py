@@ -23,8 +23,8 @@ from raftdoc.telemetry.log import RepeatGate
 from raftdoc.telemetry.metrics import Registry
 from raftdoc.tls.certificates import Certificate, read_authorities, read_certificates
 from raftdoc.tls.contexts import UnusableFile, client_context, read_file, server_context
+from raftdoc.transport.client_listener import ClientTls
 from raftdoc.transport.encryption import PeerTls
-from raftdoc.transport.entrance import ClientTls
 
 log = logging.getLogger("raftdoc.server")
 

@@ -17,10 +17,10 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from raftdoc.errors import InvalidSettings
+from raftdoc.http.urls import may_hold_secret
 from raftdoc.server import setting_values
 from raftdoc.server.setting_values import Address
 from raftdoc.server.settings import BY_NAME, DERIVED, REQUIRED, SETTINGS, Settings
-from raftdoc.wire.http_urls import may_hold_secret
 
 ENVIRONMENT_PREFIX = "RAFTDOC_"
 CONFIG_VARIABLE = "RAFTDOC_CONFIG"

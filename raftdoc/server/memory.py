@@ -71,7 +71,7 @@ def _text_of(file: Path) -> str:
         return ""
 
 
-class MemoryKeeper:
+class MemoryMonitor:
     """Checks the memory once a second."""
 
     def __init__(self) -> None:

@@ -18,7 +18,7 @@ from random import SystemRandom
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
-from raftdoc.api.protocol.guests import host_of
+from raftdoc.api.protocol.origin_checks import host_of
 from raftdoc.api.server import HttpServer
 from raftdoc.api.settings import HttpSettings
 from raftdoc.cluster.admission import Admission, Starts
@@ -40,7 +40,7 @@ from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.node.clock import Clock, FileClock, SystemClock
 from raftdoc.node.log_writer import LogWriter
 from raftdoc.node.node import Node
-from raftdoc.server.backups import ScheduledBackups
+from raftdoc.server.backups.scheduler import ScheduledBackups
 from raftdoc.server.certificates import Certificates
 from raftdoc.server.joining import ask_to_join
 from raftdoc.server.memory import default_bytes_max, resident_bytes
@@ -162,7 +162,7 @@ class Runtime:
         diagnostics.slow.begin(settings.slow_ms)
         self._mongo = None if settings.mongo is None else self._make_gateway(on_fatal)
         self.backups = ScheduledBackups(
-            settings, self._directory, self._assembly.database, self._registry, self._assembly.chores
+            settings, self._directory, self._assembly.database, self._registry, self._assembly.background_tasks
         )
         try:
             self._assembly.host_groups()

@@ -19,7 +19,7 @@ import uvloop
 from raftdoc.errors import Fatal
 from raftdoc.server.crash import crash, refuse_optimised_python, watch_threads
 from raftdoc.server.descriptors import claim_descriptors
-from raftdoc.server.memory import MemoryKeeper
+from raftdoc.server.memory import MemoryMonitor
 from raftdoc.server.runtime import Runtime
 from raftdoc.server.settings import Settings
 from raftdoc.telemetry.interpreter import REMEDY, is_unoptimised
@@ -93,7 +93,7 @@ async def _live(runtime: Runtime, settings: Settings) -> None:
         tasks.create_task(runtime.watch_copies())
         tasks.create_task(runtime.outlast_promises())
         tasks.create_task(runtime.seek_peers())
-        tasks.create_task(MemoryKeeper().run())
+        tasks.create_task(MemoryMonitor().run())
         tasks.create_task(runtime.backups.run())
         tasks.create_task(runtime.process.run())
 

@@ -12,8 +12,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from raftdoc.http.urls import parse_url
 from raftdoc.ids import NodeId
-from raftdoc.wire.http_urls import parse_url
 
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,119}")
 _BYTES = re.compile(r"(\d+) ?(B|KiB|MiB|GiB)?")

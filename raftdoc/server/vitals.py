@@ -9,11 +9,11 @@ from math import nan
 from typing import Final
 
 import raftdoc
-from raftdoc.cluster.directory import Directory
-from raftdoc.database.diagnostics.report import Vitals
+from raftdoc.cluster.diagnostics.report import Vitals
 from raftdoc.limits import NS_PER_MS
 from raftdoc.node.metrics import NodeMetrics
-from raftdoc.server.backups import lacking_settings
+from raftdoc.routing.directory import Directory
+from raftdoc.server.backups.scheduler import lacking_settings
 from raftdoc.server.certificates import Certificates
 from raftdoc.server.memory import resident_bytes
 from raftdoc.server.settings import Settings

@@ -30,10 +30,10 @@ Record = TypeVar("Record")
 
 
 def set_user(target: CatalogSlice, command: Command) -> Outcome:
-    _, _, _, name, keys, roles, grants, must_exist, must_be_new, *lives = command
+    _, _, _, name, keys, roles, grants, must_exist, must_be_new, *epochs = command
     access, time_ms = target.access, target.staged.time_ms
     known = access.users.get(name)
-    if lives and (known is None or known.life not in lives):
+    if epochs and (known is None or known.epoch not in epochs):
         return Outcome("login_required", time_ms=time_ms)
     if known is None and must_exist:
         return Outcome("user_not_found", time_ms=time_ms)
@@ -50,7 +50,7 @@ def set_user(target: CatalogSlice, command: Command) -> Outcome:
         keys=record.keys if keys is None else keys,
         roles=record.roles if roles is None else roles,
         grants_json=record.grants_json if grants is None else grants,
-        life=record.life if keys is None else number,
+        epoch=record.epoch if keys is None else number,
     )
     changed = AccessState(number, {**access.users, name: record}, access.roles, access.tokens)
     is_needed = not access.users or (known is not None and access.is_administrator(known))

@@ -26,7 +26,7 @@ class UserRecord(NamedTuple):
     roles: tuple[str, ...]
     grants_json: bytes
     created_ms: int
-    life: int
+    epoch: int
     """The number of the change that set this password. It ends the sessions that began before."""
 
     @property

@@ -27,8 +27,8 @@ from raftdoc.statemachine.catalog_records import (
     ClusterRecord,
     DatabaseRecord,
     GroupRecord,
-    PartRecord,
     RebalancingRecord,
+    ShardRecord,
     attempt_of,
 )
 from raftdoc.statemachine.catalog_slice import CatalogSlice
@@ -74,7 +74,7 @@ def create_database(target: CatalogSlice, command: Command) -> Outcome:
     )
     target.set_database(record)
     for part, (nodes, leader) in zip(record.parts, parts, strict=True):
-        target.set_group(PartRecord(part, group, *_still_there(target, nodes, leader), replica_count))
+        target.set_group(ShardRecord(part, group, *_still_there(target, nodes, leader), replica_count))
     return Outcome(OK, created=True, data=group, time_ms=time_ms)
 
 

@@ -20,8 +20,8 @@ from raftdoc.statemachine.catalog_records import (
     DatabaseRecord,
     GroupRecord,
     NodeRecord,
-    PartRecord,
     RebalancingRecord,
+    ShardRecord,
     load_access,
     load_backups,
     load_cluster,
@@ -45,8 +45,8 @@ __all__ = [
     "DatabaseRecord",
     "GroupRecord",
     "NodeRecord",
-    "PartRecord",
     "RebalancingRecord",
+    "ShardRecord",
 ]
 
 
@@ -140,7 +140,7 @@ class CatalogMachine:
     def owner_of(self, group: GroupId) -> DatabaseRecord | None:
         """Return the record of the database that a group belongs to, whatever its state."""
         record = self._groups.get(group)
-        if isinstance(record, PartRecord):
+        if isinstance(record, ShardRecord):
             record = self._groups.get(record.home)
         assert record is None or isinstance(record, DatabaseRecord), record
         return record
@@ -266,5 +266,7 @@ class CatalogMachine:
         return machine_digest(self._progress, self._keys, {})
 
 
-def _groups(databases: Mapping[str, DatabaseRecord], parts: Mapping[GroupId, PartRecord]) -> dict[GroupId, GroupRecord]:
+def _groups(
+    databases: Mapping[str, DatabaseRecord], parts: Mapping[GroupId, ShardRecord]
+) -> dict[GroupId, GroupRecord]:
     return {**{record.group: record for record in databases.values()}, **parts}

@@ -169,5 +169,5 @@ def _refuse_leaving(target: CatalogSlice, node: NodeRecord, level: int) -> Outco
 
 
 def _has_replicas(target: CatalogSlice, node: NodeId) -> bool:
-    has_home_group = any(node in record.replicas for record in target.databases.values())
-    return has_home_group or any(node in record.replicas for record in target.parts.values())
+    has_primary_group = any(node in record.replicas for record in target.databases.values())
+    return has_primary_group or any(node in record.replicas for record in target.parts.values())

@@ -105,7 +105,7 @@ class DatabaseRecord(NamedTuple):
         return options
 
 
-class PartRecord(NamedTuple):
+class ShardRecord(NamedTuple):
     """Where the group of a part is. The fields that a `DatabaseRecord` also has mean the same."""
 
     group: GroupId
@@ -124,7 +124,7 @@ class PartRecord(NamedTuple):
         return self.wanted or self.replicas
 
 
-GroupRecord: TypeAlias = DatabaseRecord | PartRecord
+GroupRecord: TypeAlias = DatabaseRecord | ShardRecord
 """Where a group is."""
 
 
@@ -170,8 +170,8 @@ def load_databases(engine: Engine, keys: GroupKeys) -> dict[str, DatabaseRecord]
     return {record.name: record for record in records}
 
 
-def load_parts(engine: Engine, keys: GroupKeys) -> dict[GroupId, PartRecord]:
-    records = [PartRecord(*fields) for fields in _load(engine, keys, PART_PREFIX)]
+def load_parts(engine: Engine, keys: GroupKeys) -> dict[GroupId, ShardRecord]:
+    records = [ShardRecord(*fields) for fields in _load(engine, keys, PART_PREFIX)]
     return {record.group: record for record in records}
 
 

@@ -28,8 +28,8 @@ from raftdoc.statemachine.catalog_records import (
     DatabaseRecord,
     GroupRecord,
     NodeRecord,
-    PartRecord,
     RebalancingRecord,
+    ShardRecord,
     encode_record,
 )
 from raftdoc.statemachine.commands import AccessKind
@@ -59,7 +59,7 @@ class CatalogSlice:
         cluster: ClusterRecord | None,
         nodes: Mapping[NodeId, NodeRecord],
         databases: Mapping[str, DatabaseRecord],
-        parts: Mapping[GroupId, PartRecord],
+        parts: Mapping[GroupId, ShardRecord],
         next_group: GroupId,
         rebalancing: RebalancingRecord,
         access: AccessState,

@@ -15,7 +15,7 @@ import orjson
 
 from raftdoc.errors import FormatTooNew, InvalidRequest, StateCorrupt
 from raftdoc.ids import GroupId, Incarnation
-from raftdoc.query.rules.rules import Rules
+from raftdoc.query.validation.rules import CollectionRules
 from raftdoc.statemachine.index_records import FIRST_INDEX_ID, CollectionIndex, decode_index, load_totals
 from raftdoc.statemachine.outcome import CollectionInfo, StoredDocument
 from raftdoc.statemachine.staging import DIGEST_BYTES, DIGEST_MASK, digest_of
@@ -48,7 +48,7 @@ class Collection:
     next_index_id: int = FIRST_INDEX_ID
     indexes: list[CollectionIndex] = field(default_factory=list)
     """The indexes, in the order of their ids."""
-    rules: Rules | None = None
+    rules: CollectionRules | None = None
     """The rules for its documents. None: there are none."""
     is_described_anew: bool = False
     """Whether this slice has changed the descriptor."""

@@ -45,7 +45,7 @@ A command is a msgpack array, encoded once at the edge; the same bytes go to the
     47  RESOLVE             2    transaction
     48  CLOSE_DATABASE      1    name
     49  RENAME_COLLECTION   2    name, new name, drops a collection that has it
-    50  BEGIN_LIFE          2    how many entries may have been lost
+    50  BEGIN_EPOCH          2    how many entries may have been lost
     51  SET_FENCE           2    attempt, log time in ms and position of its note in the catalog
     52  FENCED              2    attempt or [collection, epoch], an encoded command of 1-63: see `fences`
     53  TAKE_LEASE          2    collection, owner, attempt, time in ms, stale version or nil: see `output_leases`
@@ -97,7 +97,7 @@ from raftdoc.access.passwords import PasswordKeys
 from raftdoc.document import DocumentId, id_key
 from raftdoc.document.json_writer import encode_json
 from raftdoc.document.key import OBJECT
-from raftdoc.document.place import Span
+from raftdoc.document.shard_hash import HashRange
 from raftdoc.errors import TooLarge, UpgradeUnfinished
 from raftdoc.ids import ClusterId, GroupId, Index, NodeId, StoreId
 from raftdoc.levels import LEVEL_MAX, LEVEL_MIN
@@ -115,9 +115,9 @@ from raftdoc.statemachine.update_steps import (
     STEPS_MAX,
     UPDATED_LEVEL,
     Aim,
-    Answer,
     EncodedChange,
     Mode,
+    ReturnDocument,
     Step,
     StepKind,
     creates_document,
@@ -171,7 +171,7 @@ class Op(IntEnum):
     RESOLVE = 47
     CLOSE_DATABASE = 48
     RENAME_COLLECTION = 49
-    BEGIN_LIFE = 50
+    BEGIN_EPOCH = 50
     SET_FENCE = 51
     FENCED = 52
     TAKE_LEASE = 53
@@ -344,7 +344,7 @@ def modify(
     step: Step,
     changes: Sequence[EncodedChange] = (),
     *,
-    answer: Answer = Answer.NONE,
+    answer: ReturnDocument = ReturnDocument.NONE,
     bytes_max: int = DOCUMENT_BYTES_MAX,
     aim: Aim = Aim.NAMED,
     idempotency: Idempotency | None = None,
@@ -720,14 +720,14 @@ def begin_restore(above: Index, *, idempotency: Idempotency | None = None) -> by
     return _encode(Op.BEGIN_RESTORE, idempotency, above, needs=2)
 
 
-def begin_life(lost_max: int) -> bytes:
-    """Continue a log whose end is lost: at most `lost_max` entries. See `cli.quorum_recovery`.
+def begin_epoch(lost_max: int) -> bytes:
+    """Continue a log whose end is lost: at most `lost_max` entries. See `tools.recovery.rewrite`.
 
     What was told of the lost end must not be taken for what comes in its place. So new revisions are above all lost
     ones, and feeds refuse the tokens of before. In a database with parts, all are made like home again. With 0, home
     does only that: a part has lost something. Outcome: ok.
     """
-    return _encode(Op.BEGIN_LIFE, None, lost_max, needs=2)
+    return _encode(Op.BEGIN_EPOCH, None, lost_max, needs=2)
 
 
 def set_changes(
@@ -749,7 +749,7 @@ def set_changes(
     return _encode(Op.SET_CHANGES, idempotency, int(action), old, keep_ms, needs=2)
 
 
-def serve(span: Span | None) -> bytes:
+def serve(span: HashRange | None) -> bytes:
     """Have a new group serve a part of a database, or without `span` be the home of a database with parts.
 
     Outcome: ok, also if it does so already; conflict (it serves something else, or has collections).
@@ -758,14 +758,14 @@ def serve(span: Span | None) -> bytes:
     return _encode(Op.SERVE, None, *places, needs=2)
 
 
-def align(as_of: Index, collections: Sequence[tuple[str, Described | None]], life: int = 0) -> bytes:
+def align(as_of: Index, collections: Sequence[tuple[str, Described | None]], epoch: int = 0) -> bytes:
     """Make collections of a part like those of home, as they were at an index of home. None: home does not have it.
 
-    `life` is what home adds to its revisions. An index of a later life counts as later.
+    `epoch` is what home adds to its revisions. An index of a later life counts as later.
 
     Outcome: ok; outdated (the part has already been made like home at a later index).
     """
-    return _encode(Op.ALIGN, None, as_of, tuple(collections), *((life,) if life else ()), needs=2)
+    return _encode(Op.ALIGN, None, as_of, tuple(collections), *((epoch,) if epoch else ()), needs=2)
 
 
 def settle(as_of: Index, names: Sequence[str]) -> bytes:
@@ -883,20 +883,20 @@ def set_user(
     grants: bytes | None,
     must_exist: bool,
     must_be_new: bool = False,
-    life: int | bytes | None = None,
+    epoch: int | bytes | None = None,
     idempotency: Idempotency | None = None,
 ) -> bytes:
     """Create or change a user. None leaves a part unchanged.
 
-    With `must_exist`, no user is created. With `must_be_new`, none is changed. With `life`, he must still have that
+    With `must_exist`, no user is created. With `must_be_new`, none is changed. With `epoch`, he must still have that
     password.
 
     Outcome: ok with created, data = number of the change; user_not_found; role_not_found with data = the role;
     precondition_failed; login_required; last_administrator; limit_reached.
     """
     roles = None if roles is None else tuple(roles)
-    lives = () if life is None else (life,)
-    return _encode(Op.SET_USER, idempotency, name, keys, roles, grants, must_exist, must_be_new, *lives, needs=2)
+    epochs = () if epoch is None else (epoch,)
+    return _encode(Op.SET_USER, idempotency, name, keys, roles, grants, must_exist, must_be_new, *epochs, needs=2)
 
 
 def set_role(name: str, grants: bytes, *, must_be_new: bool = False, idempotency: Idempotency | None = None) -> bytes:

@@ -7,9 +7,9 @@ from typing import Final
 
 import orjson
 
-from raftdoc.document.place import Span
+from raftdoc.document.shard_hash import HashRange
 from raftdoc.errors import InvalidRequest
-from raftdoc.query.rules.rules import merged_options
+from raftdoc.query.validation.rules import merged_options
 from raftdoc.statemachine.change_commands import set_changes
 from raftdoc.statemachine.changes import SET_COLLECTION
 from raftdoc.statemachine.commands import ANEW_MAX, Op, encode_options
@@ -23,10 +23,16 @@ from raftdoc.statemachine.index_commands import INDEX_HANDLERS, expire
 from raftdoc.statemachine.locks import beside_locks, change_beside_locks, is_held
 from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.output_leases import raise_epoch, renew_lease, take_lease
-from raftdoc.statemachine.part_commands import align, begin_alignment, handlers_at_home, handlers_of_part, refuse_moved
 from raftdoc.statemachine.prepare_commands import finish, prepare
 from raftdoc.statemachine.refusal import Refused
 from raftdoc.statemachine.service import Service
+from raftdoc.statemachine.shard_commands import (
+    align,
+    begin_alignment,
+    handlers_of_shard,
+    handlers_on_primary,
+    refuse_moved,
+)
 from raftdoc.statemachine.shared_puts import put_many
 from raftdoc.statemachine.transaction_commands import transact
 from raftdoc.statemachine.update_commands import UPDATE_HANDLERS
@@ -107,7 +113,7 @@ def begin_restore(target: DatabaseSlice, command: Command) -> Outcome:
     return Outcome(OK, time_ms=staged.time_ms)
 
 
-def begin_life(target: DatabaseSlice, command: Command) -> Outcome:
+def begin_epoch(target: DatabaseSlice, command: Command) -> Outcome:
     _, _, _, lost_max = command
     staged = target.staged
     staged.revisions_above += lost_max
@@ -121,7 +127,7 @@ def begin_life(target: DatabaseSlice, command: Command) -> Outcome:
 def serve(target: DatabaseSlice, command: Command) -> Outcome:
     """Have a new group serve a part, or be the home of a database with parts."""
     _, _, _, first, last = command
-    span = None if first is None else Span(first, last + 1)
+    span = None if first is None else HashRange(first, last + 1)
     known, time_ms = target.service, target.staged.time_ms
     if known is not None:
         return Outcome(OK if known.span == span else "conflict", time_ms=time_ms)
@@ -203,7 +209,7 @@ OPEN_HANDLERS: Final[dict[int, Handler[DatabaseSlice]]] = {
     Op.SWEEP: sweep,
     Op.SET_CHANGES: set_changes,
     Op.BEGIN_RESTORE: begin_restore,
-    Op.BEGIN_LIFE: begin_life,
+    Op.BEGIN_EPOCH: begin_epoch,
     Op.SET_FENCE: set_fence,
     Op.FENCED: do_fenced,
     Op.TAKE_LEASE: take_lease,
@@ -227,9 +233,9 @@ LOCKED_HANDLERS: Final[dict[int, Handler[DatabaseSlice]]] = {
 }
 """The handlers while a transaction over several groups has locks here."""
 
-HOME_HANDLERS: Final = handlers_at_home(OPEN_HANDLERS)
-PART_HANDLERS: Final = handlers_of_part(OPEN_HANDLERS)
-LOCKED_PART_HANDLERS: Final = handlers_of_part(LOCKED_HANDLERS) | {Op.ALIGN: change_beside_locks(align)}
+PRIMARY_HANDLERS: Final = handlers_on_primary(OPEN_HANDLERS)
+SHARD_HANDLERS: Final = handlers_of_shard(OPEN_HANDLERS)
+LOCKED_SHARD_HANDLERS: Final = handlers_of_shard(LOCKED_HANDLERS) | {Op.ALIGN: change_beside_locks(align)}
 
 CLOSED_HANDLERS: Final[dict[int, Handler[DatabaseSlice]]] = {
     **dict.fromkeys(OPEN_HANDLERS, _refuse),
@@ -247,5 +253,5 @@ def handlers_of(
     if service is None:
         return LOCKED_HANDLERS if has_locks else OPEN_HANDLERS
     if service.span is None:
-        return HOME_HANDLERS
-    return LOCKED_PART_HANDLERS if has_locks else PART_HANDLERS
+        return PRIMARY_HANDLERS
+    return LOCKED_SHARD_HANDLERS if has_locks else SHARD_HANDLERS

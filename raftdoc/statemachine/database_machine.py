@@ -71,7 +71,6 @@ from raftdoc.statemachine.outcome import (
     RequestUsage,
     StoredDocument,
 )
-from raftdoc.statemachine.part_commands import describe, describe_log
 from raftdoc.statemachine.reader import DatabaseReader
 from raftdoc.statemachine.requests import DEFAULT_BOUNDS, RequestBounds, Requests
 from raftdoc.statemachine.service import (
@@ -84,6 +83,7 @@ from raftdoc.statemachine.service import (
     load_service,
     spread_of,
 )
+from raftdoc.statemachine.shard_commands import describe, describe_log
 from raftdoc.statemachine.staging import Ahead, Locked, Staged, load_number, load_progress, state_format
 from raftdoc.statemachine.transaction_commands import Transaction
 from raftdoc.statemachine.transaction_limits import LARGE_LEVEL
@@ -202,7 +202,7 @@ class DatabaseMachine:
     @property
     def revisions_above(self) -> int:
         """What is added to the log index in revisions. It rises when the end of the log was lost: see
-        `commands.begin_life`."""
+        `commands.begin_epoch`."""
         return self._revisions_above
 
     @property

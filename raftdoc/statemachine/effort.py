@@ -74,5 +74,5 @@ def effort_of_change(change: EncodedChange, stored: bytes) -> int:
         effort += min((len(stored) + len(body)) * ((1 << copy_count) - 1), DOCUMENT_BYTES_MAX) // BYTES_PER_US
     if b"[" not in stored:
         return effort
-    part_count = sum(text.count(b":") + text.count(b",") for text in (body, array_filters or b"", guard or b""))
-    return effort + part_count * stored.count(b",") // TESTS_PER_US
+    shard_count = sum(text.count(b":") + text.count(b",") for text in (body, array_filters or b"", guard or b""))
+    return effort + shard_count * stored.count(b",") // TESTS_PER_US

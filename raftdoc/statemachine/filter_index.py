@@ -11,7 +11,7 @@ from typing import Any, Final, Generic, TypeVar
 
 import orjson
 
-from raftdoc.wire.equalities import keys_at, required_keys
+from raftdoc.read_sets.equalities import keys_at, required_keys
 
 T = TypeVar("T")
 

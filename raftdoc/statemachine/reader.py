@@ -25,14 +25,14 @@ from raftdoc.query.filters.filter import Filter
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.reader import IndexEntry
 from raftdoc.query.reads.by_index import ByIndex
-from raftdoc.query.rules.rules import Rules
+from raftdoc.query.validation.rules import CollectionRules
 from raftdoc.statemachine.checksum import Checksum
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection, stored_document
 from raftdoc.statemachine.index_estimate import KeptEstimates
 from raftdoc.statemachine.index_reads import IndexView
 from raftdoc.statemachine.index_records import IndexInfo
 from raftdoc.statemachine.outcome import CollectionInfo, StoredDocument
-from raftdoc.statemachine.service import LOG_SETTINGS, Service, Spread, spread_of
+from raftdoc.statemachine.service import LOG_SETTINGS, Distribution, Service, spread_of
 from raftdoc.storage.engine import Engine, EngineSnapshot
 from raftdoc.storage.keyspace import prefix_stop
 from raftdoc.storage.overlay import OverlaidSnapshot
@@ -41,7 +41,7 @@ _BODY: Final = DOCUMENT_HEADER.size
 PAUSE_DOCUMENTS: Final = 64
 
 
-def collection_life(id: int, created_ms: int) -> int:
+def collection_epoch(id: int, created_ms: int) -> int:
     """Return a number that tells a collection from earlier and later ones of its name. It is never 0."""
     # Other databases of this name had collections with the same ids. All parts have both from home.
     return zlib.crc32(b"%d/%d" % (id, created_ms)) or 1
@@ -70,9 +70,9 @@ class DatabaseReader:
         self._estimates = estimates
 
     def collection(
-        self, name: str, sight: Filter | None = None, *, taken_for: Spread | None = None
+        self, name: str, row_filter: Filter | None = None, *, taken_for: Distribution | None = None
     ) -> CollectionReader:
-        """Return the reader of a collection. With `sight`, it only has the documents that match.
+        """Return the reader of a collection. With `row_filter`, it only has the documents that match.
 
         `taken_for` is how the caller takes the collection to be spread: he asks this group because of that.
 
@@ -87,7 +87,7 @@ class DatabaseReader:
             spread = spread_of(collection.options)
             if spread.is_whole != (self._service.span is None) or spread != (taken_for or spread):
                 raise Moved(spread.near, is_whole=spread.is_whole)
-        return CollectionReader(self._engine, self._snapshot, collection, sight, self._estimates)
+        return CollectionReader(self._engine, self._snapshot, collection, row_filter, self._estimates)
 
     @property
     def is_settled(self) -> bool:
@@ -119,10 +119,10 @@ class DatabaseReader:
             orjson.loads(value[_BODY:]) for _, value in self._snapshot.scan(found.prefix, prefix_stop(found.prefix))
         )
 
-    def finder(self, collection: str, sight: Filter | None = None) -> ByIndex | None:
+    def finder(self, collection: str, row_filter: Filter | None = None) -> ByIndex | None:
         """Return what finds documents that a query joins. None: the collection is missing, or in several groups."""
         is_here = self._service is None and collection in self._collections
-        return ByIndex(self.collection(collection, sight)) if is_here else None
+        return ByIndex(self.collection(collection, row_filter)) if is_here else None
 
     def after(self, place: tuple[str, bytes], collection: str | None) -> Iterator[tuple[str, bytes, StoredDocument]]:
         """Yield (collection, id key, document) after a place, in this order, of one collection or of all."""
@@ -157,21 +157,21 @@ class DatabaseReader:
 class CollectionReader:
     """See `query.reader.DocumentReader`."""
 
-    __slots__ = ("_collection", "_engine", "_estimates", "_snapshot", "_views", "indexes", "sight")
+    __slots__ = ("_collection", "_engine", "_estimates", "_snapshot", "_views", "indexes", "row_filter")
 
     def __init__(
         self,
         engine: Engine,
         snapshot: EngineSnapshot,
         collection: Collection,
-        sight: Filter | None = None,
+        row_filter: Filter | None = None,
         estimates: KeptEstimates | None = None,
     ) -> None:
         self._engine = engine
         self._snapshot = snapshot
         self._collection = collection
         self._estimates = estimates
-        self.sight = sight
+        self.row_filter = row_filter
         ready = [index for index in collection.indexes if index.definition.state == "ready"]
         self._views = {index.definition.id: IndexView(index) for index in ready}
         self.indexes: tuple[IndexDefinition, ...] = tuple([index.definition for index in ready])
@@ -185,14 +185,14 @@ class CollectionReader:
         return self._collection.document_bytes
 
     @property
-    def life(self) -> int:
+    def epoch(self) -> int:
         if isinstance(self._snapshot, OverlaidSnapshot):
             # Writes that are not done yet may create the collection, anew for each page.
             return 0
-        return collection_life(self._collection.id, self._collection.created_ms)
+        return collection_epoch(self._collection.id, self._collection.created_ms)
 
     @property
-    def rules(self) -> Rules | None:
+    def rules(self) -> CollectionRules | None:
         return self._collection.rules
 
     def index_infos(self) -> list[IndexInfo]:

@@ -22,7 +22,7 @@ _EXPIRES = Struct(">Q")
 _EXPIRES_AND_SIZE = Struct(">QI")
 
 
-class Place(NamedTuple):
+class QueuePosition(NamedTuple):
     """The place of a record in an order."""
 
     key: bytes
@@ -44,7 +44,7 @@ class QueueSlice:
     __slots__ = ("added", "taken")
 
     def __init__(self) -> None:
-        self.added: list[Place] = []
+        self.added: list[QueuePosition] = []
         self.taken = 0
         """The number of places taken out, the oldest first: those in the engine, then those in `added`."""
 
@@ -55,13 +55,13 @@ class Queue:
         self._keys = keys
         self._kind = kind
         # Invariant: these are the oldest places in the engine, in their order.
-        self._oldest: deque[Place] = deque()
+        self._oldest: deque[QueuePosition] = deque()
         self._read_start, self._read_stop = keys.kind_range(kind)
 
-    def place(self, ticket: int, key: str, expires_ms: int, byte_count: int | None) -> Place:
-        return Place(self._keys.ticketed(self._kind, ticket, key), expires_ms, byte_count)
+    def place(self, ticket: int, key: str, expires_ms: int, byte_count: int | None) -> QueuePosition:
+        return QueuePosition(self._keys.ticketed(self._kind, ticket, key), expires_ms, byte_count)
 
-    def oldest(self, slice_: QueueSlice) -> Place:
+    def oldest(self, slice_: QueueSlice) -> QueuePosition:
         """Return the oldest place that the slice has not taken. There must be one."""
         taken, oldest = slice_.taken, self._oldest
         if taken == len(oldest):
@@ -88,6 +88,6 @@ class Queue:
         start = self._oldest[-1].key + b"\x00" if self._oldest else self._read_start
         for key, value in islice(self._engine.scan(start, self._read_stop), READ_AHEAD):
             if len(value) == _EXPIRES.size:
-                self._oldest.append(Place(key, *_EXPIRES.unpack(value)))
+                self._oldest.append(QueuePosition(key, *_EXPIRES.unpack(value)))
             else:
-                self._oldest.append(Place(key, *_EXPIRES_AND_SIZE.unpack(value)))
+                self._oldest.append(QueuePosition(key, *_EXPIRES_AND_SIZE.unpack(value)))

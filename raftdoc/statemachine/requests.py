@@ -54,7 +54,7 @@ from raftdoc.limits import (
 )
 from raftdoc.statemachine.outcome import OK, Outcome, RequestRecord, Whole
 from raftdoc.statemachine.refusal import Refused
-from raftdoc.statemachine.request_queues import Place, Queue, QueueSlice
+from raftdoc.statemachine.request_queues import Queue, QueuePosition, QueueSlice
 from raftdoc.statemachine.results import compact_data, expand_data
 from raftdoc.statemachine.staging import DIGEST_MASK, Progress, Staged, digest_of
 from raftdoc.storage.engine import Engine
@@ -362,7 +362,7 @@ class Requests:
         staged.progress.answer_bytes += len(document)
         staged.progress.answer_count += 1
 
-    def _keep(self, staged: Staged, oldest: Place, key: str) -> None:
+    def _keep(self, staged: Staged, oldest: QueuePosition, key: str) -> None:
         """Move a record that may not be forgotten yet out of the way of others."""
         progress = staged.progress
         byte_count = oldest.byte_count
@@ -379,7 +379,7 @@ class Requests:
         progress.kept_bytes += byte_count
         progress.kept_count += 1
 
-    def _forget_record(self, staged: Staged, place: Place) -> None:
+    def _forget_record(self, staged: Staged, place: QueuePosition) -> None:
         """Forget the record of an expired place. If a later request has replaced the record, give that a place."""
         _, key = ticketed_parts(place.key)
         record_key = self._keys.dedup(key)
@@ -403,12 +403,12 @@ def _next_ticket(staged: Staged) -> int:
     return ticket
 
 
-def _add(staged: Staged, queue: QueueSlice, place: Place) -> None:
+def _add(staged: Staged, queue: QueueSlice, place: QueuePosition) -> None:
     _put(staged, place.key, place.value)
     queue.added.append(place)
 
 
-def _take(staged: Staged, queue: QueueSlice, oldest: Place) -> None:
+def _take(staged: Staged, queue: QueueSlice, oldest: QueuePosition) -> None:
     _change_digest(staged, -digest_of(oldest.key, oldest.value))
     staged.changes[oldest.key] = None
     queue.taken += 1

@@ -16,7 +16,7 @@ documents that go when it does. Whatever else is done to the collection in home 
 A `near` or `whole` collection is created in two steps too: it is closed until every part has it (`arriving`). A part
 that lacks it takes it for an ordinary one, and would tell reads and checks that documents of other groups do not exist.
 
-If a group has lost the end of its log (BEGIN_LIFE), home and the parts may know different collections. Then home begins
+If a group has lost the end of its log (BEGIN_EPOCH), home and the parts may know different collections. Then home begins
 another life, whose indexes count as later than all before, and has every part made like it as a whole (EVERYTHING).
 """
 
@@ -30,7 +30,7 @@ from typing import Any, Final, NamedTuple
 import msgpack
 import orjson
 
-from raftdoc.document.place import Span, place_of
+from raftdoc.document.shard_hash import HashRange, hash_of
 from raftdoc.ids import Index
 from raftdoc.limits import KIB
 from raftdoc.storage.engine import Engine
@@ -64,28 +64,28 @@ MOVED: Final = "moved"
 NONE: Final[Mapping[str, Index]] = MappingProxyType({})
 
 
-class Spread(NamedTuple):
+class Distribution(NamedTuple):
     """How the documents of a collection are spread over the parts: its options that say so."""
 
     near: str | None = None
     is_whole: bool = False
 
 
-PLAIN: Final = Spread()
+PLAIN: Final = Distribution()
 """Of a collection without such options, or one that does not exist."""
 
 
 class Service(NamedTuple):
     """What a group serves."""
 
-    span: Span | None
+    span: HashRange | None
     """None: it is home."""
     aligned: Index = Index(0)
     """The index of home as of which a part was last made like home."""
     unsettled: Mapping[str, Index] = NONE
     """The collections that parts may still have in another form, and where that was decided. A part only has
     EVERYTHING, while home has to be told that it has lost something."""
-    life: int = 0
+    epoch: int = 0
     """The life of home that `aligned` is in."""
     closed: frozenset[str] = frozenset()
     """The collections that are about to be dropped; in a part, also those that are arriving."""
@@ -103,16 +103,16 @@ class Service(NamedTuple):
         """Return whether every part has closed a collection, as far as home knows."""
         return name in self.closed and not self.unsettled.keys() & {name, EVERYTHING}
 
-    def has(self, id_key: bytes, spread: Spread) -> bool:
+    def has(self, id_key: bytes, spread: Distribution) -> bool:
         """Return whether the group serves a document of a collection."""
         if spread.is_whole or self.span is None:
             return spread.is_whole and self.span is None
-        return self.span.lo <= place_of(id_key, spread.near) < self.span.hi
+        return self.span.lo <= hash_of(id_key, spread.near) < self.span.hi
 
     def encode(self) -> bytes:
         span = None if self.span is None else (self.span.lo, self.span.hi - 1)
         sets = [sorted(self.closed), sorted(self.arriving), *([sorted(self.requested)] if self.requested else [])]
-        encoded: bytes = msgpack.packb((span, self.aligned, sorted(self.unsettled.items()), self.life, *sets))
+        encoded: bytes = msgpack.packb((span, self.aligned, sorted(self.unsettled.items()), self.epoch, *sets))
         return encoded
 
 
@@ -122,13 +122,13 @@ def is_claim(data: object) -> bool:
 
 
 @lru_cache(maxsize=OPTIONS_KEPT)
-def spread_of(options: bytes) -> Spread:
+def spread_of(options: bytes) -> Distribution:
     """Return how a collection with these stored options is spread."""
     return spread_in(orjson.loads(options))
 
 
-def spread_in(options: Mapping[str, Any]) -> Spread:
-    return Spread(options.get("near"), options.get("whole", False))
+def spread_in(options: Mapping[str, Any]) -> Distribution:
+    return Distribution(options.get("near"), options.get("whole", False))
 
 
 def load_service(engine: Engine, keys: GroupKeys) -> Service | None:
@@ -136,6 +136,6 @@ def load_service(engine: Engine, keys: GroupKeys) -> Service | None:
     stored = engine.get(keys.meta(SERVICE_NAME))
     if stored is None:
         return None
-    span, aligned, unsettled, life, *sets = msgpack.unpackb(stored, use_list=False)
-    served = None if span is None else Span(span[0], span[1] + 1)
-    return Service(served, Index(aligned), dict(unsettled), life, *map(frozenset, sets))
+    span, aligned, unsettled, epoch, *sets = msgpack.unpackb(stored, use_list=False)
+    served = None if span is None else HashRange(span[0], span[1] + 1)
+    return Service(served, Index(aligned), dict(unsettled), epoch, *map(frozenset, sets))

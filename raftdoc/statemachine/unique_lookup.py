@@ -10,13 +10,13 @@ from raftdoc.document.key import INVERTED, ascending_key
 from raftdoc.document.tagged import tag_of
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.index_records import CollectionIndex, parse_entry
-from raftdoc.statemachine.reader import collection_life
+from raftdoc.statemachine.reader import collection_epoch
 from raftdoc.storage.engine import Engine
 
 
 class Lookup(NamedTuple):
-    life: int
-    """Of the collection: see `collection_life`."""
+    epoch: int
+    """Of the collection: see `collection_epoch`."""
     index_name: str
     id_key: bytes | None
     """None: no document matches."""
@@ -31,7 +31,7 @@ def look_up(engine: Engine, collection: Collection, filter: Mapping[str, JsonVal
             if key is not None:
                 value = engine.get(key)
                 id_key = None if value is None else parse_entry(index, key, value).id_key
-                return Lookup(collection_life(collection.id, collection.created_ms), definition.name, id_key)
+                return Lookup(collection_epoch(collection.id, collection.created_ms), definition.name, id_key)
     return None
 
 

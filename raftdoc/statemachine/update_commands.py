@@ -30,10 +30,10 @@ from raftdoc.statemachine.update_steps import (
     NO_CHANGE,
     NO_ROOM,
     Aim,
-    Answer,
     EncodedChange,
     Flag,
     Mode,
+    ReturnDocument,
     Step,
     StepKind,
     StepResult,
@@ -126,7 +126,7 @@ class Run:
         """Whether the entry takes more steps, if a later command could do them as well."""
         return has_index_room(self._target.staged)
 
-    def do(self, step: Step, answer: Answer = Answer.NONE) -> tuple[StepResult, bytes | None]:
+    def do(self, step: Step, answer: ReturnDocument = ReturnDocument.NONE) -> tuple[StepResult, bytes | None]:
         """Do one step, or nothing. Return its result, and the document for the answer."""
         try:
             return self._do(step, answer)
@@ -136,7 +136,7 @@ class Run:
         except (InvalidRequest, PatchConflict) as error:
             return StepResult(error.code, 0, 0, stored_reason(error, self._target.staged.progress.feature_level)), None
 
-    def _do(self, step: Step, answer: Answer) -> tuple[StepResult, bytes | None]:
+    def _do(self, step: Step, answer: ReturnDocument) -> tuple[StepResult, bytes | None]:
         kind, id_key = step[:2]
         collection = self._target.collection(self._name)
         old = None if collection is None else self._target.staged.get(collection.prefix + id_key)
@@ -162,7 +162,7 @@ class Run:
         return self._delete(collection, id_key, old, argument, answer)
 
     def _replace(
-        self, id_key: bytes, old: bytes | None, document: bytes, answer: Answer, operation: int, *, upsert: bool
+        self, id_key: bytes, old: bytes | None, document: bytes, answer: ReturnDocument, operation: int, *, upsert: bool
     ) -> tuple[StepResult, bytes | None]:
         if old is None and not upsert:
             return NOT_FOUND, None
@@ -172,7 +172,7 @@ class Run:
         return self._write(id_key, document, old, operation), shown
 
     def _update(
-        self, id_key: bytes, old: bytes | None, number: int, answer: Answer, *, base: bytes | None
+        self, id_key: bytes, old: bytes | None, number: int, answer: ReturnDocument, *, base: bytes | None
     ) -> tuple[StepResult, bytes | None]:
         change = self._change(number)
         if old is None:
@@ -188,13 +188,15 @@ class Run:
         shown = self._shown(answer, old, after)
         return self._write(id_key, after, old, REPLACE if change.is_replacement else UPDATE), shown
 
-    def _insert(self, id_key: bytes, change: Change, base: bytes, answer: Answer) -> tuple[StepResult, bytes | None]:
+    def _insert(
+        self, id_key: bytes, change: Change, base: bytes, answer: ReturnDocument
+    ) -> tuple[StepResult, bytes | None]:
         after = change.changed(orjson.loads(base), is_insert=True) or base
         shown = self._shown(answer, None, after)
         return self._write(id_key, after, None), shown
 
     def _delete(
-        self, collection: Collection | None, id_key: bytes, old: bytes | None, number: int, answer: Answer
+        self, collection: Collection | None, id_key: bytes, old: bytes | None, number: int, answer: ReturnDocument
     ) -> tuple[StepResult, bytes | None]:
         if collection is None or old is None:
             return NOT_FOUND, None
@@ -228,15 +230,15 @@ class Run:
             self._parsed = encoded, Change(encoded, bytes_max=self._bytes_max, now_ms=staged.time_ms, level=level)
         return self._parsed[1]
 
-    def _shown(self, answer: Answer, old: bytes | None, after: bytes) -> bytes | None:
+    def _shown(self, answer: ReturnDocument, old: bytes | None, after: bytes) -> bytes | None:
         """Return the document for the answer. This is decided before anything is written.
 
         Raises:
             TooLarge: the document is too large to be remembered.
         """
-        if answer == Answer.NONE:
+        if answer == ReturnDocument.NONE:
             return None
-        shown = after if answer == Answer.AFTER else b"null" if old is None else _body(old)
+        shown = after if answer == ReturnDocument.AFTER else b"null" if old is None else _body(old)
         limit = self._answered_bytes_max
         if limit is not None and len(shown) > limit:
             raise TooLarge("the document in an answer under an idempotency key", limit=limit)
@@ -287,7 +289,7 @@ def modify(target: DatabaseSlice, command: Command) -> Outcome:
         bytes_max=fields.bytes_max,
         answered_bytes_max=None if fields.request is None or fields.level >= 2 else ANSWERED_BYTES_MAX,
     )
-    result, shown = run.do(fields.step, Answer(fields.answer))
+    result, shown = run.do(fields.step, ReturnDocument(fields.answer))
     if result.code != OK:
         outcome = Outcome(result.code, data=result.reason, time_ms=time_ms)
         if fields.level >= 2 and fields.aim == Aim.FOUND and _makes(fields.step) and run.holder is not None:

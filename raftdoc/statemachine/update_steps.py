@@ -105,7 +105,7 @@ class Mode(IntEnum):
         return code == "ok" or (self == Mode.ORDERED_PAST_MISSING and code == MISSING)
 
 
-class Answer(IntEnum):
+class ReturnDocument(IntEnum):
     """The document that a MODIFY answers with."""
 
     NONE = 0

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftdoc.query.rules.rules import Rules
+from raftdoc.query.validation.rules import CollectionRules
 from raftdoc.statemachine.effort import BYTES_PER_US, JUDGEMENT, RULE_STEP
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.refusal import Refused
@@ -15,12 +15,12 @@ TEXT_MAX: Final = 200
 HAS_SCHEMA: Final = b'"schema":'
 
 
-def rules_of(options: bytes) -> Rules | None:
+def rules_of(options: bytes) -> CollectionRules | None:
     """Return the rules in the options of a collection. None: it has no rules."""
-    return Rules(options) if HAS_SCHEMA in options else None
+    return CollectionRules(options) if HAS_SCHEMA in options else None
 
 
-def check_document(staged: Staged, rules: Rules, document: bytes) -> None:
+def check_document(staged: Staged, rules: CollectionRules, document: bytes) -> None:
     """Check a document before it is stored. Note a violation that does not prevent that.
 
     Raises:

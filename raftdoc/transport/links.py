@@ -12,7 +12,7 @@ from typing import Protocol, cast
 
 from raftdoc.limits import FRAME_BYTES_MAX
 from raftdoc.tls.progress import end_with_reset, progress_of
-from raftdoc.transport.door import TLS_HANDSHAKE
+from raftdoc.transport.acceptor import TLS_HANDSHAKE
 from raftdoc.transport.encryption import certified_names
 from raftdoc.transport.handshake import (
     MALFORMED,

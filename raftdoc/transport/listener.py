@@ -13,7 +13,7 @@ from typing import Protocol
 from raftdoc.ids import NodeId
 from raftdoc.telemetry.log import RepeatGate
 from raftdoc.tls.failures import explain
-from raftdoc.transport.door import Door, speaks_tls
+from raftdoc.transport.acceptor import Acceptor, speaks_tls
 from raftdoc.transport.encryption import PeerTls
 from raftdoc.transport.handshake import NONCE_BYTES, TLS_FAILED, TOO_MANY, DialledHandshake, Local
 from raftdoc.transport.links import InboundLink
@@ -57,7 +57,7 @@ class Listener:
         self._metrics = metrics
         self._owner = owner
         self._receiver = receiver
-        self._door = Door(self._adopt, arriving_max=settings.handshakes_max)
+        self._door = Acceptor(self._adopt, arriving_max=settings.handshakes_max)
         self._links: dict[InboundLink, None] = {}
         """All connections."""
         self._strangers: dict[InboundLink, None] = {}

@@ -15,7 +15,7 @@ from raftdoc.ids import BootId, NodeId
 from raftdoc.transport.handshake import DUPLICATE_NODE, predecessor_of, successor_of
 from raftdoc.transport.transport import Peer, Refusal
 
-EARLIER_LIVES_MAX = 8
+EARLIER_EPOCHS_MAX = 8
 
 
 class Roster:
@@ -53,4 +53,4 @@ class Roster:
         present = self._present.get(peer.node)
         self._present[peer.node] = peer
         if present is not None and present.boot_id != peer.boot_id:
-            self._earlier.setdefault(peer.node, deque(maxlen=EARLIER_LIVES_MAX)).append(present.boot_id)
+            self._earlier.setdefault(peer.node, deque(maxlen=EARLIER_EPOCHS_MAX)).append(present.boot_id)

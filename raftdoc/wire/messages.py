@@ -216,7 +216,7 @@ class GroupAnswer(NamedTuple):
 
 
 class DatabaseCall(NamedTuple):
-    """Ask a node that has a replica of the group for a database operation. `raftdoc.database.calls` encodes it."""
+    """Ask a node that has a replica of the group for a database operation. `raftdoc.routing.rpc` encodes it."""
 
     request_id: int
     operation: bytes

@@ -20,7 +20,7 @@ from tests.api.wire import Answer, Wire
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "database"))
 
-from world import World
+from tests.database.world import World
 
 PASSWORD = "correct horse"
 

@@ -11,13 +11,13 @@ from typing import Any
 import pytest
 import pytest_asyncio
 from aiohttp import encode_basic_auth
-from world import World
 
 from raftdoc.api.server import HttpServer, HttpSettings
-from raftdoc.database.access import audit
+from raftdoc.auth import audit
 from raftdoc.errors import DiskFull
 from raftdoc.telemetry.metrics import Registry
 from tests.api.wire import Answer, Wire
+from tests.database.world import World
 
 from .conftest import PASSWORD
 
@@ -290,7 +290,7 @@ async def test_a_refused_certificate_is_a_failed_login(
 ) -> None:
     await call("PUT", "/v1/users/ada", {"password": PASSWORD, "roles": ["root"]})
     assert (await call("GET", "/v1/dbs")).status == 401
-    (connection,) = server._entrance.connections
+    (connection,) = server._listener.connections
     connection.certificate_name = "eve"
     assert (await call("GET", "/v1/dbs")).status == 401
     await server.close(drain_s=1)

@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 from aiohttp import web
-from world import World
 
 from raftdoc.api.server import HttpServer
 from tests.chromium import CHROMIUM, QUIET
+from tests.database.world import World
 
 from .conftest import Ask
 

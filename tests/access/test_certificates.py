@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from world import World
-
 from raftdoc.api.server import HttpServer, HttpSettings
 from raftdoc.telemetry.metrics import Registry
-from raftdoc.transport.entrance import ClientTls
+from raftdoc.transport.client_listener import ClientTls
 from tests.api.wire import Wire
 from tests.certificates import Certificates
+from tests.database.world import World
 
 from .conftest import Ask
 

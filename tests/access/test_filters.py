@@ -16,7 +16,7 @@ from raftdoc.access.rights import Rights
 from raftdoc.api.server import HttpServer
 from raftdoc.database.outputs.outputs import Outputs
 from raftdoc.query.reads import by_index
-from raftdoc.query.reads.asked import KINDS
+from raftdoc.query.reads.prepared import KINDS
 from tests.api.wire import Wire, request_bytes
 
 from .conftest import PASSWORD, Ask

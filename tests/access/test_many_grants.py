@@ -11,7 +11,7 @@ from raftdoc.access.caller import Caller
 from raftdoc.access.grants import Grant, Verb
 from raftdoc.access.rights import Rights
 from raftdoc.access.staging import EVERYTHING, Staged
-from raftdoc.database.access.gate import Credential
+from raftdoc.auth.authenticator import Credential
 
 from .conftest import Ask, World
 

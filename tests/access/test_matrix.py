@@ -7,12 +7,12 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 import pytest_asyncio
-from world import World
 
 from raftdoc.access.grants import Verb
 from raftdoc.api.operations.operation import EVENTS, Audience, Body, Operation
 from raftdoc.api.operations.table import OPERATIONS
-from raftdoc.database.access.gate import Credential
+from raftdoc.auth.authenticator import Credential
+from tests.database.world import World
 
 from .conftest import PASSWORD, Ask
 

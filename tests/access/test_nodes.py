@@ -6,16 +6,16 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 import pytest
-from world import World
 
 from raftdoc.api.server import HttpServer
-from raftdoc.database.members import status
-from raftdoc.database.router import Router
+from raftdoc.cluster.members import status
 from raftdoc.errors import RaftdocError
 from raftdoc.ids import CATALOG_GROUP, NodeId
 from raftdoc.node.replica import Replica
 from raftdoc.raft.election import Election
+from raftdoc.routing.router import Router
 from tests.api.wire import Wire, request_bytes
+from tests.database.world import World
 
 from .conftest import PASSWORD, Ask
 

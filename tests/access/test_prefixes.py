@@ -5,19 +5,19 @@ from __future__ import annotations
 from itertools import product
 
 import pytest
-from world import World
 
 from raftdoc.api.server import HttpServer, HttpSettings
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import InvalidUse
 from raftdoc.client.nodes import parse_node, parse_nodes
 from raftdoc.client.options import ClientOptions
-from raftdoc.client.workload import Requests, Target
 from raftdoc.errors import InvalidSettings
 from raftdoc.server.config import Layer, parse_settings
 from raftdoc.server.runtime import _http_settings
 from raftdoc.telemetry.metrics import Registry
+from raftdoc.tools.bench.workload import Requests, Target
 from tests.api.wire import Wire
+from tests.database.world import World
 
 
 def advertising(url: str) -> HttpSettings:

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 from aiohttp import encode_basic_auth
-from world import World
 
 from raftdoc.access.passwords import SALT_BYTES, derive_keys
-from raftdoc.database.access.accounts import Accounts, UserChange
-from raftdoc.database.requests import Request
+from raftdoc.auth.accounts import Accounts, UserChange
+from raftdoc.routing.requests import Request
+from tests.database.world import World
 
 from .conftest import PASSWORD, Ask
 

@@ -14,15 +14,15 @@ import pytest
 from raftdoc.access.passwords import KEY_BYTES, SALT_BYTES_MAX, PasswordKeys, shown_keys
 from raftdoc.access.roles import ROLES_MAX
 from raftdoc.api.server import HttpServer
-from raftdoc.backup.access import store_access
-from raftdoc.backup.schedule import DAY_MS
-from raftdoc.backup.target import Folder
-from raftdoc.cli.backup_users import restore_users
+from raftdoc.cli.backup.restore_users import restore_users
 from raftdoc.cli.connection import add_connection
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import AccessDenied, OutcomeUnknown, Refused, error_of_problem
+from raftdoc.database.backups.options import DAY_MS
 from raftdoc.document import encode_json
 from raftdoc.limits import GRANTS_BYTES_MAX, OPTIONS_BYTES_MAX
+from raftdoc.tools.backup.access import store_access
+from raftdoc.tools.backup.target import Folder
 from tests.client.scripted import Received, ScriptedServer, answer, running
 
 from .conftest import PASSWORD, Ask
@@ -138,7 +138,7 @@ async def test_many_users_are_set_in_waves_and_a_lost_answer_lets_its_wave_end(
         ended.append(record["name"])
         return True
 
-    monkeypatch.setattr("raftdoc.cli.backup_users._put", put)
+    monkeypatch.setattr("raftdoc.cli.backup.restore_users._put", put)
     users = [{"name": f"u{number}"} for number in range(500)]
     store_access(Folder(tmp_path), {"roles": [], "users": users, "tokens": [], "schedules": []}, 5)
     with pytest.raises(OutcomeUnknown) if lost else nullcontext():

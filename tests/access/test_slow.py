@@ -5,7 +5,8 @@ from __future__ import annotations
 import logging
 
 import pytest
-from world import World
+
+from tests.database.world import World
 
 from .conftest import PASSWORD, Ask
 

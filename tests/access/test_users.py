@@ -6,19 +6,19 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 from aiohttp import encode_basic_auth
-from world import World
 
 from raftdoc.access.caller import Caller
 from raftdoc.access.passwords import PasswordKeys
 from raftdoc.api.server import HttpServer
-from raftdoc.cli.stopped_node import describe_entry
-from raftdoc.database.access.gate import Credential
+from raftdoc.auth.authenticator import Credential
 from raftdoc.database.files.layout import CHUNK_BYTES
 from raftdoc.errors import LoginRequired
 from raftdoc.ids import ClusterId, Index, Term
 from raftdoc.raft.messages import Entry, EntryKind
 from raftdoc.statemachine import commands
+from raftdoc.tools.recovery.stopped_node import describe_entry
 from tests.api.wire import Wire
+from tests.database.world import World
 
 from .conftest import PASSWORD, Ask
 

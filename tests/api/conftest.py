@@ -15,7 +15,7 @@ import uvloop
 from raftdoc.api.server import HttpServer
 from raftdoc.api.settings import HttpSettings
 from raftdoc.telemetry.metrics import Registry
-from raftdoc.transport.entrance import ClientTls
+from raftdoc.transport.client_listener import ClientTls
 from tests.certificates import Certificates
 
 from .contract import Contract

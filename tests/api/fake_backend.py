@@ -14,26 +14,11 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any
 
-from raftdoc.database.cursors import CursorKey, cursor_key
 from raftdoc.database.files.files import Files
 from raftdoc.database.indexes.indexes import IndexStatus
 from raftdoc.database.outputs.outputs import Outputs
-from raftdoc.database.request_fates import Fate, fate_of_bulk, fate_of_one
-from raftdoc.database.requests import (
-    ClusterStatus,
-    DatabaseInfo,
-    GroupStatus,
-    JoiningNode,
-    MembershipInfo,
-    MemberStatus,
-    OperationInfo,
-    RebalancingInfo,
-    RebalancingStep,
-    ReplicaStatus,
-    Request,
-    UpgradeInfo,
-    UpgradeStatus,
-)
+from raftdoc.database.reads.cursors import CursorKey, cursor_key
+from raftdoc.database.request_status import RequestStatus, status_of_bulk, status_of_one
 from raftdoc.document import DocumentId, id_key
 from raftdoc.document.json_writer import encode_json
 from raftdoc.errors import (
@@ -55,8 +40,23 @@ from raftdoc.limits import CHANGES_KEEP_MS
 from raftdoc.query.context import Context
 from raftdoc.query.indexes.definition import IndexDefinition, parse_index_definition
 from raftdoc.query.reads.answers import Work
-from raftdoc.query.rules.rules import check_options, merged_options
 from raftdoc.query.spill import MemorySpillStore, Spill
+from raftdoc.query.validation.rules import check_options, merged_options
+from raftdoc.routing.requests import (
+    ClusterStatus,
+    DatabaseInfo,
+    GroupStatus,
+    JoiningNode,
+    MembershipInfo,
+    MemberStatus,
+    OperationInfo,
+    RebalancingInfo,
+    RebalancingStep,
+    ReplicaStatus,
+    Request,
+    UpgradeInfo,
+    UpgradeStatus,
+)
 from raftdoc.sharding import NodeState
 from raftdoc.statemachine.access_records import UserRecord
 from raftdoc.statemachine.index_records import IndexInfo
@@ -449,13 +449,13 @@ class FakeBackend:
 
         return await self._write(request, database, apply)
 
-    async def request_outcome(self, request: Request, database: str | None, key: str) -> Fate:
+    async def request_outcome(self, request: Request, database: str | None, key: str) -> RequestStatus:
         self._read(request, database)
         if (database, key) not in self.records:
             raise NotFound("request", key)
         record = self.records[database, key][0]
-        fate = fate_of_one(record) if record.whole is None else fate_of_bulk(record, [])
-        return fate._replace(fingerprint=record.fingerprint)
+        request_status = status_of_one(record) if record.whole is None else status_of_bulk(record, [])
+        return request_status._replace(fingerprint=record.fingerprint)
 
     transaction_outcome = request_outcome
 

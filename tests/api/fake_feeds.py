@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import asyncio
 
-from raftdoc.database.feeds.batches import Batch, Event, Told
-from raftdoc.database.feeds.feeds import Since
-from raftdoc.database.feeds.scope import Scope, Subject
-from raftdoc.database.feeds.token import Reached, decode_token
-from raftdoc.database.requests import Request
+from raftdoc.database.changes.batches import Batch, Event, FeedBatch
+from raftdoc.database.changes.feeds import Since
+from raftdoc.database.changes.scope import Scope, Subject
+from raftdoc.database.changes.token import Reached, decode_token
 from raftdoc.errors import RaftdocError
 from raftdoc.ids import GroupId
+from raftdoc.routing.requests import Request
 
 
 class FakeFeeds:
     def __init__(self) -> None:
-        self.life = b"life"
+        self.epoch = b"life"
         self.events: list[Event] = []
         self.missing: tuple[GroupId, ...] = ()
         self.failure: RaftdocError | None = None
@@ -37,13 +37,13 @@ class FakeFeeds:
     def end(self) -> None:
         self._wake()
 
-    async def follow(self, request: Request, database: str, scope: Scope, since: Since, *, wait_ms: int) -> Told:
+    async def follow(self, request: Request, database: str, scope: Scope, since: Since, *, wait_ms: int) -> FeedBatch:
         self.asked.append((database, scope.subject, since))
         if self.refusal is not None:
             raise self.refusal
         position = len(self.events) if since == "now" else 0
         if isinstance(since, bytes):
-            position = decode_token(since, self.life, scope.name).position
+            position = decode_token(since, self.epoch, scope.name).position
         if wait_ms and position == len(self.events) and self.failure is None:
             try:
                 async with asyncio.timeout(wait_ms / 1000):
@@ -52,7 +52,9 @@ class FakeFeeds:
                 pass
         if self.failure is not None and wait_ms:
             raise self.failure
-        return Told(self.life, Batch(tuple(self.events[position:]), Reached(len(self.events))), missing=self.missing)
+        return FeedBatch(
+            self.epoch, Batch(tuple(self.events[position:]), Reached(len(self.events))), missing=self.missing
+        )
 
     def _wake(self) -> None:
         self._news.set()

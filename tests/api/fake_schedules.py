@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftdoc.database.requests import Request
 from raftdoc.document import encode_json
 from raftdoc.errors import NotFound
+from raftdoc.routing.requests import Request
 from raftdoc.statemachine.backup_schedules import BackupSchedule, settings_after
 
 

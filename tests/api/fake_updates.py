@@ -7,10 +7,8 @@ from dataclasses import dataclass
 
 import orjson
 
-from raftdoc.database.outcomes import error_of
-from raftdoc.database.requests import Request
-from raftdoc.database.transactions.asked import TransactionCheck, TransactionWrite
-from raftdoc.database.updates.plan import Found, Plan, Wanted
+from raftdoc.database.transactions.spec import TransactionCheck, TransactionWrite
+from raftdoc.database.updates.plan import Found, Plan, UpdateSpec
 from raftdoc.database.updates.task import Changed
 from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult
 from raftdoc.document import DocumentId, JsonValue, id_key
@@ -25,15 +23,17 @@ from raftdoc.errors import (
 )
 from raftdoc.ids import Index
 from raftdoc.query.filters.filter import parse_filter
+from raftdoc.routing.outcomes import error_of
+from raftdoc.routing.requests import Request
 from raftdoc.statemachine.checks import Check, CheckKind
 from raftdoc.statemachine.outcome import Outcome, StoredDocument
 from raftdoc.statemachine.update_changes import Change
 from raftdoc.statemachine.update_steps import (
-    Answer,
     ChangeKind,
     EncodedChange,
     Flag,
     Mode,
+    ReturnDocument,
     Step,
     StepKind,
     StepResult,
@@ -107,7 +107,7 @@ class Documents:
             return StepResult("ok", 0, old.revision)
         return StepResult("ok", Flag.CREATED if old is None else Flag.MODIFIED, self.store(key, body))
 
-    def change(self, wanted: Wanted) -> Changed:
+    def change(self, wanted: UpdateSpec) -> Changed:
         plan, changed = Plan(wanted, TIME_MS), Changed(time_ms=TIME_MS)
         found = [Found(key, stored.revision, orjson.loads(stored.body)) for key, stored in sorted(self.stored.items())]
         found = [each for each in found if plan.matches(each.document)]
@@ -120,13 +120,13 @@ class Documents:
             changed.modified += bool(result.flags & Flag.MODIFIED)
             changed.revision = result.revision
             after = self.stored[each.key].body if each.key in self.stored else b"null"
-            changed.document = plan.shown(before if wanted.answer == Answer.BEFORE else after)
+            changed.document = plan.shown(before if wanted.answer == ReturnDocument.BEFORE else after)
         if not found and wanted.named is not None:
             raise NotFound("document", str(wanted.named))
         if not found and wanted.upsert:
             step, changed.upserted_id = plan.upsert_step()
             changed.revision = self.do(step, plan.changes(), wanted.bytes_max).revision
-            changed.document = self.stored[step[1]].body if wanted.answer == Answer.AFTER else None
+            changed.document = self.stored[step[1]].body if wanted.answer == ReturnDocument.AFTER else None
         return changed
 
 
@@ -156,7 +156,7 @@ class FakeUpdates:
 
         return self._write(request, database, apply)
 
-    async def change_documents(self, request: Request, database: str, collection: str, wanted: Wanted) -> Changed:
+    async def change_documents(self, request: Request, database: str, collection: str, wanted: UpdateSpec) -> Changed:
         Plan(wanted, 0)
 
         def apply(index: Index) -> Outcome:

@@ -8,21 +8,21 @@ from collections.abc import Iterator
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.reader import IndexEntry
-from raftdoc.query.rules.rules import Rules
+from raftdoc.query.validation.rules import CollectionRules
 
 
 class ListReader:
     """See `raftdoc.query.reader.DocumentReader`."""
 
     indexes: tuple[IndexDefinition, ...] = ()
-    sight: Filter | None = None
-    life = 0
+    row_filter: Filter | None = None
+    epoch = 0
 
-    def __init__(self, bodies: dict[bytes, bytes], rules: Rules | None = None) -> None:
+    def __init__(self, bodies: dict[bytes, bytes], rules: CollectionRules | None = None) -> None:
         self._bodies = bodies
         self._keys = sorted(bodies)
         self.rules = rules
-        self.sight = None
+        self.row_filter = None
 
     @property
     def document_count(self) -> int:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from raftdoc.database.requests import Request
+from raftdoc.routing.requests import Request
 
 from .fake_backend import FakeBackend
 from .wire import TIMEOUT_S, Wire

@@ -9,7 +9,7 @@ import orjson
 import pytest
 
 from raftdoc.api.settings import HttpSettings
-from raftdoc.backup.schedule import Schedule
+from raftdoc.database.backups.options import Schedule
 from raftdoc.document import encode_json
 from raftdoc.levels import LEVEL_MAX
 

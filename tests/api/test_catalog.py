@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from raftdoc.database.requests import PartInfo
 from raftdoc.ids import GroupId
 from raftdoc.levels import LEVEL_MAX
+from raftdoc.routing.requests import ShardInfo
 from raftdoc.sharding import Load
 
 from .conftest import JSON, Api
@@ -170,7 +170,7 @@ async def test_a_name_may_have_letters_digits_and_three_signs(api: Api, name: st
 async def test_a_database_with_parts_shows_where_they_are(shop: Api, backend: FakeBackend) -> None:
     found = backend.written["shop"]
     load = Load(90, applying=41_300, serving=200_000)
-    parts = (PartInfo(GroupId(2), (NODE,), NODE, 3, 90, load), PartInfo(GroupId(3), (NODE,), None))
+    parts = (ShardInfo(GroupId(2), (NODE,), NODE, 3, 90, load), ShardInfo(GroupId(3), (NODE,), None))
     found.info = found.info._replace(parts=parts)
     shown = (await shop("GET", SHOP)).json()["parts"]
     place = {"group": 2, "replicas": [NODE], "leader": NODE}

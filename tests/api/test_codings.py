@@ -14,8 +14,8 @@ from raftdoc.api.protocol.exchange import NDJSON as NDJSON_FIELD
 from raftdoc.api.protocol.exchange import Streamed
 from raftdoc.api.protocol.packing import packed
 from raftdoc.api.protocol.request_fields import AcceptedCoding
+from raftdoc.http.codings import CODINGS, PART_SLICES, SLICE_BYTES, Unpacker, pack
 from raftdoc.levels import LEVEL_MAX, LEVEL_MIN
-from raftdoc.wire.codings import CODINGS, PART_SLICES, SLICE_BYTES, Unpacker, pack
 
 from .conftest import SMALL, Api
 from .fake_backend import FakeBackend

@@ -11,7 +11,7 @@ import uvloop
 
 from raftdoc.api.connection import WRITE_BUFFER_BYTES_MAX, Connection
 from raftdoc.api.server import HttpServer, HttpSettings
-from raftdoc.database.requests import Request
+from raftdoc.routing.requests import Request
 from raftdoc.statemachine.outcome import StoredDocument
 from raftdoc.telemetry.metrics import Registry
 
@@ -229,7 +229,7 @@ async def test_a_client_that_slowly_takes_a_large_answer_is_not_idle(
     await wire.send(request_bytes("GET", DOCS))
     for _ in range(4):
         await wire.exactly(5_000_000)
-        for connection in list(server._entrance.connections):
+        for connection in list(server._listener.connections):
             connection.check_idle(3)
     assert await wire.exactly(40_000_000) == b"x" * 40_000_000
 

@@ -16,10 +16,10 @@ import pytest
 from raftdoc.api.connection import LONG_PIECE_BYTES
 from raftdoc.api.resources.feeds import PIECE_BYTES
 from raftdoc.api.server import HttpServer
-from raftdoc.database.feeds.batches import Event, Told
-from raftdoc.database.feeds.feeds import SILENT_MS_MAX
-from raftdoc.database.feeds.scope import Subject
-from raftdoc.database.feeds.token import Reached
+from raftdoc.database.changes.batches import Event, FeedBatch
+from raftdoc.database.changes.feeds import SILENT_MS_MAX
+from raftdoc.database.changes.scope import Subject
+from raftdoc.database.changes.token import Reached
 from raftdoc.errors import Compacted, NoLeader, RaftdocError
 from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_MS
@@ -124,7 +124,7 @@ async def test_a_poll_from_now_misses_nothing_if_another_replica_takes_its_wait_
 ) -> None:
     follow = backend.follow
 
-    async def taken_over(*arguments: Any, wait_ms: int) -> Told:
+    async def taken_over(*arguments: Any, wait_ms: int) -> FeedBatch:
         if wait_ms:
             backend.feeds.tell("insert", "a", b"{}")
         return await follow(*arguments, wait_ms=0)
@@ -138,7 +138,7 @@ async def test_a_long_poll_does_not_spend_all_its_time_on_one_replica(
 ) -> None:
     follow, waits_ms = backend.follow, []
 
-    async def silent(*arguments: Any, wait_ms: int) -> Told:
+    async def silent(*arguments: Any, wait_ms: int) -> FeedBatch:
         waits_ms.append(wait_ms)
         backend.ahead_ns += wait_ms * NS_PER_MS
         return await follow(*arguments, wait_ms=0)
@@ -153,7 +153,7 @@ async def test_a_server_that_stops_answers_a_poll_that_waits_on_another_node(
 ) -> None:
     follow, waits = backend.follow, asyncio.Event()
 
-    async def elsewhere(*arguments: Any, wait_ms: int) -> Told:
+    async def elsewhere(*arguments: Any, wait_ms: int) -> FeedBatch:
         if wait_ms:
             waits.set()
             await asyncio.Event().wait()
@@ -217,7 +217,7 @@ async def test_a_token_is_of_the_life_that_is_told_though_an_earlier_one_told_th
 ) -> None:
     """Of an empty database, `ready` is all there is, and it stands where it stood before."""
     backend.feeds.events = [Event("ready", Reached(1))]
-    for backend.feeds.life in (b"first", b"second"):
+    for backend.feeds.epoch in (b"first", b"second"):
         (ready,) = (await shop("GET", CHANGES + "?snapshot=true", Accept=JSON)).json()["changes"]
         again = await shop("GET", f"{CHANGES}?since={ready['token']}", Accept=JSON, Raftdoc_Timeout="20ms")
         assert again.status == 200
@@ -345,7 +345,7 @@ async def test_tokens_of_other_databases_and_lives_and_changed_ones_are_refused(
     for target in (f"/v1/dbs/other/changes?since={token}", f"{CHANGES}?since={token[:-4]}AAAA"):
         answer = await shop("GET", target, Accept=JSON)
         assert (answer.status, answer.code) == (400, "invalid_cursor")
-    backend.feeds.life = b"next life"
+    backend.feeds.epoch = b"next life"
     answer = await shop("GET", f"{CHANGES}?since={token}", Accept=JSON)
     assert (answer.status, answer.code) == (410, "database_replaced")
 
@@ -355,7 +355,7 @@ async def test_other_requests_run_between_the_batches_of_a_feed_that_catches_up(
 ) -> None:
     follow, events = backend.feeds.follow, list[str]()
 
-    async def with_backlog(*arguments: Any, **options: Any) -> Told:
+    async def with_backlog(*arguments: Any, **options: Any) -> FeedBatch:
         if events.count("batch") < 3:
             events.append("batch")
             asyncio.get_running_loop().call_soon(events.append, "other")

@@ -15,11 +15,11 @@ import pytest_asyncio
 
 from raftdoc.api import forwarding_http
 from raftdoc.api.server import HttpServer
-from raftdoc.database.requests import DatabaseInfo
 from raftdoc.errors import NotHosted, OutcomeKind
 from raftdoc.ids import GroupId, NodeId
+from raftdoc.routing.requests import DatabaseInfo
 from raftdoc.telemetry.metrics import Registry
-from raftdoc.transport.entrance import ClientTls
+from raftdoc.transport.client_listener import ClientTls
 from tests.certificates import Certificates
 
 from .conftest import SMALL, Api

@@ -57,7 +57,7 @@ async def test_mutated_requests_never_break_the_server(
     shop: Api, server: HttpServer, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # A busy machine can hold this process up. A client that has closed its side would then get a 503.
-    monkeypatch.setattr(server.standstills, "may_have_waited", lambda came_ns: False)
+    monkeypatch.setattr(server.pause_detector, "may_have_waited", lambda came_ns: False)
     for data in mutants(seed):
         wire = await Wire.open(server.port)
         await wire.send(data)

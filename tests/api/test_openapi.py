@@ -11,7 +11,7 @@ from openapi_core import OpenAPI
 from raftdoc.api.openapi.description import QUERY_PARAMETERS, REQUEST_HEADERS, RESPONSE_HEADERS, describe_api
 from raftdoc.api.openapi.schemas import PARAMETERS, SCHEMAS
 from raftdoc.api.operations.table import OPERATIONS, Body
-from raftdoc.api.protocol.guests import ALLOWED_HEADERS, SHOWN_HEADERS
+from raftdoc.api.protocol.origin_checks import ALLOWED_HEADERS, SHOWN_HEADERS
 
 from .conftest import Api
 

@@ -10,7 +10,7 @@ from raftdoc.api.connection import Connection
 from raftdoc.api.server import HttpServer
 from raftdoc.errors import RaftdocError
 from raftdoc.telemetry.metrics import Registry
-from raftdoc.transport.entrance import ClientTls
+from raftdoc.transport.client_listener import ClientTls
 from tests.certificates import Certificates
 
 from .conftest import SMALL

@@ -11,8 +11,8 @@ from .source_tree import PURE_PACKAGES, Source, calls, everything, imports, prod
 
 EDGES = [
     "raftdoc/api/dispatcher.py",
-    "raftdoc/database/calls/answerer.py",
-    "raftdoc/database/chores.py",
+    "raftdoc/routing/rpc/server.py",
+    "raftdoc/node/background_tasks.py",
     "raftdoc/node/node.py",
 ]
 """A request, a call of a peer, an attempt at background work, the turn."""

@@ -7,7 +7,7 @@ import math
 from dataclasses import replace
 
 from raftdoc.cli.bench import _as_json, describe
-from raftdoc.client.load_plan import LoadReport, NodeReport, ScanReport
+from raftdoc.tools.bench.plan import LoadReport, NodeReport, ScanReport
 
 REPORT = LoadReport(
     workload="put",

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from raftdoc.cli.main import main
-from raftdoc.client import load, neighbours
 from raftdoc.client.blocking import Client
-from raftdoc.client.control import Answer, Control, NodeUnreachable
-from raftdoc.client.load_plan import LoadPlan
+from raftdoc.client.control import Control, ControlResponse, NodeUnreachable
+from raftdoc.tools.bench import load, neighbours
+from raftdoc.tools.bench.plan import LoadPlan
 
 NODES = ("n1", "n2", "n3")
 DEADLINE_S = 10
@@ -28,7 +28,7 @@ class Network:
         self.asked: list[str] = []
         self.diagnosed: list[str] = []
 
-    def call(self, method: str, url: str, body: bytes | None, **options: Any) -> Answer:
+    def call(self, method: str, url: str, body: bytes | None, **options: Any) -> ControlResponse:
         node = url.removeprefix("http://")[:2]
         self.asked.append(node)
         side = next((side for side in self.sides if node in side), None)
@@ -40,13 +40,13 @@ class Network:
             if status == 504 and options["timeout_s"] <= DEADLINE_S:
                 raise NodeUnreachable(url, "timed out")
             problem = json.dumps({"code": code, "detail": code, "outcome": "not_applied"}).encode()
-            return Answer(status, headers | {"content-type": "application/problem+json"}, problem)
+            return ControlResponse(status, headers | {"content-type": "application/problem+json"}, problem)
         if url.endswith("/v1/cluster"):
-            return Answer(200, headers, json.dumps(view_from(side)).encode())
+            return ControlResponse(200, headers, json.dumps(view_from(side)).encode())
         self.diagnosed.append(node)
         lists = dict.fromkeys(("findings", "nodes", "requests", "indexes"), ())
         told = {"status": "ok", "slow_ms": 1, "unreachable": [each for each in NODES if each not in side]}
-        return Answer(200, headers, json.dumps(told | lists).encode())
+        return ControlResponse(200, headers, json.dumps(told | lists).encode())
 
 
 def view_from(side: tuple[str, ...]) -> dict[str, Any]:

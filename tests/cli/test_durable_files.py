@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from raftdoc.backup.places import open_place
 from raftdoc.cli.access.logins import Login, replace_login
-from raftdoc.cli.dev_place import SECRET, _identity
 from raftdoc.tls.store import Store
+from raftdoc.tools.backup.destinations import open_destination
+from raftdoc.tools.dev.directory import SECRET, _identity
 
 MAKERS: dict[str, Callable[[Path], object]] = {
-    "a backup": lambda top: open_place(str(top / "a/b"), is_new=True).write("shop/first/manifest.json", b"x"),
+    "a backup": lambda top: open_destination(str(top / "a/b"), is_new=True).write("shop/first/manifest.json", b"x"),
     "a CA": lambda top: Store(top / "a/b").make_ca("ca", now_s=1e9, days=1),
     "a login": lambda top: replace_login(top / "a/b/credentials", [], Login("http://n1", "token")),
     "the identity of dev": lambda top: _identity(top, 1),
@@ -40,7 +40,7 @@ def test_a_full_disk_leaves_dev_no_identity_that_it_cannot_read(tmp_path: Path) 
     # The limit is for the whole process, which also writes the output of the tests.
     script = f"""
 import pathlib, resource
-from raftdoc.cli.dev_place import _identity
+from raftdoc.tools.dev.directory import _identity
 resource.setrlimit(resource.RLIMIT_FSIZE, (8, 8))
 _identity(pathlib.Path({str(tmp_path)!r}), 1)
 """
@@ -62,9 +62,9 @@ def test_a_write_without_room_names_its_file(tmp_path: Path, call: str, name: st
     Store(tmp_path).make_ca("ca", now_s=1e9, days=1)
     script = f"""
 import pathlib, resource
-from raftdoc.backup.sealed import make_key
+from raftdoc.tools.backup.encryption import make_key
 from raftdoc.cli.access.logins import Login, replace_login
-from raftdoc.cli.recovery_reports import write_report
+from raftdoc.tools.recovery.reports import write_report
 from raftdoc.tls.store import Store
 top = pathlib.Path({str(tmp_path)!r})
 resource.setrlimit(resource.RLIMIT_FSIZE, (8, 8))

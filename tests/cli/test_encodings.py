@@ -15,11 +15,11 @@ import pytest
 from raftdoc.cli.access.passwords import read_line
 from raftdoc.cli.commands import CannotRun, tell
 from raftdoc.cli.export_documents import _fault
-from raftdoc.cli.files.outputs import beside
 from raftdoc.cli.main import _run, main
-from raftdoc.cli.shell_session import _id
-from raftdoc.cli.shell_words import Word
 from raftdoc.cli.watch import as_json
+from raftdoc.tools.shell.session import _id
+from raftdoc.tools.shell.words import Word
+from raftdoc.tools.transfer.files.outputs import beside
 from tests.cli.test_watch import PAID
 
 TEXT = "é€\U0001f600"

@@ -7,12 +7,12 @@ from collections.abc import AsyncIterator
 from contextlib import aclosing
 from typing import Any, cast
 
-from raftdoc.cli.backup_taking import Taking
-from raftdoc.cli.files.notes import Notes
-from raftdoc.cli.import_runs import Policy
-from raftdoc.cli.import_sending import BATCH_BYTES, BATCHES_IN_FLIGHT, Import, Tally
 from raftdoc.client.call import Answer
 from raftdoc.client.client import AsyncClient
+from raftdoc.tools.backup.take import Taking
+from raftdoc.tools.transfer.files.notes import Notes
+from raftdoc.tools.transfer.import_runs import Policy
+from raftdoc.tools.transfer.import_sending import BATCH_BYTES, BATCHES_IN_FLIGHT, Import, Tally
 from tests.client.virtual import Cluster
 
 BYTES_PER_S = 250_000

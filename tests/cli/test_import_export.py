@@ -14,13 +14,13 @@ from urllib.request import Request, urlopen
 
 import pytest
 
-from raftdoc.cli.export_folder import Selection, export_folder
 from raftdoc.cli.main import main
-from raftdoc.cli.progress import Progress
 from raftdoc.client.blocking import Client, Collection
 from raftdoc.client.options import CallOptions, ClientOptions
 from raftdoc.limits import DOCUMENT_BYTES_MAX
 from raftdoc.testing import LocalCluster
+from raftdoc.tools.progress import Progress
+from raftdoc.tools.transfer.export_folder import Selection, export_folder
 from tests.cli.dev_process import READY_TIMEOUT_S, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.one_node]
@@ -558,7 +558,7 @@ def test_a_folder_of_parquet_does_not_mix_databases_that_swap_their_names(
             urlopen(Request(f"{url}/v1/dbs/{old}/rename", body, {"Content-Type": "application/json"})).close()
         yield {"$type": "string"}
 
-    monkeypatch.setattr("raftdoc.cli.export_folder._ranges", ranges)
+    monkeypatch.setattr("raftdoc.tools.transfer.export_folder._ranges", ranges)
     code = main(["export", "--url", url, "live", "rows", f"{tmp_path}/a/"])
     for name in ("live", "old"):
         client.drop_database(name)
@@ -662,7 +662,7 @@ def test_an_import_says_once_that_its_writes_wait(
     silence_s: float,
     told: int,
 ) -> None:
-    monkeypatch.setattr("raftdoc.cli.telling_client.SILENCE_S_MAX", silence_s)
+    monkeypatch.setattr("raftdoc.tools.reporting_client.SILENCE_S_MAX", silence_s)
     assert main(["import", "--url", raftdoc_cluster.urls[0], DATABASE, "late", str(lines(tmp_path / "a.json", 2))]) == 0
     assert capsys.readouterr().err.count("still waiting") == told
     assert count(client, "late") == 2

@@ -13,7 +13,6 @@ from typing import Any
 
 import pytest
 
-from raftdoc.cli.stopped_node import open_stopped
 from raftdoc.client.control import call
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index
 from raftdoc.raft.messages import Entry, EntryKind, HardState
@@ -21,6 +20,7 @@ from raftdoc.storage.keyspace import KeyKind, group_range, parse_head
 from raftdoc.storage.log.log import LogRecord, SharedLog, log_record
 from raftdoc.storage.log.segments import parse_segment_name
 from raftdoc.storage.rocksdb import RocksEngine
+from raftdoc.tools.recovery.stopped_node import open_stopped
 from tests.cli.dev_process import DevProcess
 
 pytestmark = pytest.mark.processes

@@ -17,11 +17,11 @@ import pytest
 
 from raftdoc.cli import stored_files
 from raftdoc.cli.commands import CannotRun
-from raftdoc.cli.files.outputs import open_alone
 from raftdoc.cli.stored_files import _fetch, _get_folder, _put_folder, files_in, run_get, run_rm
 from raftdoc.client.blocking import Client, Database
 from raftdoc.client.files import FileInfo
 from raftdoc.testing import LocalCluster
+from raftdoc.tools.transfer.files.outputs import open_alone
 
 pytestmark = [pytest.mark.processes, pytest.mark.one_node]
 CONTENT = bytes(range(251)) * 3000

@@ -11,7 +11,7 @@ from raftdoc.client import errors
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.connection import Connection
 from raftdoc.client.options import CallOptions
-from raftdoc.wire.codings import CODINGS, Unpacker, pack
+from raftdoc.http.codings import CODINGS, Unpacker, pack
 from tests.client.scripted import Received, ScriptedServer, answer, echo, problem, running
 
 PACKED = CallOptions(compress=True)

@@ -10,18 +10,8 @@ from typing import Any
 import pytest
 
 import raftdoc
-from raftdoc.client import (
-    blocking,
-    client,
-    collection,
-    cursor,
-    database,
-    elsewhere,
-    errors,
-    operations,
-    transaction,
-    watch,
-)
+from raftdoc.client import blocking, client, collection, cursor, database, errors, operations, transaction, watch
+from raftdoc.client import pymongo_names as elsewhere
 from raftdoc.client.blocking import Database
 
 MANUAL = Path(__file__).parents[2] / "docs" / "client.md"
@@ -60,7 +50,7 @@ def test_the_operations_of_a_bulk_come_from_raftdoc() -> None:
 
 @pytest.mark.parametrize(("blocked", "asynchronous"), CLASSES)
 def test_names_that_only_pymongo_has_lead_to_methods_that_are_there(blocked: type, asynchronous: type) -> None:
-    assert issubclass(asynchronous, elsewhere.NamesElsewhere)
+    assert issubclass(asynchronous, elsewhere.PymongoNames)
     methods = public(blocked) | public(blocking.Collection)
     for name, instead in elsewhere.INSTEAD[blocked.__name__].items():
         assert instead.split()[0] in methods

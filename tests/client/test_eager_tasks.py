@@ -9,10 +9,10 @@ import pytest
 
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import Unreachable
+from raftdoc.client.health_probe import HealthProbe
 from raftdoc.client.nodes import NodeState
 from raftdoc.client.options import ClientOptions
 from raftdoc.client.pool import Pool
-from raftdoc.client.pulse import Pulse
 from tests.client.scripted import Received, ScriptedServer, answer, running
 from tests.descriptors import no_descriptors_left
 
@@ -42,4 +42,4 @@ async def test_a_node_whose_connection_fails_at_once_has_no_pulse() -> None:
     async with running(ScriptedServer(found)) as (url,):
         pool = Pool(NodeState("127.0.0.1", int(url.rpartition(":")[2]), is_tls=False), ClientOptions(), loop)
         with no_descriptors_left():
-            assert not await Pulse(loop).is_felt(pool, None, 10)
+            assert not await HealthProbe(loop).is_felt(pool, None, 10)

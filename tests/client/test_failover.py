@@ -1,4 +1,4 @@
-"""A slow node is waited for, one that hangs is not: the rules of `vigil`, on virtual time."""
+"""A slow node is waited for, one that hangs is not: the rules of `hedged`, on virtual time."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from raftdoc.client import errors
+from raftdoc.client.checkout import GRACE_S
 from raftdoc.client.client import AsyncClient
-from raftdoc.client.lease import GRACE_S
+from raftdoc.client.health_probe import QUESTION_TIMEOUT_S
+from raftdoc.client.hedging import patience_s
 from raftdoc.client.options import CallOptions, ClientOptions
-from raftdoc.client.pulse import QUESTION_TIMEOUT_S
-from raftdoc.client.vigil import patience_s
 from tests.client.virtual import Cluster, Health, Node, until
 
 TIMEOUTS_S = st.floats(1.0, 60.0)

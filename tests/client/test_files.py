@@ -24,8 +24,8 @@ from raftdoc.client.client import AsyncClient
 from raftdoc.client.connection import Connection
 from raftdoc.client.files import Body
 from raftdoc.client.options import CallOptions, ClientOptions
+from raftdoc.http.codings import pack
 from raftdoc.statemachine.requests import uuid7_time_ms
-from raftdoc.wire.codings import pack
 from tests.client.scripted import Received, ScriptedServer, answer, problem, running
 
 CONTENT = bytes(range(251)) * 4000

@@ -13,7 +13,7 @@ from raftdoc.errors import DuplicateKey, NotFound
 from raftdoc.ids import GroupId, Incarnation, Index, Term
 from raftdoc.query.context import Context
 from raftdoc.query.indexes.definition import parse_index_definition
-from raftdoc.query.reads.asked import KINDS
+from raftdoc.query.reads.prepared import KINDS
 from raftdoc.raft.messages import Entry, EntryKind
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
@@ -43,7 +43,7 @@ class Database:
         ((outcome,),) = self.machine.apply([entry])
         return outcome
 
-    def part_of(self, key: bytes) -> Database:
+    def shard_of(self, key: bytes) -> Database:
         """Return the part that has the document with an id key."""
         return self
 
@@ -85,7 +85,7 @@ class Database:
         for document in documents:
             parsed = parse_document(orjson.dumps(document))
             id_ = self.new_id() if parsed.id is None else parsed.id
-            outcome = self.part_of(id_key(id_)).apply(commands.create(collection, id_, with_id(parsed.normal, id_)))
+            outcome = self.shard_of(id_key(id_)).apply(commands.create(collection, id_, with_id(parsed.normal, id_)))
             if outcome.code != "ok":
                 raise DuplicateKey(f"{outcome.code}: {id_!r}")
 

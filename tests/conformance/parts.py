@@ -13,8 +13,8 @@ import orjson
 from raftdoc.document import id_key
 from raftdoc.query.context import Context
 from raftdoc.query.reads.paging import Paging
-from raftdoc.query.spread.share import Again, Moment, Needed, Parts, ShareAnswer, Terms, read_answer
-from raftdoc.query.spread.split import Shared, read_shared, share, share_of_join, split
+from raftdoc.query.sharded.share import Again, Needed, Shards, ShareAnswer, ShareContext, Terms, read_answer
+from raftdoc.query.sharded.split import Shared, read_shared, share, share_of_join, split
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.outcome import Outcome, StoredDocument
 
@@ -22,7 +22,7 @@ from .database import Database, last_of
 
 
 class PartedDatabase(Database):
-    """Reads are split and merged by `query.spread`, and travel as they do between nodes."""
+    """Reads are split and merged by `query.sharded`, and travel as they do between nodes."""
 
     def __init__(self, part_count: int) -> None:
         super().__init__()
@@ -44,7 +44,7 @@ class PartedDatabase(Database):
     def number_of(self, key: bytes) -> int:
         return crc32(key) % len(self.parts)
 
-    def part_of(self, key: bytes) -> Database:
+    def shard_of(self, key: bytes) -> Database:
         return self.parts[self.number_of(key)]
 
     def stored(self, collection: str) -> list[StoredDocument]:
@@ -52,9 +52,9 @@ class PartedDatabase(Database):
         return sorted(documents, key=lambda document: id_key(orjson.loads(document.body)["_id"]))
 
     def read(self, kind: str, query: Any, body: dict[str, Any], collection: str, context: Context) -> Any:
-        moment = Moment(context.now, context.seed)
+        moment = ShareContext(context.now, context.seed)
         shared = share(kind, query, body, moment)
-        spread = split(shared, Parts(len(self.parts), self.number_of), self.paging)
+        spread = split(shared, Shards(len(self.parts), self.number_of), self.paging)
         terms, answers = spread.first, dict[int, ShareAnswer]()
         while True:
             answers |= self._ask(terms, shared, collection, context)
@@ -69,7 +69,7 @@ class PartedDatabase(Database):
 
     def _all(self, collection: str, shared: Shared, context: Context) -> dict[int, ShareAnswer]:
         self.create_collection(collection)
-        return self._ask(split(shared, Parts(len(self.parts), self.number_of)).first, shared, collection, context)
+        return self._ask(split(shared, Shards(len(self.parts), self.number_of)).first, shared, collection, context)
 
     def _ask(
         self, terms: Mapping[int, Terms], shared: Shared, collection: str, context: Context

@@ -6,12 +6,12 @@ from typing import Any
 
 import orjson
 
-from raftdoc.database.outcomes import error_of
-from raftdoc.database.updates.plan import Found, Plan, Wanted
+from raftdoc.database.updates.plan import Found, Plan, UpdateSpec
 from raftdoc.document import id_key
+from raftdoc.routing.outcomes import error_of
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.outcome import Outcome
-from raftdoc.statemachine.update_steps import Answer as Shown
+from raftdoc.statemachine.update_steps import ReturnDocument as Shown
 from raftdoc.statemachine.update_steps import Step
 
 from .database import NOW_MS, Database
@@ -30,7 +30,7 @@ def update(database: Database, command: Answer) -> Answer:
     total = {"n": 0, "nModified": 0, "ok": 1.0}
     upserted = []
     for place, one in enumerate(command["updates"]):
-        wanted = Wanted(
+        wanted = UpdateSpec(
             filter=one.get("q", {}),
             update=one.get("u"),
             array_filters=one.get("arrayFilters"),
@@ -50,14 +50,14 @@ def delete(database: Database, command: Answer) -> Answer:
     """Answer `{"delete": c, "deletes": [{"q": f, "limit": 0 | 1}]}`."""
     count = 0
     for one in command["deletes"]:
-        wanted = Wanted(filter=one.get("q", {}), is_delete=True, multi=not one.get("limit"))
+        wanted = UpdateSpec(filter=one.get("q", {}), is_delete=True, multi=not one.get("limit"))
         count += change(database, command["delete"], wanted)["n"]
     return {"n": count, "ok": 1.0}
 
 
 def find_and_modify(database: Database, command: Answer) -> Answer:
     """Answer `{"findAndModify": c, "query": f, "update": u, "new": b, "fields": p}`, or with `"remove": true`."""
-    wanted = Wanted(
+    wanted = UpdateSpec(
         filter=command.get("query") or {},
         update=command.get("update"),
         array_filters=command.get("arrayFilters"),
@@ -75,7 +75,7 @@ def find_and_modify(database: Database, command: Answer) -> Answer:
     return {"lastErrorObject": state, "value": changed["value"], "ok": 1.0}
 
 
-def change(database: Database, collection: str, wanted: Wanted) -> Answer:
+def change(database: Database, collection: str, wanted: UpdateSpec) -> Answer:
     """Do what is wanted to the documents that it means, one command for each.
 
     Raises:
@@ -111,7 +111,7 @@ def _found(database: Database, collection: str, plan: Plan) -> list[Found]:
 
 def _modify(database: Database, collection: str, plan: Plan, step: Step) -> Outcome:
     command = commands.modify(collection, step, plan.changes(), answer=plan.wanted.answer)
-    outcome = database.part_of(step[1]).apply(command)
+    outcome = database.shard_of(step[1]).apply(command)
     if not outcome.is_ok:
         raise error_of(outcome.code, {"collection": collection}, outcome.data)
     return outcome

@@ -16,18 +16,18 @@ from typing import Any, Literal, NamedTuple
 import orjson
 import pytest
 from aiohttp import encode_basic_auth
-from virtual_time import SteadyLoop, let_pass
-from world import World
 
 from raftdoc.api.connection import Connection
 from raftdoc.api.server import HttpServer, HttpSettings
 from raftdoc.cluster.group_calls import GroupCalls
-from raftdoc.database.calls.caller import Caller
-from raftdoc.database.router import Router
 from raftdoc.errors import DeadlineExceeded, OutcomeUnknown, RaftdocError, Unavailable
 from raftdoc.node.node import Node
+from raftdoc.routing.router import Router
+from raftdoc.routing.rpc.client import RpcClient
 from raftdoc.telemetry.metrics import Registry
 from tests.api.wire import Answer, Wire
+from tests.database.virtual_time import SteadyLoop, let_pass
+from tests.database.world import World
 
 SHOP = "/v1/dbs/shop"
 ORDERS = f"{SHOP}/collections/orders"
@@ -117,7 +117,7 @@ class Breaker:
 
         patch.setattr(GroupCalls, "_call", call_group)
         patch.setattr(Router, "_attempt", write)
-        for owner, name in (Node, "read_barrier"), (Caller, "ask"):
+        for owner, name in (Node, "read_barrier"), (RpcClient, "ask"):
             patch.setattr(owner, name, self._breaking(getattr(owner, name)))
 
     def _breaking(self, act: Callable[..., Any]) -> Callable[..., Any]:

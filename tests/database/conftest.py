@@ -10,7 +10,7 @@ import pytest
 
 sys.path.insert(0, str(Path(__file__).parent))
 
-from virtual_time import SteadyLoop
+from tests.database.virtual_time import SteadyLoop
 
 
 def pytest_asyncio_loop_factories(

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from world import World
-
 from raftdoc.ids import NodeId
 from raftdoc.node.clock import Clock
 from raftdoc.raft import Raft
 from raftdoc.statemachine.outcome import Outcome
+from tests.database.world import World
 
 DB = "shop"
 HOUR_MS = 3_600_000

@@ -15,10 +15,7 @@ from typing import Any, NamedTuple
 
 import orjson
 import pytest
-from broken_requests import Ask, Client
 from bson import Binary, Int64
-from virtual_time import SteadyLoop, let_pass
-from world import World
 
 from raftdoc.api.operations.operation import COLLECTION, DATABASE, EVENTS, MERGE_PATCH, Access, Body, Operation
 from raftdoc.api.operations.table import OPERATIONS
@@ -30,6 +27,9 @@ from raftdoc.gateway.framing import Message
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.ids import CATALOG_GROUP, NodeId
 from raftdoc.node.parser import Parser
+from tests.database.broken_requests import Ask, Client
+from tests.database.virtual_time import SteadyLoop, let_pass
+from tests.database.world import World
 
 INCREASE = {"$inc": {"n": 1}}
 INSERT = {"collection": "<collection>", "insert": {"_id": "b"}}

@@ -7,14 +7,11 @@ from collections.abc import Awaitable
 from functools import partial
 
 import pytest
-from world import World
 
 from raftdoc.cluster.view import ClusterView
-from raftdoc.database.catalog import Catalog
-from raftdoc.database.requests import Request
-from raftdoc.database.router import Router
-from raftdoc.database.transactions.asked import TransactionWrite
-from raftdoc.database.updates.plan import Wanted
+from raftdoc.database.catalog.databases import Catalog
+from raftdoc.database.transactions.spec import TransactionWrite
+from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.errors import (
     Conflict,
@@ -30,10 +27,13 @@ from raftdoc.errors import (
 )
 from raftdoc.ids import CATALOG_GROUP, NodeId
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX
+from raftdoc.routing.requests import Request
+from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import Op
 from raftdoc.statemachine.outcome import Outcome, StoredDocument
 from raftdoc.statemachine.update_steps import ChangeKind, Mode, insert
+from tests.database.world import World
 
 DB, COLLECTION = "shop", "orders"
 SET = {"$set": {"n": 1}}
@@ -447,7 +447,7 @@ async def test_an_update_on_a_node_that_has_missed_that_its_database_was_made_an
         change = world.database("n3").change_documents
         changing = asyncio.gather(
             *[
-                change(world.request(key=f"k{v}"), DB, COLLECTION, Wanted(filter={"v": v}, update=SET, **kind))
+                change(world.request(key=f"k{v}"), DB, COLLECTION, UpdateSpec(filter={"v": v}, update=SET, **kind))
                 for v, kind in enumerate(kinds)
             ]
         )

@@ -12,30 +12,30 @@ from typing import Any
 import orjson
 import pytest
 import pytest_asyncio
-from world import World
-from writing_outputs import write
 
 from raftdoc.access.caller import Caller, Identity
 from raftdoc.access.grants import Grant, Verb
 from raftdoc.access.rights import Rights
-from raftdoc.database.feeds.batches import Told
-from raftdoc.database.feeds.scope import Scope, Subject
-from raftdoc.database.feeds.token import encode_token
+from raftdoc.database.changes.batches import FeedBatch
+from raftdoc.database.changes.scope import Scope, Subject
+from raftdoc.database.changes.token import encode_token
 from raftdoc.database.outputs.unique_values import UniqueValues
-from raftdoc.database.parts.queries import CHUNK_ON_LOOP_BYTES_MAX
-from raftdoc.database.requests import Request
-from raftdoc.database.transactions.asked import TransactionCheck
-from raftdoc.database.updates.plan import Wanted
+from raftdoc.database.shards.queries import CHUNK_ON_LOOP_BYTES_MAX
+from raftdoc.database.transactions.spec import TransactionCheck
+from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.document import id_key
 from raftdoc.errors import TransactionConflict
 from raftdoc.limits import MIB
-from raftdoc.query.plans.brevity import LARGE_DOCUMENT_BYTES
+from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.query.reads.answers import aggregate_work, get_many_work
-from raftdoc.query.reads.asked import Asked
+from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_aggregate, parse_get_many
+from raftdoc.routing.requests import Request
 from raftdoc.statemachine import changes
 from raftdoc.statemachine.transaction_commands import CheckKind
-from raftdoc.statemachine.update_steps import Answer
+from raftdoc.statemachine.update_steps import ReturnDocument
+from tests.database.world import World
+from tests.database.writing_outputs import write
 
 pytestmark = pytest.mark.real_time
 
@@ -72,10 +72,10 @@ def request_of(world: World, name: str) -> Request:
     return replace(world.request(), caller=Caller(Identity(name, "password"), rights, 0))
 
 
-async def waiting_feed(world: World) -> asyncio.Future[Told]:
+async def waiting_feed(world: World) -> asyncio.Future[FeedBatch]:
     database = world.database("n1")
     told = await database.follow(world.request(), "shop", OF_BOB, "now", wait_ms=0)
-    token = encode_token(told.life, OF_BOB.name, told.batch.reached)
+    token = encode_token(told.epoch, OF_BOB.name, told.batch.reached)
     feed = asyncio.ensure_future(database.follow(world.request(), "shop", OF_BOB, token, wait_ms=5000))
     await world.until("the feed waits", lambda: any(tail._audience for tail in database._feeds._tails.values()))
     return feed
@@ -83,7 +83,7 @@ async def waiting_feed(world: World) -> asyncio.Future[Told]:
 
 async def test_a_thread_judges_whether_a_grant_shows_a_large_document(world: World, places: set[str]) -> None:
     database: Any = world.database("n1")
-    asked = Asked.of(parse_get_many({"ids": ["a"]}), get_many_work)
+    asked = PreparedRead.of(parse_get_many({"ids": ["a"]}), get_many_work)
     for name, seen in (("bob", [TEXT]), ("ada", [])):
         found = await database.get_document(request_of(world, name), "shop", "c", "a")
         many = await database.run_query(request_of(world, name), "shop", "c", asked, max_time_ms=None)
@@ -95,14 +95,14 @@ async def test_a_thread_judges_whether_a_grant_shows_a_large_document(world: Wor
 
 
 async def test_a_thread_projects_a_large_document_of_get_many(world: World, places: set[str]) -> None:
-    asked = Asked.of(parse_get_many({"ids": ["a"], "projection": {"_id": 1}}), get_many_work)
+    asked = PreparedRead.of(parse_get_many({"ids": ["a"], "projection": {"_id": 1}}), get_many_work)
     many = await world.database("n1").run_query(world.request(), "shop", "c", asked, max_time_ms=None)
     assert (many.documents, places) == ([b'{"_id":"a"}'], {"thread"})
 
 
 @pytest.mark.parametrize("world", [{}, {"parts": 2}], indirect=True, ids=["whole", "parts"])
 async def test_a_thread_makes_the_large_answer_of_a_find_and_modify(world: World, places: set[str]) -> None:
-    wanted = Wanted(filter={"of": "bob"}, is_delete=True, projection={"other": 0}, answer=Answer.BEFORE)
+    wanted = UpdateSpec(filter={"of": "bob"}, is_delete=True, projection={"other": 0}, answer=ReturnDocument.BEFORE)
     changed = await world.database("n1").change_documents(world.request(), "shop", "c", wanted)
     assert (changed.document, places) == (TEXT, {"thread"})
 
@@ -111,7 +111,7 @@ async def test_a_thread_makes_the_large_answer_of_a_find_and_modify(world: World
 async def test_a_thread_goes_on_with_a_large_row_of_a_part(world: World, places: set[str]) -> None:
     database, text = world.database("n1"), orjson.dumps({"_id": "b", "text": "x" * CHUNK_ON_LOOP_BYTES_MAX})
     await database.create_documents(world.request(), "shop", "c", [("b", text)], atomic=False)
-    asked = Asked.of(parse_aggregate({"pipeline": [{"$skip": 1}, {"$match": {"of": None}}]}), aggregate_work)
+    asked = PreparedRead.of(parse_aggregate({"pipeline": [{"$skip": 1}, {"$match": {"of": None}}]}), aggregate_work)
     answer = await database.run_query(world.request(), "shop", "c", asked, max_time_ms=None)
     assert (answer.documents, places) == ([text], {"thread"})
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from raftdoc import limits
-from raftdoc.database import outcomes
-from raftdoc.database.members.status import SHOWN_LIMITS
-from raftdoc.database.outcomes import error_of
+from raftdoc.cluster.members.status import SHOWN_LIMITS
 from raftdoc.query.indexes.work import TOO_MUCH_WORK
+from raftdoc.routing import outcomes
+from raftdoc.routing.outcomes import error_of
 
 
 @pytest.mark.parametrize(
@@ -31,7 +31,7 @@ def test_a_limit_that_is_reached_is_told_with_its_number(names: dict[str, str], 
 def test_each_limit_that_a_refusal_names_is_told_to_programs_before() -> None:
     named = {name for name in vars(outcomes) if name.endswith("_MAX") and hasattr(limits, name)}
     assert {"COLLECTIONS_MAX", "GROUPS_MAX", "USERS_MAX"} <= named
-    assert named | {"PARTS_MAX"} <= set(SHOWN_LIMITS)
+    assert named | {"SHARDS_MAX"} <= set(SHOWN_LIMITS)
 
 
 def test_too_many_steps_of_indexes_are_told_with_their_number() -> None:

@@ -9,10 +9,10 @@ from typing import Any
 import orjson
 import pytest
 import pytest_asyncio
-from world import World
 
 from raftdoc.query.reads import answers, requests
-from raftdoc.query.reads.asked import Asked
+from raftdoc.query.reads.prepared import PreparedRead
+from tests.database.world import World
 
 pytestmark = pytest.mark.real_time
 
@@ -64,7 +64,7 @@ async def test_a_write_that_takes_long_is_worked_out_beside_the_loop_of_every_no
 
 
 async def asked(world: World, body: dict[str, Any]) -> Any:
-    work = Asked.of(requests.parse_count(body), answers.count_work)
+    work = PreparedRead.of(requests.parse_count(body), answers.count_work)
     return (await world.database("n1").run_query(world.request(), "busy", "c", work, max_time_ms=None)).members["count"]
 
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from world import World
 
-from raftdoc.database.updates.plan import Wanted
+from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.ids import NodeId
+from tests.database.world import World
 
 
 async def create_with_operations(world: World, name: str, parts: int, count: int) -> list[str]:
@@ -18,9 +18,9 @@ async def create_with_operations(world: World, name: str, parts: int, count: int
     for id in map(str, range(count)):
         await database.create_document(world.request(key=id), name, "orders", id, b'{"_id":"%s"}' % id.encode())
     _, index = await database.create_index(world.request(key="index"), name, "orders", {"fields": {"n": 1}})
-    wanted = Wanted(filter={}, update={"$set": {"n": 1}}, multi=True)
+    wanted = UpdateSpec(filter={}, update={"$set": {"n": 1}}, multi=True)
     await database.change_documents(world.request(key="all"), name, "orders", wanted)
-    return [index.operation, f"update-{database.home_of(name)}-all"]
+    return [index.operation, f"update-{database.primary_of(name)}-all"]
 
 
 @pytest.mark.parametrize("parts", [1, 2])

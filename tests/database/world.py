@@ -13,16 +13,11 @@ from itertools import combinations, repeat
 from pathlib import Path
 from random import Random
 
-from virtual_time import SteadyLoop, WorkClock
-
 from raftdoc.cluster.factory import RaftTuning
 from raftdoc.cluster.releases import Release
 from raftdoc.database.assembly import Assembly, NodeSettings, Platform
-from raftdoc.database.callers import Callers
 from raftdoc.database.database import Database
-from raftdoc.database.files.keeper import FileKeeper
-from raftdoc.database.requests import JoiningNode, Request
-from raftdoc.database.router import Router
+from raftdoc.database.files.garbage_collector import ChunkCollector
 from raftdoc.errors import NodeRemoved
 from raftdoc.ids import CATALOG_GROUP, BootId, ClusterId, GroupId, NodeId, StoreId
 from raftdoc.levels import LEVEL_MAX, LEVEL_MIN, LEVELS
@@ -31,6 +26,9 @@ from raftdoc.node.clock import Clock, SystemClock
 from raftdoc.node.log_writer import Ticket
 from raftdoc.node.node import Node
 from raftdoc.query.spill import MemorySpillStore
+from raftdoc.routing.callers import Callers
+from raftdoc.routing.requests import JoiningNode, Request
+from raftdoc.routing.router import Router
 from raftdoc.statemachine.catalog_machine import NodeRecord
 from raftdoc.statemachine.outcome import Idempotency
 from raftdoc.storage.data_directory import FORMAT_MIN
@@ -38,6 +36,7 @@ from raftdoc.storage.log.log import SharedLog
 from raftdoc.storage.log.memory_files import MemoryFiles
 from raftdoc.storage.memory import MemoryEngine
 from raftdoc.transport.memory import MemoryHub
+from tests.database.virtual_time import SteadyLoop, WorkClock
 
 CLUSTER = ClusterId("test")
 DEADLINE_S = 60.0
@@ -362,7 +361,7 @@ class Process:
         self.maintenance = self._assembly.maintenance
         self.snapshots = self._assembly.snapshots
         self.database = self._assembly.database
-        self.file_keeper = next(one for one in self._assembly.caretakers if isinstance(one, FileKeeper))
+        self.file_keeper = next(one for one in self._assembly.caretakers if isinstance(one, ChunkCollector))
         self._fatal = member.fatal
         self._assembly.host_groups()
         if CATALOG_GROUP not in self.node.replicas:

@@ -7,13 +7,13 @@ from itertools import count
 from typing import Any
 
 import orjson
-from world import World
 
-from raftdoc.database.outputs.asked import split_output
 from raftdoc.database.outputs.outputs import Outputs
 from raftdoc.database.outputs.progress import Written
-from raftdoc.database.requests import Request
+from raftdoc.database.outputs.spec import split_output
 from raftdoc.limits import MIB
+from raftdoc.routing.requests import Request
+from tests.database.world import World
 
 
 class Shaky:

@@ -13,7 +13,6 @@ from pymongo.errors import BulkWriteError, ClientBulkWriteException, OperationFa
 from world import World
 
 from raftdoc.database.database import Database
-from raftdoc.database.outcomes import error_of
 from raftdoc.database.writes.writes import Writes
 from raftdoc.errors import (
     DeadlineExceeded,
@@ -28,6 +27,7 @@ from raftdoc.errors import (
     RaftdocError,
 )
 from raftdoc.gateway.failures import describe, describe_write
+from raftdoc.routing.outcomes import error_of
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.update_steps import STEPS_MAX
 

@@ -101,7 +101,7 @@ async def test_a_write_is_told_that_its_database_is_being_dropped(
         pass
 
     await orders.insert_one({})
-    monkeypatch.setattr("raftdoc.database.catalog.Catalog.finish_drop", unfinished)
+    monkeypatch.setattr("raftdoc.database.catalog.databases.Catalog.finish_drop", unfinished)
     await client.drop_database("shop")
     with pytest.raises(OperationFailure, match="still being deleted") as refused:
         await orders.insert_one({})

@@ -12,11 +12,11 @@ from pymongo.errors import OperationFailure
 from world import World
 
 from raftdoc.access.grants import parse_grants
+from raftdoc.database.changes import batches
+from raftdoc.database.changes.batches import Event
+from raftdoc.database.changes.feeds import Feeds
+from raftdoc.database.changes.token import Reached
 from raftdoc.database.database import Database
-from raftdoc.database.feeds import batches
-from raftdoc.database.feeds.batches import Event
-from raftdoc.database.feeds.feeds import Feeds
-from raftdoc.database.feeds.token import Reached
 from raftdoc.errors import NoLeader
 from raftdoc.gateway import change_streams
 from raftdoc.gateway.change_streams import cluster_time

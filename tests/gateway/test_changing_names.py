@@ -19,7 +19,7 @@ from raftdoc.api.settings import HttpSettings
 from raftdoc.client import cursor
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import InvalidRequest, NotFound
-from raftdoc.database.parts.queries import PartQueries
+from raftdoc.database.shards.queries import ShardedQueries
 from raftdoc.errors import OutcomeUnknown
 from raftdoc.gateway.transactions import Transactions
 from raftdoc.telemetry.metrics import Registry
@@ -144,7 +144,7 @@ async def test_a_rule_that_a_transaction_asks_for_holds_though_its_collection_is
 async def test_a_join_over_parts_and_its_check_are_of_one_database(
     world: World, own: AsyncClient, monkeypatch: pytest.MonkeyPatch, number: int, is_undone: bool
 ) -> None:
-    ask, numbers, rename = PartQueries._ask, count(1), world.database("n1").rename_database
+    ask, numbers, rename = ShardedQueries._ask, count(1), world.database("n1").rename_database
     pipeline, seen = [{"$unionWith": "stock"}], []
 
     async def ask_and_swap(*arguments: Any) -> Any:
@@ -158,7 +158,7 @@ async def test_a_join_over_parts_and_its_check_are_of_one_database(
         for name, to in reversed(SWAP) if is_undone and len(seen) == 1 else ():
             await rename(world.request(), to, name)
 
-    monkeypatch.setattr(PartQueries, "_ask", ask_and_swap)
+    monkeypatch.setattr(ShardedQueries, "_ask", ask_and_swap)
     await own["shop"].transaction(read)
     assert seen[0] in (STOCK * 2, [{"_id": "ink", "qty": 100}] * 2)
     assert seen[-1] == await own["shop"]["stock"].aggregate(pipeline)

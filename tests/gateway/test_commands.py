@@ -21,12 +21,12 @@ from pymongo.write_concern import WriteConcern
 from world import World
 
 from raftdoc.database.database import Database
-from raftdoc.database.requests import Request
 from raftdoc.errors import NoLeader
 from raftdoc.gateway.absent import ABSENT, Absent
 from raftdoc.gateway.commands.explains import Explains
 from raftdoc.gateway.documents import CONVERTED_AT_ONCE_BYTES_MAX
 from raftdoc.gateway.harmless import HARMLESS
+from raftdoc.routing.requests import Request
 
 
 def number_of(refused: pytest.ExceptionInfo[OperationFailure]) -> int | None:
@@ -650,7 +650,7 @@ async def test_documents_that_cannot_be_stored_are_named(orders: Any) -> None:
 
 
 async def test_a_locked_cluster_is_not_open_here(client: Any, orders: Any, world: World) -> None:
-    from raftdoc.database.access.accounts import UserChange
+    from raftdoc.auth.accounts import UserChange
 
     await orders.insert_one({"a": 1})
     change = UserChange(password="correct horse", roles=("root",))

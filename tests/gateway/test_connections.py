@@ -20,7 +20,7 @@ from raftdoc.gateway.server import NEEDS_TLS, GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.limits import DOCUMENT_BYTES_MAX, MONGO_MESSAGE_BYTES_MAX
 from raftdoc.telemetry.metrics import Registry
-from raftdoc.transport.entrance import ClientTls
+from raftdoc.transport.client_listener import ClientTls
 from tests.certificates import Certificates
 
 from .users import add_user

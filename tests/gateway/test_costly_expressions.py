@@ -10,7 +10,7 @@ from pymongo.errors import OperationFailure
 from world import World
 
 from raftdoc.gateway.server import GatewayServer
-from raftdoc.node.beside import Beside
+from raftdoc.node.executors import Executors
 from raftdoc.query.values.regex import Pattern
 
 COSTLY = {"$regexMatch": {"input": "$text", "regex": "a"}}
@@ -64,13 +64,13 @@ def seen(gateway: GatewayServer, monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
     def cancel(_: Pattern, text: str) -> bool:
         texts.append(text)
-        for doing, _can_end in gateway._underway.doing():
+        for doing, _can_end in gateway._in_flight.doing():
             if doing.operation in ("update", "aggregate"):
                 doing.request.cancel()
         return True
 
     monkeypatch.setattr(Pattern, "matches", cancel)
-    monkeypatch.setattr("raftdoc.database.queries.THREAD_SLICE_NS", 0)
+    monkeypatch.setattr("raftdoc.database.reads.queries.THREAD_SLICE_NS", 0)
     return texts
 
 
@@ -94,14 +94,14 @@ async def test_a_merge_does_not_wait_for_a_thread_for_each_document(
     orders: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await orders.insert_many([{"text": "a"} for _ in range(100)])
-    turns, query = [], Beside.query
+    turns, query = [], Executors.query
 
-    def noted(beside: Beside, *work: Any) -> Any:
+    def noted(beside: Executors, *work: Any) -> Any:
         turns.append(work)
         return query(beside, *work)
 
-    monkeypatch.setattr(Beside, "query", noted)
-    monkeypatch.setattr("raftdoc.database.queries.THREAD_SLICE_NS", 10**12)
+    monkeypatch.setattr(Executors, "query", noted)
+    monkeypatch.setattr("raftdoc.database.reads.queries.THREAD_SLICE_NS", 10**12)
     await orders.aggregate([{"$merge": {"into": orders.name, "whenMatched": CHANGE}}])
     assert len(turns) < 20
     assert await orders.count_documents({"found": True}) == 100

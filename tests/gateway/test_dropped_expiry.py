@@ -8,8 +8,8 @@ import pytest
 from pymongo.errors import OperationFailure
 from world import World
 
-from raftdoc.cluster.directory import database_machine
-from raftdoc.database.members.steward import Steward
+from raftdoc.database.catalog.janitor import Janitor
+from raftdoc.routing.directory import database_machine
 from raftdoc.statemachine import commands
 
 
@@ -20,10 +20,10 @@ async def half_dropped(world: World, orders: Any, monkeypatch: pytest.MonkeyPatc
 
     database = world.database("n1")
     await database.create_database(world.request(), "shop", {"parts": 2})
-    monkeypatch.setattr(Steward, "_settle", rest)
+    monkeypatch.setattr(Janitor, "_settle", rest)
     await orders.create_index("at", expireAfterSeconds=0)
     drop = commands.drop_index("orders", "at_1")
-    await world.router("n1").write(database.home_of("shop"), drop, world.request().deadline_ns, has_key=True)
+    await world.router("n1").write(database.primary_of("shop"), drop, world.request().deadline_ns, has_key=True)
 
 
 def indexes_left(world: World) -> int:

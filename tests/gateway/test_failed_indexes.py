@@ -8,7 +8,7 @@ import pytest
 from pymongo.errors import OperationFailure
 from world import World
 
-from raftdoc.cluster.directory import database_machine
+from raftdoc.routing.directory import database_machine
 
 
 @pytest.fixture(autouse=True)

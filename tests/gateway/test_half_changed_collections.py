@@ -8,8 +8,8 @@ import pytest
 from pymongo.errors import WriteError
 from world import World
 
-from raftdoc.database.members.steward import Steward
-from raftdoc.database.parts.home import Home
+from raftdoc.database.catalog.janitor import Janitor
+from raftdoc.database.shards.primary import PrimaryShard
 from raftdoc.errors import DeadlineExceeded, NoLeader
 from raftdoc.statemachine import commands
 
@@ -22,18 +22,18 @@ async def shop(world: World, orders: Any, monkeypatch: pytest.MonkeyPatch) -> No
         """Leave the parts as they are, as the steward does between its rounds."""
 
     await world.database("n1").create_database(world.request(), "shop", {"parts": 2})
-    monkeypatch.setattr(Steward, "_settle", rest)
-    monkeypatch.setattr("raftdoc.database.parts.operations.PATIENCE_NS", 60 * 10**9)
+    monkeypatch.setattr(Janitor, "_settle", rest)
+    monkeypatch.setattr("raftdoc.database.shards.operations.PATIENCE_NS", 60 * 10**9)
     await orders.insert_one({"_id": 1, "total": 1})
 
 
 async def set_schema_at_home(world: World) -> None:
-    command, home = commands.set_collection("orders", {"schema": SCHEMA}), world.database("n1").home_of("shop")
+    command, home = commands.set_collection("orders", {"schema": SCHEMA}), world.database("n1").primary_of("shop")
     await world.router("n1").write(home, command, world.request().deadline_ns, has_key=True)
 
 
 async def drop_at_home(world: World) -> None:
-    settles = [Home.settle]
+    settles = [PrimaryShard.settle]
 
     async def only_close(*arguments: Any) -> None:
         if not settles:
@@ -41,7 +41,7 @@ async def drop_at_home(world: World) -> None:
         await settles.pop()(*arguments)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Home, "settle", only_close)
+        patch.setattr(PrimaryShard, "settle", only_close)
         with pytest.raises(NoLeader):
             await world.database("n1").drop_collection(world.request(), "shop", "orders")
 
@@ -83,16 +83,16 @@ async def test_collections_are_listed_in_time_if_no_write_commits(
     await set_schema_at_home(world)
     request = world.request()
 
-    async def time_out(_home: Home, _record: object, deadline_ns: int) -> None:
+    async def time_out(_home: PrimaryShard, _record: object, deadline_ns: int) -> None:
         assert deadline_ns < request.deadline_ns
         raise DeadlineExceeded("the followers are full")
 
-    monkeypatch.setattr(Home, "settle", time_out)
+    monkeypatch.setattr(PrimaryShard, "settle", time_out)
     assert [info.name for info in await world.database("n1").collections(request, "shop")] == ["orders"]
 
 
 async def test_a_bulk_reaches_a_near_collection_that_the_parts_still_lack(world: World, client: Any) -> None:
-    command, home = commands.create_collection("lines", {"near": "/"}), world.database("n1").home_of("shop")
+    command, home = commands.create_collection("lines", {"near": "/"}), world.database("n1").primary_of("shop")
     await world.router("n1").write(home, command, world.request().deadline_ns, has_key=True)
     lines = [{"_id": f"a/{number}"} for number in range(9)]
     answer = await client.shop.command("insert", "lines", documents=lines, ordered=False, maxTimeMS=5000)

@@ -77,7 +77,7 @@ async def test_a_change_of_another_document_does_not(shop: AsyncDatabase, filter
 async def test_the_change_is_noticed_if_the_checks_have_no_room_for_the_ids(
     shop: AsyncDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftdoc.wire.id_lists.LISTED_BYTES_MAX", 0)
+    monkeypatch.setattr("raftdoc.read_sets.id_lists.LISTED_BYTES_MAX", 0)
     assert await counts_of_runs(shop, {"$or": [SHORT, {"qty": 99}]}, "ink") == [0, 1]
 
 
@@ -217,9 +217,11 @@ async def test_the_commit_checks_only_the_parts_that_a_query_has_asked(shop: Asy
 
 
 @pytest.mark.parametrize("sight", [{"_id": {"$in": ["ink", *OTHERS]}}, {"name": None} | dict.fromkeys("stuvwxyz")])
-async def test_a_grant_does_not_lead_the_checks_to_other_parts(shop: AsyncDatabase, world: World, sight: Any) -> None:
+async def test_a_grant_does_not_lead_the_checks_to_other_parts(
+    shop: AsyncDatabase, world: World, row_filter: Any
+) -> None:
     await add_user(world, "ada", "root")
-    await add_user(world, "bob", grants=(Grant("shop", "stock", {Verb.READ: sight, Verb.WRITE: sight}),))
+    await add_user(world, "bob", grants=(Grant("shop", "stock", {Verb.READ: row_filter, Verb.WRITE: row_filter}),))
     server = HttpServer(world.database("n1"), HttpSettings(), Registry(), world.members["n1"].fatal.append)
     await server.start("127.0.0.1", 0)
     async with AsyncClient([f"http://127.0.0.1:{server.port}"], user="bob", password=PASSWORD) as bob:

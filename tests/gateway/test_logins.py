@@ -18,13 +18,13 @@ from pymongo.errors import BulkWriteError, ClientBulkWriteException, OperationFa
 from world import World
 
 from raftdoc.access.grants import Grant, Verb
-from raftdoc.database.access.audit import Audit
+from raftdoc.auth.audit import Audit
 from raftdoc.errors import LoginRequired, LoginSlowed
 from raftdoc.gateway.connection import Connection
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.telemetry.metrics import Registry
-from raftdoc.transport.entrance import ClientTls
+from raftdoc.transport.client_listener import ClientTls
 from tests.certificates import Certificates
 
 from .users import PASSWORD, add_user, by_ada

@@ -23,7 +23,7 @@ from raftdoc.access.grants import Grant, Verb
 from raftdoc.access.rights import Rights
 from raftdoc.api.server import HttpServer
 from raftdoc.api.settings import HttpSettings
-from raftdoc.database.results import IDLE_S_MAX
+from raftdoc.database.reads.results import IDLE_S_MAX
 from raftdoc.errors import AccessDenied
 from raftdoc.gateway import cursors
 from raftdoc.gateway.server import GatewayServer
@@ -31,8 +31,8 @@ from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.ids import NodeId
 from raftdoc.limits import NS_PER_S
 from raftdoc.query.reads.answers import aggregate_work
-from raftdoc.query.reads.asked import Asked
 from raftdoc.query.reads.paging import Paging
+from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_aggregate
 from raftdoc.telemetry.metrics import Registry
 
@@ -80,7 +80,7 @@ async def shop(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) 
     for module in ("gateway.commands.reads", "gateway.commands.batches"):
         monkeypatch.setattr(f"raftdoc.{module}.FIRST_PAGE", Paging(25, 15_000))
     monkeypatch.setattr("raftdoc.api.resources.queries.STREAMED", Paging(25, 15_000))
-    monkeypatch.setattr("raftdoc.database.results.STREAMED", Paging(25, 15_000))
+    monkeypatch.setattr("raftdoc.database.reads.results.STREAMED", Paging(25, 15_000))
     async with World(4) as world, AsyncExitStack() as stack:
         database, urls = world.database("n1"), {}
         await database.create_database(world.request(), "shop", getattr(request, "param", {}))
@@ -205,7 +205,7 @@ async def test_a_page_is_only_for_the_rights_that_the_result_was_computed_with_a
         return request
 
     database, paging = shop.world.database(shop.host()), Paging(10, 10_000)
-    asked = Asked.of(parse_aggregate({"pipeline": []}), aggregate_work).paged(paging)
+    asked = PreparedRead.of(parse_aggregate({"pipeline": []}), aggregate_work).paged(paging)
     first = await database.run_query(request_of("ann"), "shop", "orders", asked, max_time_ms=None)
     with pytest.raises(AccessDenied):
         await database.results.page(request_of("bob"), first.rest, paging)
@@ -221,7 +221,9 @@ async def test_no_node_keeps_a_result_while_an_older_release_runs() -> None:
         await world.create()
         database = world.database("n1")
         assert (
-            Asked.of(parse_aggregate({"pipeline": []}), aggregate_work).paged(Paging(1, 1), database.level).paging
+            PreparedRead.of(parse_aggregate({"pipeline": []}), aggregate_work)
+            .paged(Paging(1, 1), database.level)
+            .paging
             is None
         )
 
@@ -241,7 +243,7 @@ async def test_a_page_does_not_fail_for_later_pages_that_nobody_has_asked_for(sh
 async def test_a_find_goes_on_by_its_keys_where_a_node_keeps_no_more_results(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftdoc.database.results.RESULTS_MAX", 0)
+    monkeypatch.setattr("raftdoc.database.reads.results.RESULTS_MAX", 0)
     assert await shop.orders.find().sort("k", -1).to_list() == SORTED
     await shop.until_no_files()
 

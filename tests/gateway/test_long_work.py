@@ -13,14 +13,14 @@ from pymongo import DeleteMany
 from pymongo.errors import OperationFailure
 from world import World
 
-from raftdoc.database import pacing
-from raftdoc.database.transactions import over_groups
+from raftdoc.database.transactions import cross_shard as over_groups
 from raftdoc.gateway import change_streams, command, converter, documents, inserts, statements
 from raftdoc.gateway.collations import Collation
 from raftdoc.gateway.commands import bulk_writes
 from raftdoc.gateway.documents import CONVERTED_AT_ONCE_BYTES_MAX
 from raftdoc.gateway.statements import Statements
 from raftdoc.query.context import Context
+from raftdoc.routing import pacing
 
 from .test_change_streams import take
 

@@ -38,7 +38,7 @@ async def wire(gateway: GatewayServer, monkeypatch: pytest.MonkeyPatch) -> Async
 
 
 async def until_one_waits(world: World, gateway: GatewayServer) -> None:
-    await world.until("a hello waits", lambda: any(each.session.is_waiting for each in gateway._entrance.connections))
+    await world.until("a hello waits", lambda: any(each.session.is_waiting for each in gateway._listener.connections))
 
 
 @pytest_asyncio.fixture
@@ -107,19 +107,19 @@ async def test_a_client_that_does_not_read_gets_no_more_answers(
     monkeypatch.setattr(monitors, "WAIT_MS_MIN", 1)
     await wire.send(waiting_hello(OF_ANOTHER, maxAwaitTimeMS=0))
     await wire.answer()
-    (connection,) = gateway._entrance.connections
+    (connection,) = gateway._listener.connections
     connection.pause_writing()
     await world.until("the stream rests", lambda: not connection.is_busy)
     await wire.close()
-    await world.until("nothing is left", lambda: not gateway._work and not gateway._entrance.connections)
+    await world.until("nothing is left", lambda: not gateway._work and not gateway._listener.connections)
 
 
 async def test_a_waiting_hello_is_no_operation_and_ends_with_its_connection(
     world: World, gateway: GatewayServer, waiting: Wire
 ) -> None:
-    assert not list(gateway._underway.doing())
+    assert not list(gateway._in_flight.doing())
     await waiting.close()
-    await world.until("nothing is left", lambda: not gateway._work and not gateway._entrance.connections)
+    await world.until("nothing is left", lambda: not gateway._work and not gateway._listener.connections)
 
 
 async def test_a_waiting_hello_does_not_delay_a_drain(gateway: GatewayServer, waiting: Wire) -> None:

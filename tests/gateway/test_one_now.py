@@ -10,9 +10,9 @@ import pytest
 import pytest_asyncio
 from world import World
 
-from raftdoc.database.calls.values import GET, decode_call, encode_call
-from raftdoc.database.requests import Request
+from raftdoc.database.rpcs import GET, decode_call, encode_call
 from raftdoc.node.node import Node
+from raftdoc.routing.requests import Request
 
 STAMP = {"$set": {"at": "$$NOW"}}
 

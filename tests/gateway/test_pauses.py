@@ -128,8 +128,8 @@ async def test_an_idle_connection_to_a_running_node_stays(
 ) -> None:
     for _ in range(60):
         clock.paused_ms += MINUTE_MS
-        gateway._standstills.close()
-        gateway._standstills.watch()
+        gateway._pause_detector.close()
+        gateway._pause_detector.watch()
     assert (await wire.command(ping=1))["ok"]
 
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from pymongo.errors import OperationFailure
 
-from raftdoc.database.outputs.asked import split_output
+from raftdoc.database.outputs.spec import split_output
 from raftdoc.errors import RaftdocError
 from raftdoc.gateway.variables import Variables
 from raftdoc.query.context import EPOCH, Context

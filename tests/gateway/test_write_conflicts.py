@@ -79,7 +79,7 @@ async def home_leader(world: World) -> str:
     def leaders() -> set[Any]:
         return {world.router(node).seen(home)[0] for node in world.processes}
 
-    home = world.database("n1").home_of("shop")
+    home = world.database("n1").primary_of("shop")
     await world.until("the nodes know the leader", lambda: len(leaders()) == 1 and None not in leaders())
     return leaders().pop()
 

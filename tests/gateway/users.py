@@ -5,8 +5,8 @@ from __future__ import annotations
 from world import World
 
 from raftdoc.access.grants import Grant
-from raftdoc.database.access.accounts import UserChange
-from raftdoc.database.requests import Request
+from raftdoc.auth.accounts import UserChange
+from raftdoc.routing.requests import Request
 
 PASSWORD = "correct horse"
 

@@ -6,10 +6,11 @@ import json
 
 import pytest
 
-from raftdoc.client import control, exposition
+from raftdoc.client import control
 from raftdoc.client.blocking import Client
-from raftdoc.client.neighbours import QUIET, NeighboursFailed, run_neighbours
 from raftdoc.testing import LocalCluster
+from raftdoc.tools.bench import exposition
+from raftdoc.tools.bench.neighbours import QUIET, NeighboursFailed, run_neighbours
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 

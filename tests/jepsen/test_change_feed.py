@@ -10,7 +10,7 @@ from jepsen_lite.workloads.change_feed import ChangeFeedWorkload, last_ids
 from jepsen_lite.workloads.workload import Evidence
 
 from raftdoc.document import id_key
-from raftdoc.document.place import part_of, place_of
+from raftdoc.document.shard_hash import hash_of, shard_of
 from raftdoc.simulation.history import Event, Recorder, operations
 
 LAST = [["put", "orders", "last-red", "red"]]
@@ -64,7 +64,7 @@ class Run:
 
 @pytest.mark.parametrize("part_count", [1, 4, 7])
 def test_readers_go_on_until_every_part_has_told_its_last_write(part_count: int) -> None:
-    parts = [part_of(place_of(id_key(id)), part_count) for id in last_ids("red", part_count)]
+    parts = [shard_of(hash_of(id_key(id)), part_count) for id in last_ids("red", part_count)]
     assert sorted(parts) == [*range(part_count)]
 
 
@@ -152,7 +152,7 @@ def test_a_planted_fault_is_found(plant: Callable[[Run], None], words: str) -> N
     assert [fault for fault in run.faults() if words in fault] != []
 
 
-@pytest.mark.parametrize("has_parts", [False, True])
+@pytest.mark.parametrize("has_shards", [False, True])
 @pytest.mark.parametrize(
     "kept",
     [
@@ -163,7 +163,7 @@ def test_a_planted_fault_is_found(plant: Callable[[Run], None], words: str) -> N
         pytest.param([0, 2, 1, 3], id="another order"),
     ],
 )
-def test_every_write_of_a_document_in_one_transaction_is_told(kept: list[int], has_parts: bool) -> None:
+def test_every_write_of_a_document_in_one_transaction_is_told(kept: list[int], has_shards: bool) -> None:
     run = Run()
     steps = [
         ["put", "orders", "m", "red"],
@@ -181,7 +181,7 @@ def test_every_write_of_a_document_in_one_transaction_is_told(kept: list[int], h
     run.changes[4][3] = 9
     run.changes[4:4] = [[*told[at], len(kept)] for at in kept]
     run.documents["orders"].append(told[2][4])
-    if has_parts:
+    if has_shards:
         # k2 writes to both parts, and a part cannot say whose a deletion is.
         run.part_of_stock = "1"
         run.changes[1][5] = 1

@@ -10,7 +10,7 @@ from typing import Any, cast
 
 import pytest
 from jepsen_lite.faults import chores
-from jepsen_lite.faults.chores import Chores
+from jepsen_lite.faults.chores import BackgroundTasks
 
 WORKS = (0, "")
 BROKEN_OFF = (1, "raftdoc: http://127.0.0.1:1 cannot be reached")
@@ -62,7 +62,7 @@ async def test_a_database_restored_as_of_a_moment_has_what_was_written_before_it
     monkeypatch.setattr(chores, "_ask", ask)
     monkeypatch.setattr(chores, "_command", command)
     world = world_in(tmp_path)
-    assert await Chores("chores")._go_back(world)
+    assert await BackgroundTasks("chores")._go_back(world)
     assert len(world.findings) == is_broken
 
 
@@ -84,7 +84,7 @@ async def test_a_restored_database_that_could_not_be_dropped_is_dropped_with_the
 
     monkeypatch.setattr(chores, "_ask", ask)
     monkeypatch.setattr(chores, "_command", command)
-    world, fault = world_in(tmp_path), Chores("chores")
+    world, fault = world_in(tmp_path), BackgroundTasks("chores")
     await fault._copy(world)
     assert databases == {"copy0"}
     is_up = True
@@ -98,7 +98,7 @@ async def test_a_command_that_was_broken_off_is_run_again_before_the_next_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, again: tuple[int, str]
 ) -> None:
     happened = script(monkeypatch, BROKEN_OFF, BROKEN_OFF, again, WORKS)
-    world, fault = world_in(tmp_path), Chores("chores")
+    world, fault = world_in(tmp_path), BackgroundTasks("chores")
     assert [await fault._copy(world) for _ in range(3)] == [False, False, True]
     assert happened[:6] == ["copy0", "copy0", "copy0", "drop copy0", "drop copy0.restoring", "copy2"]
     await fault.seen(world)
@@ -110,7 +110,7 @@ async def test_a_command_has_to_work_on_the_healed_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, last: tuple[int, str], finding_count: int
 ) -> None:
     script(monkeypatch, BROKEN_OFF, last)
-    world, fault = world_in(tmp_path), Chores("chores")
+    world, fault = world_in(tmp_path), BackgroundTasks("chores")
     await fault._copy(world)
     assert not world.findings
     await fault.seen(world)
@@ -130,7 +130,7 @@ async def test_a_second_attempt_does_not_excuse_a_wrong_first_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, endings: list[tuple[int, str]]
 ) -> None:
     script(monkeypatch, *endings, WORKS)
-    world, fault = world_in(tmp_path), Chores("chores")
+    world, fault = world_in(tmp_path), BackgroundTasks("chores")
     assert not await fault._back_up(world)
     await fault.seen(world)
     assert [endings[-1][1] in finding for finding in world.findings] == [True]
@@ -148,7 +148,7 @@ async def test_a_restore_whose_mark_cannot_be_read_is_judged_on_the_healed_clust
 
     monkeypatch.setattr(chores, "_ask", ask)
     monkeypatch.setattr(chores, "REST_S", 0)
-    world, fault = world_in(tmp_path), Chores("chores")
+    world, fault = world_in(tmp_path), BackgroundTasks("chores")
     assert not await fault._do(world, fault._into_copy("backup", "restore")._replace(marks=(1, 2)))
     assert (happened, world.findings) == (["copy0"], [])
     if mark is not None:

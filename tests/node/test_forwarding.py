@@ -23,7 +23,7 @@ from raftdoc.node.forwarding import Forwarding, Served
 from raftdoc.node.proposals import Proposal
 from raftdoc.statemachine import commands, update_steps
 from raftdoc.statemachine.outcome import Outcome
-from raftdoc.statemachine.update_steps import Answer
+from raftdoc.statemachine.update_steps import ReturnDocument
 from raftdoc.wire.messages import Forward, Forwarded
 
 LEADER, ASKER, GROUP = NodeId("n1"), NodeId("n2"), GroupId(4)
@@ -79,15 +79,15 @@ def test_all_commands_of_a_turn_travel_in_one_message_and_come_back_in_order() -
 
 
 @pytest.mark.parametrize("guard", [None, b"{}"])
-@pytest.mark.parametrize("answer", Answer)
-def test_the_documents_that_answer_one_message_fit_into_a_frame(answer: Answer, guard: bytes | None) -> None:
+@pytest.mark.parametrize("answer", ReturnDocument)
+def test_the_documents_that_answer_one_message_fit_into_a_frame(answer: ReturnDocument, guard: bytes | None) -> None:
     modify = commands.modify("c", update_steps.delete(id_key("a")), answer=answer)
     forwarding = Forwarding(1)
     for _ in range(6):
         forwarding.add(LEADER, GROUP, Proposal(commands.guarded(modify, lambda _: guard), Recorded(), 10))
     counts = [len(message.commands) for _, _, message in forwarding.take(0)]
     assert sum(counts) == 6
-    if answer is Answer.NONE:
+    if answer is ReturnDocument.NONE:
         assert counts == [6]
     else:
         assert max(counts) * DOCUMENT_BYTES_CEILING < FRAME_BYTES_MAX

@@ -9,7 +9,7 @@ from time import process_time
 
 import orjson
 
-from raftdoc.query.rules.rules import Rules, merged_options
+from raftdoc.query.validation.rules import CollectionRules, merged_options
 
 COUNT = 10_000
 REPEATS = 5
@@ -38,7 +38,7 @@ SCHEMA = {
 
 
 def main() -> None:
-    rules, body = Rules(orjson.dumps(merged_options({}, {"schema": SCHEMA}))), orjson.dumps(ORDER)
+    rules, body = CollectionRules(orjson.dumps(merged_options({}, {"schema": SCHEMA}))), orjson.dumps(ORDER)
     assert rules.fault(body) is None
     least_s = float("inf")
     for _ in range(REPEATS):

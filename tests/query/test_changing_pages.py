@@ -52,11 +52,11 @@ class Changing:
 
     def _put(self) -> None:
         id, body = self._random.choice(self._ids), encode_json(self._tried.document())
-        self.database.part_of(id_key(id)).apply(commands.put("c", id, with_id(parse_document(body).normal, id)))
+        self.database.shard_of(id_key(id)).apply(commands.put("c", id, with_id(parse_document(body).normal, id)))
 
     def _delete(self) -> None:
         id = self._random.choice(self._ids)
-        self.database.part_of(id_key(id)).apply(commands.delete("c", id))
+        self.database.shard_of(id_key(id)).apply(commands.delete("c", id))
 
     def _index(self) -> None:
         self.database.apply(commands.create_index("c", parse_index_definition(self._random.choice(INDEXES))))

@@ -14,7 +14,7 @@ import pymongo
 import pytest
 
 from raftdoc.query.context import Context
-from raftdoc.query.reads.asked import KINDS
+from raftdoc.query.reads.prepared import KINDS
 from tests.benchmarks.machine import LOOPBACK, Machine, listens
 from tests.conformance.database import NOW, Database
 from tests.conformance.parts import PartedDatabase

@@ -14,7 +14,7 @@ from raftdoc.query.context import Context
 from raftdoc.query.plans import costs
 from raftdoc.query.plans.counters import Counters
 from raftdoc.query.reads import by_index
-from raftdoc.query.reads.asked import KINDS
+from raftdoc.query.reads.prepared import KINDS
 from raftdoc.query.stages import join_source, stage
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.reader import DatabaseReader
@@ -182,7 +182,7 @@ def test_parts_do_not_send_a_large_collection_to_a_join_that_needs_little_of_it(
     monkeypatch: pytest.MonkeyPatch, has_index: bool
 ) -> None:
     # Without an index, the parts scan for each batch. With one, they are asked for many batches.
-    sizes = {"spread.joined.SMALL_COLLECTION": 200 if has_index else 10, "spread.joined._InParts.values_max": 2}
+    sizes = {"spread.joined.SMALL_COLLECTION": 200 if has_index else 10, "spread.joined._InShards.values_max": 2}
     sizes |= {"spread.joined.SMALL_COLLECTION_BYTES": 100_000, "spread.joined.TABLE_BYTES_MAX": 100_000}
     for name, size in sizes.items():
         monkeypatch.setattr(f"raftdoc.query.{name}", size)

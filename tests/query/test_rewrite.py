@@ -11,8 +11,8 @@ import pytest
 
 from raftdoc.query import aggregate
 from raftdoc.query.context import Context
-from raftdoc.query.reads.asked import KINDS
 from raftdoc.query.reads.head import HeadRun
+from raftdoc.query.reads.prepared import KINDS
 from raftdoc.query.stages import join_source, joins, rewrite
 from tests.conformance.database import NOW, Database
 from tests.conformance.parts import PartedDatabase
@@ -133,14 +133,14 @@ def test_a_planned_pipeline_gives_what_the_written_one_gives(monkeypatch: pytest
         return chosen
 
     monkeypatch.setattr(HeadRun, "_plans", noting)
-    monkeypatch.setattr("raftdoc.query.spread.joined.COST_OF_REQUEST", 5)
-    monkeypatch.setattr("raftdoc.query.spread.pipelines.PAGE_SKIP_MIN", 5)
+    monkeypatch.setattr("raftdoc.query.sharded.joined.COST_OF_REQUEST", 5)
+    monkeypatch.setattr("raftdoc.query.sharded.pipelines.PAGE_SKIP_MIN", 5)
     for seed in range(examples(60)):
         drawn = Stages(seed)
         # So joins have several batches, and tables that overflow.
         monkeypatch.setattr(join_source, "BATCH_FIRST", drawn.random.choice([2, 128]))
         monkeypatch.setattr(join_source, "TABLE_BYTES_MAX", drawn.random.choice([700, 1 << 20]))
-        monkeypatch.setattr("raftdoc.query.spread.joined.SMALL_COLLECTION", drawn.random.choice([10, 1000]))
+        monkeypatch.setattr("raftdoc.query.sharded.joined.SMALL_COLLECTION", drawn.random.choice([10, 1000]))
         documents = [{"_id": id, **each} for id, each in enumerate(drawn.documents(30))]
         indexes = drawn.indexes()[: drawn.random.randint(2, 5)]
         databases = [filled(each, documents, indexes) for each in (Database(), PartedDatabase(3))]

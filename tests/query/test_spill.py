@@ -25,9 +25,9 @@ from raftdoc.query.sort import parse_sort
 from raftdoc.query.spill import MemorySpillStore, Spill
 from raftdoc.query.spool import BLOCK_BYTES, Spool
 from tests.conformance.database import last_of
+from tests.query.test_sharded import SOME_INDEXES, Pair, _accumulated, _keys, ask, told
 
 from . import some
-from .test_spread import SOME_INDEXES, Pair, _accumulated, _keys, ask, told
 
 _OUTPUT = st.fixed_dictionaries({"x": _accumulated, "y": _accumulated})
 _STAGES = st.one_of(

@@ -10,7 +10,7 @@ import pytest
 
 from raftdoc.server.config import load_settings
 from raftdoc.server.runtime import DRIVERS_NOTICE_MS, Runtime
-from raftdoc.transport.entrance import Entrance
+from raftdoc.transport.client_listener import ClientListener
 from tests.server.test_lost_log import fail
 
 
@@ -46,10 +46,10 @@ async def test_a_node_that_ends_by_itself_does_not_let_requests_run_into_their_t
     node = Runtime.open(settings, on_fatal=fail)
     waits_s: list[float] = []
 
-    async def end_connections(_entrance: object, drain_s: float, *_: object) -> None:
+    async def end_connections(_listener: object, drain_s: float, *_: object) -> None:
         waits_s.append(drain_s)
 
-    monkeypatch.setattr(Entrance, "end_connections", end_connections)
+    monkeypatch.setattr(ClientListener, "end_connections", end_connections)
     await node.close()
     assert len(waits_s) == 2
     assert sum(waits_s) * 1000 < settings.request_timeout_ms / 2

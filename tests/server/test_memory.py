@@ -11,7 +11,7 @@ import pytest
 from raftdoc.client.blocking import Client
 from raftdoc.client.errors import RaftdocError
 from raftdoc.limits import MIB
-from raftdoc.server.memory import MemoryKeeper, default_bytes_max, resident_bytes
+from raftdoc.server.memory import MemoryMonitor, default_bytes_max, resident_bytes
 from raftdoc.testing import LocalCluster
 
 BODY_BYTES = 128 * MIB
@@ -47,7 +47,7 @@ def refuse(*, is_old: bool = False) -> weakref.ref[Body]:
 
 @pytest.mark.skipif(not Path("/proc/self/statm").exists(), reason="the system does not tell what a process takes")
 def test_body_that_an_error_holds_in_a_circle_goes_back_to_the_system() -> None:
-    keeper = MemoryKeeper()
+    keeper = MemoryMonitor()
     before = resident_bytes()
     body = refuse()
     keeper.give_back()
@@ -57,7 +57,7 @@ def test_body_that_an_error_holds_in_a_circle_goes_back_to_the_system() -> None:
 
 @pytest.mark.skipif(not Path("/proc/self/statm").exists(), reason="the system does not tell what a process takes")
 def test_much_memory_in_old_circles_goes_back_too() -> None:
-    keeper = MemoryKeeper()
+    keeper = MemoryMonitor()
     bodies = [refuse(is_old=True) for _ in range(3)]
     keeper.give_back()
     assert all(body() is None for body in bodies)

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftdoc.cluster.directory import Directory
+from raftdoc.routing.directory import Directory
 from raftdoc.server.config import load_settings
 from raftdoc.server.runtime import Runtime
 from tests.server.test_lost_log import fail

@@ -452,7 +452,7 @@ SERVING = (
     ),
     Fault(
         "a write without a key sent again when nobody knows",
-        "raftdoc.database.router",
+        "raftdoc.routing.router",
         "or (has_key and isinstance(error, OutcomeUnknown))",
         "or isinstance(error, OutcomeUnknown)",
         "nodes",
@@ -460,7 +460,7 @@ SERVING = (
     ),
     Fault(
         "a read on the leader that does not wait for what is committed",
-        "raftdoc.database.reads",
+        "raftdoc.database.reads.documents",
         "        if replica.machine.applied_index < replica.core.commit_index:\n"
         "            return self.get_later(request, database, collection, id)\n",
         "",
@@ -469,7 +469,7 @@ SERVING = (
     ),
     Fault(
         "a call without its caller's session token",
-        "raftdoc.database.calls.values",
+        "raftdoc.database.rpcs",
         "min_index=tuple([(GroupId(group), Index(index)) for group, index in min_index]),",
         "min_index=(),",
         "nodes",
@@ -477,7 +477,7 @@ SERVING = (
     ),
     Fault(
         "a call without its idempotency key",
-        "raftdoc.database.calls.values",
+        "raftdoc.database.rpcs",
         "idempotency=None if idempotency is None else Idempotency(*idempotency),",
         "idempotency=None,",
         "nodes",
@@ -485,7 +485,7 @@ SERVING = (
     ),
     Fault(
         "a call that is sent again when its answer is lost",
-        "raftdoc.database.calls.caller",
+        "raftdoc.routing.rpc.client",
         '                if waiting.is_write:\n                    waiting.fail(OutcomeUnknown(f"the link to',
         '                if not waiting:\n                    waiting.fail(OutcomeUnknown(f"the link to',
         "nodes",

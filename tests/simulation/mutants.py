@@ -119,7 +119,7 @@ OVER_PARTS = "simulation/test_nodes.py::test_databases_with_parts_keep_every_pro
 NODES = (
     Fault(
         "a read on the leader that does not ask the lease",
-        "raftdoc.database.reads",
+        "raftdoc.database.reads.documents",
         "        if not replica.core.lease_valid(self._now_ns()):\n"
         "            return self.get_later(request, database, collection, id)\n",
         "",
@@ -139,7 +139,7 @@ NODES = (
     ),
     Fault(
         "a read that does not wait for the index it names",
-        "raftdoc.database.reads",
+        "raftdoc.database.reads.documents",
         "                await self._node.wait_applied(other, index, request.deadline_ns)\n",
         "                pass\n",
     ),
@@ -157,7 +157,7 @@ NODES = (
     ),
     Fault(
         "a retry that fails hides that the attempt before is unknown",
-        "raftdoc.database.router",
+        "raftdoc.routing.router",
         'if is_unknown and error.outcome != "unknown":',
         "if False:",
     ),
@@ -183,7 +183,7 @@ NODES = (
     ),
     Fault(
         "a node that has caught up is never let in",
-        "raftdoc.database.members.conductor",
+        "raftdoc.cluster.members.replica_scheduler",
         "if state.fitness.get(node.id) == CAUGHT_UP and node.is_alive:",
         "if state.fitness.get(node.id) == CAUGHT_UP and not node.is_alive:",
     ),
@@ -225,7 +225,7 @@ NODES = (
     ),
     Fault(
         "a feed that goes on from revisions, not positions",
-        "raftdoc.database.feeds.batches",
+        "raftdoc.database.changes.batches",
         "        Reached(change.position, watermark, change.time_ms),\n        change.collection,",
         "        Reached(change.revision or change.position, watermark),\n        change.collection,",
     ),
@@ -237,26 +237,26 @@ NODES = (
     ),
     Fault(
         "a feed that is told again what it read by itself",
-        "raftdoc.database.feeds.tail",
+        "raftdoc.database.changes.tail",
         "if batch is not None and waiter.start > after:",
         "if batch is not None and waiter.start < 0:",
     ),
     Fault(
         "a feed that misses changes of documents it has told",
-        "raftdoc.database.feeds.batches",
+        "raftdoc.database.changes.batches",
         "(change.collection, change.id_key) > watermark",
         "(change.collection, change.id_key) >= watermark",
     ),
     Fault(
         "a snapshot that tells no removals above its watermark",
-        "raftdoc.database.feeds.batches",
+        "raftdoc.database.changes.batches",
         "(not is_to_come or operation in ABOVE_WATERMARK)",
         "not is_to_come",
         test="database/test_feed_older_tokens.py",
     ),
     Fault(
         "a feed that does not say what enters its filter",
-        "raftdoc.database.feeds.scope",
+        "raftdoc.database.changes.scope",
         'return operation if change.old is None or self.means(change.old, parse) else "enter"',
         "return operation",
     ),
@@ -269,14 +269,14 @@ NODES = (
     ),
     Fault(
         "a part that is made like an earlier home",
-        "raftdoc.statemachine.part_commands",
+        "raftdoc.statemachine.shard_commands",
         "    if (life, as_of) < (service.life, service.aligned):\n",
         "    if False:\n",
         test="statemachine/test_parts.py::test_a_late_alignment_does_not_bring_back_a_dropped_collection",
     ),
     Fault(
         "a part that answers a query as of an earlier state",
-        "raftdoc.database.parts.queries",
+        "raftdoc.database.shards.queries",
         "own = Request(request.deadline_ns, request.consistency, ",
         'own = Request(request.deadline_ns, "stale", ',
         test="database/test_parts.py::test_a_query_waits_for_a_part_that_lags_on_its_node",

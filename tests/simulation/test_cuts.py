@@ -12,16 +12,16 @@ from tests.long import sampled
 
 from .planting import Fault, planted
 
-CUTS: Final = "raftdoc.database.cuts.cuts"
-HOLDS: Final = "raftdoc.database.cuts.holds"
+CUTS: Final = "raftdoc.database.consistent_snapshots.coordinator"
+HOLDS: Final = "raftdoc.database.consistent_snapshots.holds"
 MS: Final = 1_000_000
 CROWD: Final = {"client_count": 1, "delay_tail_ns": 100 * MS, "persist_ns": MS, "has_index": False}
 """Some messages come much later than others, so that much happens between two steps of a cut."""
 PLANS: Final[tuple[dict[str, Any], ...]] = (
-    CROWD | {"part_list_client_count": 12, "think_ns": 5 * MS, "duration_ns": 2_000 * MS},
+    CROWD | {"shard_list_client_count": 12, "think_ns": 5 * MS, "duration_ns": 2_000 * MS},
     CROWD
     | {
-        "part_list_client_count": 8,
+        "shard_list_client_count": 8,
         "think_ns": 10 * MS,
         "duration_ns": 3_000 * MS,
         "faults": ("isolate_leader", "transfer", "pause", "silence"),

@@ -25,9 +25,9 @@ def read(start: int, *marks: int) -> Operation:
     return operation(MARKS, None, "ok", [[0, mark] for mark in marks], start, start + 1)
 
 
-def plan(*, has_parts: bool) -> Plan:
+def plan(*, has_shards: bool) -> Plan:
     brief = replace(draw_merges(Random(0)), duration_ns=3_000 * MS, faults=("break_link", "crash", "pause"))
-    return replace(brief, has_outs_in_parts=has_parts)
+    return replace(brief, has_outs_in_shards=has_shards)
 
 
 PUSHED = operation(PUSH, [[0, 3]], "ok", None, 11, 12)
@@ -72,16 +72,16 @@ def test_a_broken_promise_is_illegal(why: str, history: list[Operation]) -> None
     assert why in detail
 
 
-@pytest.mark.parametrize("has_parts", [False, True])
-def test_merges_keep_their_promises_under_faults(has_parts: bool) -> None:
-    result = run_seed(1, plan=plan(has_parts=has_parts))
+@pytest.mark.parametrize("has_shards", [False, True])
+def test_merges_keep_their_promises_under_faults(has_shards: bool) -> None:
+    result = run_seed(1, plan=plan(has_shards=has_shards))
     assert result.is_ok, result.verdict
     assert all(result.counters[f"ok_{f}"] for f in (MERGE, PUSH, MARKS))
 
 
-@pytest.mark.parametrize("has_parts", [False, long(True)])
+@pytest.mark.parametrize("has_shards", [False, long(True)])
 @pytest.mark.parametrize("why", FAULTS)
-def test_the_judge_finds_a_planted_fault(why: str, has_parts: bool) -> None:
+def test_the_judge_finds_a_planted_fault(why: str, has_shards: bool) -> None:
     # A seed may end at another symptom, before the judge has its turn.
-    caught = (first_caught(FAULTS[why], [seed], plan=plan(has_parts=has_parts)) for seed in range(30))
+    caught = (first_caught(FAULTS[why], [seed], plan=plan(has_shards=has_shards)) for seed in range(30))
     assert any(one and "I13: outputs: illegal" in one.verdict and why in one.verdict for one in caught)

@@ -66,9 +66,9 @@ WITH_PARTS = Plan(
     duration_ns=4_000 * MS,
     faults=("isolate_leader", "partition", "crash", "crash_on_write", "transfer", "lose_answers", "join", "leave"),
     client_count=1,
-    part_client_count=3,
-    part_list_client_count=3,
-    part_reader_count=2,
+    shard_client_count=3,
+    shard_list_client_count=3,
+    shard_reader_count=2,
     has_index=False,
 )
 SMALL_LOG: dict[str, Any] = {"segment_bytes": 8 * KIB, "log_bytes_max": 16 * KIB, "flush_bytes": KIB}

@@ -75,8 +75,8 @@ def test_a_broken_promise_is_illegal(why: str, history: list[Operation]) -> None
     assert why in detail
 
 
-@pytest.mark.parametrize("has_parts", [False, True])
-def test_outs_in_several_steps_keep_their_promises(monkeypatch: pytest.MonkeyPatch, has_parts: bool) -> None:
+@pytest.mark.parametrize("has_shards", [False, True])
+def test_outs_in_several_steps_keep_their_promises(monkeypatch: pytest.MonkeyPatch, has_shards: bool) -> None:
     # Results of the true size would take minutes.
     for name in ("ATOMIC_STEPS_MAX", "BULK_COUNT", "STEP_WRITES"):
         monkeypatch.setattr(f"raftdoc.database.outputs.replacing.{name}", 3)
@@ -84,7 +84,7 @@ def test_outs_in_several_steps_keep_their_promises(monkeypatch: pytest.MonkeyPat
     plan = Plan(
         client_count=1,
         out_client_count=3,
-        has_outs_in_parts=has_parts,
+        has_outs_in_shards=has_shards,
         think_ns=500 * MS,
         fault_interval_ns=1_500 * MS,
         faults=("crash", "isolate_leader", "pause"),
@@ -94,14 +94,14 @@ def test_outs_in_several_steps_keep_their_promises(monkeypatch: pytest.MonkeyPat
     assert result.counters["ok_out"] >= plan.out_client_count
 
 
-@pytest.mark.parametrize("has_parts", [False, long(True)])
-def test_only_the_fence_keeps_stalled_steps_out(monkeypatch: pytest.MonkeyPatch, has_parts: bool) -> None:
-    monkeypatch.setattr("raftdoc.database.output_lease.LEASE_MS", 100)
+@pytest.mark.parametrize("has_shards", [False, long(True)])
+def test_only_the_fence_keeps_stalled_steps_out(monkeypatch: pytest.MonkeyPatch, has_shards: bool) -> None:
+    monkeypatch.setattr("raftdoc.database.outputs.lease.LEASE_MS", 100)
     keep_lease = Progress.keep_lease
     plan = Plan(
         client_count=1,
         out_client_count=3,
-        has_outs_in_parts=has_parts,
+        has_outs_in_shards=has_shards,
         think_ns=200 * MS,
         duration_ns=10_000 * MS,
         faults=("pause",),

@@ -20,7 +20,7 @@ from .test_outputs import operation
 
 HASTY_RENAME = Fault(
     "a rename does not wait for the leaders of its database",
-    "raftdoc.database.renames",
+    "raftdoc.database.catalog.renames",
     "is_served = RESTORING not in record.options",
     "is_served = False",
     level="nodes",
@@ -40,8 +40,8 @@ TURNS = [
 IN_A, LATER_IN_A, AT_THE_END_OF_A, ACROSS, IN_B = (10, 20), (25, 30), (35, 41), (30, 60), (60, 70)
 
 
-def stamp(type: EventType, span: tuple[int, int], *fates: str) -> Operation:
-    return operation(STAMP, ["bulk", MARK, [0, 1]], type, fates or None, *span)
+def stamp(type: EventType, span: tuple[int, int], *statuses: str) -> Operation:
+    return operation(STAMP, ["bulk", MARK, [0, 1]], type, statuses or None, *span)
 
 
 def glance(span: tuple[int, int], *origins: str) -> Operation:
@@ -91,7 +91,7 @@ def test_a_broken_promise_is_illegal(why: str, history: list[Operation]) -> None
 
 
 def test_requests_stay_in_one_database_under_faults() -> None:
-    plan = replace(draw_swaps(Random(0)), duration_ns=3_000 * MS, swapped_part_counts=(1, 2))
+    plan = replace(draw_swaps(Random(0)), duration_ns=3_000 * MS, swapped_shard_counts=(1, 2))
     result = run_seed(1, plan=plan)
     assert result.is_ok, result.verdict
     assert all(result.counters[f"ok_{f}"] > 1 for f in (LEND, STAMP, GLANCE, CENSUS))
@@ -99,7 +99,7 @@ def test_requests_stay_in_one_database_under_faults() -> None:
 
 @pytest.mark.parametrize("fault", [HASTY_RENAME, long(TRUSTING_LEADER)], ids=lambda fault: fault.name)
 def test_the_judge_finds_a_planted_fault(fault: Fault) -> None:
-    small = replace(draw_swaps(Random(0)), node_count=3, swapped_part_counts=(1, 2), delay_tail_ns=0)
+    small = replace(draw_swaps(Random(0)), node_count=3, swapped_shard_counts=(1, 2), delay_tail_ns=0)
     plan = replace(small, faults=("miss_catalog",), fault_interval_ns=400 * MS)
     caught = first_caught(fault, range(1, 30), plan=plan)
     assert caught is not None

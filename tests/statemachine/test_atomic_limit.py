@@ -5,10 +5,10 @@ from __future__ import annotations
 import orjson
 import pytest
 
-from raftdoc.database.outcomes import error_of
 from raftdoc.errors import TooLarge
 from raftdoc.limits import ATOMIC_KEYS_MAX, INDEXES_MAX
 from raftdoc.query.indexes.definition import parse_index_definition
+from raftdoc.routing.outcomes import error_of
 from raftdoc.statemachine import commands, update_steps
 from raftdoc.statemachine.update_steps import Mode
 

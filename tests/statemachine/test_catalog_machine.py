@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from raftdoc.errors import CATALOGUE, StateCorrupt
 from raftdoc.ids import CATALOG_GROUP, ClusterId, GroupId, Incarnation, NodeId, StoreId
 from raftdoc.levels import LEVEL_MAX, LEVEL_MIN
-from raftdoc.limits import CLUSTER_NODES_MAX, DATABASES_MAX, GROUPS_MAX, PARTS_MAX
+from raftdoc.limits import CLUSTER_NODES_MAX, DATABASES_MAX, GROUPS_MAX, SHARDS_MAX
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog_machine import CatalogMachine, NodeRecord
 from raftdoc.statemachine.digest import recompute_digest
@@ -200,9 +200,9 @@ def test_cutting_refusing_and_restarting_change_no_byte(history, data) -> None:
     assert parts.machine.digest() == whole.machine.digest() == recompute_digest(parts.engine, KEYS)
 
 
-def _spread(name: str, part_count: int, node_groups_max: int = GROUPS_MAX) -> bytes:
-    parts = [(NODES, NODES[number % 3]) for number in range(part_count)]
-    options = {"parts": part_count}
+def _spread(name: str, shard_count: int, node_groups_max: int = GROUPS_MAX) -> bytes:
+    parts = [(NODES, NODES[number % 3]) for number in range(shard_count)]
+    options = {"parts": shard_count}
     return commands.create_database(
         name, options, replicas=NODES, preferred_leader=NODES[0], parts=parts, node_groups_max=node_groups_max
     )
@@ -244,16 +244,16 @@ def test_the_record_of_a_database_says_where_it_was_last_renamed() -> None:
 
 def test_groups_of_parts_are_limited() -> None:
     catalog = Catalog()
-    parts_max = (GROUPS_MAX - 1) // (PARTS_MAX + 1)
-    made = [catalog.one(_spread(f"d{number}", PARTS_MAX)).code for number in range(parts_max + 1)]
+    parts_max = (GROUPS_MAX - 1) // (SHARDS_MAX + 1)
+    made = [catalog.one(_spread(f"d{number}", SHARDS_MAX)).code for number in range(parts_max + 1)]
     assert made == ["ok"] * parts_max + ["limit_reached"]
     assert catalog.one(_database("small")).is_ok
 
 
 def test_a_database_without_parts_counts_against_the_limit_of_groups() -> None:
     catalog = Catalog()
-    count, rest = divmod(GROUPS_MAX - 1, PARTS_MAX + 1)
-    catalog.run(*[_spread(f"d{number}", PARTS_MAX) for number in range(count)], _spread("rest", rest - 1))
+    count, rest = divmod(GROUPS_MAX - 1, SHARDS_MAX + 1)
+    catalog.run(*[_spread(f"d{number}", SHARDS_MAX) for number in range(count)], _spread("rest", rest - 1))
     last, over, again = catalog.run(_database("last"), _database("over"), _database("last"))
     assert (last.code, over.code, again.code) == ("ok", "limit_reached", "ok")
     assert len(catalog.machine.groups) == GROUPS_MAX

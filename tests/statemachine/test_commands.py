@@ -9,7 +9,7 @@ import pytest
 
 from raftdoc.access.passwords import PasswordKeys
 from raftdoc.document import id_key
-from raftdoc.document.place import Span
+from raftdoc.document.shard_hash import HashRange
 from raftdoc.errors import TooLarge, UpgradeUnfinished
 from raftdoc.ids import ClusterId, GroupId, Index, NodeId, StoreId
 from raftdoc.levels import LEVEL_MAX, LEVEL_MIN
@@ -22,7 +22,7 @@ from raftdoc.statemachine.catalog_commands import CATALOG_HANDLERS
 from raftdoc.statemachine.commands import AccessKind, Op
 from raftdoc.statemachine.database_commands import CLOSED_HANDLERS, OPEN_HANDLERS
 from raftdoc.statemachine.outcome import Idempotency
-from raftdoc.statemachine.update_steps import Aim, Answer, ChangeKind, Mode
+from raftdoc.statemachine.update_steps import Aim, ChangeKind, Mode, ReturnDocument
 
 KEY = Idempotency("k", b"f" * 16, 7)
 DOCUMENT = b'{"_id":"a"}'
@@ -46,7 +46,7 @@ EXAMPLES = [
             "c",
             update_steps.update(A, expected=9, base=DOCUMENT),
             [update_steps.change(ChangeKind.UPDATE, {"$inc": {"n": 1}}, guard={"n": 1})],
-            answer=Answer.AFTER,
+            answer=ReturnDocument.AFTER,
             bytes_max=90,
             aim=Aim.FOUND,
         ),
@@ -143,9 +143,9 @@ EXAMPLES = [
     (commands.raise_epoch("c", 7), [55, 2, None, "c", 7]),
     (commands.fenced(commands.claim(3, KEY), "a"), [52, 2, ["k", b"f" * 16, 7], "a", commands.claim(3, KEY)]),
     (commands.drop_database("d", attempt="a"), [67, 2, None, "d", "a"]),
-    (commands.begin_life(9), [50, 2, None, 9]),
+    (commands.begin_epoch(9), [50, 2, None, 9]),
     (commands.serve(None), [42, 2, None, None, None]),
-    (commands.serve(Span(1 << 63, 1 << 64)), [42, 2, None, 1 << 63, (1 << 64) - 1]),
+    (commands.serve(HashRange(1 << 63, 1 << 64)), [42, 2, None, 1 << 63, (1 << 64) - 1]),
     (
         commands.align(Index(7), [("c", (1, 5, b"{}", [b"i"], False)), ("d", None)]),
         [43, 2, None, 7, [["c", [1, 5, b"{}", [b"i"], False]], ["d", None]]],

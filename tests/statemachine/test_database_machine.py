@@ -94,7 +94,7 @@ def test_restores_of_restored_databases_do_not_use_up_the_revisions(step_ms: int
 def test_a_revision_tells_its_entry_also_after_the_end_of_the_log_was_lost() -> None:
     """An index that the log has not reached would be waited for in vain."""
     runner = Runner()
-    put, lose = commands.put("c", "1", document("1", 1)), commands.begin_life(1000)
+    put, lose = commands.put("c", "1", document("1", 1)), commands.begin_epoch(1000)
     first, _, second, _, third = [runner.one(command).revision for command in (put, lose, put, lose, put)]
     assert [runner.machine.entry_of(revision) for revision in (first, second, third)] == [1, None, 5]
 

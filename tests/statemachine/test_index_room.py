@@ -7,9 +7,9 @@ from collections.abc import Callable
 import orjson
 import pytest
 
-from raftdoc.database.outcomes import error_of
 from raftdoc.document import id_key
 from raftdoc.query.indexes.definition import parse_index_definition
+from raftdoc.routing.outcomes import error_of
 from raftdoc.statemachine import commands, update_steps
 from raftdoc.statemachine.commands import Part
 from raftdoc.statemachine.outcome import Idempotency

@@ -15,9 +15,9 @@ from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.plans.position_token import Position
 from raftdoc.query.reads.find import FindQuery
 from raftdoc.query.reads.requests import parse_count
+from raftdoc.query.sharded.share import ShareContext
+from raftdoc.query.sharded.split import share
 from raftdoc.query.sort import parse_sort
-from raftdoc.query.spread.share import Moment
-from raftdoc.query.spread.split import share
 from tests.long import examples
 from tests.query import some
 
@@ -149,7 +149,7 @@ def test_a_node_encodes_no_long_branches_to_decide_who_reads_the_parts(monkeypat
     """It decides on its loop."""
     reader = collection([{"a": 1}], [{"fields": {"a": 1}}])
     body: Any = {"filter": {"$or": [{"a": {"$in": list(range(1000))}}, {"a": -1}]}}
-    shared = share("count", parse_count(body).query, body, Moment(0, 0))
+    shared = share("count", parse_count(body).query, body, ShareContext(0, 0))
     monkeypatch.delattr("raftdoc.query.filters.ast.ascending_key")
     assert not shared.reads_much(reader)
 

@@ -162,11 +162,13 @@ def check(seed: int) -> int:
     total = 0
     for _ in range(4):
         judge, order = parse_filter(tried.filter()), tried.sort()
-        sight = parse_filter(tried.filter()) if tried.random.random() < 0.3 else None
+        row_filter = parse_filter(tried.filter()) if tried.random.random() < 0.3 else None
         projection = parse_projection(tried.random.choice([{"a": 1}, {"a": 1, "b": 1, "_id": 0}, {"c": 0}]), "")
-        reader = machine.reader().collection("c", sight)
+        reader = machine.reader().collection("c", row_filter)
         matching = [document for document in stored(reader) if judge.matches(document)]
-        visible = in_order([document for document in matching if sight is None or sight.matches(document)], order)
+        visible = in_order(
+            [document for document in matching if row_filter is None or row_filter.matches(document)], order
+        )
         expected = [text(projection.apply(document, judge, Context())) for document in visible]
         total += len(expected)
         sort = None if order is None else parse_sort(order, "")

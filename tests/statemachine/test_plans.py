@@ -17,12 +17,12 @@ from raftdoc.errors import InvalidCursor, InvalidQuery
 from raftdoc.query.context import Context
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.indexes.definition import parse_index_definition
-from raftdoc.query.plans.brevity import LARGE_DOCUMENT_BYTES
 from raftdoc.query.plans.counters import Counters
 from raftdoc.query.plans.execute import run_plan
+from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.query.plans.planner import candidates
 from raftdoc.query.plans.position_token import Position
-from raftdoc.query.plans.wanted import Wanted
+from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.query.projections.projection import parse_projection
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.answers import aggregate_work
@@ -292,7 +292,7 @@ class WithLarge:
 def test_an_index_is_read_again_for_ids_that_could_not_be_held(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftdoc.query.plans.sorted_ids.RUN_IDS", 4)
     reader = collection([{"a": 99 - n, "b": n % 2} for n in range(100)], INDEXES[:1])
-    wanted = Wanted(parse_filter({"a": {"$gte": 10}}), hint="a")
+    wanted = PlanRequirements(parse_filter({"a": {"$gte": 10}}), hint="a")
     (plan,) = candidates(wanted, reader)
     counters = Counters()
     keys = [row.position.id_key for row in run_plan(plan, reader, None, counters, row_count=7) if row is not None]
@@ -430,7 +430,7 @@ def test_the_filter_tests_the_fields_for_which_an_index_would_have_too_many_rang
 def test_planning_does_not_grow_with_indexes_that_begin_alike() -> None:
     alike = [{"name": f"i{number}", "fields": {"a": 1, f"b{number}": 1}} for number in range(20)]
     reader = collection([{"a": n} for n in range(50)], alike)
-    plans = candidates(Wanted(parse_filter({"a": {"$in": list(range(2000))}})), reader)
+    plans = candidates(PlanRequirements(parse_filter({"a": {"$in": list(range(2000))}})), reader)
     first, *others = [plan for plan in plans if plan.index is not None]
     assert (len(first.ranges), len(others)) == (2000, 19)
     assert all(plan.ranges is first.ranges for plan in others)

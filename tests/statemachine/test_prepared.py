@@ -11,7 +11,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from raftdoc.document import id_key, with_id
-from raftdoc.document.place import spans
+from raftdoc.document.shard_hash import spans
 from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Incarnation, Index
 from raftdoc.limits import ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX
 from raftdoc.node.proposals import Proposal, cut

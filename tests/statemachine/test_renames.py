@@ -6,7 +6,7 @@ import orjson
 import pytest
 
 from raftdoc.document import id_key
-from raftdoc.document.place import spans
+from raftdoc.document.shard_hash import spans
 from raftdoc.errors import NotFound, UpgradeUnfinished
 from raftdoc.query.indexes.definition import parse_index_definition
 from raftdoc.statemachine import checks, commands, update_steps

@@ -31,7 +31,7 @@ from raftdoc.statemachine.requests import (
     uuid7_time_ms,
 )
 from raftdoc.statemachine.results import compact_data, expand_data
-from raftdoc.statemachine.update_steps import Answer
+from raftdoc.statemachine.update_steps import ReturnDocument
 from raftdoc.storage.keyspace import KeyKind
 from raftdoc.storage.memory import MemoryEngine
 from tests.long import examples
@@ -420,7 +420,7 @@ def _take_large(runner: Runner, number: int, time_ms: int = 1_000) -> Outcome:
     """Delete a document too large for a record, and be shown it."""
     step = update_steps.delete(id_key(f"{number}"))
     key = Idempotency(f"large-{number}", b"f" * 16, HOUR_MS)
-    return runner.one(commands.modify("c", step, answer=Answer.BEFORE, idempotency=key), time_ms=time_ms)
+    return runner.one(commands.modify("c", step, answer=ReturnDocument.BEFORE, idempotency=key), time_ms=time_ms)
 
 
 def test_large_documents_are_answered_again_until_there_is_no_room_for_them() -> None:
@@ -528,7 +528,9 @@ def test_own_key_that_expires_behind_an_older_one_is_free_and_then_stays_its_new
     runner = _runner(requests_max)
     runner.one(commands.put("c", "a", b'{"_id":"a","t":"%b"}' % (b"x" * INLINE_BYTES_MAX)))
     runner.run(_put("older", id_="b"), _put("k", id_="b", retention_ms=1))
-    again = commands.modify("c", STEP, [CHANGE], answer=Answer.AFTER, idempotency=Idempotency("k", bytes(16), HOUR_MS))
+    again = commands.modify(
+        "c", STEP, [CHANGE], answer=ReturnDocument.AFTER, idempotency=Idempotency("k", bytes(16), HOUR_MS)
+    )
     first = runner.one(again, time_ms=9_000)
     assert (first.code, first.replayed) == ("ok", False)
     assert len(list(runner.engine.scan(*KEYS.kind_range(KeyKind.ANSWER)))) == 1

@@ -17,7 +17,7 @@ from raftdoc.query.indexes.definition import parse_index_definition
 from raftdoc.query.plans.position_token import Position
 from raftdoc.query.reads.answers import FindAnswer, violations_work
 from raftdoc.query.reads.requests import ViolationsQuery
-from raftdoc.query.rules.rules import merged_options
+from raftdoc.query.validation.rules import merged_options
 from raftdoc.statemachine import commands, update_steps
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import recompute_digest

@@ -15,7 +15,7 @@ from raftdoc.query.indexes.definition import parse_index_definition
 from raftdoc.statemachine import checks, commands, update_steps
 from raftdoc.statemachine.commands import ChangesAction, Op, Part
 from raftdoc.statemachine.outcome import Idempotency, Whole
-from raftdoc.statemachine.update_steps import Aim, Answer, ChangeKind, Mode, Step
+from raftdoc.statemachine.update_steps import Aim, ChangeKind, Mode, ReturnDocument, Step
 from tests.releases import ROOT, release_or_skip
 
 from .histories import KEYS, Runner, uuid7
@@ -84,7 +84,7 @@ class Asker:
                 items = [(id, self._document(id)) for id in ids]
                 return commands.create_many(name, items, atomic=choice((False, False, True)), idempotency=key)
             case 5:
-                answer, aim, changes = choice(list(Answer)), choice(list(Aim)), self._changes()
+                answer, aim, changes = choice(list(ReturnDocument)), choice(list(Aim)), self._changes()
                 return commands.modify(name, self._step(), changes, answer=answer, aim=aim, idempotency=key)
             case _:
                 steps = [self._step() for _ in range(choice((1, 3, 12)))]

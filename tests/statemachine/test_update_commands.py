@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftdoc.database.updates.plan import Plan, Wanted
+from raftdoc.database.updates.plan import Plan, UpdateSpec
 from raftdoc.document import id_key
 from raftdoc.errors import InvalidQuery, TooLarge
 from raftdoc.levels import LEVEL_MAX
@@ -29,9 +29,9 @@ from raftdoc.statemachine.update_steps import (
     ATOMIC_STEPS_MAX,
     STEPS_MAX,
     Aim,
-    Answer,
     ChangeKind,
     Mode,
+    ReturnDocument,
     decode_results,
     error_of_reason,
 )
@@ -307,8 +307,8 @@ def test_time_is_that_of_the_log(runner: Runner) -> None:
 
 def test_find_and_modify_answers_the_document_before_or_after(runner: Runner) -> None:
     step = update_steps.update(KEY_A)
-    before = runner.one(commands.modify("c", step, [INCREMENT], answer=Answer.BEFORE)).data["document"]
-    after = runner.one(commands.modify("c", step, [INCREMENT], answer=Answer.AFTER)).data["document"]
+    before = runner.one(commands.modify("c", step, [INCREMENT], answer=ReturnDocument.BEFORE)).data["document"]
+    after = runner.one(commands.modify("c", step, [INCREMENT], answer=ReturnDocument.AFTER)).data["document"]
     assert (orjson.loads(before)["n"], orjson.loads(after)["n"]) == (1, 3)
 
 
@@ -317,10 +317,10 @@ def test_large_answer_under_a_key_is_refused_at_level_1() -> None:
     runner.one(commands.put("c", "b", b'{"_id":"b","text":"%b"}' % (b"x" * IDEMPOTENCY_ANSWER_BYTES_MAX)))
     step = update_steps.delete(KEY_B)
     key = Idempotency("k", b"p" * 16)
-    refused = runner.one(commands.modify("c", step, answer=Answer.BEFORE, idempotency=key))
+    refused = runner.one(commands.modify("c", step, answer=ReturnDocument.BEFORE, idempotency=key))
     assert refused.code == "too_large"
     assert stored(runner, "b") is not None
-    assert runner.one(commands.modify("c", step, answer=Answer.BEFORE)).code == "ok"
+    assert runner.one(commands.modify("c", step, answer=ReturnDocument.BEFORE)).code == "ok"
 
 
 def test_document_over_the_limit_of_the_command_is_refused(runner: Runner) -> None:
@@ -560,7 +560,7 @@ def test_a_step_without_a_guard_changes_the_document_that_its_filter_by_id_match
     runner = Runner()
     runner.one(commands.put("c", stored_id, orjson.dumps({"_id": stored_id})))
     for id in IDS:
-        plan = Plan(Wanted(filter={"_id": id}, update={"$inc": {"n": 1}}), 0)
+        plan = Plan(UpdateSpec(filter={"_id": id}, update={"$inc": {"n": 1}}), 0)
         step = plan.by_id_step()
         assert step is not None
         assert plan.changes() == [INCREMENT]

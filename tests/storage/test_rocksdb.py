@@ -61,9 +61,9 @@ def killed_writer(path: Path, flush_count: int) -> int:
 
 
 def test_what_is_there_is_opened_with_cache_and_filters(tmp_path: Path) -> None:
-    for life in range(2):
+    for epoch in range(2):
         engine = small_rocks(tmp_path)
-        engine.write({b"key%d" % number: b"value" for number in range(life, 100, 2)})
+        engine.write({b"key%d" % number: b"value" for number in range(epoch, 100, 2)})
         engine.flush()
         assert engine._db.property_int_value("rocksdb.block-cache-capacity") == 4 * MIB
         engine.close()

@@ -74,7 +74,7 @@ def test_a_port_is_kept_for_a_node_while_it_is_down() -> None:
             hold_port(address[1])
         with pytest.raises(ConnectionRefusedError):
             socket.create_connection(address)
-        for _life in range(2):
+        for _epoch in range(2):
             with socket.create_server(address), socket.create_connection(address):
                 pass
 

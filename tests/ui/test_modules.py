@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from raftdoc import errors
-from raftdoc.cli.files.outputs import write_documents
 from raftdoc.client.exchange import is_undecided
 from raftdoc.client.values import OperationResult
 from raftdoc.document import check_id, id_key
+from raftdoc.tools.transfer.files.outputs import write_documents
 
 from .conftest import look_at
 

@@ -49,7 +49,7 @@ class Job(NamedTuple):
 
 
 @dataclass(slots=True)
-class Chores(Plain):
+class BackgroundTasks(Plain):
     """One chore after the other. Noticed: how many were done."""
 
     task: asyncio.Task[None] | None = None

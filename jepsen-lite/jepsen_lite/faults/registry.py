@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Final
 
 from jepsen_lite.faults import clocks, damage, disks, network
-from jepsen_lite.faults.chores import Chores
+from jepsen_lite.faults.chores import BackgroundTasks
 from jepsen_lite.faults.clocks import ClockFault
 from jepsen_lite.faults.damage import Damage
 from jepsen_lite.faults.disks import PowerLoss
@@ -61,7 +61,7 @@ FAULTS: Final[dict[str, Callable[[], Fault]]] = {
     "transfer": lambda: Transfer("transfer"),
     "moves": lambda: Moves("moves"),
     "snapshot-storm": lambda: SnapshotStorm("snapshot-storm", settings={"log-bytes-max": "16MiB"}),
-    "chores": lambda: Chores("chores"),
+    "chores": lambda: BackgroundTasks("chores"),
     "descriptors": lambda: DescriptorExhaustion("descriptors"),
     "upgrade": lambda: Upgrade("upgrade"),
     "upgrade-first": lambda: Upgrade("upgrade-first", commit=FIRST_RELEASE),

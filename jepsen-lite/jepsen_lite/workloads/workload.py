@@ -11,7 +11,7 @@ from urllib.parse import quote
 from jepsen_lite.clients import Client
 from jepsen_lite.exchange import DATABASE, Answer, Request
 from raftdoc.document import id_key
-from raftdoc.document.place import part_of, place_of
+from raftdoc.document.shard_hash import hash_of, shard_of
 from raftdoc.simulation.checkers.verdict import Report
 from raftdoc.simulation.history import Event, Operation, RaftPosition
 
@@ -107,7 +107,7 @@ def ids_in_all_parts(prefix: str, part_count: int) -> list[str]:
     numbers = count()
     while len(found) < part_count:
         id = f"{prefix}-{next(numbers)}"
-        found.setdefault(part_of(place_of(id_key(id)), part_count), id)
+        found.setdefault(shard_of(hash_of(id_key(id)), part_count), id)
     return list(found.values())
 
 

@@ -17,10 +17,10 @@ from raftdoc.api.operations.operation import (
     NDJSON,
     PATCH_MEDIA,
     Access,
-    Answer,
     Audience,
     Body,
     Operation,
+    ResponseSpec,
 )
 from raftdoc.api.operations.table import OPERATIONS
 from raftdoc.api.protocol.restores import ATTEMPT_FORM, FENCED_OPERATIONS
@@ -323,7 +323,7 @@ def _request_body(operation: Operation) -> dict[str, Any]:
     return {"required": True, "content": content}
 
 
-def _response(answer: Answer, operation: Operation) -> dict[str, Any]:
+def _response(answer: ResponseSpec, operation: Operation) -> dict[str, Any]:
     names = (*_EVERY_ANSWER, *answer.headers)
     if operation.access is not Access.LOCAL:
         names += _STATE

@@ -4,7 +4,17 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftdoc.api.operations.operation import ADMIN, ROLES, TOKENS, USERS, Access, Answer, Audience, Body, Operation
+from raftdoc.api.operations.operation import (
+    ADMIN,
+    ROLES,
+    TOKENS,
+    USERS,
+    Access,
+    Audience,
+    Body,
+    Operation,
+    ResponseSpec,
+)
 
 USER: Final = USERS + "/{user}"
 ROLE: Final = ROLES + "/{role}"
@@ -18,7 +28,7 @@ ACCESS_OPERATIONS: Final[tuple[Operation, ...]] = (
         summary="Show the sender of this request, with all rights.",
         access=Access.LOCAL,
         needs=Audience.USERS,
-        answers=(Answer(200, "The sender.", "Me"),),
+        answers=(ResponseSpec(200, "The sender.", "Me"),),
     ),
     Operation(
         id="log_in",
@@ -27,7 +37,7 @@ ACCESS_OPERATIONS: Final[tuple[Operation, ...]] = (
         summary="Exchange a password for a session: a secret that expires.",
         access=Access.LOCAL,
         needs=Audience.USERS,
-        answers=(Answer(200, "The session. Send it as a bearer token.", "Session", headers=("Set-Cookie",)),),
+        answers=(ResponseSpec(200, "The session. Send it as a bearer token.", "Session", headers=("Set-Cookie",)),),
         errors=(409,),
     ),
     Operation(
@@ -37,7 +47,7 @@ ACCESS_OPERATIONS: Final[tuple[Operation, ...]] = (
         summary="End the session of the admin page in this browser.",
         access=Access.LOCAL,
         needs=Audience.EVERYBODY,
-        answers=(Answer(204, "The browser has no session any more.", headers=("Set-Cookie",)),),
+        answers=(ResponseSpec(204, "The browser has no session any more.", headers=("Set-Cookie",)),),
     ),
     Operation(
         id="list_users",
@@ -46,7 +56,7 @@ ACCESS_OPERATIONS: Final[tuple[Operation, ...]] = (
         summary="List the users, by name.",
         access=Access.READ,
         needs=ADMIN,
-        answers=(Answer(200, "The whole list.", "Users"),),
+        answers=(ResponseSpec(200, "The whole list.", "Users"),),
     ),
     Operation(
         id="get_user",
@@ -55,7 +65,7 @@ ACCESS_OPERATIONS: Final[tuple[Operation, ...]] = (
         summary="Show a user: roles and grants.",
         access=Access.READ,
         needs=ADMIN,
-        answers=(Answer(200, "The user.", "User"),),
+        answers=(ResponseSpec(200, "The user.", "User"),),
     ),
     Operation(
         id="put_user",
@@ -68,8 +78,8 @@ ACCESS_OPERATIONS: Final[tuple[Operation, ...]] = (
         body=Body.ACCOUNT,
         request="UserSettings",
         answers=(
-            Answer(201, "The user was created.", "AccessChange"),
-            Answer(200, "The user existed, and was changed.", "AccessChange"),
+            ResponseSpec(201, "The user was created.", "AccessChange"),
+            ResponseSpec(200, "The user existed, and was changed.", "AccessChange"),
         ),
         errors=(412,),
         level=2,
@@ -84,7 +94,7 @@ ACCESS_OPERATIONS: Final[tuple[Operation, ...]] = (
         body=Body.ACCOUNT,
         request="UserSettings",
         is_body_required=False,
-        answers=(Answer(200, "The user was changed.", "AccessChange"),),
+        answers=(ResponseSpec(200, "The user was changed.", "AccessChange"),),
         level=2,
     ),
     Operation(
@@ -94,7 +104,7 @@ ACCESS_OPERATIONS: Final[tuple[Operation, ...]] = (
         summary="Delete a user with all tokens.",
         access=Access.MEMBERSHIP,
         needs=ADMIN,
-        answers=(Answer(200, "The user was deleted.", "AccessChange"),),
+        answers=(ResponseSpec(200, "The user was deleted.", "AccessChange"),),
         level=2,
     ),
     Operation(
@@ -104,7 +114,7 @@ ACCESS_OPERATIONS: Final[tuple[Operation, ...]] = (
         summary="List the roles, by name. The built-in roles come first.",
         access=Access.READ,
         needs=ADMIN,
-        answers=(Answer(200, "The whole list.", "Roles"),),
+        answers=(ResponseSpec(200, "The whole list.", "Roles"),),
     ),
     Operation(
         id="get_role",
@@ -113,7 +123,7 @@ ACCESS_OPERATIONS: Final[tuple[Operation, ...]] = (
         summary="Show a role.",
         access=Access.READ,
         needs=ADMIN,
-        answers=(Answer(200, "The grants of the role.", "Role"),),
+        answers=(ResponseSpec(200, "The grants of the role.", "Role"),),
     ),
     Operation(
         id="put_role",
@@ -126,8 +136,8 @@ ACCESS_OPERATIONS: Final[tuple[Operation, ...]] = (
         body=Body.ACCOUNT,
         request="RoleSettings",
         answers=(
-            Answer(201, "It was created.", "AccessChange"),
-            Answer(200, "It existed, and was changed.", "AccessChange"),
+            ResponseSpec(201, "It was created.", "AccessChange"),
+            ResponseSpec(200, "It existed, and was changed.", "AccessChange"),
         ),
         errors=(412,),
         level=2,
@@ -139,7 +149,7 @@ ACCESS_OPERATIONS: Final[tuple[Operation, ...]] = (
         summary="Delete a role that no user has.",
         access=Access.MEMBERSHIP,
         needs=ADMIN,
-        answers=(Answer(200, "It was deleted.", "AccessChange"),),
+        answers=(ResponseSpec(200, "It was deleted.", "AccessChange"),),
         level=2,
     ),
     Operation(
@@ -149,7 +159,7 @@ ACCESS_OPERATIONS: Final[tuple[Operation, ...]] = (
         summary="List your tokens, by name. Administrators see all tokens. The secrets are not stored.",
         access=Access.READ,
         needs=Audience.USERS,
-        answers=(Answer(200, "The whole list.", "Tokens"),),
+        answers=(ResponseSpec(200, "The whole list.", "Tokens"),),
     ),
     Operation(
         id="create_token",
@@ -161,7 +171,7 @@ ACCESS_OPERATIONS: Final[tuple[Operation, ...]] = (
         body=Body.OPTIONS,
         request="TokenSettings",
         is_body_required=False,
-        answers=(Answer(201, "It was created.", "NewToken"),),
+        answers=(ResponseSpec(201, "It was created.", "NewToken"),),
         level=2,
     ),
     Operation(
@@ -171,7 +181,7 @@ ACCESS_OPERATIONS: Final[tuple[Operation, ...]] = (
         summary="Delete a token. It stops working at once.",
         access=Access.MEMBERSHIP,
         needs=Audience.USERS,
-        answers=(Answer(200, "It was deleted.", "AccessChange"),),
+        answers=(ResponseSpec(200, "It was deleted.", "AccessChange"),),
         level=2,
     ),
 )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftdoc.api.operations.operation import ADMIN, DATABASE, MONITOR, Access, Answer, Body, Operation
+from raftdoc.api.operations.operation import ADMIN, DATABASE, MONITOR, Access, Body, Operation, ResponseSpec
 
 BACKUP: Final = DATABASE + "/backup"
 
@@ -16,7 +16,7 @@ BACKUP_OPERATIONS: Final[tuple[Operation, ...]] = (
         summary="List the scheduled backups, by database, and how far they have come.",
         access=Access.READ,
         needs=MONITOR,
-        answers=(Answer(200, "The whole list.", "Backups"),),
+        answers=(ResponseSpec(200, "The whole list.", "Backups"),),
     ),
     Operation(
         id="get_backup",
@@ -25,7 +25,7 @@ BACKUP_OPERATIONS: Final[tuple[Operation, ...]] = (
         summary="Show the scheduled backups of a database.",
         access=Access.READ,
         needs=MONITOR,
-        answers=(Answer(200, "The schedule, and how far the backups have come.", "Backup"),),
+        answers=(ResponseSpec(200, "The schedule, and how far the backups have come.", "Backup"),),
     ),
     Operation(
         id="put_backup",
@@ -37,8 +37,8 @@ BACKUP_OPERATIONS: Final[tuple[Operation, ...]] = (
         body=Body.OPTIONS,
         request="BackupSettings",
         answers=(
-            Answer(201, "The backups begin.", "Backup"),
-            Answer(200, "There was a schedule, and it was changed.", "Backup"),
+            ResponseSpec(201, "The backups begin.", "Backup"),
+            ResponseSpec(200, "There was a schedule, and it was changed.", "Backup"),
         ),
         level=2,
         errors=(409,),
@@ -50,7 +50,7 @@ BACKUP_OPERATIONS: Final[tuple[Operation, ...]] = (
         summary="End the scheduled backups of a database. Their files stay.",
         access=Access.MEMBERSHIP,
         needs=ADMIN,
-        answers=(Answer(204, "No more backups are written."),),
+        answers=(ResponseSpec(204, "No more backups are written."),),
         level=2,
     ),
 )

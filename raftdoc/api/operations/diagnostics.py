@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftdoc.api.operations.operation import ADMIN, MONITOR, Access, Answer, Body, Operation
+from raftdoc.api.operations.operation import ADMIN, MONITOR, Access, Body, Operation, ResponseSpec
 from raftdoc.levels import CALLS_SINCE
 
 DIAGNOSTICS: Final = "/v1/diagnostics"
@@ -17,7 +17,7 @@ DIAGNOSTIC_OPERATIONS: Final[tuple[Operation, ...]] = (
         summary="Show what is wrong in the cluster, and what helps.",
         access=Access.LOCAL,
         needs=MONITOR,
-        answers=(Answer(200, "The most serious things first.", "Health"),),
+        answers=(ResponseSpec(200, "The most serious things first.", "Health"),),
         level=CALLS_SINCE,
     ),
     Operation(
@@ -28,7 +28,7 @@ DIAGNOSTIC_OPERATIONS: Final[tuple[Operation, ...]] = (
         access=Access.LOCAL,
         needs=MONITOR,
         query=("node", "since_ms"),
-        answers=(Answer(200, "One list for each series of each node.", "History"),),
+        answers=(ResponseSpec(200, "One list for each series of each node.", "History"),),
         level=CALLS_SINCE,
     ),
     Operation(
@@ -39,7 +39,7 @@ DIAGNOSTIC_OPERATIONS: Final[tuple[Operation, ...]] = (
         access=Access.LOCAL,
         needs=MONITOR,
         query=("node",),
-        answers=(Answer(200, "The oldest first.", "RequestsUnderway"),),
+        answers=(ResponseSpec(200, "The oldest first.", "RequestsUnderway"),),
         level=CALLS_SINCE,
     ),
     Operation(
@@ -49,7 +49,7 @@ DIAGNOSTIC_OPERATIONS: Final[tuple[Operation, ...]] = (
         summary="Cancel a request that a node is working on.",
         access=Access.MEMBERSHIP,
         needs=ADMIN,
-        answers=(Answer(204, "It ends now, or before its next step."),),
+        answers=(ResponseSpec(204, "It ends now, or before its next step."),),
         level=CALLS_SINCE,
         errors=(409,),
     ),
@@ -61,7 +61,7 @@ DIAGNOSTIC_OPERATIONS: Final[tuple[Operation, ...]] = (
         access=Access.LOCAL,
         needs=MONITOR,
         query=("node",),
-        answers=(Answer(200, "The newest first.", "SlowRequests"),),
+        answers=(ResponseSpec(200, "The newest first.", "SlowRequests"),),
         level=CALLS_SINCE,
     ),
     Operation(
@@ -73,7 +73,7 @@ DIAGNOSTIC_OPERATIONS: Final[tuple[Operation, ...]] = (
         needs=ADMIN,
         body=Body.OPTIONS,
         request="SlowSettings",
-        answers=(Answer(200, "It applies now.", "SlowSet"),),
+        answers=(ResponseSpec(200, "It applies now.", "SlowSet"),),
         level=CALLS_SINCE,
     ),
     Operation(
@@ -84,7 +84,7 @@ DIAGNOSTIC_OPERATIONS: Final[tuple[Operation, ...]] = (
         access=Access.LOCAL,
         needs=MONITOR,
         query=("database",),
-        answers=(Answer(200, "The whole list, by names.", "IndexOverview"),),
+        answers=(ResponseSpec(200, "The whole list, by names.", "IndexOverview"),),
         level=CALLS_SINCE,
     ),
 )

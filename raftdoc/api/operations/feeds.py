@@ -4,7 +4,17 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftdoc.api.operations.operation import COLLECTION, DATABASE, EVENTS, JSON, NDJSON, READ, Access, Answer, Operation
+from raftdoc.api.operations.operation import (
+    COLLECTION,
+    DATABASE,
+    EVENTS,
+    JSON,
+    NDJSON,
+    READ,
+    Access,
+    Operation,
+    ResponseSpec,
+)
 
 MEDIA: Final = EVENTS, NDJSON, JSON
 
@@ -19,7 +29,9 @@ def _feed(id: str, path: str, summary: str) -> Operation:
         needs=READ,
         query=("since", "filter", "snapshot", "until"),
         answers=(
-            Answer(200, "The changes: an endless stream, or one batch.", "Changes", MEDIA, ("X-Accel-Buffering",)),
+            ResponseSpec(
+                200, "The changes: an endless stream, or one batch.", "Changes", MEDIA, ("X-Accel-Buffering",)
+            ),
         ),
         errors=(409, 410),
     )

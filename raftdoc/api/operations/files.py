@@ -4,7 +4,18 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftdoc.api.operations.operation import ANY, DATABASE, FILE, READ, REPLAY, WRITE, Access, Answer, Body, Operation
+from raftdoc.api.operations.operation import (
+    ANY,
+    DATABASE,
+    FILE,
+    READ,
+    REPLAY,
+    WRITE,
+    Access,
+    Body,
+    Operation,
+    ResponseSpec,
+)
 from raftdoc.database.files.layout import FILES
 
 PATH: Final = DATABASE + "/files"
@@ -30,7 +41,7 @@ FILE_OPERATIONS: Final[tuple[Operation, ...]] = (
         needs=READ,
         collection=FILES,
         query=("prefix", "limit", "cursor"),
-        answers=(Answer(200, "One page.", "Files"),),
+        answers=(ResponseSpec(200, "One page.", "Files"),),
         level=2,
     ),
     Operation(
@@ -43,9 +54,9 @@ FILE_OPERATIONS: Final[tuple[Operation, ...]] = (
         collection=FILES,
         preconditions=(b"if-match",),
         answers=(
-            Answer(200, "The whole file.", "Bytes", (ANY,), _SHOWN),
-            Answer(206, "The bytes that Range asks for.", "Bytes", (ANY,), (*_SHOWN, "Content-Range")),
-            Answer(304, "The file still has the entity tag of If-None-Match.", headers=_TAG),
+            ResponseSpec(200, "The whole file.", "Bytes", (ANY,), _SHOWN),
+            ResponseSpec(206, "The bytes that Range asks for.", "Bytes", (ANY,), (*_SHOWN, "Content-Range")),
+            ResponseSpec(304, "The file still has the entity tag of If-None-Match.", headers=_TAG),
         ),
         level=2,
         errors=(409, 412, 416),
@@ -61,8 +72,8 @@ FILE_OPERATIONS: Final[tuple[Operation, ...]] = (
         preconditions=(b"if-match", b"if-none-match"),
         body=Body.FILE,
         answers=(
-            Answer(201, "It was created.", "File", headers=("Location", "ETag", *REPLAY)),
-            Answer(200, "It was replaced.", "File", headers=("ETag", *REPLAY)),
+            ResponseSpec(201, "It was created.", "File", headers=("Location", "ETag", *REPLAY)),
+            ResponseSpec(200, "It was replaced.", "File", headers=("ETag", *REPLAY)),
         ),
         level=2,
         errors=(409, 412),
@@ -76,7 +87,7 @@ FILE_OPERATIONS: Final[tuple[Operation, ...]] = (
         needs=WRITE,
         collection=FILES,
         preconditions=(b"if-match",),
-        answers=(Answer(204, "It was deleted.", headers=REPLAY),),
+        answers=(ResponseSpec(204, "It was deleted.", headers=REPLAY),),
         level=2,
         errors=(409, 412),
     ),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftdoc.api.operations.operation import COLLECTION, REPLAY, SCHEMA, Access, Answer, Audience, Body, Operation
+from raftdoc.api.operations.operation import COLLECTION, REPLAY, SCHEMA, Access, Audience, Body, Operation, ResponseSpec
 
 INDEXES: Final = COLLECTION + "/indexes"
 INDEX: Final = INDEXES + "/{index}"
@@ -17,7 +17,7 @@ INDEX_OPERATIONS: Final[tuple[Operation, ...]] = (
         summary="List the indexes of a collection, in the order of their creation.",
         access=Access.READ,
         needs=Audience.SIGHTED,
-        answers=(Answer(200, "All indexes, including those that are not ready.", "Indexes"),),
+        answers=(ResponseSpec(200, "All indexes, including those that are not ready.", "Indexes"),),
     ),
     Operation(
         id="create_index",
@@ -29,8 +29,8 @@ INDEX_OPERATIONS: Final[tuple[Operation, ...]] = (
         body=Body.OPTIONS,
         request="IndexRequest",
         answers=(
-            Answer(201, "The index was created.", "Index", headers=("Location", *REPLAY)),
-            Answer(200, "The same index existed already.", "Index", headers=REPLAY),
+            ResponseSpec(201, "The index was created.", "Index", headers=("Location", *REPLAY)),
+            ResponseSpec(200, "The same index existed already.", "Index", headers=REPLAY),
         ),
         errors=(409,),
     ),
@@ -41,7 +41,7 @@ INDEX_OPERATIONS: Final[tuple[Operation, ...]] = (
         summary="Show an index and the progress of its build.",
         access=Access.READ,
         needs=Audience.SIGHTED,
-        answers=(Answer(200, "The index.", "Index"),),
+        answers=(ResponseSpec(200, "The index.", "Index"),),
     ),
     Operation(
         id="delete_index",
@@ -50,6 +50,6 @@ INDEX_OPERATIONS: Final[tuple[Operation, ...]] = (
         summary="Delete an index.",
         access=Access.WRITE,
         needs=SCHEMA,
-        answers=(Answer(204, "The index was deleted.", headers=REPLAY),),
+        answers=(ResponseSpec(204, "The index was deleted.", headers=REPLAY),),
     ),
 )

@@ -107,7 +107,7 @@ REPLAY: Final = ("Idempotency-Replayed", "Idempotency-Expires")
 """The headers of every answer to a write that may have an idempotency key."""
 
 
-class Answer(NamedTuple):
+class ResponseSpec(NamedTuple):
     status: int
     text: str
     schema: str | None = None
@@ -135,7 +135,7 @@ class Operation:
     """For an object: the name of the required body in `schemas.SCHEMAS`. None: it has options, and may be missing."""
     is_body_required: bool = True
     """For an object with a name: whether the body is required."""
-    answers: tuple[Answer, ...]
+    answers: tuple[ResponseSpec, ...]
     collection: str = ""
     """The one in which that right is needed, if the path names none."""
     level: int = LEVEL_MIN

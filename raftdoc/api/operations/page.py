@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftdoc.api.operations.operation import FILE, Access, Answer, Audience, Operation
+from raftdoc.api.operations.operation import FILE, Access, Audience, Operation, ResponseSpec
 
 PAGE: Final = "/ui/"
 PAGE_MEDIA: Final = {
@@ -30,7 +30,7 @@ PAGE_OPERATIONS: Final[tuple[Operation, ...]] = (
         summary="Lead to the admin page.",
         access=Access.LOCAL,
         needs=Audience.EVERYBODY,
-        answers=(Answer(308, "The page is at `/ui/`.", headers=("Location",)),),
+        answers=(ResponseSpec(308, "The page is at `/ui/`.", headers=("Location",)),),
     ),
     Operation(
         id="get_page",
@@ -40,8 +40,8 @@ PAGE_OPERATIONS: Final[tuple[Operation, ...]] = (
         access=Access.LOCAL,
         needs=Audience.EVERYBODY,
         answers=(
-            Answer(200, "The page, in HTML.", "Text", ("text/html",), ("ETag", *_PROTECTION)),
-            Answer(304, "The page still has the entity tag of If-None-Match.", headers=("ETag",)),
+            ResponseSpec(200, "The page, in HTML.", "Text", ("text/html",), ("ETag", *_PROTECTION)),
+            ResponseSpec(304, "The page still has the entity tag of If-None-Match.", headers=("ETag",)),
         ),
     ),
     Operation(
@@ -52,8 +52,8 @@ PAGE_OPERATIONS: Final[tuple[Operation, ...]] = (
         access=Access.LOCAL,
         needs=Audience.EVERYBODY,
         answers=(
-            Answer(200, "The file.", "Text", tuple(PAGE_MEDIA.values()), ("ETag", *_PROTECTION)),
-            Answer(304, "The file still has the entity tag of If-None-Match.", headers=("ETag",)),
+            ResponseSpec(200, "The file.", "Text", tuple(PAGE_MEDIA.values()), ("ETag", *_PROTECTION)),
+            ResponseSpec(304, "The file still has the entity tag of If-None-Match.", headers=("ETag",)),
         ),
         errors=(404,),
     ),

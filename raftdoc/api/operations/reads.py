@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftdoc.api.operations.operation import JSON, NDJSON, READ, REPLAY, Access, Answer, Body, Operation
+from raftdoc.api.operations.operation import JSON, NDJSON, READ, REPLAY, Access, Body, Operation, ResponseSpec
 
 COLLECTION: Final = "/v1/dbs/{db}/collections/{collection}"
 
@@ -19,7 +19,7 @@ def _query(id: str, name: str, summary: str, request: str, answer: str, *, strea
         needs=READ,
         body=Body.READ,
         request=request,
-        answers=(Answer(200, "The result.", answer, media=(JSON, NDJSON) if streams else (JSON,)),),
+        answers=(ResponseSpec(200, "The result.", answer, media=(JSON, NDJSON) if streams else (JSON,)),),
         errors=(409,),
     )
 
@@ -33,7 +33,7 @@ READ_OPERATIONS: Final[tuple[Operation, ...]] = (
         access=Access.READ,
         needs=READ,
         query=("filter", "sort", "fields", "limit", "cursor", "skip"),
-        answers=(Answer(200, "One page.", "Page", media=(JSON, NDJSON)),),
+        answers=(ResponseSpec(200, "One page.", "Page", media=(JSON, NDJSON)),),
         errors=(409,),
     ),
     Operation(
@@ -44,7 +44,7 @@ READ_OPERATIONS: Final[tuple[Operation, ...]] = (
         access=Access.READ,
         needs=READ,
         query=("limit", "cursor"),
-        answers=(Answer(200, "One page. An empty page with a cursor is not the last one.", "Violations"),),
+        answers=(ResponseSpec(200, "One page. An empty page with a cursor is not the last one.", "Violations"),),
         level=2,
         errors=(409,),
     ),
@@ -61,7 +61,9 @@ READ_OPERATIONS: Final[tuple[Operation, ...]] = (
         preconditions=(b"idempotency-key", b"idempotency-scope"),
         body=Body.READ,
         request="AggregateRequest",
-        answers=(Answer(200, "The result; nothing if it was written.", "Page", media=(JSON, NDJSON), headers=REPLAY),),
+        answers=(
+            ResponseSpec(200, "The result; nothing if it was written.", "Page", media=(JSON, NDJSON), headers=REPLAY),
+        ),
         errors=(409, 413, 422, 507),
     ),
     _query(

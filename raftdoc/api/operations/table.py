@@ -31,16 +31,16 @@ from raftdoc.api.operations.operation import (
     TEXT,
     WRITE,
     Access,
-    Answer,
     Audience,
     Body,
     Operation,
+    ResponseSpec,
 )
 from raftdoc.api.operations.page import PAGE_OPERATIONS
 from raftdoc.api.operations.reads import READ_OPERATIONS
 from raftdoc.api.operations.writes import WRITE_OPERATIONS
 
-__all__ = ["JSON", "NDJSON", "OPERATIONS", "TEXT", "Access", "Answer", "Body", "Operation"]
+__all__ = ["JSON", "NDJSON", "OPERATIONS", "TEXT", "Access", "Body", "Operation", "ResponseSpec"]
 
 _TAG = ("ETag", "Last-Modified")
 _LOCATED = ("Location",)
@@ -53,7 +53,7 @@ OPERATIONS: Final[tuple[Operation, ...]] = (
         summary="Describe this server, with links to start from.",
         access=Access.LOCAL,
         needs=Audience.USERS,
-        answers=(Answer(200, "Links.", "Welcome"),),
+        answers=(ResponseSpec(200, "Links.", "Welcome"),),
     ),
     Operation(
         id="list_databases",
@@ -62,7 +62,7 @@ OPERATIONS: Final[tuple[Operation, ...]] = (
         summary="List the databases, by name.",
         access=Access.READ,
         needs=Audience.USERS,
-        answers=(Answer(200, "The whole list.", "Databases"),),
+        answers=(ResponseSpec(200, "The whole list.", "Databases"),),
     ),
     Operation(
         id="create_database",
@@ -73,8 +73,8 @@ OPERATIONS: Final[tuple[Operation, ...]] = (
         needs=SCHEMA,
         body=Body.OPTIONS,
         answers=(
-            Answer(201, "It was created.", "Database", headers=(*_LOCATED, *REPLAY)),
-            Answer(200, "It existed already, with the same options.", "Database", headers=REPLAY),
+            ResponseSpec(201, "It was created.", "Database", headers=(*_LOCATED, *REPLAY)),
+            ResponseSpec(200, "It existed already, with the same options.", "Database", headers=REPLAY),
         ),
         errors=(409,),
     ),
@@ -85,7 +85,7 @@ OPERATIONS: Final[tuple[Operation, ...]] = (
         summary="Show a database.",
         access=Access.READ,
         needs=Audience.SIGHTED,
-        answers=(Answer(200, "Its current state.", "Database"),),
+        answers=(ResponseSpec(200, "Its current state.", "Database"),),
     ),
     Operation(
         id="get_checksums",
@@ -94,7 +94,7 @@ OPERATIONS: Final[tuple[Operation, ...]] = (
         summary="Compute a checksum of the documents of each collection: the same for the same ones anywhere.",
         access=Access.READ,
         needs=READ,
-        answers=(Answer(200, "All checksums, as of one moment.", "Checksums"),),
+        answers=(ResponseSpec(200, "All checksums, as of one moment.", "Checksums"),),
         level=2,
         errors=(409,),
     ),
@@ -108,7 +108,7 @@ OPERATIONS: Final[tuple[Operation, ...]] = (
         body=Body.OPTIONS,
         request="DatabaseSettings",
         is_body_required=False,
-        answers=(Answer(200, "Its new state.", "Database", headers=REPLAY),),
+        answers=(ResponseSpec(200, "Its new state.", "Database", headers=REPLAY),),
         errors=(409,),
     ),
     Operation(
@@ -120,7 +120,7 @@ OPERATIONS: Final[tuple[Operation, ...]] = (
         needs=SCHEMA,
         body=Body.OPTIONS,
         request="NewName",
-        answers=(Answer(200, "What it is now.", "Database", headers=REPLAY),),
+        answers=(ResponseSpec(200, "What it is now.", "Database", headers=REPLAY),),
         level=2,
         errors=(409,),
     ),
@@ -134,7 +134,7 @@ OPERATIONS: Final[tuple[Operation, ...]] = (
         needs=SCHEMA,
         body=Body.OPTIONS,
         request="RestoreNote",
-        answers=(Answer(204, "It is noted."),),
+        answers=(ResponseSpec(204, "It is noted."),),
         level=2,
         errors=(409,),
     ),
@@ -145,7 +145,7 @@ OPERATIONS: Final[tuple[Operation, ...]] = (
         summary="Delete a database with all its collections.",
         access=Access.WRITE,
         needs=SCHEMA,
-        answers=(Answer(204, "It was deleted.", headers=REPLAY),),
+        answers=(ResponseSpec(204, "It was deleted.", headers=REPLAY),),
     ),
     Operation(
         id="list_collections",
@@ -154,7 +154,7 @@ OPERATIONS: Final[tuple[Operation, ...]] = (
         summary="List the collections of a database, by name, with their sizes.",
         access=Access.READ,
         needs=Audience.SIGHTED,
-        answers=(Answer(200, "The whole list.", "Collections"),),
+        answers=(ResponseSpec(200, "The whole list.", "Collections"),),
     ),
     Operation(
         id="create_collection",
@@ -165,8 +165,8 @@ OPERATIONS: Final[tuple[Operation, ...]] = (
         needs=SCHEMA,
         body=Body.OPTIONS,
         answers=(
-            Answer(201, "It was created.", "Collection", headers=(*_LOCATED, *REPLAY)),
-            Answer(200, "It existed already, with the same options.", "Collection", headers=REPLAY),
+            ResponseSpec(201, "It was created.", "Collection", headers=(*_LOCATED, *REPLAY)),
+            ResponseSpec(200, "It existed already, with the same options.", "Collection", headers=REPLAY),
         ),
         errors=(409,),
     ),
@@ -177,7 +177,7 @@ OPERATIONS: Final[tuple[Operation, ...]] = (
         summary="Show a collection: its options, and the number and size of its documents.",
         access=Access.READ,
         needs=Audience.SIGHTED,
-        answers=(Answer(200, "Its current state.", "Collection"),),
+        answers=(ResponseSpec(200, "Its current state.", "Collection"),),
     ),
     Operation(
         id="set_collection",
@@ -189,7 +189,7 @@ OPERATIONS: Final[tuple[Operation, ...]] = (
         body=Body.OPTIONS,
         request="CollectionOptions",
         is_body_required=False,
-        answers=(Answer(200, "Its new state.", "Collection", headers=REPLAY),),
+        answers=(ResponseSpec(200, "Its new state.", "Collection", headers=REPLAY),),
         level=2,
         errors=(409,),
     ),
@@ -202,7 +202,7 @@ OPERATIONS: Final[tuple[Operation, ...]] = (
         needs=SCHEMA,
         body=Body.OPTIONS,
         request="NewCollectionName",
-        answers=(Answer(200, "What it is now.", "Collection", headers=REPLAY),),
+        answers=(ResponseSpec(200, "What it is now.", "Collection", headers=REPLAY),),
         level=2,
         errors=(409,),
     ),
@@ -213,7 +213,7 @@ OPERATIONS: Final[tuple[Operation, ...]] = (
         summary="Delete a collection with its documents. A later write creates it again.",
         access=Access.WRITE,
         needs=SCHEMA,
-        answers=(Answer(204, "It was deleted.", headers=REPLAY),),
+        answers=(ResponseSpec(204, "It was deleted.", headers=REPLAY),),
     ),
     *READ_OPERATIONS,
     Operation(
@@ -226,9 +226,11 @@ OPERATIONS: Final[tuple[Operation, ...]] = (
         query=("atomic",),
         body=Body.DOCUMENTS,
         answers=(
-            Answer(201, "The one document was created.", "Written", headers=(*_LOCATED, "ETag", *REPLAY)),
-            Answer(200, "All documents were created. There is one line per document.", "Results", (NDJSON,), REPLAY),
-            Answer(
+            ResponseSpec(201, "The one document was created.", "Written", headers=(*_LOCATED, "ETag", *REPLAY)),
+            ResponseSpec(
+                200, "All documents were created. There is one line per document.", "Results", (NDJSON,), REPLAY
+            ),
+            ResponseSpec(
                 207, "Some documents were not created. There is one line per document.", "Results", (NDJSON,), REPLAY
             ),
         ),
@@ -244,8 +246,8 @@ OPERATIONS: Final[tuple[Operation, ...]] = (
         query=("id_type",),
         preconditions=(b"if-match",),
         answers=(
-            Answer(200, "The document, `_id` first.", "Document", headers=_TAG),
-            Answer(304, "The document still has the entity tag of If-None-Match.", headers=_TAG),
+            ResponseSpec(200, "The document, `_id` first.", "Document", headers=_TAG),
+            ResponseSpec(304, "The document still has the entity tag of If-None-Match.", headers=_TAG),
         ),
         errors=(412,),
     ),
@@ -260,8 +262,8 @@ OPERATIONS: Final[tuple[Operation, ...]] = (
         preconditions=(b"if-match", b"if-none-match"),
         body=Body.DOCUMENT,
         answers=(
-            Answer(201, "It was created.", "Written", headers=(*_LOCATED, "ETag", *REPLAY)),
-            Answer(200, "It was replaced.", "Written", headers=("ETag", *REPLAY)),
+            ResponseSpec(201, "It was created.", "Written", headers=(*_LOCATED, "ETag", *REPLAY)),
+            ResponseSpec(200, "It was replaced.", "Written", headers=("ETag", *REPLAY)),
         ),
         errors=(409, 412, 422),
     ),
@@ -274,7 +276,7 @@ OPERATIONS: Final[tuple[Operation, ...]] = (
         needs=WRITE,
         query=("id_type",),
         preconditions=(b"if-match",),
-        answers=(Answer(204, "It was deleted.", headers=REPLAY),),
+        answers=(ResponseSpec(204, "It was deleted.", headers=REPLAY),),
         errors=(412,),
     ),
     Operation(
@@ -284,7 +286,7 @@ OPERATIONS: Final[tuple[Operation, ...]] = (
         summary="Show the result of the write with this idempotency key.",
         access=Access.READ,
         needs=Audience.SIGHTED,
-        answers=(Answer(200, "The stored result.", "RequestRecord"),),
+        answers=(ResponseSpec(200, "The stored result.", "RequestRecord"),),
     ),
     Operation(
         id="get_catalog_request",
@@ -293,7 +295,7 @@ OPERATIONS: Final[tuple[Operation, ...]] = (
         summary="Show the result of the creation or deletion of a database with this idempotency key.",
         access=Access.READ,
         needs=Audience.USERS,
-        answers=(Answer(200, "The stored result.", "RequestRecord"),),
+        answers=(ResponseSpec(200, "The stored result.", "RequestRecord"),),
     ),
     Operation(
         id="get_cluster",
@@ -302,7 +304,7 @@ OPERATIONS: Final[tuple[Operation, ...]] = (
         summary="Show the cluster as this node sees it.",
         access=Access.LOCAL,
         needs=Audience.USERS,
-        answers=(Answer(200, "Members, groups and limits.", "Cluster"),),
+        answers=(ResponseSpec(200, "Members, groups and limits.", "Cluster"),),
     ),
     Operation(
         id="list_groups",
@@ -311,7 +313,9 @@ OPERATIONS: Final[tuple[Operation, ...]] = (
         summary="List the Raft groups as this node sees them.",
         access=Access.LOCAL,
         needs=MONITOR,
-        answers=(Answer(200, "All groups. Less is known about groups without a replica on this node.", "Groups"),),
+        answers=(
+            ResponseSpec(200, "All groups. Less is known about groups without a replica on this node.", "Groups"),
+        ),
     ),
     Operation(
         id="transfer_leader",
@@ -322,7 +326,7 @@ OPERATIONS: Final[tuple[Operation, ...]] = (
         needs=ADMIN,
         body=Body.OPTIONS,
         request="TransferRequest",
-        answers=(Answer(202, "The hand-over has begun.", "Transfer"),),
+        answers=(ResponseSpec(202, "The hand-over has begun.", "Transfer"),),
     ),
     Operation(
         id="list_members",
@@ -331,7 +335,7 @@ OPERATIONS: Final[tuple[Operation, ...]] = (
         summary="List the nodes, including removed ones.",
         access=Access.READ,
         needs=MONITOR,
-        answers=(Answer(200, "All nodes, by id.", "Memberships"),),
+        answers=(ResponseSpec(200, "All nodes, by id.", "Memberships"),),
     ),
     Operation(
         id="add_member",
@@ -343,8 +347,10 @@ OPERATIONS: Final[tuple[Operation, ...]] = (
         body=Body.OPTIONS,
         request="JoinRequest",
         answers=(
-            Answer(202, "The node joins. The operation shows when it is a member.", "MemberChange", headers=_LOCATED),
-            Answer(200, "The node was known already.", "MemberChange", headers=_LOCATED),
+            ResponseSpec(
+                202, "The node joins. The operation shows when it is a member.", "MemberChange", headers=_LOCATED
+            ),
+            ResponseSpec(200, "The node was known already.", "MemberChange", headers=_LOCATED),
         ),
     ),
     Operation(
@@ -354,7 +360,7 @@ OPERATIONS: Final[tuple[Operation, ...]] = (
         summary="Show a node.",
         access=Access.READ,
         needs=MONITOR,
-        answers=(Answer(200, "Its current state.", "Membership"),),
+        answers=(ResponseSpec(200, "Its current state.", "Membership"),),
     ),
     Operation(
         id="remove_member",
@@ -364,7 +370,9 @@ OPERATIONS: Final[tuple[Operation, ...]] = (
         access=Access.MEMBERSHIP,
         needs=ADMIN,
         answers=(
-            Answer(202, "The node leaves. The operation shows when it is removed.", "MemberChange", headers=_LOCATED),
+            ResponseSpec(
+                202, "The node leaves. The operation shows when it is removed.", "MemberChange", headers=_LOCATED
+            ),
         ),
     ),
     Operation(
@@ -377,7 +385,7 @@ OPERATIONS: Final[tuple[Operation, ...]] = (
         body=Body.OPTIONS,
         request="DrainRequest",
         answers=(
-            Answer(202, "The replicas move. The operation shows the progress.", "MemberChange", headers=_LOCATED),
+            ResponseSpec(202, "The replicas move. The operation shows the progress.", "MemberChange", headers=_LOCATED),
         ),
     ),
     Operation(
@@ -391,8 +399,10 @@ OPERATIONS: Final[tuple[Operation, ...]] = (
         request="RebalanceRequest",
         is_body_required=False,
         answers=(
-            Answer(202, "Rebalancing has begun. The operation shows the progress.", "Rebalancing", headers=_LOCATED),
-            Answer(200, "Nothing was started: there is nothing to do, or it was a dry run.", "Rebalancing"),
+            ResponseSpec(
+                202, "Rebalancing has begun. The operation shows the progress.", "Rebalancing", headers=_LOCATED
+            ),
+            ResponseSpec(200, "Nothing was started: there is nothing to do, or it was a dry run.", "Rebalancing"),
         ),
     ),
     Operation(
@@ -405,7 +415,7 @@ OPERATIONS: Final[tuple[Operation, ...]] = (
         body=Body.OPTIONS,
         request="FinishUpgradeRequest",
         is_body_required=False,
-        answers=(Answer(200, "The cluster is at that level.", "FinishedUpgrade"),),
+        answers=(ResponseSpec(200, "The cluster is at that level.", "FinishedUpgrade"),),
     ),
     Operation(
         id="get_operation",
@@ -414,7 +424,7 @@ OPERATIONS: Final[tuple[Operation, ...]] = (
         summary="Show the progress of a long change.",
         access=Access.READ,
         needs=Audience.USERS,
-        answers=(Answer(200, "The progress.", "Operation"),),
+        answers=(ResponseSpec(200, "The progress.", "Operation"),),
     ),
     Operation(
         id="livez",
@@ -423,7 +433,7 @@ OPERATIONS: Final[tuple[Operation, ...]] = (
         summary="Answer 200 while the process runs.",
         access=Access.LOCAL,
         needs=Audience.EVERYBODY,
-        answers=(Answer(200, "The process runs.", "Status"),),
+        answers=(ResponseSpec(200, "The process runs.", "Status"),),
     ),
     Operation(
         id="readyz",
@@ -432,7 +442,7 @@ OPERATIONS: Final[tuple[Operation, ...]] = (
         summary="Answer 200 if this node is ready, else 503 with the reasons.",
         access=Access.LOCAL,
         needs=Audience.EVERYBODY,
-        answers=(Answer(200, "The node is ready.", "Status"),),
+        answers=(ResponseSpec(200, "The node is ready.", "Status"),),
     ),
     Operation(
         id="metrics",
@@ -441,7 +451,7 @@ OPERATIONS: Final[tuple[Operation, ...]] = (
         summary="Show the metrics of this node in the text format of Prometheus.",
         access=Access.LOCAL,
         needs=MONITOR,
-        answers=(Answer(200, "The whole list.", "Text", (TEXT,)),),
+        answers=(ResponseSpec(200, "The whole list.", "Text", (TEXT,)),),
     ),
     Operation(
         id="openapi",
@@ -450,7 +460,7 @@ OPERATIONS: Final[tuple[Operation, ...]] = (
         summary="Show this description.",
         access=Access.LOCAL,
         needs=Audience.USERS,
-        answers=(Answer(200, "OpenAPI 3.1.", "Object"),),
+        answers=(ResponseSpec(200, "OpenAPI 3.1.", "Object"),),
     ),
     *WRITE_OPERATIONS,
     *INDEX_OPERATIONS,

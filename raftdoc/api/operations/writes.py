@@ -13,10 +13,10 @@ from raftdoc.api.operations.operation import (
     REPLAY,
     WRITE,
     Access,
-    Answer,
     Audience,
     Body,
     Operation,
+    ResponseSpec,
 )
 
 WRITE_OPERATIONS: Final[tuple[Operation, ...]] = (
@@ -31,7 +31,7 @@ WRITE_OPERATIONS: Final[tuple[Operation, ...]] = (
         preconditions=(b"if-match",),
         body=Body.PATCH,
         answers=(
-            Answer(
+            ResponseSpec(
                 200, "The document was changed, or had the new state already.", "Written", headers=("ETag", *REPLAY)
             ),
         ),
@@ -48,8 +48,8 @@ WRITE_OPERATIONS: Final[tuple[Operation, ...]] = (
         body=Body.OBJECT,
         request="UpdateRequest",
         answers=(
-            Answer(200, "The result.", "Updated", headers=REPLAY),
-            Answer(207, "The update could not be applied to some documents.", "Updated", headers=REPLAY),
+            ResponseSpec(200, "The result.", "Updated", headers=REPLAY),
+            ResponseSpec(207, "The update could not be applied to some documents.", "Updated", headers=REPLAY),
         ),
         errors=(409, 413),
     ),
@@ -63,7 +63,7 @@ WRITE_OPERATIONS: Final[tuple[Operation, ...]] = (
         query=("atomic",),
         body=Body.OBJECT,
         request="DeleteRequest",
-        answers=(Answer(200, "The number of deleted documents.", "Deleted", headers=REPLAY),),
+        answers=(ResponseSpec(200, "The number of deleted documents.", "Deleted", headers=REPLAY),),
         errors=(409, 413),
     ),
     Operation(
@@ -75,7 +75,7 @@ WRITE_OPERATIONS: Final[tuple[Operation, ...]] = (
         needs=READ_WRITE,
         body=Body.OBJECT,
         request="FindAndModifyRequest",
-        answers=(Answer(200, "The document; null if there was none.", "FoundAndModified", headers=REPLAY),),
+        answers=(ResponseSpec(200, "The document; null if there was none.", "FoundAndModified", headers=REPLAY),),
         errors=(409, 410, 413),
     ),
     Operation(
@@ -88,8 +88,10 @@ WRITE_OPERATIONS: Final[tuple[Operation, ...]] = (
         query=("ordered", "atomic", "past_missing"),
         body=Body.LINES,
         answers=(
-            Answer(200, "All lines were done. There is one result line for each.", "BulkResults", (NDJSON,), REPLAY),
-            Answer(
+            ResponseSpec(
+                200, "All lines were done. There is one result line for each.", "BulkResults", (NDJSON,), REPLAY
+            ),
+            ResponseSpec(
                 207,
                 "Some lines were not done. There is one result line for each line that was tried.",
                 "BulkResults",
@@ -109,7 +111,7 @@ WRITE_OPERATIONS: Final[tuple[Operation, ...]] = (
         level=2,
         body=Body.LINES,
         request="BatchLine",
-        answers=(Answer(200, "One line for each operation, as soon as it is done.", "BatchResults", (NDJSON,)),),
+        answers=(ResponseSpec(200, "One line for each operation, as soon as it is done.", "BatchResults", (NDJSON,)),),
         errors=(409, 413, 422),
     ),
     Operation(
@@ -121,7 +123,7 @@ WRITE_OPERATIONS: Final[tuple[Operation, ...]] = (
         needs=Audience.SIGHTED,
         body=Body.WRITES,
         request="TransactionRequest",
-        answers=(Answer(200, "All writes were done.", "Transaction", headers=REPLAY),),
+        answers=(ResponseSpec(200, "All writes were done.", "Transaction", headers=REPLAY),),
         errors=(409, 412, 413, 422),
     ),
 )

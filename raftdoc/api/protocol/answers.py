@@ -12,9 +12,9 @@ from urllib.parse import quote
 import orjson
 
 from raftdoc.api.protocol.exchange import JSON, Call, Response
-from raftdoc.database.requests import UNKNOWN_AGE_MS, Request
 from raftdoc.document import DocumentId
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index
+from raftdoc.routing.requests import UNKNOWN_AGE_MS, Request
 from raftdoc.statemachine.outcome import Outcome
 
 DATES_KEPT: Final = 4096

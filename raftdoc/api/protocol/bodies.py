@@ -15,8 +15,8 @@ from raftdoc.api.protocol.request_fields import content_coding, expects_continue
 from raftdoc.document import parse_json
 from raftdoc.document.strict_json import parse_strictly
 from raftdoc.errors import DeadlineExceeded, InvalidRequest, TooLarge, shown
+from raftdoc.http.codings import CodingError, Unpacker
 from raftdoc.limits import DOCUMENT_DEPTH_MAX, NS_PER_S, QUERY_BODY_BYTES_MAX
-from raftdoc.wire.codings import CodingError, Unpacker
 
 T = TypeVar("T")
 

@@ -12,7 +12,7 @@ from raftdoc.statemachine.outcome import ChangesInfo
 KEEP: Final = "/changes/keep"
 
 
-class WantedChanges(NamedTuple):
+class ChangeLogOptions(NamedTuple):
     """None: as it is."""
 
     is_on: bool
@@ -20,7 +20,7 @@ class WantedChanges(NamedTuple):
     old: bool | None = None
 
 
-def parse_changes(body: dict[str, Any]) -> WantedChanges | None:
+def parse_changes(body: dict[str, Any]) -> ChangeLogOptions | None:
     """Return what the settings of a database say of its change log; None: nothing.
 
     Raises:
@@ -33,7 +33,7 @@ def parse_changes(body: dict[str, Any]) -> WantedChanges | None:
         return None
     wanted = body["changes"]
     if isinstance(wanted, bool):
-        return WantedChanges(wanted)
+        return ChangeLogOptions(wanted)
     if not isinstance(wanted, dict):
         raise InvalidRequest("changes must be true, false or an object", pointer="/changes")
     for name in wanted:
@@ -45,7 +45,7 @@ def parse_changes(body: dict[str, Any]) -> WantedChanges | None:
     keep_ms = None
     if "keep" in wanted:
         keep_ms = parse_period(wanted["keep"], KEEP, least_ms=CHANGES_KEEP_MS_MIN, most_ms=CHANGES_KEEP_MS_MAX)
-    return WantedChanges(True, keep_ms, old)
+    return ChangeLogOptions(True, keep_ms, old)
 
 
 def shown_changes(info: ChangesInfo) -> dict[str, Any] | bool:

@@ -6,9 +6,9 @@ from base64 import b64decode
 from binascii import Error as NotBase64
 from typing import Final
 
-from raftdoc.database.access.gate import NOTHING, Credential
+from raftdoc.auth.authenticator import NOTHING, Credential
 from raftdoc.errors import LoginRequired
-from raftdoc.wire.http_fields import Fields
+from raftdoc.http.fields import Fields
 
 CHALLENGE: Final = 'WWW-Authenticate: Basic realm="raftdoc", charset="UTF-8", Bearer realm="raftdoc"\r\n'
 PAGE_CHALLENGE: Final = 'WWW-Authenticate: Bearer realm="raftdoc"\r\n'

@@ -13,11 +13,11 @@ from raftdoc.access.grants import Verb
 from raftdoc.api.operations.operation import Audience, Body
 from raftdoc.api.protocol.known_header import KnownHeader
 from raftdoc.api.protocol.targets import NOTHING, split_target
-from raftdoc.database.requests import Request
+from raftdoc.http.bodies import Body as Payload
+from raftdoc.http.fields import Fields
+from raftdoc.http.requests import RequestHead
 from raftdoc.levels import LEVEL_MIN
-from raftdoc.wire.http_bodies import Body as Payload
-from raftdoc.wire.http_fields import Fields
-from raftdoc.wire.http_requests import RequestHead
+from raftdoc.routing.requests import Request
 
 JSON = "Content-Type: application/json\r\n"
 NDJSON = "Content-Type: application/x-ndjson\r\n"

@@ -6,7 +6,7 @@ from typing import Final
 
 from raftdoc.api.protocol.exchange import Call
 from raftdoc.api.protocol.request_fields import idempotency_key, is_key_fresh
-from raftdoc.database.fingerprints import Fingerprint
+from raftdoc.routing.fingerprints import Fingerprint
 from raftdoc.statemachine.outcome import Idempotency
 
 _FIELDS: Final = (b"content-type", b"if-match", b"if-none-match")

@@ -14,10 +14,10 @@ from raftdoc.api.protocol.request_fields import (
     request_id,
     timeout_ms,
 )
-from raftdoc.database.requests import Consistency
 from raftdoc.errors import InvalidRequest
+from raftdoc.http.requests import RequestHead
 from raftdoc.ids import GroupId, Index
-from raftdoc.wire.http_requests import RequestHead
+from raftdoc.routing.requests import Consistency
 
 PLAIN_FIELDS: Final = frozenset({b"accept", b"accept-encoding", b"authorization", b"content-length", b"content-type"})
 """Every operation accepts these, and they say nothing about the request as a whole."""

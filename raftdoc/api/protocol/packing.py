@@ -14,8 +14,8 @@ from typing import Final
 
 from raftdoc.api.protocol.exchange import Reply, Response, Streamed
 from raftdoc.api.protocol.request_fields import AcceptedCoding
+from raftdoc.http.codings import Packer, pack
 from raftdoc.limits import PACKED_AT_ONCE_BYTES_MAX, PACKED_BYTES_MIN
-from raftdoc.wire.codings import Packer, pack
 
 VARY: Final = "Vary: Accept-Encoding\r\n"
 """The header of every answer that is compressed for some clients, even if it is not compressed for this one."""

@@ -12,8 +12,8 @@ from typing import Final, NamedTuple
 
 from raftdoc.api.protocol.request_fields import accepts_tag
 from raftdoc.errors import InvalidRequest, PreconditionFailed
-from raftdoc.wire.codings import CODINGS
-from raftdoc.wire.http_fields import Fields
+from raftdoc.http.codings import CODINGS
+from raftdoc.http.fields import Fields
 
 _TAG: Final = re.compile(rb'\s*(W/)?"([\x21\x23-\x7e\x80-\xff]*)"\s*')
 _BETWEEN: Final = re.compile(rb"[\s,]*+")

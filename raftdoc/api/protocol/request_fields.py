@@ -16,14 +16,14 @@ from raftdoc.errors import (
     UnsupportedExpectation,
     UnsupportedMediaType,
 )
+from raftdoc.http.codings import ALIASES, CODINGS
+from raftdoc.http.fields import Fields, Header, unquoted
 from raftdoc.ids import GroupId, Index
 from raftdoc.limits import (
     HTTP_HEADER_BYTES_MAX,
     IDEMPOTENCY_KEY_BYTES_MAX,
     REQUEST_TIMEOUT_MS_MAX,
 )
-from raftdoc.wire.codings import ALIASES, CODINGS
-from raftdoc.wire.http_fields import Fields, Header, unquoted
 
 _READ: Final = frozenset(
     {

@@ -18,8 +18,8 @@ from raftdoc.api.protocol.preconditions import is_create_only
 from raftdoc.api.protocol.sessions import begin_session, end_session, is_of_page
 from raftdoc.api.resources.cluster import members_of
 from raftdoc.api.resources.documents import checked_name
-from raftdoc.database.access.accounts import AccessChange, UserChange, check_filters
-from raftdoc.database.access.gate import SESSION_MS
+from raftdoc.auth.accounts import AccessChange, UserChange, check_filters
+from raftdoc.auth.authenticator import SESSION_MS
 from raftdoc.errors import AccessDenied, Conflict, InvalidName, InvalidRequest, NotFound, shown
 from raftdoc.statemachine.access_records import RoleRecord, TokenRecord, UserRecord
 

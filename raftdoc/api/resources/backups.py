@@ -13,7 +13,7 @@ from raftdoc.api.protocol.exchange import Call, Handler, Response
 from raftdoc.api.protocol.periods import parse_period, shown_period
 from raftdoc.api.resources.cluster import members_of
 from raftdoc.api.resources.documents import checked_name
-from raftdoc.backup.schedule import DAY_MS, SECOND_MS, Schedule, check_place
+from raftdoc.database.backups.options import DAY_MS, SECOND_MS, Schedule, check_place
 from raftdoc.errors import InvalidRequest, shown
 from raftdoc.statemachine.backup_schedules import BackupSchedule
 

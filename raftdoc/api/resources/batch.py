@@ -33,14 +33,14 @@ from raftdoc.api.resources.bulk_writes import result_line
 from raftdoc.api.resources.documents import checked_name
 from raftdoc.api.resources.generated_ids import IdSource
 from raftdoc.api.settings import HttpSettings
-from raftdoc.database.access.permits import filter_of
-from raftdoc.database.fingerprints import Fingerprint
-from raftdoc.database.requests import Request
+from raftdoc.auth.permissions import filter_of
 from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult
 from raftdoc.database.writes.shared_puts import KeyedPut, Share
 from raftdoc.document import DocumentId, check_id, id_text, parse_json
 from raftdoc.errors import AccessDenied, InvalidRequest, LoginRequired, NotFound, RaftdocError, shown, unknown_member
 from raftdoc.limits import BODY_DEPTH_MAX, MIB
+from raftdoc.routing.fingerprints import Fingerprint
+from raftdoc.routing.requests import Request
 from raftdoc.statemachine.outcome import Idempotency, Outcome, StoredDocument
 from raftdoc.statemachine.update_steps import Mode
 

@@ -30,9 +30,6 @@ from raftdoc.api.protocol.targets import read_flag
 from raftdoc.api.resources.documents import checked_name, created
 from raftdoc.api.resources.generated_ids import IdSource, derived_id, derived_line_id
 from raftdoc.api.settings import HttpSettings
-from raftdoc.database.cancellation import Cancellation
-from raftdoc.database.outcomes import earlier_ms
-from raftdoc.database.requests import Request
 from raftdoc.document import DocumentId, parse_document, with_id
 from raftdoc.document.document import ParsedDocument, check_text_length, text_room
 from raftdoc.errors import (
@@ -46,6 +43,9 @@ from raftdoc.errors import (
     TooLarge,
 )
 from raftdoc.levels import LEVEL_MAX
+from raftdoc.routing.cancellation import Cancellation
+from raftdoc.routing.outcomes import earlier_ms
+from raftdoc.routing.requests import Request
 from raftdoc.statemachine.outcome import OK, Idempotency, Outcome
 
 SLICE_NS: Final = 1_000_000
@@ -212,10 +212,10 @@ async def write_lines(
             raise
         asked = Request(request.deadline_ns, caller=request.caller)
         try:
-            fate = await backend.request_outcome(asked, call.parameters[0], key.key)
+            request_status = await backend.request_outcome(asked, call.parameters[0], key.key)
         except NotFound:
             raise reused from None
-        if fate.fingerprint != identify.other_fingerprint:
+        if request_status.fingerprint != identify.other_fingerprint:
             raise
     request.idempotency = key._replace(fingerprint=identify.other_fingerprint)
     slices = Slices()

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftdoc.api.protocol.preconditions import revision_to_match
-from raftdoc.database.updates.plan import Plan, Wanted
+from raftdoc.database.updates.plan import Plan, UpdateSpec
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import DocumentId, check_id, document_of, id_key, parse_json, with_id
 from raftdoc.document.document import ParsedDocument
@@ -162,7 +162,7 @@ def _replacement(arguments: _Arguments, bytes_max: int) -> Put:
 
 
 def _update(arguments: _Arguments, bytes_max: int, byte_count: int) -> BulkItem:
-    wanted = Wanted(
+    wanted = UpdateSpec(
         filter=arguments.filter(),
         update=arguments.needed("update"),
         array_filters=arguments.members.get("array_filters"),
@@ -174,10 +174,12 @@ def _update(arguments: _Arguments, bytes_max: int, byte_count: int) -> BulkItem:
 
 
 def _delete(arguments: _Arguments, byte_count: int) -> BulkItem:
-    return _item(arguments, Wanted(filter=arguments.filter(), is_delete=True, if_match=arguments.if_match), byte_count)
+    return _item(
+        arguments, UpdateSpec(filter=arguments.filter(), is_delete=True, if_match=arguments.if_match), byte_count
+    )
 
 
-def _item(arguments: _Arguments, wanted: Wanted, byte_count: int) -> BulkItem:
+def _item(arguments: _Arguments, wanted: UpdateSpec, byte_count: int) -> BulkItem:
     # The moment counts for nothing here: what needs it is done at apply, by log time.
     plan = Plan(wanted, 0)
     step = plan.by_id_step()

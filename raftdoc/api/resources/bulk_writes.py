@@ -22,11 +22,11 @@ from raftdoc.api.resources.bulk_lines import parse_bulk_line
 from raftdoc.api.resources.documents import checked_name
 from raftdoc.api.resources.generated_ids import IdSource
 from raftdoc.api.settings import HttpSettings
-from raftdoc.database.cancellation import Cancellation
-from raftdoc.database.outcomes import error_of
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_text
 from raftdoc.errors import InvalidRequest
+from raftdoc.routing.cancellation import Cancellation
+from raftdoc.routing.outcomes import error_of
 from raftdoc.statemachine import update_steps
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.update_steps import Flag, Mode, StepKind, StepResult

@@ -19,13 +19,13 @@ from raftdoc.api.protocol.request_fields import check_idempotency_key
 from raftdoc.api.resources.cluster import members_of, shown_load
 from raftdoc.api.resources.documents import checked_name
 from raftdoc.api.settings import HttpSettings
-from raftdoc.database.access.permits import reads_all, require_whole
+from raftdoc.auth.permissions import reads_all, require_whole
 from raftdoc.database.files.layout import file_of
-from raftdoc.database.outputs.progress import unfinished_fate
-from raftdoc.database.request_fates import OWN_ANSWER, Fate
-from raftdoc.database.requests import DatabaseInfo
+from raftdoc.database.outputs.progress import unfinished_status
+from raftdoc.database.request_status import OWN_ANSWER, RequestStatus
 from raftdoc.errors import InvalidRequest, NotFound, shown
 from raftdoc.ids import Index
+from raftdoc.routing.requests import DatabaseInfo
 from raftdoc.statemachine.outcome import CollectionInfo, Outcome
 
 
@@ -142,13 +142,13 @@ class Catalog:
         key = _key(call.parameters[-1])
         look_up = partial(self._backend.request_outcome, call.request, database)
         try:
-            fate = await look_up(key)
+            request_status = await look_up(key)
         except NotFound as error:
-            begun = await unfinished_fate(look_up, key) if database and error.what == "request" else None
+            begun = await unfinished_status(look_up, key) if database and error.what == "request" else None
             if begun is None:
                 raise
-            fate = begun
-        return json_response(_told(fate._replace(key=key)))
+            request_status = begun
+        return json_response(_told(request_status._replace(key=key)))
 
     def _made(self, call: Call, shown: dict[str, Any], outcome: Outcome) -> Response:
         fields = replay_fields(call, outcome, self._retention_ms)
@@ -200,22 +200,22 @@ def _collection(call: Call, info: CollectionInfo) -> dict[str, Any]:
     }
 
 
-def _told(fate: Fate) -> dict[str, Any]:
-    outcome = fate.outcome
+def _told(request_status: RequestStatus) -> dict[str, Any]:
+    outcome = request_status.outcome
     is_ok = outcome.is_ok
     answer = outcome.data.get("answer") if isinstance(outcome.data, dict) else None
     told: dict[str, Any] = {
-        "key": fate.key,
-        "outcome": "applied" if is_ok else "not_applied" if fate.is_finished else "unknown",
+        "key": request_status.key,
+        "outcome": "applied" if is_ok else "not_applied" if request_status.is_finished else "unknown",
         "code": outcome.code,
-        "status": _status(fate),
+        "status": _status(request_status),
         "etag": tag_of(outcome.revision).decode() if is_ok and outcome.revision else None,
-        "entry": fate.entry if is_ok else None,
+        "entry": request_status.entry if is_ok else None,
         "time_ms": outcome.time_ms,
-        "expires_ms": fate.expires_ms,
-        "state": "done" if fate.is_finished else "unfinished",
-        "done": fate.done,
-        "total": fate.total,
+        "expires_ms": request_status.expires_ms,
+        "state": "done" if request_status.is_finished else "unfinished",
+        "done": request_status.done,
+        "total": request_status.total,
         "answer": None if answer is None else orjson.loads(answer),
     }
     if answer is None or not answer.startswith(OWN_ANSWER):
@@ -231,10 +231,10 @@ def _of_file(kept: dict[str, Any]) -> dict[str, Any]:
     return {"status": 201 if kept["is_new"] else 200, "etag": f'"{file_of(kept["file"]).tag}"'}
 
 
-def _status(fate: Fate) -> int:
+def _status(request_status: RequestStatus) -> int:
     """Return the status that the write was, or would have been, answered with."""
-    outcome = fate.outcome
-    if fate.is_finished and fate.refused:
+    outcome = request_status.outcome
+    if request_status.is_finished and request_status.refused:
         return 207
     if not outcome.is_ok:
         return status_of_code(outcome.code)

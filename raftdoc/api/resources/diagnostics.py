@@ -9,8 +9,8 @@ from raftdoc.api.backend import DiagnosticsBackend
 from raftdoc.api.protocol.answers import json_response
 from raftdoc.api.protocol.exchange import Call, Handler, Response
 from raftdoc.api.resources.cluster import members_of
-from raftdoc.database.diagnostics.findings import worst
-from raftdoc.database.diagnostics.report import Report
+from raftdoc.cluster.diagnostics.findings import worst
+from raftdoc.cluster.diagnostics.report import Report
 from raftdoc.errors import InvalidRequest, shown
 from raftdoc.ids import NodeId
 from raftdoc.limits import REQUEST_TIMEOUT_MS_MAX

@@ -26,16 +26,16 @@ from raftdoc.api.protocol.targets import read_flag
 from raftdoc.api.resources.documents import checked_name
 from raftdoc.api.resources.query_parameters import find_body
 from raftdoc.api.settings import HttpSettings
-from raftdoc.database.access.permits import filter_of, require_whole
-from raftdoc.database.cancellation import told_if_cancelled
-from raftdoc.database.feeds.batches import Batch, Event, Told
-from raftdoc.database.feeds.feeds import Since
-from raftdoc.database.feeds.scope import Scope, Subject
-from raftdoc.database.feeds.token import Holder, Joint, Reached, encode_token
-from raftdoc.database.requests import Request
+from raftdoc.auth.permissions import filter_of, require_whole
+from raftdoc.database.changes.batches import Batch, Event, FeedBatch
+from raftdoc.database.changes.feeds import Since
+from raftdoc.database.changes.scope import Scope, Subject
+from raftdoc.database.changes.token import Holder, Joint, Reached, encode_token
 from raftdoc.document import JsonValue
 from raftdoc.errors import AccessDenied, Fatal, InvalidCursor, InvalidRequest, RaftdocError
 from raftdoc.limits import MIB, NS_PER_MS, NS_PER_S
+from raftdoc.routing.cancellation import told_if_cancelled
+from raftdoc.routing.requests import Request
 from raftdoc.statemachine.guards import check_size_with_grants
 
 TOKEN_EVERY_MS: Final = 4500
@@ -71,16 +71,16 @@ class Quiet(NamedTuple):
     """A line that says only how far feeds are. It is told to many."""
 
     holder: Holder
-    life: bytes
+    epoch: bytes
     position: int
     made_ns: int
     line: Line
 
-    def serves(self, feed: Feed, told: Told, shown: int, now_ns: int) -> bool:
+    def serves(self, feed: Feed, told: FeedBatch, shown: int, now_ns: int) -> bool:
         """Return whether a feed may tell it that has shown a position, and has come to another."""
         return (
             self.holder == feed.holder
-            and self.life == told.life
+            and self.epoch == told.epoch
             and shown <= self.position <= told.batch.reached.position
             and now_ns - self.made_ns < QUIET_NS
             and told.batch.reached.watermark is None
@@ -116,15 +116,15 @@ class Feeds:
     async def follow(self, call: Call) -> Reply:
         database, *collection = map(checked_name, call.parameters)
         asked = find_body(call.query).get("filter")
-        sight = self._sight(call, database, *collection)
-        if sight is not None:
-            whole: JsonValue = sight if asked is None else {"$and": [sight, asked]}
+        row_filter = self._row_filter(call, database, *collection)
+        if row_filter is not None:
+            whole: JsonValue = row_filter if asked is None else {"$and": [row_filter, asked]}
             check_size_with_grants(whole, asked)
             asked = whole
         until = call.query.get("until")
         end = () if until is None else indexes_of("until", until.encode())
         subject = Subject(collection[0] if collection else None, asked, until=end)
-        feed = Feed(database, Scope(subject), Holder.of(database, sight))
+        feed = Feed(database, Scope(subject), Holder.of(database, row_filter))
         since = self._since(call, feed)
         media = accepted_media(call.fields, MEDIA)
         if media == JSON:
@@ -181,7 +181,7 @@ class Feeds:
         # Safety: wait only behind a token. A replica that takes the wait over would begin with a later "now".
         told = await self._wait(request, feed, since, 0)
         while not told.batch.events and not self._is_ending and (left_ms := (until_ns - now_ns()) // NS_PER_MS) > 0:
-            since = encode_token(told.life, feed.scope.name, told.batch.reached)
+            since = encode_token(told.epoch, feed.scope.name, told.batch.reached)
             # Only the end of a wait shows that a replica stays behind.
             told = await self._next(self._wait(request, feed, since, min(left_ms, TOKEN_EVERY_MS))) or told
         self._renew(call, feed)
@@ -191,7 +191,7 @@ class Feeds:
             return Streamed(200, exchange.JSON, texts)
         return Response(200, exchange.JSON, b"".join([text async for text in texts]))
 
-    async def _polled(self, feed: Feed, told: Told, pieces: list[Batch]) -> AsyncIterator[bytes]:
+    async def _polled(self, feed: Feed, told: FeedBatch, pieces: list[Batch]) -> AsyncIterator[bytes]:
         """Yield the answer to a request for one batch."""
         before = b'{"changes":['
         for piece in pieces:
@@ -203,7 +203,7 @@ class Feeds:
         self,
         call: Call,
         feed: Feed,
-        first: Told,
+        first: FeedBatch,
         join: Callable[[list[Line]], bytes],
         show: Callable[[RaftdocError], bytes],
     ) -> AsyncIterator[bytes]:
@@ -212,7 +212,7 @@ class Feeds:
         wait_ms = int(self._random.uniform(0, TOKEN_EVERY_MS))
         # A feed may begin with a token, and must not be taken back behind it.
         shown = first.batch.reached.position
-        told: Told | None = first
+        told: FeedBatch | None = first
         del first
         has_waited = False
         while told is not None:
@@ -228,7 +228,7 @@ class Feeds:
             texts = [join(lines)]
             del lines
             shown = told.batch.reached.position
-            since = encode_token(told.life, feed.scope.name, told.batch.reached)
+            since = encode_token(told.epoch, feed.scope.name, told.batch.reached)
             is_over = bool(told.batch.events) and told.batch.events[-1].operation == "end"
             # The reader may take his time. Meanwhile nothing is held here for him.
             del told
@@ -250,7 +250,7 @@ class Feeds:
                 return
             wait_ms = TOKEN_EVERY_MS
 
-    async def _wait(self, request: Request, feed: Feed, since: Since, wait_ms: int) -> Told:
+    async def _wait(self, request: Request, feed: Feed, since: Since, wait_ms: int) -> FeedBatch:
         """Return what comes next, once this node knows whether the reader may still have it."""
         told = await self._backend.follow(request, feed.database, feed.scope, since, wait_ms=wait_ms)
         # A node that has lost only the leader of the catalog still gets the changes of the database.
@@ -258,7 +258,7 @@ class Feeds:
         return told
 
     @staticmethod
-    def _sight(call: Call, database: str, collection: str = "") -> JsonValue:
+    def _row_filter(call: Call, database: str, collection: str = "") -> JsonValue:
         if call.request.caller is not None and not collection:
             require_whole(call.request.caller, Verb.READ, database, "follow")
         return filter_of(call.request, Verb.READ, database, collection)
@@ -272,11 +272,11 @@ class Feeds:
         caller = call.request.caller = self._backend.access.renewed(call.request.caller)
         if caller is not None:
             check_rights(caller, call.route, call.parameters)
-        if Holder.of(feed.database, self._sight(call, *call.parameters)) != feed.holder:
+        if Holder.of(feed.database, self._row_filter(call, *call.parameters)) != feed.holder:
             raise AccessDenied("what you may read has changed: begin the feed anew")
         return caller
 
-    async def _next(self, work: Awaitable[Told]) -> Told | None:
+    async def _next(self, work: Awaitable[FeedBatch]) -> FeedBatch | None:
         """Return what comes next; None: this node stops, and the feed goes on elsewhere."""
         waiting = asyncio.current_task()
         assert waiting is not None
@@ -295,17 +295,17 @@ class Feeds:
             # read would stay in memory.
             del waiting
 
-    def _lines_of(self, feed: Feed, told: Told, batch: Batch) -> list[Line]:
+    def _lines_of(self, feed: Feed, told: FeedBatch, batch: Batch) -> list[Line]:
         """Return a line for each event of a piece of what was told."""
-        if self._lines[:3] == (batch, feed.holder, told.life):
+        if self._lines[:3] == (batch, feed.holder, told.epoch):
             return self._lines[3]
         lines = [_line(event, self._token(feed, told, event.reached)) for event in batch.events]
         if lines and batch.events[0].reached.watermark is None:
             # Tokens within a snapshot are of one feed, also in the batch that ends it.
-            self._lines = batch, feed.holder, told.life, lines
+            self._lines = batch, feed.holder, told.epoch, lines
         return lines
 
-    def _quiet_line(self, feed: Feed, told: Told, shown: int) -> Line:
+    def _quiet_line(self, feed: Feed, told: FeedBatch, shown: int) -> Line:
         """Return a line that says how far a feed is, which has shown a position before."""
         now_ns, quiet = self._backend.now_ns(), self._quiet
         if quiet is not None and quiet.serves(feed, told, shown, now_ns):
@@ -314,15 +314,15 @@ class Feeds:
         line = _line(Event("token", reached), self._token(feed, told, reached), _waits_for(told))
         if reached.watermark is None and isinstance(reached, Reached) and not told.missing:
             # Feeds over parts are hardly ever at the same place.
-            self._quiet = Quiet(feed.holder, told.life, reached.position, now_ns, line)
+            self._quiet = Quiet(feed.holder, told.epoch, reached.position, now_ns, line)
         return line
 
-    def _token(self, feed: Feed, told: Told, reached: Reached | Joint) -> bytes:
-        token = encode_token(told.life, feed.scope.name, reached)
+    def _token(self, feed: Feed, told: FeedBatch, reached: Reached | Joint) -> bytes:
+        token = encode_token(told.epoch, feed.scope.name, reached)
         return feed.holder.seal(self._backend.cursor_key(), token).encode()
 
 
-def _waits_for(told: Told) -> bytes:
+def _waits_for(told: FeedBatch) -> bytes:
     """Return a member that names the groups whose changes come later, or nothing if no group has such changes."""
     return b',"waits_for":%b' % orjson.dumps(told.missing) if told.missing else b""
 

@@ -24,10 +24,9 @@ from raftdoc.api.protocol.request_fields import idempotency_key, is_key_fresh
 from raftdoc.api.resources.documents import checked_name
 from raftdoc.api.resources.query_parameters import read_number
 from raftdoc.api.settings import HttpSettings
-from raftdoc.database.cancellation import Cancellation
 from raftdoc.database.files.layout import StoredFile, guessed_type, is_media_type
-from raftdoc.database.files.turns import Condition, Written
 from raftdoc.database.files.upload import Identify
+from raftdoc.database.files.versions import Condition, Written
 from raftdoc.errors import (
     DeadlineExceeded,
     InvalidRequest,
@@ -36,9 +35,10 @@ from raftdoc.errors import (
     WrongChecksum,
     shown,
 )
+from raftdoc.http.fields import Fields
 from raftdoc.limits import FILE_BYTES_MAX, LIST_LIMIT_DEFAULT, LIST_LIMIT_MAX
+from raftdoc.routing.cancellation import Cancellation
 from raftdoc.statemachine.outcome import Idempotency, Outcome
-from raftdoc.wire.http_fields import Fields
 
 OWN_FIELDS: Final = frozenset({b"range", b"if-range", b"content-digest", b"repr-digest"})
 """Headers that only files have. Elsewhere they are passed over."""

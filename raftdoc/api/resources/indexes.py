@@ -10,7 +10,7 @@ from raftdoc.api.protocol.bodies import parse_object
 from raftdoc.api.protocol.exchange import Call, Response
 from raftdoc.api.resources.documents import checked_name
 from raftdoc.api.settings import HttpSettings
-from raftdoc.database.access.permits import reads_all
+from raftdoc.auth.permissions import reads_all
 from raftdoc.database.indexes.indexes import IndexStatus
 
 

@@ -15,7 +15,7 @@ from raftdoc.api.protocol.preconditions import revision_to_match
 from raftdoc.api.protocol.request_fields import media_type
 from raftdoc.api.resources.documents import checked_name, document_id, written
 from raftdoc.api.settings import HttpSettings
-from raftdoc.database.updates.plan import Wanted
+from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.document import DocumentId, JsonValue, parse_json
 from raftdoc.document.patch import parse_json_patch
 from raftdoc.errors import InvalidPatch, RaftdocError, shown
@@ -69,7 +69,7 @@ class Patches:
             call.request,
             checked_name(database),
             checked_name(collection),
-            Wanted(filter={"_id": id}, update=body, named=id, if_match=if_match, bytes_max=self._bytes_max),
+            UpdateSpec(filter={"_id": id}, update=body, named=id, if_match=if_match, bytes_max=self._bytes_max),
         )
         return Outcome("ok", changed.revision, replayed=changed.replayed, time_ms=changed.time_ms)
 

@@ -27,11 +27,10 @@ from raftdoc.api.resources.page_cursors import Continuation, decode_continuation
 from raftdoc.api.resources.query_parameters import find_body
 from raftdoc.api.resources.transactions import read_pending
 from raftdoc.api.settings import HttpSettings
-from raftdoc.database.access.audit import Audit
-from raftdoc.database.access.permits import reads_all
-from raftdoc.database.cancellation import Cancellation, told_if_cancelled
-from raftdoc.database.outputs.asked import Output, split_output
-from raftdoc.database.results import STREAMED
+from raftdoc.auth.audit import Audit
+from raftdoc.auth.permissions import reads_all
+from raftdoc.database.outputs.spec import Output, split_output
+from raftdoc.database.reads.results import STREAMED
 from raftdoc.document import DocumentId, encode_json
 from raftdoc.errors import (
     AccessDenied,
@@ -46,10 +45,11 @@ from raftdoc.limits import BODY_DEPTH_MAX, NS_PER_MS, QUERY_PARSED_AT_ONCE_BYTES
 from raftdoc.query.plans.position_token import decode_position
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.answers import FindAnswer, Stats, ValuesAnswer
-from raftdoc.query.reads.asked import Asked
 from raftdoc.query.reads.find import FindQuery
 from raftdoc.query.reads.paging import KEPT_SINCE, NO_LIMIT, Paging
+from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import AggregateQuery, ReadRequest
+from raftdoc.routing.cancellation import Cancellation, told_if_cancelled
 from raftdoc.statemachine.outcome import Outcome
 
 Body: TypeAlias = dict[str, Any]
@@ -338,7 +338,7 @@ class Queries:
         if request.body.get("max_docs_examined") is not None and not _knows_costs(call):
             detail = f"you may read some documents of {collection} only, and max_docs_examined would tell of the others"
             raise AccessDenied(detail)
-        asked = Asked.of(request, work)
+        asked = PreparedRead.of(request, work)
         return self._backend.run_query(
             call.request,
             checked_name(database),

@@ -19,7 +19,7 @@ from raftdoc.api.resources.documents import checked_name
 from raftdoc.api.resources.generated_ids import IdSource
 from raftdoc.api.resources.updates import Members
 from raftdoc.api.settings import HttpSettings
-from raftdoc.database.transactions.asked import ON_LOOP_STEPS_MAX, TransactionCheck, TransactionWrite
+from raftdoc.database.transactions.spec import ON_LOOP_STEPS_MAX, TransactionCheck, TransactionWrite
 from raftdoc.database.transactions.transactions import encode_transaction
 from raftdoc.database.writes.bulk_writes import BulkResult
 from raftdoc.document import DocumentId, check_id, encode_json, id_key, with_id

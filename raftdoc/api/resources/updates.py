@@ -19,21 +19,21 @@ from raftdoc.api.protocol.targets import read_flag
 from raftdoc.api.resources.documents import checked_name
 from raftdoc.api.resources.generated_ids import IdSource, derived_id
 from raftdoc.api.settings import HttpSettings
-from raftdoc.database.cancellation import Cancellation
-from raftdoc.database.updates.plan import Wanted
+from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.updates.task import Changed
 from raftdoc.document import DocumentId
 from raftdoc.errors import InvalidRequest, shown, unknown_member
 from raftdoc.limits import BODY_DEPTH_MAX
+from raftdoc.routing.cancellation import Cancellation
 from raftdoc.statemachine.outcome import Outcome
-from raftdoc.statemachine.update_steps import Answer
+from raftdoc.statemachine.update_steps import ReturnDocument
 
 UPDATE_MEMBERS: Final = frozenset({"filter", "update", "array_filters", "sort", "upsert", "multi"})
 DELETE_MEMBERS: Final = frozenset({"filter", "sort", "multi"})
 MODIFY_MEMBERS: Final = frozenset(
     {"filter", "update", "delete", "array_filters", "sort", "projection", "upsert", "return"}
 )
-ANSWERS: Final = {"before": Answer.BEFORE, "after": Answer.AFTER}
+ANSWERS: Final = {"before": ReturnDocument.BEFORE, "after": ReturnDocument.AFTER}
 
 
 class Updates:
@@ -55,7 +55,7 @@ class Updates:
 
     def _update(self, call: Call, members: Members) -> Later:
         multi, atomic = _extent(call, members)
-        wanted = Wanted(
+        wanted = UpdateSpec(
             filter=members.needed("filter"),
             update=members.needed("update"),
             array_filters=members.optional("array_filters"),
@@ -71,7 +71,7 @@ class Updates:
     def _delete(self, call: Call, members: Members) -> Later:
         multi, atomic = _extent(call, members)
         sort = _sort(members, multi=multi)
-        wanted = Wanted(filter=members.needed("filter"), is_delete=True, sort=sort, multi=multi, atomic=atomic)
+        wanted = UpdateSpec(filter=members.needed("filter"), is_delete=True, sort=sort, multi=multi, atomic=atomic)
         return self._change(call, wanted, self._deleted)
 
     def _find_and_modify(self, call: Call, members: Members) -> Later:
@@ -81,7 +81,7 @@ class Updates:
         answer = members.optional("return") or "before"
         if not isinstance(answer, str) or answer not in ANSWERS:
             raise InvalidRequest(f"return must be before or after, not {shown(answer)}", pointer="/return")
-        wanted = Wanted(
+        wanted = UpdateSpec(
             filter=members.needed("filter"),
             update=None if is_delete else members.needed("update"),
             array_filters=members.optional("array_filters"),
@@ -95,7 +95,7 @@ class Updates:
         )
         return self._change(call, wanted, self._found)
 
-    def _change(self, call: Call, wanted: Wanted, finish: Any) -> Later:
+    def _change(self, call: Call, wanted: UpdateSpec, finish: Any) -> Later:
         database, collection = map(checked_name, call.parameters)
         call.request.cancellation = Cancellation()
         return Later(self._backend.change_documents(call.request, database, collection, wanted), finish)

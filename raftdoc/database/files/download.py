@@ -12,13 +12,13 @@ from collections.abc import AsyncIterator
 from typing import NamedTuple
 
 from raftdoc.access.grants import Verb
-from raftdoc.database.access.permits import reads_all
+from raftdoc.auth.permissions import reads_all
 from raftdoc.database.files.layout import CHUNKS, StoredFile, chunk_data, chunk_id
 from raftdoc.database.files.rights import check_rights
-from raftdoc.database.requests import Consistency, Request
 from raftdoc.database.store import Store, find, get
 from raftdoc.document import DocumentId, encode_json
 from raftdoc.errors import AccessDenied, Unavailable
+from raftdoc.routing.requests import Consistency, Request
 
 
 class _Chunk(NamedTuple):

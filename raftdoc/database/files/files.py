@@ -10,12 +10,12 @@ from raftdoc.access.grants import Verb
 from raftdoc.database.files.download import Download
 from raftdoc.database.files.layout import StoredFile
 from raftdoc.database.files.rights import check_rights
-from raftdoc.database.files.turns import Condition, Turns, Written, find_files
 from raftdoc.database.files.upload import Uploads
-from raftdoc.database.requests import Request
+from raftdoc.database.files.versions import Condition, FileVersions, Written, find_files
 from raftdoc.database.store import Store
 from raftdoc.errors import NotFound
 from raftdoc.limits import LIST_LIMIT_MAX
+from raftdoc.routing.requests import Request
 from raftdoc.statemachine.outcome import Idempotency
 
 SURROGATES: Final = range(0xD800, 0xE000)
@@ -32,7 +32,7 @@ class FileList(NamedTuple):
 class Files:
     def __init__(self, store: Store, random: Random) -> None:
         self._store = store
-        self._turns = Turns(store, random)
+        self._turns = FileVersions(store, random)
         self.write = Uploads(store, self._turns).write
 
     async def get(self, request: Request, database: str, name: str) -> StoredFile:

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from raftdoc.access.grants import Verb
-from raftdoc.database.access.permits import filter_of
+from raftdoc.auth.permissions import filter_of
 from raftdoc.database.files.layout import CHUNKS, COLLECTIONS, FILES, UPKEEP
-from raftdoc.database.requests import Request
+from raftdoc.routing.requests import Request
 
 
 def check_rights(request: Request, verb: Verb, database: str) -> None:

@@ -28,10 +28,9 @@ from raftdoc.database.files.layout import (
     chunk_id,
 )
 from raftdoc.database.files.rights import check_rights
-from raftdoc.database.files.turns import Condition, Turns, Written, delete, insert, note_of
-from raftdoc.database.requests import Request
-from raftdoc.database.store import Store, fate_of, find, get
-from raftdoc.database.transactions.asked import TransactionWrite
+from raftdoc.database.files.versions import Condition, FileVersions, Written, delete, insert, note_of
+from raftdoc.database.store import Store, find, get, status_of_request
+from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.document import DocumentId
 from raftdoc.errors import Conflict, DeadlineExceeded, OverBudget, PreconditionFailed, RaftdocError
 from raftdoc.limits import (
@@ -43,6 +42,7 @@ from raftdoc.limits import (
     KIB,
     NS_PER_S,
 )
+from raftdoc.routing.requests import Request
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 
 HELD_CHUNKS_MAX: Final = 2
@@ -64,7 +64,7 @@ Identify: TypeAlias = Callable[[bytes], Idempotency]
 
 
 class Uploads:
-    def __init__(self, store: Store, turns: Turns) -> None:
+    def __init__(self, store: Store, turns: FileVersions) -> None:
         self._store = store
         self._turns = turns
         self._gate = asyncio.Semaphore(FILE_CHUNKS_SENT_MAX)
@@ -141,7 +141,7 @@ class Uploads:
             condition(present)
         except PreconditionFailed:
             key = None if identify is None else identify(b"").key
-            if key is None or await fate_of(self._store, self._turns.step(request), database, key) is None:
+            if key is None or await status_of_request(self._store, self._turns.step(request), database, key) is None:
                 raise
 
 
@@ -149,7 +149,7 @@ class _Upload:
     def __init__(
         self,
         store: Store,
-        turns: Turns,
+        turns: FileVersions,
         gate: asyncio.Semaphore,
         starts: asyncio.Semaphore,
         request: Request,

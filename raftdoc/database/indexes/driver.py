@@ -12,8 +12,6 @@ from collections import deque
 from contextlib import suppress
 from typing import Final
 
-from raftdoc.cluster.directory import Directory
-from raftdoc.database.chores import Chores
 from raftdoc.database.indexes.build_pace import Pace, haste
 from raftdoc.database.indexes.readiness import Readiness
 from raftdoc.errors import UpgradeUnfinished
@@ -23,8 +21,10 @@ from raftdoc.limits import (
     INDEX_STEP_BYTES_MAX,
     NS_PER_MS,
 )
+from raftdoc.node.background_tasks import BackgroundTasks
 from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
+from raftdoc.routing.directory import Directory
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.index_reads import Build, IndexRef
@@ -40,10 +40,12 @@ EXPIRING_FROM_LEVEL: Final = 2
 
 
 class IndexDriver:
-    def __init__(self, node: Node, directory: Directory, chores: Chores, readiness: Readiness) -> None:
+    def __init__(
+        self, node: Node, directory: Directory, background_tasks: BackgroundTasks, readiness: Readiness
+    ) -> None:
         self._node = node
         self._directory = directory
-        self._chores = chores
+        self._background_tasks = background_tasks
         self._readiness = readiness
         self._busy: set[GroupId] = set()
         self._has_news = asyncio.Event()
@@ -71,7 +73,7 @@ class IndexDriver:
 
     def _begin(self, tasks: asyncio.TaskGroup, replica: Replica, machine: DatabaseMachine) -> None:
         """Begin the work of a group, if it has any."""
-        with self._chores.attempt(WORK, replica.group):
+        with self._background_tasks.attempt(WORK, replica.group):
             if machine.index_builds() or self._expired(replica, machine):
                 self._busy.add(replica.group)
                 tasks.create_task(self._work(replica, machine))
@@ -87,7 +89,7 @@ class IndexDriver:
         return found if found and self._directory.is_complete(self._directory.database_of(replica.group)) else []
 
     async def _work(self, replica: Replica, machine: DatabaseMachine) -> None:
-        with self._chores.attempt(WORK, replica.group):
+        with self._background_tasks.attempt(WORK, replica.group):
             await self._build_and_expire(replica, machine)
         self._busy.discard(replica.group)
 

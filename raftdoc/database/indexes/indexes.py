@@ -11,15 +11,15 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from raftdoc.cluster.directory import Directory, database_machine
-from raftdoc.database.access.permits import reads_all, sees
-from raftdoc.database.outcomes import applied
-from raftdoc.database.reads import Reads
-from raftdoc.database.requests import OperationInfo, OperationState, Request
+from raftdoc.auth.permissions import reads_all, sees
+from raftdoc.database.reads.documents import Reads
 from raftdoc.database.writes.writes import Writes
 from raftdoc.errors import NotFound, UpgradeUnfinished
 from raftdoc.ids import GroupId
 from raftdoc.query.indexes.definition import IndexDefinition, IndexState, parse_index_definition
+from raftdoc.routing.directory import Directory, database_machine
+from raftdoc.routing.outcomes import applied
+from raftdoc.routing.requests import OperationInfo, OperationState, Request
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.index_records import IndexInfo
 from raftdoc.statemachine.outcome import CollectionInfo, Outcome

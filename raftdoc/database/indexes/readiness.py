@@ -12,12 +12,12 @@ from dataclasses import dataclass, field
 from typing import Final
 from weakref import WeakValueDictionary
 
-from raftdoc.cluster.directory import Directory
 from raftdoc.database.indexes.indexes import IndexStatus
-from raftdoc.database.requests import Request
 from raftdoc.ids import GroupId, Term
 from raftdoc.limits import NS_PER_S
 from raftdoc.pauses import doubled
+from raftdoc.routing.directory import Directory
+from raftdoc.routing.requests import Request
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.index_reads import IndexRef
 

@@ -18,6 +18,6 @@
 4. **All attempts take the keys of their steps from one row**, whose last step says that all is done. So an attempt that
    is late finds its next key used, and writes nothing. An attempt at `$out` says so only if no other one has done a
    step since it looked at the collection: the collection then has the result of one run of the pipeline.
-5. **Requests with `$out` into one collection follow each other**, by a lease: see `database.output_lease`.
+5. **Requests with `$out` into one collection follow each other**, by a lease: see `database.outputs.lease`.
    A pipeline that reads that collection runs under the lease, too.
 """

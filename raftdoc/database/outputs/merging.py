@@ -9,13 +9,11 @@ from typing import Any, Final, NamedTuple
 import orjson
 
 from raftdoc.access.grants import Verb
-from raftdoc.database.access.permits import filter_of
-from raftdoc.database.outputs.asked import Change, Output
-from raftdoc.database.queries import TRIAL
-from raftdoc.database.requests import Request
+from raftdoc.auth.permissions import filter_of
+from raftdoc.database.outputs.spec import Change, Output
+from raftdoc.database.reads.queries import TRIAL
 from raftdoc.database.store import Store, find, get
-from raftdoc.database.together import together
-from raftdoc.database.transactions.asked import TransactionWrite
+from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.database.transactions.transactions import encode_transaction
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import DocumentId, JsonValue, check_id, document_of, encode_json, id_key
@@ -27,12 +25,14 @@ from raftdoc.query.context import Budget, Context
 from raftdoc.query.expressions.calendar import tagged_date
 from raftdoc.query.expressions.expression import evaluate
 from raftdoc.query.filters.filter import parse_filter
-from raftdoc.query.plans.brevity import LARGE_DOCUMENT_BYTES
+from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.query.reads.answers import Steps, find_work
-from raftdoc.query.reads.asked import Asked
+from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_find
 from raftdoc.query.updates.pipeline import run_update_pipeline
 from raftdoc.query.values.order import identity_key
+from raftdoc.routing.fan_out import fan_out
+from raftdoc.routing.requests import Request
 from raftdoc.statemachine import update_steps
 from raftdoc.statemachine.outcome import StoredDocument
 
@@ -103,7 +103,7 @@ class Merging:
         self._cancellation = request.cancellation
         verbs = verbs_of(output)
         filters = [filter_of(request, verb, output.database, output.collection) for verb in verbs]
-        self._sight = [filter_ for filter_ in filters if filter_ is not None]
+        self._row_filter = [filter_ for filter_ in filters if filter_ is not None]
         self._now = tagged_date(request.now_ms or store.wall_ms(), "")
         self._seeds = Context(seed=store.now_ns())
         """Draws a seed of `$rand` for each document."""
@@ -179,9 +179,9 @@ class Merging:
         item = tried[-1].item
         refused = next(each for each in made if update_steps.insert(each.id, each.text) == item.step)
         # Safety: one read finds the inserted document or the counterpart. Between two reads, that could come and go.
-        read = parse_find({"filter": {"$and": [self._filter(refused), *self._sight]}, "projection": {"_id": 1}})
+        read = parse_find({"filter": {"$and": [self._filter(refused), *self._row_filter]}, "projection": {"_id": 1}})
         pending = encode_transaction([], tried, bytes_max=self._bytes_max, answer=TRIAL)
-        output, asked = self._output, Asked.of(replace(read, pending=pending), find_work)
+        output, asked = self._output, PreparedRead.of(replace(read, pending=pending), find_work)
         try:
             page = await self._store.run_query(
                 self._request.step(), output.database, output.collection, asked, max_time_ms=None
@@ -194,14 +194,14 @@ class Merging:
     async def _present(self, made: Sequence[Made]) -> list[StoredDocument | None]:
         """Return the document that each one meets."""
         ids = [each.id for each in made] if self._output.is_by_id else await self._found(made)
-        return await together([self._met(each, id) for each, id in zip(made, ids, strict=True)])
+        return await fan_out([self._met(each, id) for each, id in zip(made, ids, strict=True)])
 
     async def _found(self, made: Sequence[Made]) -> list[DocumentId | None]:
         """Return the id of the document that each one finds by its fields."""
         path, *others = self._output.on
         # A projection takes a number for the name of a field, so it would not show the value at a position.
         if others or any(map(is_index, path)):
-            return await together([self._found_alone(each) for each in made])
+            return await fan_out([self._found_alone(each) for each in made])
         # One query for all of them.
         values = [key_of(self._output, orjson.loads(each.text))[0] for each in made]
         documents, is_more = await self._find({".".join(path): {"$in": values}}, len(values), path)
@@ -237,7 +237,7 @@ class Merging:
         while id is not None:
             stored = await get(self._store, self._request.step(), output.database, output.collection, id)
             if output.is_by_id or await self._passes(stored, [self._filter(made)]):
-                return stored if await self._passes(stored, self._sight) else None
+                return stored if await self._passes(stored, self._row_filter) else None
             # Safety: another document may have got the values since the search.
             id = await self._found_alone(made)
         return None

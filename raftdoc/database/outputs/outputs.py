@@ -7,16 +7,15 @@ from contextlib import aclosing, suppress
 from typing import Final
 
 from raftdoc.access.staging import parse_staged
-from raftdoc.database.access.permits import filter_of
-from raftdoc.database.outputs.asked import Output
-from raftdoc.database.outputs.made import ROUND, MadeDocuments
+from raftdoc.auth.permissions import filter_of
 from raftdoc.database.outputs.merging import Made, Merging, verbs_of
 from raftdoc.database.outputs.progress import ALL, Progress, Written
 from raftdoc.database.outputs.replacing import Replacing
+from raftdoc.database.outputs.results import ROUND, MadeDocuments
+from raftdoc.database.outputs.spec import Output
 from raftdoc.database.outputs.staging import Staging
-from raftdoc.database.requests import Request
 from raftdoc.database.store import Store
-from raftdoc.database.transactions.asked import TransactionWrite
+from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.document import DocumentId
 from raftdoc.errors import (
     AccessDenied,
@@ -32,6 +31,7 @@ from raftdoc.errors import (
 from raftdoc.limits import MIB
 from raftdoc.query.reads.answers import FindAnswer
 from raftdoc.query.spill import Spill
+from raftdoc.routing.requests import Request
 
 Make = Callable[[], Awaitable[MadeDocuments]]
 RunPipeline = Callable[[], Awaitable[FindAnswer | Sequence[bytes]]]

@@ -10,17 +10,17 @@ from typing import Final, NamedTuple
 
 import orjson
 
-from raftdoc.database.outcomes import applied, error_of
-from raftdoc.database.output_lease import OutputLease
-from raftdoc.database.outputs.asked import Output
-from raftdoc.database.request_fates import UNFINISHED, Fate
-from raftdoc.database.requests import Request
-from raftdoc.database.store import Store, fate_of
-from raftdoc.database.transactions.asked import TransactionWrite
+from raftdoc.database.outputs.lease import OutputLease
+from raftdoc.database.outputs.spec import Output
+from raftdoc.database.request_status import UNFINISHED, RequestStatus
+from raftdoc.database.store import Store, status_of_request
+from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.document import encode_json
 from raftdoc.errors import Conflict, KeyReused, KeysFull, NotFound, OutcomeUnknown, RaftdocError
 from raftdoc.limits import NS_PER_S
 from raftdoc.pauses import doubled
+from raftdoc.routing.outcomes import applied, error_of
+from raftdoc.routing.requests import Request
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.statemachine.requests import PART_MARK
 
@@ -159,7 +159,7 @@ class Progress:
         key = self._request.idempotency
         if key is None:
             return None
-        if await self._fate(key) is None:
+        if await self._request_status(key) is None:
             if self._output.is_fed_back:
                 await self.find()
             return None
@@ -174,18 +174,18 @@ class Progress:
         """
         is_first, attempt = True, self._attempt
         while (key := self._key(self._number + 1)) is not None:
-            fate = await self._fate(key)
-            if fate is None:
+            request_status = await self._request_status(key)
+            if request_status is None:
                 break
             self._number += 1
-            if not fate.outcome.is_ok:
+            if not request_status.outcome.is_ok:
                 # It was refused as a whole.
                 continue
             if is_first:
                 # The answer then tells a state that has the steps.
-                await self._commit_nothing(key, fate.outcome.data["answer"])
+                await self._commit_nothing(key, request_status.outcome.data["answer"])
                 is_first = False
-            answer = orjson.loads(fate.outcome.data["answer"])
+            answer = orjson.loads(request_status.outcome.data["answer"])
             if answer.get("announces"):
                 self.announced.append(answer["announces"])
                 continue
@@ -329,16 +329,16 @@ class Progress:
                     "Do not run it again: under another key, it would write a second time"
                 ) from error
 
-    async def _fate(self, key: Idempotency) -> Fate | None:
+    async def _request_status(self, key: Idempotency) -> RequestStatus | None:
         """Return what was decided under a key.
 
         Raises:
             KeyReused: it belongs to another request. Its use would not tell that if it expires meanwhile.
         """
-        fate = await fate_of(self._store, self.step(), self._output.database, key.key)
-        if fate is not None and fate.fingerprint != key.fingerprint:
+        request_status = await status_of_request(self._store, self.step(), self._output.database, key.key)
+        if request_status is not None and request_status.fingerprint != key.fingerprint:
             raise error_of(KeyReused.code, {})
-        return fate
+        return request_status
 
     async def _commit_nothing(self, key: Idempotency, answer: bytes | None = None) -> Written:
         """Use a key for a transaction without writes: it is answered as the one that had the key, or refused."""
@@ -354,7 +354,7 @@ class Progress:
         return None if key is None else key._replace(key=_step_key(key.key, number))
 
 
-async def unfinished_fate(look_up: Callable[[str], Awaitable[Fate]], key: str) -> Fate | None:
+async def unfinished_status(look_up: Callable[[str], Awaitable[RequestStatus]], key: str) -> RequestStatus | None:
     """Return the fate of a pipeline that has done a step under a key; None if no pipeline has.
 
     Call it if nothing is remembered under the key itself, which a pipeline uses only when all its steps are done.
@@ -371,7 +371,7 @@ async def unfinished_fate(look_up: Callable[[str], Awaitable[Fate]], key: str) -
     data = step.outcome.data
     if not isinstance(data, dict) or "place" not in orjson.loads(data.get("answer") or b"{}"):
         return None
-    return Fate(key, Outcome(UNFINISHED, time_ms=step.outcome.time_ms), step.expires_ms)
+    return RequestStatus(key, Outcome(UNFINISHED, time_ms=step.outcome.time_ms), step.expires_ms)
 
 
 def _step_key(key: str, number: int) -> str:

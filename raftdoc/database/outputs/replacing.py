@@ -11,24 +11,24 @@ from typing import Final, TypeVar
 import orjson
 
 from raftdoc.access.grants import Verb
-from raftdoc.database.access.permits import filter_of
-from raftdoc.database.outcomes import error_of
-from raftdoc.database.outputs.asked import Output
-from raftdoc.database.outputs.made import MadeDocuments
+from raftdoc.auth.permissions import filter_of
 from raftdoc.database.outputs.progress import ALL, BEGUN, Progress
+from raftdoc.database.outputs.results import MadeDocuments
+from raftdoc.database.outputs.spec import Output
 from raftdoc.database.outputs.staging import Staging
 from raftdoc.database.outputs.unique_values import UniqueValues
 from raftdoc.database.outputs.validation import check_schema
-from raftdoc.database.pacing import SLICE_BYTES, paced
 from raftdoc.database.store import Store, ensure_collection, unless_missing
-from raftdoc.database.transactions.asked import TransactionWrite
+from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import DocumentId, id_key, id_text
 from raftdoc.errors import Conflict, DuplicateKey, InvalidRequest, NotFound, QueryOverBudget, TooLarge
 from raftdoc.errors.mongo_codes import NO_DISK_USE_ALLOWED
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, LIST_LIMIT_MAX, MIB
 from raftdoc.query.reads import answers, requests
-from raftdoc.query.reads.asked import Asked
+from raftdoc.query.reads.prepared import PreparedRead
+from raftdoc.routing.outcomes import error_of
+from raftdoc.routing.pacing import SLICE_BYTES, paced
 from raftdoc.statemachine import atomic_limit, update_commands, update_steps
 from raftdoc.statemachine.collection import DOCUMENT_HEADER
 from raftdoc.statemachine.update_steps import ATOMIC_STEPS_MAX, MISSING, Mode
@@ -313,7 +313,7 @@ class Replacing:
                 request,
                 self._output.database,
                 self._output.collection,
-                Asked.of(read, answers.find_work),
+                PreparedRead.of(read, answers.find_work),
                 max_time_ms=None,
             )
             yield page.documents

@@ -14,21 +14,21 @@ from typing import Final
 
 from raftdoc.access.grants import Verb
 from raftdoc.access.staging import EVERYTHING, Staged, parse_staged
-from raftdoc.database.access.permits import filter_of, reads_what_he_writes, scope_of
-from raftdoc.database.outcomes import error_of, not_applied
-from raftdoc.database.outputs.asked import Output
-from raftdoc.database.outputs.made import MadeDocuments
+from raftdoc.auth.permissions import filter_of, reads_what_he_writes, scope_of
 from raftdoc.database.outputs.progress import ALL, BEGUN, Progress
-from raftdoc.database.pacing import paced
+from raftdoc.database.outputs.results import MadeDocuments
+from raftdoc.database.outputs.spec import Output
 from raftdoc.database.store import Store, unless_missing
-from raftdoc.database.transactions.asked import TransactionWrite
+from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import JsonValue, id_text
 from raftdoc.errors import AccessDenied, InvalidName, RaftdocError, TooLarge, UnfinishedOutput
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, LIST_BYTES_MAX, NAME_LENGTH_MAX, NS_PER_S
 from raftdoc.query.reads import answers, requests
-from raftdoc.query.reads.asked import Asked
 from raftdoc.query.reads.paging import KEPT_SINCE
+from raftdoc.query.reads.prepared import PreparedRead
+from raftdoc.routing.outcomes import error_of, not_applied
+from raftdoc.routing.pacing import paced
 from raftdoc.statemachine.update_steps import Mode
 
 log = logging.getLogger("raftdoc.database")
@@ -163,7 +163,7 @@ class Staging:
 
     async def _count(self, name: str, filter: JsonValue = None) -> int:
         request = self._progress.own_step()
-        work = Asked.of(requests.parse_count({"filter": filter}), answers.count_work)
+        work = PreparedRead.of(requests.parse_count({"filter": filter}), answers.count_work)
         with unless_missing():
             answer = await self._store.run_query(request, self._output.database, name, work, max_time_ms=None)
             return int(answer.members["count"])

@@ -6,13 +6,13 @@ import asyncio
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
-from raftdoc.database.outputs.made import MadeDocuments
 from raftdoc.database.outputs.merging import Made
 from raftdoc.database.outputs.progress import Progress
+from raftdoc.database.outputs.results import MadeDocuments
 from raftdoc.document import encode_json, id_text
 from raftdoc.errors import SchemaViolation
 from raftdoc.limits import NS_PER_MS
-from raftdoc.query.rules.rules import WARN, Rules
+from raftdoc.query.validation.rules import WARN, CollectionRules
 from raftdoc.statemachine.validation import TEXT_MAX
 
 SLICE_NS: Final = 100 * NS_PER_MS
@@ -25,7 +25,7 @@ async def check_schema(
     """Raise SchemaViolation if a collection with these options would refuse one of the documents."""
     if options.get("schema") is None or options["on_violation"] == WARN:
         return
-    rules = Rules(encode_json(options))
+    rules = CollectionRules(encode_json(options))
     async for batch in made.batches():
         left = iter(batch)
         while await asyncio.to_thread(_check_slice, rules, left, now_ns):
@@ -34,7 +34,7 @@ async def check_schema(
             await progress.keep_lease()
 
 
-def _check_slice(rules: Rules, made: Iterator[Made], now_ns: Callable[[], int]) -> bool:
+def _check_slice(rules: CollectionRules, made: Iterator[Made], now_ns: Callable[[], int]) -> bool:
     """Return whether documents may be left."""
     until_ns = now_ns() + SLICE_NS
     for each in made:

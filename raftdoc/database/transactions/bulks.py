@@ -12,12 +12,9 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from raftdoc.database.access.permits import as_told
-from raftdoc.database.outcomes import MADE_WHOLE, NO_COLLECTION, earlier_ms, result_of, result_of_items
-from raftdoc.database.requests import Request
-from raftdoc.database.router import Router
-from raftdoc.database.transactions.asked import TransactionWrite
-from raftdoc.database.transactions.over_groups import GroupTransactions
+from raftdoc.auth.permissions import as_told
+from raftdoc.database.transactions.cross_shard import CrossShardTransactions
+from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.database.writes.bulk import check_atomic, chunk_key, done_count, rest_key, whole_of
 from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult, chunks_of, failed_results
 from raftdoc.database.writes.earlier_chunks import EarlierChunks, FindReplay
@@ -25,6 +22,9 @@ from raftdoc.document import DocumentId
 from raftdoc.errors import CATALOGUE, KeyExpired, Moved, PreconditionFailed, RaftdocError
 from raftdoc.levels import LEVEL_MAX
 from raftdoc.limits import MIB
+from raftdoc.routing.outcomes import MADE_WHOLE, NO_COLLECTION, earlier_ms, result_of, result_of_items
+from raftdoc.routing.requests import Request
+from raftdoc.routing.router import Router
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.transaction_limits import SMALL
 from raftdoc.statemachine.update_steps import DEFERRED, MISSING, Mode, StepKind, StepResult, decode_results
@@ -39,7 +39,7 @@ transaction that takes too long is aborted at each attempt."""
 class JoinedBulks:
     def __init__(
         self,
-        transactions: GroupTransactions,
+        transactions: CrossShardTransactions,
         router: Router,
         find_replay: FindReplay,
         mean_document_bytes: Callable[[Request, str, str, DocumentId], Awaitable[int]],
@@ -70,8 +70,8 @@ class JoinedBulks:
         whole = whole_of(LEVEL_MAX, len(chunks), len(items), mode)
         earlier = EarlierChunks(request, database, collection)
         if request.idempotency is not None:
-            at_home = await self._transactions.at_home(request, database)
-            await earlier.read(self._find_replay, at_home, len(chunks))
+            on_primary = await self._transactions.on_primary(request, database)
+            await earlier.read(self._find_replay, on_primary, len(chunks))
         results: list[StepResult] = []
         is_replayed, time_ms = True, 0
         for position, chunk in enumerate(chunks):

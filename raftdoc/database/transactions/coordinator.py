@@ -15,12 +15,12 @@ from functools import partial
 from random import Random
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from raftdoc.database.together import check_answers, together
-from raftdoc.database.transactions.asked import ON_LOOP_STEPS_MAX
+from raftdoc.database.transactions.spec import ON_LOOP_STEPS_MAX
 from raftdoc.errors import DeadlineExceeded, KeyAhead, KeyExpired, KeyReused, KeysFull, RaftdocError
 from raftdoc.ids import GroupId
 from raftdoc.limits import KIB, MIB, NS_PER_MS, NS_PER_S, TRANSACTION_MS
 from raftdoc.pauses import doubled
+from raftdoc.routing.fan_out import check_answers, fan_out
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import Part
 from raftdoc.statemachine.locks import BUSY
@@ -212,7 +212,7 @@ class Coordinator:
                 break
             if vote.code in BEFORE_WRITES:
                 return votes
-        answers = await together(work.ask(group, command, deadline_ns) for group, command in asked.items())
+        answers = await fan_out(work.ask(group, command, deadline_ns) for group, command in asked.items())
         return votes | dict(zip(asked, answers, strict=True))
 
     async def _wait_for(self, work: Work, group: GroupId, command: bytes, deadline_ns: int) -> Outcome:

@@ -10,31 +10,33 @@ from contextlib import closing
 from typing import Any
 
 from raftdoc.access.grants import Verb
-from raftdoc.cluster.directory import Directory, database_machine
-from raftdoc.database.access.permits import filter_of, permitted
-from raftdoc.database.calls.values import OUTDATED
-from raftdoc.database.places import Places
-from raftdoc.database.queries import Queries
-from raftdoc.database.reads import Reads
-from raftdoc.database.requests import Request
-from raftdoc.database.road import Road
-from raftdoc.database.transactions.asked import TransactionCheck, TransactionRead
+from raftdoc.auth.permissions import filter_of, permitted
+from raftdoc.database.reads.documents import Reads
+from raftdoc.database.reads.queries import Queries
+from raftdoc.database.rpcs import OUTDATED
+from raftdoc.database.transactions.spec import TransactionCheck, TransactionRead
 from raftdoc.database.transactions.transactions import permitted_check
 from raftdoc.document import DocumentId, encode_json
 from raftdoc.errors import Moved, NotFound, NotHosted
 from raftdoc.ids import GroupId, Index
+from raftdoc.routing.directory import Directory, database_machine
+from raftdoc.routing.dispatcher import RpcDispatcher
+from raftdoc.routing.placement import Placements
+from raftdoc.routing.requests import Request
 from raftdoc.statemachine.checks import CheckKind
 from raftdoc.statemachine.database_machine import DatabaseMachine
 
 
 class EarlyChecks:
-    def __init__(self, directory: Directory, places: Places, road: Road, reads: Reads, queries: Queries) -> None:
+    def __init__(
+        self, directory: Directory, places: Placements, dispatcher: RpcDispatcher, reads: Reads, queries: Queries
+    ) -> None:
         self._directory = directory
-        self._places = places
-        self._road = road
+        self._placements = places
+        self._dispatcher = dispatcher
         self._reads = reads
         self._queries = queries
-        road.open(OUTDATED, self._are_outdated_here)
+        dispatcher.open(OUTDATED, self._are_outdated_here)
 
     async def has_all_here(self, request: Request, database: str) -> bool:
         """Return whether the database that has a name now has one group, of which this node has a replica.
@@ -54,7 +56,7 @@ class EarlyChecks:
 
         None: any field may be among them.
         """
-        replica = self._directory.replica(database) or self._places.replica(request, database, collection, id)
+        replica = self._directory.replica(database) or self._placements.replica(request, database, collection, id)
         if replica is None:
             return None
         request.indexes = ((replica.group, replica.machine.applied_index),)
@@ -69,7 +71,7 @@ class EarlyChecks:
         """
         replicas = {self._directory.replica(database)}
         if None in replicas:
-            replicas = {self._places.replica(request, database, collection, id) for id in ids}
+            replicas = {self._placements.replica(request, database, collection, id) for id in ids}
         if len(replicas) > 1 or (replica := replicas.pop()) is None:
             return False
         filter_of(request, Verb.READ, database, collection)
@@ -123,9 +125,9 @@ class EarlyChecks:
                 return True
         if not asked:
             return False
-        own = self._road.own_request(request.deadline_ns)
+        own = self._dispatcher.own_request(request.deadline_ns)
         own.barriers = request.barriers
-        return await self._road.do_in(group, OUTDATED, own, database, asked)
+        return await self._dispatcher.do_in(group, OUTDATED, own, database, asked)
 
     async def _machine_here(self, request: Request, database: str, group: GroupId) -> DatabaseMachine | None:
         """Return the state of a group after its barrier. None: this node has no replica."""

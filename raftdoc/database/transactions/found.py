@@ -17,21 +17,16 @@ from typing import Final, TypeAlias
 import orjson
 
 from raftdoc.access.grants import Verb
-from raftdoc.database.access.permits import as_told, filter_of
-from raftdoc.database.calls import values as calls
-from raftdoc.database.outcomes import error_of
-from raftdoc.database.places import Places
-from raftdoc.database.queries import Queries
-from raftdoc.database.reads import Reads
-from raftdoc.database.request_fates import OWN_ANSWER
-from raftdoc.database.requests import Request
-from raftdoc.database.road import Road
-from raftdoc.database.router import Router
-from raftdoc.database.transactions.asked import TransactionWrite
-from raftdoc.database.transactions.over_groups import GroupTransactions
-from raftdoc.database.updates.plan import Found, Plan, Wanted
+from raftdoc.auth.permissions import as_told, filter_of
+from raftdoc.database import rpcs as calls
+from raftdoc.database.reads.documents import Reads
+from raftdoc.database.reads.queries import Queries
+from raftdoc.database.request_status import OWN_ANSWER
+from raftdoc.database.transactions.cross_shard import CrossShardTransactions
+from raftdoc.database.transactions.spec import TransactionWrite
+from raftdoc.database.updates.contention import ContentionQueues, name_rivals
+from raftdoc.database.updates.plan import Found, Plan, UpdateSpec
 from raftdoc.database.updates.reservation import Reservation
-from raftdoc.database.updates.rivals import Rivals, name_rivals
 from raftdoc.database.updates.task import FORGOTTEN, Changed, change_of_one
 from raftdoc.database.updates.updates import Updates
 from raftdoc.database.writes.bulk_writes import BulkItem
@@ -49,13 +44,18 @@ from raftdoc.errors import (
 from raftdoc.limits import TRANSACTION_ANSWER_BYTES_MAX
 from raftdoc.query.filters.named import named_id
 from raftdoc.query.reads.answers import find_work
-from raftdoc.query.reads.asked import Asked
+from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_find
+from raftdoc.routing.dispatcher import RpcDispatcher
+from raftdoc.routing.outcomes import error_of
+from raftdoc.routing.placement import Placements
+from raftdoc.routing.requests import Request
+from raftdoc.routing.router import Router
 from raftdoc.statemachine.guards import filter_of_grants
 from raftdoc.statemachine.outcome import OK, Outcome, StoredDocument
-from raftdoc.statemachine.update_steps import MISSED, Answer
+from raftdoc.statemachine.update_steps import MISSED, ReturnDocument
 
-Change: TypeAlias = Callable[[Request, str, str, Wanted], Awaitable[Changed]]
+Change: TypeAlias = Callable[[Request, str, str, UpdateSpec], Awaitable[Changed]]
 
 NOTHING: Final = b"null"
 REFUSALS: Final = (InvalidRequest, DuplicateKey, NotFound)
@@ -65,28 +65,28 @@ REFUSALS: Final = (InvalidRequest, DuplicateKey, NotFound)
 class FoundChanges:
     def __init__(
         self,
-        road: Road,
+        dispatcher: RpcDispatcher,
         router: Router,
-        places: Places,
-        transactions: GroupTransactions,
+        places: Placements,
+        transactions: CrossShardTransactions,
         updates: Updates,
         reads: Reads,
         queries: Queries,
         change_elsewhere: Change,
     ) -> None:
         """`change_elsewhere` does all changes that are not of this kind."""
-        self._road = road
+        self._dispatcher = dispatcher
         self._router = router
-        self._places = places
+        self._placements = places
         self._transactions = transactions
         self._updates = updates
         self._reads = reads
         self._queries = queries
         self._change_elsewhere = change_elsewhere
-        self._rivals = Rivals(reads.now_ns)
-        road.open_over_parts(calls.CHANGE, self.change)
+        self._contention = ContentionQueues(reads.now_ns)
+        dispatcher.open_over_shards(calls.CHANGE, self.change)
 
-    async def change(self, request: Request, database: str, collection: str, wanted: Wanted) -> Changed:
+    async def change(self, request: Request, database: str, collection: str, wanted: UpdateSpec) -> Changed:
         """Update, replace or delete the first document that matches, wherever it is.
 
         Raises:
@@ -99,17 +99,17 @@ class FoundChanges:
         reservation = self._updates.reservation(request, database, collection)
         async with AsyncExitStack() as turn:
             while True:
-                if is_elsewhere or len(self._places.all(database, collection)) < 2:
+                if is_elsewhere or len(self._placements.all(database, collection)) < 2:
                     try:
                         return await self._change_elsewhere(request, database, collection, wanted)
                     except OnePartOnly:
                         # The collection may have been made anew, and this node has just learned how it is spread now.
-                        if is_elsewhere or len(self._places.all(database, collection)) < 2:
+                        if is_elsewhere or len(self._placements.all(database, collection)) < 2:
                             raise
                 plan = plan or await self._updates.plan(request, database, collection, wanted)
                 with self._in_doubt(request, database):
                     if attempt == 1:
-                        await turn.enter_async_context(self._rivals.turn(database, collection, request.deadline_ns))
+                        await turn.enter_async_context(self._contention.turn(database, collection, request.deadline_ns))
                     try:
                         outcome = await self._attempt(request, database, collection, plan, reservation)
                     except REFUSALS as error:
@@ -148,10 +148,10 @@ class FoundChanges:
                 # Only the refusal of a full node takes the place of a deadline. It may come from a peer, which sends
                 # just its code: so a class of its own would not tell it.
                 raise
-            key, home = request.idempotency, self._places.home(database)
+            key, home = request.idempotency, self._placements.home(database)
             if error.outcome == "not_applied" and key is not None and home is not None:
-                at_home = request.in_part(home.group)
-                if self._reads.has_outcome_here(at_home, database, key.key) is not False:
+                on_primary = request.in_part(home.group)
+                if self._reads.has_outcome_here(on_primary, database, key.key) is not False:
                     error.outcome = "unknown"
             raise
 
@@ -173,7 +173,7 @@ class FoundChanges:
         answer, remembered = await self._queries.aside_if_large(
             max(size, len(after)), _answers, plan, found, id, after, is_brief=plan.is_all_brief
         )
-        if len(self._places.all(database, collection)) < 2:
+        if len(self._placements.all(database, collection)) < 2:
             # Safety: this node has just learned that the collection is whole. In a transaction, home would remember a
             # refusal under the key if another write was quicker to change the document, or to take a unique value.
             return Outcome(PreconditionFailed.code)
@@ -190,20 +190,22 @@ class FoundChanges:
         """Return the first document that matches, with its revision."""
         query = {"filter": plan.wanted.filter, "sort": plan.wanted.sort, "limit": 1}
         body = {name: value for name, value in query.items() if value is not None}
-        asked = Asked.of(await self._queries.aside_if_large(0, parse_find, body, is_brief=plan.is_brief), find_work)
+        asked = PreparedRead.of(
+            await self._queries.aside_if_large(0, parse_find, body, is_brief=plan.is_brief), find_work
+        )
         reading = replace(request, idempotency=None)
         attempt = 0
         try:
             while True:
-                answer = await self._road.do(calls.QUERY, reading, database, collection, asked, None)
+                answer = await self._dispatcher.do(calls.QUERY, reading, database, collection, asked, None)
                 # An earlier attempt may have changed a document in any of these parts.
                 request.take_in(reading)
                 if not answer.documents:
                     return None
                 queried = answer.documents[0]
                 id = await self._queries.aside_if_large(len(queried), _id_of, queried)
-                await reservation.take_if_busy(self._places.locator(database, collection)(id), id_key(id))
-                stored = await self._road.do(calls.GET, reading, database, collection, id)
+                await reservation.take_if_busy(self._placements.locator(database, collection)(id), id_key(id))
+                stored = await self._dispatcher.do(calls.GET, reading, database, collection, id)
                 # The query may have found what is due only since the plan was made.
                 plan.renew(self._reads.wall_ms())
                 if stored is not None:
@@ -229,9 +231,9 @@ class FoundChanges:
             DuplicateKey: a document has its id, and the filter does not mean it.
         """
         # Not as the caller: a document that he may not read takes the id too.
-        own = self._road.own_step(request)
+        own = self._dispatcher.own_step(request)
         try:
-            stored = await self._road.do(calls.GET, own, database, collection, id)
+            stored = await self._dispatcher.do(calls.GET, own, database, collection, id)
         except NotFound:
             return
         if stored is None:
@@ -268,9 +270,9 @@ def _is_in_the_way(plan: Plan, stored: StoredDocument, writable: JsonValue) -> b
 def _answers(plan: Plan, found: Found | None, id: DocumentId, after: bytes) -> tuple[bytes, bytes]:
     """Return the answer to a change, and what its idempotency key remembers of that."""
     kept: dict[str, JsonValue] = {"id": id} if found is None else {}
-    if plan.wanted.answer is not Answer.NONE:
+    if plan.wanted.answer is not ReturnDocument.NONE:
         before = NOTHING if found is None else encode_json(found.document)
-        shown = before if plan.wanted.answer is Answer.BEFORE else after
+        shown = before if plan.wanted.answer is ReturnDocument.BEFORE else after
         kept["document"] = orjson.loads(plan.shown(shown, before=None if found is None else found.document))
     answer = OWN_ANSWER + encode_json(kept)
     if len(answer) <= TRANSACTION_ANSWER_BYTES_MAX:

@@ -15,15 +15,15 @@ from hashlib import blake2b
 from typing import Any, Final, NamedTuple, Protocol
 from weakref import WeakValueDictionary
 
-from raftdoc.cluster.leaders import Leaders
-from raftdoc.database.calls.values import ARE_WRITING, INTEND
-from raftdoc.database.requests import Request
-from raftdoc.database.road import Road
-from raftdoc.database.together import together
+from raftdoc.database.rpcs import ARE_WRITING, INTEND
 from raftdoc.errors import NOT_NOW
 from raftdoc.ids import GroupId, NodeId
 from raftdoc.limits import NS_PER_MS
 from raftdoc.node.node import Node
+from raftdoc.routing.dispatcher import RpcDispatcher
+from raftdoc.routing.fan_out import fan_out
+from raftdoc.routing.leaders import Leaders
+from raftdoc.routing.requests import Request
 
 INTENTS_MAX: Final = 65_536
 """The newest intents that a node keeps."""
@@ -53,15 +53,15 @@ class Owner(NamedTuple):
 
 
 class Intents:
-    def __init__(self, node: Node, road: Road, leaders: Leaders) -> None:
+    def __init__(self, node: Node, dispatcher: RpcDispatcher, leaders: Leaders) -> None:
         self._node = node
-        self._road = road
+        self._dispatcher = dispatcher
         self._leaders = leaders
         self._writers: WeakValueDictionary[Owner, Writer] = WeakValueDictionary()
         self._owners: OrderedDict[bytes, Owner] = OrderedDict()
         """By the digest of a document's place, the oldest first."""
-        road.open(INTEND, self._take_here)
-        road.open(ARE_WRITING, self._are_writing_here)
+        dispatcher.open(INTEND, self._take_here)
+        dispatcher.open(ARE_WRITING, self._are_writing_here)
 
     async def take(self, writer: Writer, home: GroupId, collection: str, keys: Iterable[bytes], end_ns: int) -> bool:
         """Give a transaction the keys of ids or unique values. Return False if another one is known to have one."""
@@ -72,20 +72,20 @@ class Intents:
         self._writers[owner] = writer
         prefix = f"{home}/{collection}/".encode()
         documents = [blake2b(prefix + key, digest_size=12).digest() for key in keys]
-        request = self._road.own_request(min(end_ns, self._node.clock.now_ns() + PATIENCE_MS * NS_PER_MS))
+        request = self._dispatcher.own_request(min(end_ns, self._node.clock.now_ns() + PATIENCE_MS * NS_PER_MS))
         try:
-            return await self._road.do_on(leader, INTEND, request, owner, documents)
+            return await self._dispatcher.do_on(leader, INTEND, request, owner, documents)
         except NOT_NOW:
             return True
 
     async def _take_here(self, request: Request, fields: Sequence[Any], documents: Sequence[bytes]) -> bool:
         owner, ended = Owner(*fields), set[Owner]()
         # Another transaction may take a document while the nodes are asked.
-        while rivals := self._rivals(owner, documents) - ended:
+        while rivals := self._contention(owner, documents) - ended:
             if any(map(self._is_writing_here, rivals)):
                 return False
             nodes = sorted({rival.node for rival in rivals} - {self._node.node})
-            if nodes and any(await together(self._are_writing(node, rivals, request.deadline_ns) for node in nodes)):
+            if nodes and any(await fan_out(self._are_writing(node, rivals, request.deadline_ns) for node in nodes)):
                 return False
             ended |= rivals
         for document in documents:
@@ -95,14 +95,14 @@ class Intents:
             self._owners.popitem(last=False)
         return True
 
-    def _rivals(self, owner: Owner, documents: Sequence[bytes]) -> set[Owner]:
+    def _contention(self, owner: Owner, documents: Sequence[bytes]) -> set[Owner]:
         return {each for each in map(self._owners.get, documents) if each and each.session != owner.session}
 
     async def _are_writing(self, node: NodeId, owners: Iterable[Owner], deadline_ns: int) -> bool:
         """Return whether a node says that one of these transactions is still writing there."""
         its_own = [owner for owner in owners if owner.node == node]
         try:
-            return await self._road.do_on(node, ARE_WRITING, self._road.own_request(deadline_ns), its_own)
+            return await self._dispatcher.do_on(node, ARE_WRITING, self._dispatcher.own_request(deadline_ns), its_own)
         except NOT_NOW:
             return False
 

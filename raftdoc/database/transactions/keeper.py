@@ -11,19 +11,19 @@ from collections.abc import Collection, Coroutine, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
-from raftdoc.cluster.directory import Directory, database_machine
-from raftdoc.database.calls.values import DECISIONS
-from raftdoc.database.chores import Chores
-from raftdoc.database.requests import Request
-from raftdoc.database.road import Road
-from raftdoc.database.router import Router
+from raftdoc.database.rpcs import DECISIONS
+from raftdoc.database.transactions.intent_resolver import LEFT_AFTER_MS, end_prepared, settle
 from raftdoc.database.transactions.reading import see_committed
-from raftdoc.database.transactions.settler import LEFT_AFTER_MS, end_prepared, settle
 from raftdoc.database.transactions.shared_reading import SharedReading
 from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_MS, TRANSACTION_MS
+from raftdoc.node.background_tasks import BackgroundTasks
 from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
+from raftdoc.routing.directory import Directory, database_machine
+from raftdoc.routing.dispatcher import RpcDispatcher
+from raftdoc.routing.requests import Request
+from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.locks import patience_ms
@@ -35,20 +35,27 @@ FOLLOWER_DELAY_MS: Final = 5000
 """A follower ends what its leader has left for this long: the leader may have no link to that of the home group."""
 
 
-class TransactionKeeper:
-    def __init__(self, node: Node, directory: Directory, router: Router, road: Road, chores: Chores) -> None:
+class TransactionJanitor:
+    def __init__(
+        self,
+        node: Node,
+        directory: Directory,
+        router: Router,
+        dispatcher: RpcDispatcher,
+        background_tasks: BackgroundTasks,
+    ) -> None:
         self._node = node
         self._directory = directory
         self._router = router
-        self._road = road
-        self._chores = chores
+        self._dispatcher = dispatcher
+        self._background_tasks = background_tasks
         self._reading = SharedReading(node.clock.now_ns)
         self._busy: set[GroupId] = set()
         self._due_ns: dict[GroupId, dict[bytes, int]] = {}
         """When a follower here ends each prepared transaction. Log time cannot tell: it may be ahead of all clocks."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._is_over = False
-        road.open(DECISIONS, self._decisions_here)
+        dispatcher.open(DECISIONS, self._decisions_here)
 
     async def run(self) -> None:
         """Look for transactions that are left in the groups of this node; runs until cancelled."""
@@ -114,7 +121,7 @@ class TransactionKeeper:
         return await see_committed(waiting, question, partial(self._finish, replica, deadline_ns))
 
     async def _settle(self, group: GroupId, machine: DatabaseMachine) -> None:
-        with self._chores.attempt("ending transactions", group):
+        with self._background_tasks.attempt("ending transactions", group):
             owner = self._directory.owner_of(group)
             if owner is not None:
                 clock = self._node.clock
@@ -137,7 +144,7 @@ class TransactionKeeper:
         now_ns = self._node.clock.now_ns()
         due = {id for id, due_ns in self._due_ns.get(group, {}).items() if due_ns <= now_ns}
         if owner is not None and due:
-            with self._chores.attempt("ending transactions", group):
+            with self._background_tasks.attempt("ending transactions", group):
                 deadline_ns = now_ns + STEP_TIMEOUT_MS * NS_PER_MS
                 # A replica that is stuck would ask again and again about what has ended.
                 left = database_machine(await self._router.read_barrier(group, deadline_ns)).transactions
@@ -147,7 +154,7 @@ class TransactionKeeper:
     async def _question(
         self, deadline_ns: int, home: GroupId, database: str, ids: Sequence[bytes]
     ) -> Sequence[bool | None]:
-        return await self._road.do_in(home, DECISIONS, self._road.own_request(deadline_ns), database, *ids)
+        return await self._dispatcher.do_in(home, DECISIONS, self._dispatcher.own_request(deadline_ns), database, *ids)
 
     async def _finish(self, replica: Replica, deadline_ns: int, id: bytes, is_committed: bool) -> None:
         """End a transaction in the group of a replica here, and wait until the replica has applied that."""

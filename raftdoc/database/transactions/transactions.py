@@ -9,29 +9,29 @@ from typing import Final
 import orjson
 
 from raftdoc.access.grants import Verb
-from raftdoc.database.access.permits import (
+from raftdoc.auth.permissions import (
     as_told,
     filter_of,
     is_narrowed_by,
     reads_what_he_writes,
+    row_filter_of,
     sees,
-    sight_of,
-    within_sight,
+    within_row_filter,
 )
-from raftdoc.database.outcomes import error_of, refusal_at
-from raftdoc.database.places import Places
-from raftdoc.database.queries import Queries
-from raftdoc.database.reads import Reads
-from raftdoc.database.requests import Request
-from raftdoc.database.road import Road
-from raftdoc.database.together import together
-from raftdoc.database.transactions.asked import ON_LOOP_STEPS_MAX, TransactionCheck, TransactionWrite
-from raftdoc.database.transactions.over_groups import GroupTransactions
+from raftdoc.database.reads.documents import Reads
+from raftdoc.database.reads.queries import Queries
+from raftdoc.database.transactions.cross_shard import CrossShardTransactions
+from raftdoc.database.transactions.spec import ON_LOOP_STEPS_MAX, TransactionCheck, TransactionWrite
 from raftdoc.database.writes.bulk_writes import BulkResult, encode_items, permitted_items
 from raftdoc.database.writes.writes import Writes
 from raftdoc.document import encode_json, id_text, with_id
 from raftdoc.errors import InvalidRequest, NotFound, RaftdocError, TransactionConflict
 from raftdoc.ids import CATALOG_GROUP
+from raftdoc.routing.dispatcher import RpcDispatcher
+from raftdoc.routing.fan_out import fan_out
+from raftdoc.routing.outcomes import error_of, refusal_at
+from raftdoc.routing.placement import Placements
+from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands, update_steps
 from raftdoc.statemachine.checks import CheckKind
 from raftdoc.statemachine.outcome import Idempotency, Outcome
@@ -45,13 +45,19 @@ READ_AT_ONCE: Final = 64
 
 class Transactions:
     def __init__(
-        self, road: Road, reads: Reads, queries: Queries, writes: Writes, places: Places, over_groups: GroupTransactions
+        self,
+        dispatcher: RpcDispatcher,
+        reads: Reads,
+        queries: Queries,
+        writes: Writes,
+        places: Placements,
+        over_groups: CrossShardTransactions,
     ) -> None:
-        self._own_step = road.own_step
+        self._own_step = dispatcher.own_step
         self._reads = reads
         self._queries = queries
         self._writes = writes
-        self._places = places
+        self._placements = places
         self._over_groups = over_groups
 
     async def commit(
@@ -82,7 +88,7 @@ class Transactions:
         if request.caller is not None and request.caller.rights.has_filters:
             writes = await beside(_sparing_hidden, request, database, checks, writes)
             checks = await self._all_as_seen(request, database, checks)
-        if await self._places.has_parts(database, request.deadline_ns):
+        if await self._placements.has_shards(database, request.deadline_ns):
             outcome = await self._over_groups.commit(
                 request, database, checks, writes, bytes_max=bytes_max, answer=answer
             )
@@ -124,14 +130,14 @@ class Transactions:
         seen: list[TransactionCheck] = []
         for start in range(0, len(checks), READ_AT_ONCE):
             some = checks[start : start + READ_AT_ONCE]
-            seen += await together(self._as_seen(request, database, check) for check in some)
+            seen += await fan_out(self._as_seen(request, database, check) for check in some)
         return seen
 
     async def _as_seen(self, request: Request, database: str, check: TransactionCheck) -> TransactionCheck:
         """Return a check of an absence so that it holds for a document that a grant hides, while that is unchanged."""
         kind, key, revision = check.check
-        sight = sight_of(request, database, check.collection)
-        if sight is None or kind != CheckKind.REVISION or revision:
+        row_filter = row_filter_of(request, database, check.collection)
+        if row_filter is None or kind != CheckKind.REVISION or revision:
             return check
         assert check.id is not None, check.collection
         own = self._own_step(request)
@@ -139,7 +145,7 @@ class Transactions:
             found = await self._reads.get_later(own, database, check.collection, check.id)
         except NotFound:
             return check
-        if found is None or await self._reads.matches(sight, found):
+        if found is None or await self._reads.matches(row_filter, found):
             return check
         return check._replace(check=(kind, key, found.revision))
 
@@ -152,7 +158,7 @@ class Transactions:
         for position, (_, _, (kind, _, argument)) in enumerate(checks):
             if kind != CheckKind.SINCE:
                 continue
-            owners = {self._places.owner(group) for group, _ in argument if group != CATALOG_GROUP}
+            owners = {self._placements.owner(group) for group, _ in argument if group != CATALOG_GROUP}
             # A read of a missing database names no such group. Its check fails at apply.
             if owners and not owners & {None, database}:
                 other = min((name for name in owners if name and sees(request, name)), default="another one")
@@ -162,15 +168,15 @@ class Transactions:
 
 def permitted_check(request: Request, database: str, check: TransactionCheck) -> TransactionCheck:
     """Return a check over the documents that there are for the caller of a request."""
-    sight = filter_of(request, Verb.READ, database, check.collection)
+    row_filter = filter_of(request, Verb.READ, database, check.collection)
     kind, *rest = check.check
-    if sight is None or kind == CheckKind.REVISION:
+    if row_filter is None or kind == CheckKind.REVISION:
         return check
     place = 1 if kind == CheckKind.FILTER else 0
     asked = rest[place]
-    if is_narrowed_by(asked, sight):
+    if is_narrowed_by(asked, row_filter):
         return check
-    rest[place] = encode_json(sight if asked is None else {"$and": [sight, orjson.loads(asked)]})
+    rest[place] = encode_json(row_filter if asked is None else {"$and": [row_filter, orjson.loads(asked)]})
     return check._replace(check=(kind, *rest))
 
 
@@ -193,12 +199,12 @@ def _sparing_hidden(
         place = write.collection, write.item.step[1]
         # A later write meets what the transaction itself has stored, which may be hidden too.
         may_be_misled = place not in written and (place in absent or write.collection in queried)
-        spared.append(_upsert_within_sight(request, database, write) if may_be_misled else write)
+        spared.append(_upsert_within_row_filter(request, database, write) if may_be_misled else write)
         written.add(place)
     return spared
 
 
-def _upsert_within_sight(request: Request, database: str, write: TransactionWrite) -> TransactionWrite:
+def _upsert_within_row_filter(request: Request, database: str, write: TransactionWrite) -> TransactionWrite:
     """Return an upsert that is a duplicate if a hidden document has its id. Other writes stay as they are.
 
     Safety: apply decides. This node could not tell another user's document from that of an earlier attempt.
@@ -214,7 +220,7 @@ def _upsert_within_sight(request: Request, database: str, write: TransactionWrit
     elif update_steps.has_conditions(change):
         # `_permitted_write` has given it the filter.
         return write
-    change = within_sight(request, database, collection, change)
+    change = within_row_filter(request, database, collection, change)
     return write._replace(item=write.item._replace(step=step, change=change))
 
 

@@ -11,14 +11,14 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
-from raftdoc.cluster.directory import database_machine
-from raftdoc.database.requests import Request
 from raftdoc.errors import DeadlineExceeded
 from raftdoc.ids import Index, NodeId
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.node.document_holds import DocumentHold
 from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
+from raftdoc.routing.directory import database_machine
+from raftdoc.routing.requests import Request
 
 HOLD_NS_MAX: Final = 500 * NS_PER_MS
 """The others usually wait for two commits. They wait this long if the change takes long to work out."""

@@ -14,17 +14,17 @@ from typing import Final, NamedTuple
 
 import orjson
 
-from raftdoc.database.queries import Queries
-from raftdoc.database.reads import Reads
-from raftdoc.database.requests import Request
+from raftdoc.database.reads.documents import Reads
+from raftdoc.database.reads.queries import Queries
 from raftdoc.database.writes.writes import Writes
 from raftdoc.document import DocumentId
 from raftdoc.errors import NotFound, PreconditionFailed, RaftdocError
+from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands, update_steps
 from raftdoc.statemachine.effort import effort_of_change
 from raftdoc.statemachine.outcome import Outcome, StoredDocument
 from raftdoc.statemachine.update_changes import Change
-from raftdoc.statemachine.update_steps import Aim, Answer, EncodedChange, Step, StepKind
+from raftdoc.statemachine.update_steps import Aim, EncodedChange, ReturnDocument, Step, StepKind
 
 LONG_US: Final = 20_000
 """What a change of one document may take at apply, by an estimate that is mostly too high."""
@@ -38,7 +38,7 @@ class Modification(NamedTuple):
     document: DocumentId
     step: Step
     changes: Sequence[EncodedChange]
-    answer: Answer
+    answer: ReturnDocument
     bytes_max: int
     aim: Aim
 

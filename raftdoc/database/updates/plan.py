@@ -32,7 +32,7 @@ from raftdoc.query.filters.ast import And, Compare, Node
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.filters.named import only_names_id
 from raftdoc.query.filters.portable import is_portable
-from raftdoc.query.plans.brevity import is_brief
+from raftdoc.query.plans.inline_cost import is_brief
 from raftdoc.query.projections.projection import parse_projection
 from raftdoc.query.sort import Sort, parse_sort
 from raftdoc.query.spec_size import PORTABLE, fits
@@ -40,7 +40,7 @@ from raftdoc.query.updates.update import Update, parse_encoded_update
 from raftdoc.query.updates.upsert import document_from
 from raftdoc.statemachine import update_steps
 from raftdoc.statemachine.effort import effort_of_change
-from raftdoc.statemachine.update_steps import Answer, ChangeKind, EncodedChange, Step
+from raftdoc.statemachine.update_steps import ChangeKind, EncodedChange, ReturnDocument, Step
 
 STEP_EFFORT_MAX = 300
 """A change that takes longer at apply is done here, though it could be done there: there are up to 128 in a chunk."""
@@ -48,7 +48,7 @@ ID_PATH = ("_id",)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Wanted:
+class UpdateSpec:
     """What a caller asks for. Pointers in errors name the members `filter`, `update`, and so on."""
 
     filter: JsonValue
@@ -61,7 +61,7 @@ class Wanted:
     """Of several: all in one command, or none."""
     sort: JsonValue = None
     """Which one of several, where not all are meant."""
-    answer: Answer = Answer.NONE
+    answer: ReturnDocument = ReturnDocument.NONE
     projection: JsonValue = None
     """Of the document in the answer."""
     new_id: DocumentId = ""
@@ -79,7 +79,7 @@ class Wanted:
     """For one document: the key also remembers a refusal that a node has decided outside the log."""
     refusal: str | None = None
     """For one document: why the write cannot be done now. If an earlier attempt has an outcome, that one counts."""
-    following: tuple[Wanted, ...] = ()
+    following: tuple[UpdateSpec, ...] = ()
     """For one document: the caller's next statements, each also for one, without an answer. Some of them may be done
     with this one (`statement_batch`). Only from level 3 on."""
     is_ordered: bool = False
@@ -89,14 +89,14 @@ class Wanted:
         if self.refusal is not None:
             raise InvalidQuery(self.refusal, pointer="", mongo_code=BAD_VALUE)
 
-    def narrowed_to(self, filter: JsonValue) -> Wanted:
+    def narrowed_to(self, filter: JsonValue) -> UpdateSpec:
         """Return the same for the documents that the caller may change: `filter` has those of his grants."""
         return self if filter is self.filter else replace(self, filter=filter, own_filter=self.filter)
 
     @property
     def tells(self) -> bool:
         """Whether the caller learns more of a document than by the filter: it is answered, or meets array filters."""
-        return self.answer is not Answer.NONE or self.array_filters is not None
+        return self.answer is not ReturnDocument.NONE or self.array_filters is not None
 
 
 class Found(NamedTuple):
@@ -112,7 +112,7 @@ class Found(NamedTuple):
 
 
 class Plan:
-    def __init__(self, wanted: Wanted, now_ms: int, seed: int = 0) -> None:
+    def __init__(self, wanted: UpdateSpec, now_ms: int, seed: int = 0) -> None:
         """Parse and check the request. `seed` is for `$rand`: requests with the same seed draw the same numbers.
 
         Raises:
@@ -219,14 +219,14 @@ class Plan:
             return document
         self.rest()
         decoded = orjson.loads(document)
-        if before is not None and self.wanted.answer is Answer.AFTER:
+        if before is not None and self.wanted.answer is ReturnDocument.AFTER:
             self._projection.check_same_element(before, decoded, self._placing, self.context)
         return encode_json(self._projection.apply(decoded, self._placing, self.context))
 
     @property
     def has_to_be_shown_first(self) -> bool:
         """Whether the answer has to be worked out before anything is written: the document may not allow it."""
-        is_shown = self.wanted.answer is not Answer.NONE
+        is_shown = self.wanted.answer is not ReturnDocument.NONE
         return is_shown and self._projection is not None and self._projection.may_refuse
 
     def check_shown(self, found: Found | None) -> None:
@@ -236,7 +236,7 @@ class Plan:
             InvalidQuery: as `shown`.
             UpdateRefused: the document does not take the change.
         """
-        if self.wanted.answer is Answer.BEFORE:
+        if self.wanted.answer is ReturnDocument.BEFORE:
             self.shown(b"null" if found is None else encode_json(found.document))
         elif found is None:
             self.shown(self.created()[1])

@@ -45,7 +45,7 @@ class Resume(NamedTuple):
     """The first of them: id key, code, reason."""
     upserts: bool = False
     """Where nothing is matched in the end, a document is made."""
-    life: int | None = None
+    epoch: int | None = None
     """The life of the collection that was searched. `after` means nothing in another one that gets its name."""
     statements: tuple[bytes | None, ...] | None = None
     """Of a `statement_batch`, for each statement: None if it has no step, else the JSON of the id that it makes or

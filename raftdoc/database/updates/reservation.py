@@ -14,9 +14,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
-from raftdoc.database.requests import Request
 from raftdoc.database.updates.holds import DOCUMENTS_MAX, Ticket
 from raftdoc.ids import GroupId
+from raftdoc.routing.requests import Request
 from raftdoc.statemachine.update_steps import Step
 
 

@@ -13,10 +13,8 @@ from typing import Final, NamedTuple
 
 import orjson
 
-from raftdoc.cluster.directory import database_machine
-from raftdoc.database.queries import Queries
-from raftdoc.database.reads import Reads
-from raftdoc.database.requests import Request
+from raftdoc.database.reads.documents import Reads
+from raftdoc.database.reads.queries import Queries
 from raftdoc.database.updates.plan import STEP_EFFORT_MAX, Found, Plan
 from raftdoc.document import DocumentId, id_key
 from raftdoc.errors import DeadlineExceeded, NotFound, PreconditionFailed, RaftdocError, Unavailable
@@ -26,14 +24,16 @@ from raftdoc.node.replica import Replica
 from raftdoc.query.context import Context
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.keys import IndexKeyMaker
-from raftdoc.query.plans.brevity import LARGE_DOCUMENT_BYTES
 from raftdoc.query.plans.counters import Counters
+from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.answers import Answer, Work
 from raftdoc.query.reads.find import FindQuery, choose, ordered_rows, projected
 from raftdoc.query.reads.selection import Selection, rows_of
+from raftdoc.routing.directory import database_machine
+from raftdoc.routing.requests import Request
 from raftdoc.statemachine.outcome import Idempotency, Outcome, StoredDocument
-from raftdoc.statemachine.reader import collection_life
+from raftdoc.statemachine.reader import collection_epoch
 from raftdoc.statemachine.update_steps import Step, StepKind
 
 SLICE_DOCUMENTS: Final = 64
@@ -99,7 +99,7 @@ class Search:
         self._ids: _Ids | None = None
         self._counters = Counters()
         """Of the query for the ids, and of the scan after it. The slow log shows them."""
-        self.life: int | None = None
+        self.epoch: int | None = None
         """The life of the collection that the batches come from; None before the first one."""
         self._last: bytes | None = None
         """The highest id key when the second batch began."""
@@ -160,7 +160,7 @@ class Search:
         """
         keys = await self._find_ids()
         replica = await self._barrier()
-        self._check_life(replica)
+        self._check_epoch(replica)
         if after is not None and keys is None and self._is_through(replica, after):
             return [], None
         until_ns = self._reads.now_ns() + bounds.search_ns
@@ -187,7 +187,7 @@ class Search:
             if self._reads.now_ns() >= until_ns:
                 return batch, after
             self._reads.check_here(replica)
-            self._check_life(replica)
+            self._check_epoch(replica)
 
     def _count_max(self, replica: Replica, bounds: Bounds) -> int:
         """Return how many documents the next batch may have."""
@@ -198,10 +198,10 @@ class Search:
         mean = entry_count // max(1, machine.collection(self._collection).document_count)
         return max(1, min(bounds.documents, bounds.deleted_entries // max(1, mean)))
 
-    def _check_life(self, replica: Replica) -> None:
+    def _check_epoch(self, replica: Replica) -> None:
         """Raise Replaced unless the collection of the earlier batches still has the name."""
         info = database_machine(replica).collection(self._collection)
-        if self.life not in (None, collection_life(info.id, info.created_ms)):
+        if self.epoch not in (None, collection_epoch(info.id, info.created_ms)):
             raise Replaced("collection", self._collection)
 
     def _is_through(self, replica: Replica, after: bytes) -> bool:
@@ -216,7 +216,7 @@ class Search:
         It stops reading after `bytes_max`: other writes may have made the documents far larger than they were.
         """
         replica = await self._barrier()
-        self._check_life(replica)
+        self._check_epoch(replica)
         documents, unread = self._first_stored(replica, keys, bytes_max)
         return await self._judge_all(documents), unread
 
@@ -280,13 +280,13 @@ class Search:
         """Return the outcome of an earlier attempt at a command, if this node has it."""
         return self._reads.replay_here(self._request, self._database, key)
 
-    def restart(self, life: int | None = None) -> None:
+    def restart(self, epoch: int | None = None) -> None:
         """Have the next batch look again for what an index finds, and for the end of the collection.
 
         The collection must have this life. None: any.
         """
         self._ids = self._last = None
-        self.life = life
+        self.epoch = epoch
 
     async def _find_ids(self) -> list[bytes] | None:
         ids = self._ids
@@ -296,9 +296,9 @@ class Search:
         return ids.keys
 
     def _id_work(self, reader: DocumentReader, context: Context) -> Generator[_Ids | None, None, None]:
-        if self.life not in (None, reader.life):
+        if self.epoch not in (None, reader.epoch):
             raise Replaced("collection", self._collection)
-        self.life = reader.life
+        self.epoch = reader.epoch
         context.now, seed = self._plan.context.now, context.seed
         self._counters = Counters(budget=context.budget)
         plan, rows = rows_of(Selection(filter=self._plan.filter), reader, context, self._counters)

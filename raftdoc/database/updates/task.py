@@ -14,15 +14,13 @@ from typing import Any, Final, NamedTuple
 
 import orjson
 
-from raftdoc.database.access.permits import reason_told
-from raftdoc.database.outcomes import applied, earlier_ms, error_of
-from raftdoc.database.queries import Queries
-from raftdoc.database.requests import Request
+from raftdoc.auth.permissions import reason_told
+from raftdoc.database.reads.queries import Queries
+from raftdoc.database.updates.contention import ContentionQueues
 from raftdoc.database.updates.long_changes import LongChanges, Modification
 from raftdoc.database.updates.plan import Found, Plan
 from raftdoc.database.updates.progress import Resume, missed, operation_id, resume_of
 from raftdoc.database.updates.reservation import Reservation
-from raftdoc.database.updates.rivals import Rivals
 from raftdoc.database.updates.search import Bounds, Overtaken, Replaced, Search
 from raftdoc.database.writes.bulk import chunk_key
 from raftdoc.database.writes.earlier_chunks import RECORDS_AT_ONCE
@@ -42,7 +40,9 @@ from raftdoc.errors import (
 )
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, COMMAND_BYTES_MAX, MIB, NS_PER_S
 from raftdoc.query.filters.named import named_id
-from raftdoc.query.plans.brevity import LARGE_DOCUMENT_BYTES
+from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
+from raftdoc.routing.outcomes import applied, earlier_ms, error_of
+from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands, update_steps
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.statemachine.requests import is_chunk
@@ -123,7 +123,7 @@ class UpdateTask:
         writes: Writes,
         long_changes: LongChanges,
         queries: Queries,
-        rivals: Rivals,
+        rivals: ContentionQueues,
         reservation: Reservation,
         search: Search,
         request: Request,
@@ -134,9 +134,9 @@ class UpdateTask:
         self._writes = writes
         self._long_changes = long_changes
         self._queries = queries
-        self._rivals = rivals
+        self._contention = rivals
         self._reservation = reservation
-        self._shares: Rivals | None = None
+        self._shares: ContentionQueues | None = None
         self._request = request
         self._database = database
         self._collection = collection
@@ -167,7 +167,7 @@ class UpdateTask:
 
     async def _change_in_turn(self) -> Changed:
         id = named_id(self._plan.wanted.filter)
-        async with self._rivals.turn(
+        async with self._contention.turn(
             self._database,
             self._collection,
             self._request.deadline_ns,
@@ -220,7 +220,7 @@ class UpdateTask:
     async def _modify_found(self, step: Step) -> Changed | None:
         """Do the step for a document that was found; return None if its guard does not match any more."""
         subject = self._database, self._collection, step[1]
-        self._rivals.writing.add(subject)
+        self._contention.writing.add(subject)
         try:
             await self._reservation.admit([step])
             return await self._modify(step, aim=Aim.FOUND)
@@ -230,7 +230,7 @@ class UpdateTask:
             self._has_lost_guard = True
             return None
         finally:
-            self._rivals.writing.discard(subject)
+            self._contention.writing.discard(subject)
 
     async def _reserve_if_busy(self, key: bytes) -> None:
         await self._reservation.take_if_busy(await self._search.group(), key)
@@ -330,7 +330,7 @@ class UpdateTask:
 
     # Many documents -------------------------------------------------------------------------------
 
-    async def change_chunks(self, shares: Rivals | None) -> Changed:
+    async def change_chunks(self, shares: ContentionQueues | None) -> Changed:
         """Change all documents that match. With `shares`, each new chunk waits for its turn among them."""
         self._shares = shares
         changed = self._changed
@@ -468,7 +468,7 @@ class UpdateTask:
             refused=changed.refused + len(refused),
             refusal=None if first is None else (id_key(first.id), first.error.code, reason_of(first.error)),
             upserts=self._plan.wanted.upsert,
-            life=self._search.life,
+            epoch=self._search.epoch,
         )
 
     async def _batch(self, after: bytes | None) -> tuple[list[Found], bytes | None]:
@@ -527,8 +527,8 @@ class UpdateTask:
         """Go on from what the first attempt had counted before this chunk was done: it may have met other documents."""
         changed = self._changed
         assert recorded.matched is not None
-        if recorded.life != self._search.life:
-            self._search.restart(recorded.life)
+        if recorded.epoch != self._search.epoch:
+            self._search.restart(recorded.epoch)
         changed.matched, changed.modified, changed.refused = recorded.matched, recorded.modified, recorded.refused
         if recorded.refusal is not None and not changed.errors:
             key, code, reason = recorded.refusal
@@ -705,9 +705,9 @@ class UpdateTask:
         """
         subject = self._database, self._collection, found.key
         document = found.document if found.size <= LARGE_DOCUMENT_BYTES else None
-        if not self._has_turn and self._rivals.is_wanted(subject, document):
+        if not self._has_turn and self._contention.is_wanted(subject, document):
             raise Overtaken
-        is_written = subject in self._rivals.writing
+        is_written = subject in self._contention.writing
         if (is_written or self.is_overtaken) and self._plan.can_be_guarded:
             return self._plan.guarded_step(found.key)
         if is_written and not self._has_turn:

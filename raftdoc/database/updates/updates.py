@@ -16,16 +16,14 @@ from functools import partial
 from itertools import chain
 from typing import Final, TypeAlias
 
-from raftdoc.database.access.permits import judged, narrowed
-from raftdoc.database.places import Places
-from raftdoc.database.queries import Queries
-from raftdoc.database.reads import Reads
-from raftdoc.database.requests import Request
+from raftdoc.auth.permissions import judged, narrowed
+from raftdoc.database.reads.documents import Reads
+from raftdoc.database.reads.queries import Queries
 from raftdoc.database.updates import statement_batch
+from raftdoc.database.updates.contention import BEHIND_SHARDS, ContentionQueues, name_rivals
 from raftdoc.database.updates.long_changes import LongChanges, Modification
-from raftdoc.database.updates.plan import Plan, Wanted
+from raftdoc.database.updates.plan import Plan, UpdateSpec
 from raftdoc.database.updates.reservation import Leaders, Reservation
-from raftdoc.database.updates.rivals import BEHIND_PARTS, Rivals, name_rivals
 from raftdoc.database.updates.search import Search
 from raftdoc.database.updates.task import CHUNK_BYTES, Changed, UpdateTask, change_of_one
 from raftdoc.database.writes.writes import Writes
@@ -33,33 +31,35 @@ from raftdoc.document import DocumentId, JsonValue, id_key
 from raftdoc.errors import Cancelled, DeadlineExceeded, NotFound, PreconditionFailed, RaftdocError, Unavailable
 from raftdoc.ids import GroupId, NodeId
 from raftdoc.query.filters.named import named_id
-from raftdoc.query.plans.brevity import is_long as is_long_request
+from raftdoc.query.plans.inline_cost import is_long as is_long_request
+from raftdoc.routing.placement import Placements
+from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands, update_steps
 from raftdoc.statemachine.outcome import Outcome
-from raftdoc.statemachine.update_steps import PREFIX_LEVEL, Aim, Answer, ChangeKind, Mode
+from raftdoc.statemachine.update_steps import PREFIX_LEVEL, Aim, ChangeKind, Mode, ReturnDocument
 
 SPEC_PARTS_MAX: Final = 500
 """Of the filter and the update of a request that is parsed on the loop: some 3 ms."""
 LONG_LEVEL: Final = 3
 """Below this level, the leader may run a release that refuses long filters and updates."""
 
-ChangeAt: TypeAlias = Callable[[NodeId, GroupId, Request, str, str, Wanted], Awaitable[Changed | None]]
+ChangeAt: TypeAlias = Callable[[NodeId, GroupId, Request, str, str, UpdateSpec], Awaitable[Changed | None]]
 """Has a node do a change in a group; None: it cannot be asked."""
 
 
 class Updates:
     def __init__(
-        self, leaders: Leaders, writes: Writes, reads: Reads, queries: Queries, places: Places, change_at: ChangeAt
+        self, leaders: Leaders, writes: Writes, reads: Reads, queries: Queries, places: Placements, change_at: ChangeAt
     ) -> None:
         self._leaders = leaders
-        self._places = places
+        self._placements = places
         self._writes = writes
         self._change_at = change_at
         self._reads = reads
         self._queries = queries
         self._long_changes = LongChanges(writes, reads, queries)
-        self._rivals = Rivals(reads.now_ns)
-        self._large_shares = Rivals(reads.now_ns, BEHIND_PARTS)
+        self._contention = ContentionQueues(reads.now_ns)
+        self._large_shares = ContentionQueues(reads.now_ns, BEHIND_SHARDS)
 
     def patch(
         self,
@@ -77,10 +77,10 @@ class Updates:
         replica."""
         step = update_steps.update(id_key(id), expected=commands.expected_revision(if_match))
         change = judged(request, database, collection, update_steps.change(kind, body))
-        wanted = Modification(collection, id, step, [change], Answer.NONE, bytes_max, Aim.NAMED)
+        wanted = Modification(collection, id, step, [change], ReturnDocument.NONE, bytes_max, Aim.NAMED)
         return self._long_changes.modify(request, database, wanted)
 
-    async def change(self, request: Request, database: str, collection: str, wanted: Wanted) -> Changed:
+    async def change(self, request: Request, database: str, collection: str, wanted: UpdateSpec) -> Changed:
         """Update or delete the documents that match a filter, or the first of them.
 
         Raises:
@@ -103,7 +103,7 @@ class Updates:
             self._writes,
             self._long_changes,
             self._queries,
-            self._rivals,
+            self._contention,
             reservation,
             search,
             request,
@@ -117,7 +117,7 @@ class Updates:
             if wanted.atomic:
                 return await task.change_atomically()
             # A chunk has at least one document. With a large one from each part at once, nodes would miss heartbeats.
-            is_large = wanted.is_share and self._places.mean_document_bytes(database, collection) > CHUNK_BYTES
+            is_large = wanted.is_share and self._placements.mean_document_bytes(database, collection) > CHUNK_BYTES
             return await task.change_chunks(self._large_shares if is_large else None)
         except DeadlineExceeded as error:
             if task.is_overtaken:
@@ -165,7 +165,7 @@ class Updates:
         return await change_of_one(self._queries, outcome, first)
 
     async def _change_at_leader(
-        self, request: Request, database: str, collection: str, wanted: Wanted
+        self, request: Request, database: str, collection: str, wanted: UpdateSpec
     ) -> Changed | None:
         """Have the node that leads do a change of one document; None: it is this one, or cannot be asked.
 
@@ -181,7 +181,7 @@ class Updates:
         request.indexes = request.oldest = ()
         return await self._change_at(leader, replica.group, request, database, collection, wanted)
 
-    async def plan(self, request: Request, database: str, collection: str, wanted: Wanted) -> Plan:
+    async def plan(self, request: Request, database: str, collection: str, wanted: UpdateSpec) -> Plan:
         """Return the plan for what the caller of a request may change.
 
         Raises:
@@ -198,11 +198,11 @@ class Updates:
         return request.now_ms or self._reads.wall_ms(), self._reads.now_ns()
 
 
-def _is_long(wanted: Wanted) -> bool:
+def _is_long(wanted: UpdateSpec) -> bool:
     return is_long_request([wanted.filter, wanted.update, wanted.array_filters, wanted.projection], SPEC_PARTS_MAX)
 
 
-def _permitted(request: Request, database: str, collection: str, wanted: Wanted) -> Wanted:
+def _permitted(request: Request, database: str, collection: str, wanted: UpdateSpec) -> UpdateSpec:
     """Return what is wanted, for the documents that the caller of a request may change."""
     if request.caller is None:
         return wanted

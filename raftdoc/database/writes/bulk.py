@@ -7,16 +7,16 @@ from collections.abc import Iterable, Sequence
 from heapq import nlargest
 from itertools import accumulate
 
-from raftdoc.cluster.directory import Directory
-from raftdoc.database.access.permits import as_told, guarded
-from raftdoc.database.outcomes import CLAIMED_EARLIER, result_of, result_of_items
-from raftdoc.database.places import Places
-from raftdoc.database.requests import Request
-from raftdoc.database.router import Router
+from raftdoc.auth.permissions import as_told, guarded
 from raftdoc.document import DocumentId, id_text
 from raftdoc.errors import DuplicateKey, KeyExpired, NotIndexable, RaftdocError, TooLarge
 from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Index
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, UNCOMMITTED_BYTES_MAX_GROUP
+from raftdoc.routing.directory import Directory
+from raftdoc.routing.outcomes import CLAIMED_EARLIER, result_of, result_of_items
+from raftdoc.routing.placement import Placements
+from raftdoc.routing.requests import Request
+from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.outcome import Idempotency, Outcome, Whole
 from raftdoc.statemachine.requests import PART_MARK
@@ -35,10 +35,10 @@ OF_AN_INDEX = frozenset({DuplicateKey.code, NotIndexable.code})
 
 
 class Bulk:
-    def __init__(self, directory: Directory, router: Router, places: Places) -> None:
+    def __init__(self, directory: Directory, router: Router, places: Placements) -> None:
         self._directory = directory
         self._router = router
-        self._places = places
+        self._placements = places
 
     async def create(
         self, request: Request, database: str, collection: str, items: Items, *, atomic: bool
@@ -51,7 +51,7 @@ class Bulk:
         """
         group = request.part
         if group is None:
-            group = (await self._places.find(database, collection, deadline_ns=request.deadline_ns)).group
+            group = (await self._placements.find(database, collection, deadline_ns=request.deadline_ns)).group
         if atomic:
             outcomes = await self._create_atomically(request, group, database, collection, items)
         else:

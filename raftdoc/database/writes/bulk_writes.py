@@ -7,9 +7,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
-from raftdoc.database.access.permits import as_told, judged, reads_what_he_writes
-from raftdoc.database.outcomes import MADE_WHOLE, refusal_of
-from raftdoc.database.requests import Request
+from raftdoc.auth.permissions import as_told, judged, reads_what_he_writes
 from raftdoc.database.writes.bulk import (
     CHUNK_BYTES,
     check_atomic,
@@ -25,6 +23,8 @@ from raftdoc.database.writes.earlier_chunks import EarlierChunks, FindReplay
 from raftdoc.database.writes.writes import Writes
 from raftdoc.document import DocumentId
 from raftdoc.errors import KeyExpired, RaftdocError
+from raftdoc.routing.outcomes import MADE_WHOLE, refusal_of
+from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.outcome import Idempotency, Outcome, Whole
 from raftdoc.statemachine.update_steps import (

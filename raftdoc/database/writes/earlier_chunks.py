@@ -9,9 +9,9 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final, TypeAlias
 
-from raftdoc.database.access.permits import as_told
-from raftdoc.database.requests import Request
+from raftdoc.auth.permissions import as_told
 from raftdoc.database.writes.bulk import chunk_key, rest_key
+from raftdoc.routing.requests import Request
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 
 FindReplay: TypeAlias = Callable[[Request, str, Idempotency], Outcome | None]

@@ -9,16 +9,16 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from raftdoc.cluster.directory import Directory
-from raftdoc.database.fingerprints import NO_FINGERPRINT
-from raftdoc.database.places import Places
-from raftdoc.database.requests import Request
-from raftdoc.database.router import Router
 from raftdoc.database.writes.bulk import CHUNK_BYTES, CHUNK_DOCUMENTS
 from raftdoc.database.writes.writes import Writes
 from raftdoc.document import DocumentId, id_key
 from raftdoc.errors import RaftdocError
 from raftdoc.ids import GroupId
+from raftdoc.routing.directory import Directory
+from raftdoc.routing.fingerprints import NO_FINGERPRINT
+from raftdoc.routing.placement import Placements
+from raftdoc.routing.requests import Request
+from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.outcome import OK, Idempotency, Outcome
 from raftdoc.statemachine.requests import SHARING_LEVEL, STEM_LENGTH, shared_key
@@ -49,10 +49,10 @@ class Share(NamedTuple):
 
 
 class SharedPuts:
-    def __init__(self, directory: Directory, router: Router, places: Places, writes: Writes) -> None:
+    def __init__(self, directory: Directory, router: Router, places: Placements, writes: Writes) -> None:
         self._directory = directory
         self._router = router
-        self._places = places
+        self._placements = places
         self._writes = writes
 
     def divide(self, request: Request, database: str, puts: Sequence[KeyedPut]) -> list[Share]:
@@ -64,7 +64,7 @@ class SharedPuts:
         candidates: dict[tuple[str, str, GroupId | None], dict[str, KeyedPut]] = {}
         for put in puts:
             key = shared_key(put.key)
-            replica = None if is_one_group else self._places.replica(request, database, put.collection, put.id)
+            replica = None if is_one_group else self._placements.replica(request, database, put.collection, put.id)
             if key is not None and (is_one_group or replica is not None):
                 part = None if replica is None else replica.group
                 candidates.setdefault((key, put.collection, part), {}).setdefault(put.key, put)

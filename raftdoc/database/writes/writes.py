@@ -7,15 +7,15 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Protocol, TypeAlias
 
-from raftdoc.cluster.directory import Directory
-from raftdoc.database.access.permits import as_told, guarded
-from raftdoc.database.outcomes import applied, refuse_claim, result_of, result_of_items
-from raftdoc.database.places import Places
-from raftdoc.database.requests import Request
-from raftdoc.database.router import Gone, Router
+from raftdoc.auth.permissions import as_told, guarded
 from raftdoc.document import DocumentId, id_text
 from raftdoc.errors import Moved, NotFound, RaftdocError
 from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Index
+from raftdoc.routing.directory import Directory
+from raftdoc.routing.outcomes import applied, refuse_claim, result_of, result_of_items
+from raftdoc.routing.placement import Placements
+from raftdoc.routing.requests import Request
+from raftdoc.routing.router import Gone, Router
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog_records import DatabaseRecord
 from raftdoc.statemachine.outcome import Outcome
@@ -27,8 +27,8 @@ Names: TypeAlias = tuple[str, str, DocumentId, Sequence[DocumentId], Refusal | N
 documents of an atomic bulk. Where names do not say enough: what makes the error."""
 
 
-class Home(Protocol):
-    """See `database.parts.home`, which needs calls, and so this module."""
+class PrimaryShard(Protocol):
+    """See `database.shards.primary`, which needs calls, and so this module."""
 
     async def settle(self, record: DatabaseRecord, deadline_ns: int) -> None: ...
 
@@ -50,10 +50,10 @@ class Home(Protocol):
 
 
 class Writes:
-    def __init__(self, directory: Directory, router: Router, places: Places, home: Home) -> None:
+    def __init__(self, directory: Directory, router: Router, places: Placements, home: PrimaryShard) -> None:
         self._directory = directory
         self._router = router
-        self._places = places
+        self._placements = places
         self._home = home
 
     @property
@@ -121,32 +121,32 @@ class Writes:
         if replica is not None:
             return self._send(request, replica.group, command, names, gone=gone)
         if document != "" and (request.idempotency is None or request.is_key_fresh):
-            replica = self._places.replica(request, database, collection, document)
+            replica = self._placements.replica(request, database, collection, document)
             if replica is not None:
-                again = partial(self._write_in_parts, request, command, names)
+                again = partial(self._write_in_shards, request, command, names)
                 return self._send(request, replica.group, command, names, moved=again, gone=gone)
         if is_sent_whole:
-            return self._places.in_newest(request, database, partial(self._write_later, request, command, names))
+            return self._placements.in_newest(request, database, partial(self._write_later, request, command, names))
         return self._write_later(request, command, names)
 
     async def _write_anew(
         self, request: Request, command: bytes, names: Names, group: GroupId, error: NotFound
     ) -> Outcome:
-        """Send a command to the database that has got the name of the one that is gone; see `Places.in_newest`."""
-        if not await self._places.is_anew(request, names[0], group, error):
+        """Send a command to the database that has got the name of the one that is gone; see `Placements.in_newest`."""
+        if not await self._placements.is_anew(request, names[0], group, error):
             raise error
         return await self._write_later(request, command, names)
 
     async def _write_later(self, request: Request, command: bytes, names: Names) -> Outcome:
         """Send a command to a group that has no replica here."""
-        record = await self._places.record(names[0], deadline_ns=request.deadline_ns)
+        record = await self._placements.record(names[0], deadline_ns=request.deadline_ns)
         request.check_bound(names[0], record.group)
         if record.parts:
-            return await self._write_in_parts(request, command, names)
-        place = await self._places.find(*names[:3], deadline_ns=request.deadline_ns)
+            return await self._write_in_shards(request, command, names)
+        place = await self._placements.find(*names[:3], deadline_ns=request.deadline_ns)
         return await self._send(request, place.group, command, names)
 
-    async def _write_in_parts(
+    async def _write_in_shards(
         self, request: Request, command: bytes, names: Names, moved: Moved | NotFound | None = None
     ) -> Outcome:
         """Send a command to the group that has its document, or that decides about collections.
@@ -155,7 +155,7 @@ class Writes:
         """
         database, collection, document, *_ = names
         if commands.is_about_collections(command):
-            record = await self._places.record(database, deadline_ns=request.deadline_ns)
+            record = await self._placements.record(database, deadline_ns=request.deadline_ns)
             act = partial(self._send, request, record.group, command, names)
             is_drop = commands.drops_documents(command)
             try:
@@ -169,10 +169,10 @@ class Writes:
                 await self._home.settle(record, request.deadline_ns)
             return outcome
         # What is not possible is refused before the key is used.
-        self._places.known(*names[:3])
+        self._placements.known(*names[:3])
 
         async def send() -> Outcome:
-            place = await self._places.find(*names[:3], deadline_ns=request.deadline_ns)
+            place = await self._placements.find(*names[:3], deadline_ns=request.deadline_ns)
             return await self._send(request, place.group, command, names)
 
         return await self._home.write(request, database, collection, document, send, moved)

@@ -14,8 +14,7 @@ from typing import Final, NamedTuple
 
 from raftdoc.access.caller import Caller, check_same_rights, has_same_rights
 from raftdoc.database.database import Database
-from raftdoc.database.requests import Request
-from raftdoc.database.results import RENEW_S
+from raftdoc.database.reads.results import RENEW_S
 from raftdoc.errors import InvalidCursor, NotFound, RaftdocError
 from raftdoc.gateway.command import Command
 from raftdoc.gateway.converter import Converter
@@ -25,10 +24,11 @@ from raftdoc.gateway.failures import CURSOR_NOT_FOUND, QUERY_PLAN_KILLED, Comman
 from raftdoc.limits import KIB, LIST_LIMIT_MAX, NS_PER_S
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.answers import FindAnswer
-from raftdoc.query.reads.asked import Asked
 from raftdoc.query.reads.find import FindQuery
 from raftdoc.query.reads.paging import NO_LIMIT, Bookmark, Paging
+from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import ReadRequest
+from raftdoc.routing.requests import Request
 
 READ_AHEAD_BYTES: Final = range(64 * KIB, 2 * BATCH_BYTES)
 """The sizes of a batch after which the next one is read ahead."""
@@ -171,7 +171,7 @@ class Found:
         if self._bookmark is not None:
             request.group, request.indexes = earlier.group, earlier.indexes
             return True
-        nothing = Asked.of(requests.parse_get_many({"ids": []}), answers.get_many_work)
+        nothing = PreparedRead.of(requests.parse_get_many({"ids": []}), answers.get_many_work)
         try:
             await self._database.run_query(request, *self._names, nothing, max_time_ms=None)
         except NotFound:

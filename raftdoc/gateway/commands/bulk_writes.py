@@ -9,7 +9,6 @@ from typing import Any, Final, NamedTuple
 
 from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
-from raftdoc.database.pacing import paced
 from raftdoc.database.updates.task import Changed
 from raftdoc.errors import OverBudget, RaftdocError
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
@@ -25,6 +24,7 @@ from raftdoc.gateway.transactions import Transactions
 from raftdoc.gateway.values import bson_of
 from raftdoc.limits import PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.node.parser import Parser
+from raftdoc.routing.pacing import paced
 
 NAMESPACE: Final = "admin.$cmd.bulkWrite"
 COUNTS: Final = {"insert": "nInserted", "update": "nModified", "delete": "nDeleted"}

@@ -12,9 +12,7 @@ from bson.int64 import Int64
 from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
 from raftdoc.database.indexes.indexes import HIDDEN_FAILURE, IndexStatus
-from raftdoc.database.requests import Consistency, Request
 from raftdoc.database.store import ensure_collection
-from raftdoc.database.together import together
 from raftdoc.document import JsonValue, encode_json
 from raftdoc.document.strict_json import is_too_deep
 from raftdoc.errors import (
@@ -47,8 +45,10 @@ from raftdoc.limits import DOCUMENT_DEPTH_MAX, NS_PER_S
 from raftdoc.node.replica import FULL_AND_BEHIND
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition, parse_index_definition, stored_name
-from raftdoc.query.rules.rules import REFUSE, WARN
 from raftdoc.query.spec_size import SHORT
+from raftdoc.query.validation.rules import REFUSE, WARN
+from raftdoc.routing.fan_out import fan_out
+from raftdoc.routing.requests import Consistency, Request
 from raftdoc.statemachine.commands import encode_options
 from raftdoc.statemachine.outcome import Outcome
 
@@ -130,7 +130,7 @@ class Catalog:
             return {"databases": [{"name": name} for name in names if matches({"name": name})], "ok": 1.0}
         shown: list[Body] = []
         for start in range(0, len(names), SIZED_AT_ONCE):
-            some = await together(self._with_size(command, name) for name in names[start : start + SIZED_AT_ONCE])
+            some = await fan_out(self._with_size(command, name) for name in names[start : start + SIZED_AT_ONCE])
             shown += [each for each in some if each is not None and matches(each)]
         total = sum(each["sizeOnDisk"] for each in shown)
         return {"databases": shown, "totalSize": Int64(total), "totalSizeMb": Int64(total >> 20), "ok": 1.0}
@@ -336,7 +336,7 @@ class Catalog:
             }
         if is_new:
             with _one_of_several(has_changed=False):
-                is_whole = any(map(_is_unique, specifications)) and await self._has_parts(command)
+                is_whole = any(map(_is_unique, specifications)) and await self._has_shards(command)
                 await self._make(command, collection, {"whole": True} if is_whole else {})
         with _one_of_several(has_changed=is_new):
             await self._bind(command, None if is_new else listing)
@@ -362,10 +362,10 @@ class Catalog:
             NotFound: the database that has answered `listing` has lost the name already.
         """
         await self._database.bind(command.request, command.database)
-        if listing is not None and self._database.home_of(command.database) not in dict(listing.indexes):
+        if listing is not None and self._database.primary_of(command.database) not in dict(listing.indexes):
             raise NotFound("database", command.database)
 
-    async def _has_parts(self, command: Command) -> bool:
+    async def _has_shards(self, command: Command) -> bool:
         try:
             return bool((await self._database.database_info(command.step(), command.database)).parts)
         except NotFound:

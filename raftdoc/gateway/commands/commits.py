@@ -9,10 +9,7 @@ from typing import Final
 
 from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
-from raftdoc.database.fingerprints import Fingerprint
-from raftdoc.database.requests import Request
-from raftdoc.database.together import together
-from raftdoc.database.transactions.asked import TransactionCheck, TransactionWrite
+from raftdoc.database.transactions.spec import TransactionCheck, TransactionWrite
 from raftdoc.errors import (
     Conflict,
     DeadlineExceeded,
@@ -35,6 +32,9 @@ from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions import LIFE_S_MAX, STEP_LIFE_MS, Transaction, Transactions, gone, overtaken
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index
 from raftdoc.limits import NS_PER_MS
+from raftdoc.routing.fan_out import fan_out
+from raftdoc.routing.fingerprints import Fingerprint
+from raftdoc.routing.requests import Request
 from raftdoc.statemachine import checks
 from raftdoc.statemachine.catalog_records import DatabaseRecord
 from raftdoc.statemachine.outcome import Idempotency
@@ -95,7 +95,7 @@ class Commits:
         await self._claim(command, transaction)
 
     def _keeps_changes(self, database: str) -> bool:
-        home, (followed, until_ns) = self._database.home_of(database), self._followed.get(database, (None, 0))
+        home, (followed, until_ns) = self._database.primary_of(database), self._followed.get(database, (None, 0))
         return home is not None and home == followed and until_ns > self._database.now_ns()
 
     async def _keep_changes_if_there(self, database: str, command: Command, collection: str) -> None:
@@ -116,7 +116,7 @@ class Commits:
         asked = TransactionCheck(collection, None, checks.unchanged(None, long_ago))
         with suppress(TransactionConflict):
             await self._send(command.step(), database, [asked])
-        self._followed[database] = self._database.home_of(database), until_ns
+        self._followed[database] = self._database.primary_of(database), until_ns
 
     async def _claim(self, command: Command, transaction: Transaction) -> None:
         """Make this node the only one that has a transaction, if its driver may begin it on another one too.
@@ -203,7 +203,7 @@ class Commits:
         else:
             names = [name] if caller is None or caller.rights.sees(name) else []
         for start in range(0, len(names), ASKED_AT_ONCE):
-            await together(map(bar, names[start : start + ASKED_AT_ONCE]))
+            await fan_out(map(bar, names[start : start + ASKED_AT_ONCE]))
 
     async def _commit_own(self, command: Command, transaction: Transaction) -> Body:
         """Commit a transaction that this node has."""
@@ -357,7 +357,7 @@ class Commits:
                 return False
 
         for start in range(0, len(records), ASKED_AT_ONCE):
-            if any(await together(map(has_done, records[start : start + ASKED_AT_ONCE]))):
+            if any(await fan_out(map(has_done, records[start : start + ASKED_AT_ONCE]))):
                 return True
         if silences:
             raise silences[0]
@@ -380,8 +380,10 @@ class Commits:
             raise OutcomeUnknown(error.detail) from None
         except KeyReused:
             try:
-                fate = await self._database.transaction_outcome(self._short_step(command, record), record.name, key)
-                return fate.outcome.is_ok
+                request_status = await self._database.transaction_outcome(
+                    self._short_step(command, record), record.name, key
+                )
+                return request_status.outcome.is_ok
             except NotFound as error:
                 # A missing request was another user's.
                 if error.what != "request":

@@ -10,7 +10,7 @@ from types import MappingProxyType
 from typing import Any, Final
 
 from raftdoc.access.grants import Verb
-from raftdoc.database.access.permits import filter_of
+from raftdoc.auth.permissions import filter_of
 from raftdoc.database.database import Database
 from raftdoc.errors import NotFound
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
@@ -22,8 +22,8 @@ from raftdoc.gateway.hints import Hints, in_order
 from raftdoc.limits import LIST_LIMIT_MAX
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.answers import Answer, Stats, Work
-from raftdoc.query.reads.asked import Asked
 from raftdoc.query.reads.paging import NO_LIMIT, Paging
+from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import Query, ReadRequest
 
 STAGES: Final[Mapping[str, str]] = MappingProxyType({"scan": "COLLSCAN", "ids": "IDHACK", "index": "IXSCAN"})
@@ -97,7 +97,7 @@ class Explains:
         request = await self._parsed(command, requests.parse_find, body)
         query, returned, costs = requests.with_page_bytes(request.query, BATCH_BYTES), 0, []
         while True:
-            work = Asked.of(replace(request, query=query), answers.find_work)
+            work = PreparedRead.of(replace(request, query=query), answers.find_work)
             if query.sort is not None:
                 paging = Paging(query.limit, BATCH_BYTES, min(limit - returned, NO_LIMIT))
                 work = work.paged(paging, self._database.level)
@@ -122,7 +122,7 @@ class Explains:
         self, command: Command, request: ReadRequest[Query], work: Callable[[Query], Work[Answer]]
     ) -> Answer:
         return await self._database.run_query(
-            command.request, command.database, command.collection(), Asked.of(request, work), max_time_ms=None
+            command.request, command.database, command.collection(), PreparedRead.of(request, work), max_time_ms=None
         )
 
     async def _hint(self, command: Command, collection: str) -> Body:

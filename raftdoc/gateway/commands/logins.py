@@ -15,8 +15,8 @@ from raftdoc.access.caller import Caller
 from raftdoc.access.passwords import MECHANISM
 from raftdoc.access.scram import Exchange, parse_first
 from raftdoc.access.tokens import TOKEN
-from raftdoc.database.access.audit import Audit
-from raftdoc.database.access.gate import Credential, Gate
+from raftdoc.auth.audit import Audit
+from raftdoc.auth.authenticator import Authenticator, Credential
 from raftdoc.errors import InvalidRequest, LoginRequired, LoginSlowed, RaftdocError
 from raftdoc.gateway.command import Command, Login, Row
 from raftdoc.gateway.failures import AUTHENTICATION_FAILED, PROTOCOL_ERROR, CommandRefused
@@ -32,7 +32,7 @@ START_FIELDS: Final = frozenset({"mechanism", "payload", "options", "autoAuthori
 
 
 class Logins:
-    def __init__(self, gate: Gate, audit: Audit | None) -> None:
+    def __init__(self, gate: Authenticator, audit: Audit | None) -> None:
         self._gate = gate
         self._audit = audit
 

@@ -15,7 +15,7 @@ from raftdoc.document import DocumentId, JsonValue, encode_json
 from raftdoc.errors import NotFound
 from raftdoc.errors.mongo_codes import INVALID_NAMESPACE, TYPE_MISMATCH
 from raftdoc.gateway.change_streams import STAGE, ChangeStream, refuse_start_time
-from raftdoc.gateway.command import Answer, Command, Row, checked_namespace, integer_of, shown_bson
+from raftdoc.gateway.command import Command, CommandResult, Row, checked_namespace, integer_of, shown_bson
 from raftdoc.gateway.commands.batches import Found, Made, Sources
 from raftdoc.gateway.commands.operations import lists_operations, of_stage, source_of
 from raftdoc.gateway.converter import Converter
@@ -35,16 +35,16 @@ from raftdoc.gateway.without_input import SOURCE, run_without_collections, run_w
 from raftdoc.limits import LIST_LIMIT_MAX, QUERY_PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.node.parser import Parser
 from raftdoc.query.filters.named import named_id
-from raftdoc.query.plans.brevity import is_brief
+from raftdoc.query.plans.inline_cost import is_brief
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.answers import FindAnswer, Work
-from raftdoc.query.reads.asked import Asked
 from raftdoc.query.reads.find import FindQuery
 from raftdoc.query.reads.paging import Paging
+from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import ReadRequest
 from raftdoc.query.stages.stage import WRONG_STAGE_FORM
+from raftdoc.read_sets.dependencies import joined_by, read_by
 from raftdoc.statemachine.outcome import StoredDocument
-from raftdoc.wire.reads import joined_by, read_by
 
 Q = TypeVar("Q")
 T = TypeVar("T")
@@ -100,7 +100,7 @@ class Reads:
 
     # find -----------------------------------------------------------------------------------------
 
-    def find(self, command: Command) -> Answer:
+    def find(self, command: Command) -> CommandResult:
         collection = command.collection()
         filter_ = command.json("filter")
         projection = command.json("projection") if "projection" in command.body else None
@@ -165,7 +165,7 @@ class Reads:
     ) -> Awaitable[FindAnswer | None]:
         return self.run(command, database, collection, request, answers.find_work, paging)
 
-    def _find_by_id(self, command: Command, collection: str, id: DocumentId) -> Answer:
+    def _find_by_id(self, command: Command, collection: str, id: DocumentId) -> CommandResult:
         """Answer the most frequent of all queries: without a plan, and at once where this node leads."""
         namespace = command.namespace(collection)
         try:
@@ -176,7 +176,7 @@ class Reads:
             return _one_batch(namespace, [] if found is None else self._converter.convert_one(found.body))
         return self._find_by_id_later(command, namespace, found)
 
-    def _find_by_unique(self, command: Command, collection: str, filter_: dict[str, JsonValue]) -> Answer | None:
+    def _find_by_unique(self, command: Command, collection: str, filter_: dict[str, JsonValue]) -> CommandResult | None:
         """Answer a find by the values of a unique index as one by an id; None: it needs a plan."""
         found = self._database.get_by_unique(command.request, command.database, collection, filter_)
         if found is None:
@@ -206,7 +206,7 @@ class Reads:
     ) -> T | None:
         """Return the answer to a query; None: there is no such collection, or no such database."""
         transaction = self._transactions.around(command)
-        asked = Asked.of(request, work)
+        asked = PreparedRead.of(request, work)
         if paging is not None:
             asked = asked.paged(paging, self._database.level)
         try:

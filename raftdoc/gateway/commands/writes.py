@@ -1,6 +1,6 @@
 """insert, update, delete, findAndModify.
 
-Safety: the refusal of a write of one document is final (`Wanted.is_refusal_final`). A driver reports the refusal of its
+Safety: the refusal of a write of one document is final (`UpdateSpec.is_refusal_final`). A driver reports the refusal of its
 retry, though its first attempt may still be under way.
 """
 
@@ -13,8 +13,7 @@ from typing import Final
 
 from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
-from raftdoc.database.pacing import paced
-from raftdoc.database.updates.plan import Wanted
+from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.updates.task import Changed
 from raftdoc.errors.mongo_codes import FAILED_TO_PARSE
 from raftdoc.gateway.collations import Collation
@@ -33,7 +32,8 @@ from raftdoc.gateway.variables import Variables, has_expression
 from raftdoc.limits import QUERY_PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.node.parser import Parser
 from raftdoc.query.updates.paths import NOT_ALLOWED
-from raftdoc.statemachine.update_steps import Answer
+from raftdoc.routing.pacing import paced
+from raftdoc.statemachine.update_steps import ReturnDocument
 
 UPDATE_FIELDS: Final = frozenset({"q", "u", "multi", "upsert", "arrayFilters", "hint", "collation", "sort"})
 DELETE_FIELDS: Final = frozenset({"q", "limit", "hint", "collation"})
@@ -122,7 +122,7 @@ class Writes:
         value = convert() if len(text) <= CONVERTED_AT_ONCE_BYTES_MAX else await self._parser.run_in_turn(convert)
         return {"lastErrorObject": state, "value": value, "ok": 1.0}
 
-    def _wanted_modification(self, command: Command, now_ms: int) -> tuple[Body, Wanted]:
+    def _wanted_modification(self, command: Command, now_ms: int) -> tuple[Body, UpdateSpec]:
         """Return a findAndModify as JSON, and what it asks for."""
         is_delete = command.flag("remove")
         if is_delete == ("update" in command.body):
@@ -130,7 +130,7 @@ class Writes:
         if is_delete and (command.flag("new") or command.flag("upsert")):
             raise CommandRefused("Cannot specify both new=true or upsert=true and remove=true", FAILED_TO_PARSE)
         asked = asked_to_modify(command)
-        wanted = Wanted(
+        wanted = UpdateSpec(
             filter={} if asked.get("query") is None else asked["query"],
             update=asked.get("update"),
             array_filters=asked.get("arrayFilters"),
@@ -138,7 +138,7 @@ class Writes:
             upsert=command.flag("upsert"),
             sort=in_order(asked.get("sort"), asked.get("hint")) or None,
             projection=asked.get("fields") or None,
-            answer=Answer.AFTER if command.flag("new") else Answer.BEFORE,
+            answer=ReturnDocument.AFTER if command.flag("new") else ReturnDocument.BEFORE,
             new_id=timed_id() if command.flag("upsert") else "",
             is_refusal_final=True,
             bytes_max=self._bytes_max,
@@ -152,13 +152,13 @@ def asked_to_modify(command: Command) -> Body:
     return {name: command.json(name) for name in sorted(MODIFY_FIELDS & command.body.keys())}
 
 
-def _check_upsert(wanted: Wanted) -> None:
+def _check_upsert(wanted: UpdateSpec) -> None:
     """Refuse `$expr`, as MongoDB does. The new document takes no field from it, so each upsert would create another."""
     if wanted.upsert and has_expression(wanted.filter):
         raise CommandRefused("$expr is not allowed in the filter of an upsert", NOT_ALLOWED)
 
 
-def _with_values(wanted: Wanted, variables: Variables) -> Wanted:
+def _with_values(wanted: UpdateSpec, variables: Variables) -> UpdateSpec:
     """Return what is wanted with the values of the variables of its command in their places."""
     if variables is NO_VARIABLES:
         return wanted
@@ -170,7 +170,7 @@ def _with_values(wanted: Wanted, variables: Variables) -> Wanted:
     )
 
 
-def _collated(wanted: Wanted, collation: Collation) -> Wanted:
+def _collated(wanted: UpdateSpec, collation: Collation) -> UpdateSpec:
     """Return what is wanted where texts are compared so."""
     if collation.is_simple:
         return wanted
@@ -180,7 +180,7 @@ def _collated(wanted: Wanted, collation: Collation) -> Wanted:
     return replace(wanted, filter=collation.filter(wanted.filter), sort=sort)
 
 
-def wanted_update(command: Command, bytes_max: int, variables: Variables, asked: Body, position: int) -> Wanted:
+def wanted_update(command: Command, bytes_max: int, variables: Variables, asked: Body, position: int) -> UpdateSpec:
     """Return what a statement of an update asks for.
 
     Raises:
@@ -190,7 +190,7 @@ def wanted_update(command: Command, bytes_max: int, variables: Variables, asked:
     is_multi, is_upsert = flag_of(asked, "multi"), flag_of(asked, "upsert")
     if is_multi and asked.get("sort"):
         raise CommandRefused("Cannot specify sort with multi=true", FAILED_TO_PARSE)
-    wanted = Wanted(
+    wanted = UpdateSpec(
         filter=asked["q"],
         update=asked["u"],
         array_filters=asked.get("arrayFilters"),
@@ -205,7 +205,7 @@ def wanted_update(command: Command, bytes_max: int, variables: Variables, asked:
     return _collated(_with_values(wanted, variables), Collation(asked.get("collation")))
 
 
-def wanted_deletion(variables: Variables, asked: Body, _: int) -> Wanted:
+def wanted_deletion(variables: Variables, asked: Body, _: int) -> UpdateSpec:
     """Return what a statement of a deletion asks for.
 
     Raises:
@@ -216,7 +216,7 @@ def wanted_deletion(variables: Variables, asked: Body, _: int) -> Wanted:
     if limit not in (0, 1):
         raise CommandRefused(f"The limit field in delete objects must be 0 or 1. Got {limit}", FAILED_TO_PARSE)
     sort = in_order(None, asked.get("hint")) if limit else None
-    wanted = Wanted(filter=asked["q"], is_delete=True, multi=limit == 0, sort=sort, is_refusal_final=limit == 1)
+    wanted = UpdateSpec(filter=asked["q"], is_delete=True, multi=limit == 0, sort=sort, is_refusal_final=limit == 1)
     return _collated(_with_values(wanted, variables), Collation(asked.get("collation")))
 
 

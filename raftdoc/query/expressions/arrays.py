@@ -13,7 +13,7 @@ from raftdoc.query.expressions.operands import binary, check_count, compile_oper
 from raftdoc.query.expressions.scope import (
     CONTEXT_SLOT,
     FREE_SIZE,
-    PARTS_PER_STEP,
+    SHARDS_PER_STEP,
     Builder,
     Code,
     Frame,
@@ -206,7 +206,7 @@ def _build_range(spec: Value, scope: Scope, pointer: str) -> Code:
     def run(frame: Frame) -> Value:
         numbers = _range([run_operand(frame) for run_operand in runs], pointer)
         if len(numbers) > FREE_SIZE:
-            frame[CONTEXT_SLOT].charge(len(numbers) // PARTS_PER_STEP, pointer)
+            frame[CONTEXT_SLOT].charge(len(numbers) // SHARDS_PER_STEP, pointer)
         return list(numbers)
 
     return fold(run, codes, scope)

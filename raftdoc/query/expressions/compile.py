@@ -13,8 +13,8 @@ from raftdoc.errors.mongo_codes import FAILED_TO_PARSE, UNKNOWN_OPERATOR
 from raftdoc.query.expressions.scope import (
     CONTEXT_SLOT,
     FREE_SIZE,
-    PARTS_PER_STEP,
     ROOT_SLOT,
+    SHARDS_PER_STEP,
     Code,
     Frame,
     Reading,
@@ -64,7 +64,7 @@ def _charged(run: Run, pointer: str) -> Run:
         value = run(frame)
         kind = type(value)
         if (kind is list or kind is str or kind is dict) and len(value) > FREE_SIZE:
-            frame[CONTEXT_SLOT].charge(len(value) // PARTS_PER_STEP, pointer)
+            frame[CONTEXT_SLOT].charge(len(value) // SHARDS_PER_STEP, pointer)
         return value
 
     return run_charged
@@ -133,7 +133,7 @@ def _mapped(value: Value, path: tuple[str, ...], frame: Frame) -> Value:
 
 def _mapped_charged(value: Value, path: tuple[str, ...], frame: Frame) -> Value:
     if type(value) is list and len(value) > FREE_SIZE:
-        frame[CONTEXT_SLOT].charge(len(value) // PARTS_PER_STEP, "")
+        frame[CONTEXT_SLOT].charge(len(value) // SHARDS_PER_STEP, "")
     return mapped_value(value, path)
 
 

@@ -78,7 +78,7 @@ def zone_of(members: Mapping[str, Value], pointer: str, mongo_code: int = 40517)
     return offset_ms_of(zone, f"{pointer}/timezone")
 
 
-def _part(part_of: Callable[[int], int]) -> Builder:
+def _part(shard_of: Callable[[int], int]) -> Builder:
     def build(spec: Value, scope: Scope, pointer: str) -> Code:
         codes = _date_and_zone(spec, scope, pointer)
         runs = [(name, code.run) for name, code in codes.items()]
@@ -88,7 +88,7 @@ def _part(part_of: Callable[[int], int]) -> Builder:
             if is_nullish(members["date"]):
                 return None
             offset_ms = zone_of(members, pointer, 40533)
-            return None if offset_ms is None else part_of(ms_of_value(members["date"], pointer) + offset_ms)
+            return None if offset_ms is None else shard_of(ms_of_value(members["date"], pointer) + offset_ms)
 
         return fold(run, list(codes.values()), scope)
 
@@ -239,7 +239,7 @@ def _build_to_string(spec: Value, scope: Scope, pointer: str) -> Code:
 
 
 OPERATORS: Final[Mapping[str, Builder]] = {
-    **{name: _part(part_of) for name, part_of in _PARTS.items()},
+    **{name: _part(shard_of) for name, shard_of in _PARTS.items()},
     "$dateToParts": named(
         _to_parts,
         names={"date": 40522, "timezone": None, "iso8601": None},

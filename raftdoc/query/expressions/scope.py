@@ -31,7 +31,7 @@ FOLD_STEPS_MAX: Final = 20_000
 """The approximate number of loop steps for the constants of one specification when it is parsed: some 10 ms."""
 FREE_SIZE: Final = 32
 """The number of parts of a value that cost nothing."""
-PARTS_PER_STEP: Final = 16
+SHARDS_PER_STEP: Final = 16
 """The approximate number of elements, members or characters of an operand that cost as much as one loop step."""
 
 
@@ -169,10 +169,10 @@ def fold(run: Run, operands: Sequence[Code], scope: Scope) -> Code:
 def _worked_out(run: Run, operands: Sequence[Code], context: Context) -> Value:
     """Return the value of an operator for constants. VARIES: that would cost too much."""
     try:
-        context.charge(1 + sum(size_of(operand.constant) for operand in operands) // PARTS_PER_STEP, "")
+        context.charge(1 + sum(size_of(operand.constant) for operand in operands) // SHARDS_PER_STEP, "")
         value = run([{}, context])
         check_extent(value)
-        context.charge(size_of(value) // PARTS_PER_STEP, "")
+        context.charge(size_of(value) // SHARDS_PER_STEP, "")
     except QueryOverBudget:
         return VARIES
     return value

@@ -36,7 +36,7 @@ from raftdoc.query.plans.intervals import (
 from raftdoc.query.plans.key_filter import KeyFilter, can_decide
 from raftdoc.query.plans.orders import ID_FIELDS, ID_PATH, Field, Order, fields_of, order_of, with_id
 from raftdoc.query.plans.plan import Plan, SortKind
-from raftdoc.query.plans.wanted import Wanted
+from raftdoc.query.plans.requirements import PlanRequirements
 
 RANGES_MAX: Final = 4096
 """Further fields of an index multiply its ranges up to this number. Beyond it, they filter the keys."""
@@ -64,7 +64,7 @@ class _Bounds(NamedTuple):
 class Ways:
     """The plans for a request, or for one branch of its `$or`."""
 
-    def __init__(self, wanted: Wanted, conjuncts: Conjuncts, choice: int = 0) -> None:
+    def __init__(self, wanted: PlanRequirements, conjuncts: Conjuncts, choice: int = 0) -> None:
         """`choice`: of the conditions on an array, this many narrower ones are passed over."""
         self._wanted = wanted
         self._choice = choice

@@ -10,7 +10,7 @@ from raftdoc.query.plans.conjuncts import Conjuncts, conditions_of
 from raftdoc.query.plans.orders import fields_of
 from raftdoc.query.plans.paths_read import paths_of
 from raftdoc.query.plans.plan import Plan
-from raftdoc.query.plans.wanted import Wanted
+from raftdoc.query.plans.requirements import PlanRequirements
 
 RANGES_ESTIMATED_MAX: Final = 64
 """Ranges often differ in size, so this many are estimated, as long as they are small."""
@@ -50,7 +50,7 @@ def estimated_keys(plan: Plan, estimate: Estimate) -> int:
     return total if len(counts) == len(plan.ranges) else min(total, estimate(plan.index, b"", None))
 
 
-def set_costs(plans: list[Plan], wanted: Wanted, conjuncts: Conjuncts) -> None:
+def set_costs(plans: list[Plan], wanted: PlanRequirements, conjuncts: Conjuncts) -> None:
     """Give estimated plans their costs. The narrowest plan limits the number of documents that can match."""
     matches = min(plan.estimated_keys for plan in plans)
     # A union begins where the page does. One index has to pass the equal values of earlier pages.
@@ -93,7 +93,7 @@ def _cost_of_keys(plan: Plan, share: float) -> float:
     return keys * share * per_key + COST_OF_RUN * (plan.run_count - 1)
 
 
-def _is_next_page(plan: Plan, wanted: Wanted, conjuncts: Conjuncts) -> bool:
+def _is_next_page(plan: Plan, wanted: PlanRequirements, conjuncts: Conjuncts) -> bool:
     """Return whether the filter seems only to say where in the order of an index a page begins.
 
     That is `a > x or (a == x and _id > y)`. Nearly all entries in its ranges match. A wrong guess costs only time.

@@ -20,11 +20,11 @@ from raftdoc.errors import InvalidCursor
 from raftdoc.limits import SCAN_SLICE_BYTES
 from raftdoc.query.context import BURST_STEPS_MAX
 from raftdoc.query.indexes.keys import decode_values
-from raftdoc.query.plans.brevity import LARGE_DOCUMENT_BYTES
 from raftdoc.query.plans.counters import Counters
 from raftdoc.query.plans.entries import Chunks, EntryScan
 from raftdoc.query.plans.first_entries import first_entries
 from raftdoc.query.plans.index_order import ordered_entries
+from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.query.plans.intervals import KeyRange, behind
 from raftdoc.query.plans.key_fields import clipped
 from raftdoc.query.plans.plan import Plan
@@ -122,7 +122,7 @@ def entries_of(
     counters.begin(plan)
     for name in {branch.index_name for branch in plan.branches} - {plan.index_name}:
         if name is not None:
-            counters.budget.joined_by.add((reader.life, name))
+            counters.budget.joined_by.add((reader.epoch, name))
     is_of_index = after is not None and after.kind in KINDS_OF_INDEXES
     if plan.branches or (plan.order is not None and not is_of_index):
         return ordered_entries(plan, reader, counters, after, row_count)

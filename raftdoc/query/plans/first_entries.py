@@ -13,9 +13,9 @@ from typing import Final
 import orjson
 
 from raftdoc.query.indexes.keys import IndexKeyMaker
-from raftdoc.query.plans.brevity import LARGE_DOCUMENT_BYTES
 from raftdoc.query.plans.counters import Counters
 from raftdoc.query.plans.entries import Chunks
+from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.reader import DocumentReader
 

@@ -17,15 +17,15 @@ from raftdoc.query.plans.access import Ways
 from raftdoc.query.plans.conjuncts import Conjuncts, conjuncts_of, plain_conjuncts
 from raftdoc.query.plans.costs import LARGE_RANGE_KEYS, Estimate, estimated_keys, set_costs
 from raftdoc.query.plans.plan import Plan
+from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.query.plans.unions import unions
-from raftdoc.query.plans.wanted import Wanted
 from raftdoc.query.reader import DocumentReader, Estimates
 
 FEW_RUNS: Final = 16
 """To begin this many ranges costs little, whatever the size of the answer."""
 
 
-def candidates(wanted: Wanted, reader: Estimates) -> list[Plan]:
+def candidates(wanted: PlanRequirements, reader: Estimates) -> list[Plan]:
     """Return every correct plan with its cost, the best first. Equal ones are in the order of their names.
 
     Raises:
@@ -37,7 +37,7 @@ def candidates(wanted: Wanted, reader: Estimates) -> list[Plan]:
     return sorted(plans, key=lambda plan: plan is not ideal)
 
 
-def best(wanted: Wanted, reader: DocumentReader) -> list[Plan]:
+def best(wanted: PlanRequirements, reader: DocumentReader) -> list[Plan]:
     """Return the first plan of `candidates` with as few estimates as possible, and the others that it has priced.
 
     Raises the same error.
@@ -54,7 +54,7 @@ def best(wanted: Wanted, reader: DocumentReader) -> list[Plan]:
     return _by_cost(plans, wanted, conjuncts, reader, reader.estimate)
 
 
-def _plans(wanted: Wanted, reader: Estimates) -> tuple[Conjuncts, list[Plan]]:
+def _plans(wanted: PlanRequirements, reader: Estimates) -> tuple[Conjuncts, list[Plan]]:
     conjuncts = conjuncts_of(wanted.filter, wanted.context) if wanted.uses_branches else plain_conjuncts(wanted.filter)
     plans = Ways(wanted, conjuncts).plans(reader.indexes)
     if not plans:
@@ -67,7 +67,7 @@ def _plans(wanted: Wanted, reader: Estimates) -> tuple[Conjuncts, list[Plan]]:
 
 
 def _by_cost(
-    plans: list[Plan], wanted: Wanted, conjuncts: Conjuncts, reader: Estimates, estimate: Estimate
+    plans: list[Plan], wanted: PlanRequirements, conjuncts: Conjuncts, reader: Estimates, estimate: Estimate
 ) -> list[Plan]:
     before = None
     for plan in plans:
@@ -88,13 +88,13 @@ def _few(reader: DocumentReader, index: IndexDefinition | None, start: bytes, st
     return len(reader.keys(index, start, stop, LARGE_RANGE_KEYS))
 
 
-def _ideal(plans: list[Plan], wanted: Wanted) -> Plan | None:
+def _ideal(plans: list[Plan], wanted: PlanRequirements) -> Plan | None:
     """Return a plan whose work is in proportion to the answer, whatever the values are."""
     found = [plan for plan in plans if _reads_only_the_answer(plan, wanted)]
     return min(found, key=_preference) if len(found) > 1 else next(iter(found), None)
 
 
-def _reads_only_the_answer(plan: Plan, wanted: Wanted) -> bool:
+def _reads_only_the_answer(plan: Plan, wanted: PlanRequirements) -> bool:
     index = plan.index
     if plan.has_unique_points and len(plan.ranges) <= 1:
         return True

@@ -30,7 +30,7 @@ class Position(NamedTuple):
     origin: int
     """Of the last kind, the id of the `IndexDefinition`, so that a later index with the same name does not match.
 
-    Of the others `DocumentReader.life`, for the same reason. 0: it is not known, as within an executor.
+    Of the others `DocumentReader.epoch`, for the same reason. 0: it is not known, as within an executor.
     """
     first: bytes
     id_key: bytes

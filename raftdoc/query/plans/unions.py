@@ -17,7 +17,7 @@ from raftdoc.query.plans.conjuncts import Conjuncts, conditions_of
 from raftdoc.query.plans.costs import Estimate, estimated_keys, set_costs
 from raftdoc.query.plans.orders import with_id
 from raftdoc.query.plans.plan import Plan, SortKind
-from raftdoc.query.plans.wanted import Wanted
+from raftdoc.query.plans.requirements import PlanRequirements
 
 ORS_MAX: Final = 4
 """The number of `$or`s in one conjunction that are tried."""
@@ -29,11 +29,11 @@ it."""
 
 
 def unions(
-    wanted: Wanted, conjuncts: Conjuncts, indexes: Sequence[IndexDefinition], estimate: Estimate
+    wanted: PlanRequirements, conjuncts: Conjuncts, indexes: Sequence[IndexDefinition], estimate: Estimate
 ) -> Iterator[Plan]:
     """Yield the plans that read the branches of an `$or`, with their estimates."""
     is_sorted = wanted.is_ordered and wanted.sort is not None and len(with_id(wanted.sort.fields)) > 1
-    ways: list[tuple[Wanted, SortKind | None]] = [(wanted, None)] if wanted.is_ordered else []
+    ways: list[tuple[PlanRequirements, SortKind | None]] = [(wanted, None)] if wanted.is_ordered else []
     if is_sorted or not wanted.is_ordered:
         by_ids = wanted._replace(sort=None, row_count=None, skip=0, is_ordered=True, is_distinct=False)
         ways.append((by_ids, "memory" if is_sorted else "none"))
@@ -68,7 +68,7 @@ def _union(branches: list[Plan], sort: SortKind | None, *, needs_documents: bool
 class _Branches:
     """Plans the branches of one union."""
 
-    def __init__(self, wanted: Wanted, indexes: Sequence[IndexDefinition], estimate: Estimate) -> None:
+    def __init__(self, wanted: PlanRequirements, indexes: Sequence[IndexDefinition], estimate: Estimate) -> None:
         self._wanted = wanted
         self._indexes = indexes
         self._estimate = estimate

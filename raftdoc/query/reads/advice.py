@@ -23,7 +23,7 @@ from raftdoc.query.plans.intervals import EVERYTHING, are_points
 from raftdoc.query.plans.orders import ID_PATH
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.planner import candidates
-from raftdoc.query.plans.wanted import Wanted
+from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.query.reader import DocumentReader
 
 SAMPLE: Final = 1024
@@ -73,7 +73,7 @@ class Advice(NamedTuple):
         return "1 document" if self.documents_expected == 1 else f"about {self.documents_expected:,} documents"
 
 
-def advise(wanted: Wanted, reader: DocumentReader, examined: int) -> Generator[None, None, Advice | None]:
+def advise(wanted: PlanRequirements, reader: DocumentReader, examined: int) -> Generator[None, None, Advice | None]:
     """Return the index that helps most, None if none does much. Yields None as pauses.
 
     `examined` is the number of documents that the query has examined.
@@ -110,7 +110,7 @@ def advice_for_all(advices: Iterable[Advice | None], examined: int) -> Advice | 
     return best._replace(documents_examined=examined, documents_expected=expected, few=few)
 
 
-def _worth_trying(wanted: Wanted) -> Iterable[Fields]:
+def _worth_trying(wanted: PlanRequirements) -> Iterable[Fields]:
     """Yield the fields of indexes that may help: those with one value, then those of the order, then one of a range."""
     conditions = [
         condition
@@ -132,7 +132,7 @@ def _ascending(paths: Iterable[Path]) -> Fields:
     return {".".join(path): 1 for path in paths}
 
 
-def _expected(wanted: Wanted, reader: DocumentReader, fields: Fields, documents: Documents) -> int | None:
+def _expected(wanted: PlanRequirements, reader: DocumentReader, fields: Fields, documents: Documents) -> int | None:
     """Return about how many documents the query would examine with an index; None: it cannot have it, or use it."""
     try:
         trial = _Trial(reader, parse_index_definition({"fields": fields}), documents)
@@ -168,7 +168,7 @@ class _Trial:
         found = max(0, end - bisect_left(self._keys, start))
         return found * self._reader.document_count // max(1, len(self._documents))
 
-    def examined(self, plan: Plan, wanted: Wanted) -> int:
+    def examined(self, plan: Plan, wanted: PlanRequirements) -> int:
         """Return about how many documents a plan reads: where it gives the order, no more than it needs."""
         keys = max(1, plan.estimated_keys)
         if wanted.row_count is None or plan.sort == "memory" or plan.sorts_ids:

@@ -16,12 +16,12 @@ from raftdoc.errors.mongo_codes import NO_DISK_USE_ALLOWED
 from raftdoc.limits import DOCUMENT_ROOM_BYTES, LIST_BYTES_MAX, SCAN_SLICE_BYTES, VIOLATIONS_EXAMINED_MAX
 from raftdoc.query.context import Budget, Context
 from raftdoc.query.filters.filter import parse_filter
-from raftdoc.query.plans.brevity import LARGE_DOCUMENT_BYTES
 from raftdoc.query.plans.counters import Counters
 from raftdoc.query.plans.execute import Row
+from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.position_token import Position
-from raftdoc.query.plans.wanted import Wanted
+from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.advice import advise
 from raftdoc.query.reads.count import count
@@ -92,20 +92,20 @@ def violations_work(query: ViolationsQuery) -> Work[FindAnswer]:
     """
 
     def work(reader: DocumentReader, context: Context) -> Steps[FindAnswer]:
-        rules, sight, found, last, examined = reader.rules, reader.sight, list[bytes](), b"", 0
+        rules, row_filter, found, last, examined = reader.rules, reader.row_filter, list[bytes](), b"", 0
         if rules is None:
             yield FindAnswer([], None, Stats(0, 0, None))
             return
-        check_origin(query.after, reader.life)
+        check_origin(query.after, reader.epoch)
         # Checking a document against a schema cannot be interrupted.
         context.budget.on_loop = False
         yield None
         for key, body in reader.scan(b"" if query.after is None else query.after.id_key + b"\x00", None):
             if len(found) >= query.limit or examined >= VIOLATIONS_EXAMINED_MAX:
-                yield FindAnswer(found, Position("p", reader.life, b"", last), Stats(examined, 0, None))
+                yield FindAnswer(found, Position("p", reader.epoch, b"", last), Stats(examined, 0, None))
                 return
             examined, last = examined + 1, key
-            if sight is not None and not sight.matches(orjson.loads(body)):
+            if row_filter is not None and not row_filter.matches(orjson.loads(body)):
                 yield None
                 continue
             fault = rules.fault(body)
@@ -170,8 +170,8 @@ def collect_found(rows: Iterable[Sequence[Any] | None]) -> Generator[None, None,
 
 def get_each(query: GetManyQuery, reader: DocumentReader, context: Context) -> Iterator[tuple[int, bytes] | None]:
     """Yield the documents that there are, each with its place in the list of ids, and None as pauses."""
-    everything, sight = parse_filter({}), reader.sight
-    is_parsed = sight is not None or query.projection is not None
+    everything, row_filter = parse_filter({}), reader.row_filter
+    is_parsed = row_filter is not None or query.projection is not None
     slice_bytes = 0
     for place, key in enumerate(query.keys):
         if place % 16 == 15 or slice_bytes >= SCAN_SLICE_BYTES:
@@ -184,7 +184,7 @@ def get_each(query: GetManyQuery, reader: DocumentReader, context: Context) -> I
             context.budget.on_loop = False
             yield None
         slice_bytes += len(body)
-        if sight is not None and not sight.matches(orjson.loads(body)):
+        if row_filter is not None and not row_filter.matches(orjson.loads(body)):
             continue
         if query.projection is not None:
             body = encode_result(query.projection.apply(orjson.loads(body), everything, context))
@@ -287,7 +287,7 @@ def _head_run(query: AggregateQuery, reader: DocumentReader, context: Context, *
 
 def explained_plans(
     query: FindQuery | AggregateQuery, reader: DocumentReader, context: Context
-) -> tuple[Plans, Wanted]:
+) -> tuple[Plans, PlanRequirements]:
     """Return all plans of a request with their costs, and what they were made for."""
     if isinstance(query, FindQuery):
         selected = seen(query, reader)

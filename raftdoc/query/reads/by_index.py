@@ -70,7 +70,7 @@ class ByIndex:
     def _decoded(self, rows: Rows, run: HeadRun, context: Context) -> Items:
         budget = context.budget
         if run.plan.index_name is not None:
-            budget.joined_by.add((self._reader.life, run.plan.index_name))
+            budget.joined_by.add((self._reader.epoch, run.plan.index_name))
         for row in rows:
             # Only what the reader may see is counted, because he is told the number.
             budget.joined_count += row is not None

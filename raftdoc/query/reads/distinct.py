@@ -21,14 +21,14 @@ from raftdoc.errors.mongo_codes import NO_DISK_USE_ALLOWED
 from raftdoc.limits import DISTINCT_BYTES_MAX
 from raftdoc.query.context import Context
 from raftdoc.query.indexes.keys import EMPTY_ARRAY_KEY, EMPTY_ARRAY_KEY_DESCENDING, decode_values
-from raftdoc.query.plans.brevity import LARGE_DOCUMENT_BYTES
 from raftdoc.query.plans.counters import Counters
 from raftdoc.query.plans.entries import EntryScan
 from raftdoc.query.plans.execute import Rows
+from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.query.plans.intervals import behind
 from raftdoc.query.plans.key_fields import first_fields
 from raftdoc.query.plans.plan import Plan
-from raftdoc.query.plans.wanted import Wanted
+from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.selection import Run, Selection, plans_for
 from raftdoc.query.values.extent import encode_result
@@ -48,7 +48,9 @@ def distinct(
     Raises:
         QueryOverBudget: they are larger than DISTINCT_BYTES_MAX.
     """
-    wanted = Wanted(query.filter, paths=(path,), hint=query.hint, is_ordered=False, is_distinct=True, context=context)
+    wanted = PlanRequirements(
+        query.filter, paths=(path,), hint=query.hint, is_ordered=False, is_distinct=True, context=context
+    )
     plans = plans_for(query, reader, wanted)
     counters = Counters(documents_max=query.documents_max, budget=context.budget)
     values = DistinctValues()

@@ -22,7 +22,7 @@ from raftdoc.query.plans.execute import Row, Rows, Skip
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.planner import candidates
 from raftdoc.query.plans.position_token import KINDS_OF_INDEXES, Position
-from raftdoc.query.plans.wanted import Wanted
+from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.query.projections.projection import Projection
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.selection import Plans, Run, Selection, plans_for
@@ -82,18 +82,20 @@ Choose = Callable[[Selection, DocumentReader, tuple[Path, ...] | None, Context],
 """Chooses as `choose` does."""
 
 
-def wanted_of(query: Selection, paths: tuple[Path, ...] | None = None, context: Context | None = None) -> Wanted:
+def wanted_of(
+    query: Selection, paths: tuple[Path, ...] | None = None, context: Context | None = None
+) -> PlanRequirements:
     """Return what matters for the plan of a request."""
     if not isinstance(query, FindQuery):
-        return Wanted(query.filter, paths=paths, hint=query.hint, is_ordered=False, context=context)
+        return PlanRequirements(query.filter, paths=paths, hint=query.hint, is_ordered=False, context=context)
     if query.projection is not None:
         paths = query.projection.included_paths()
     sort = query.sort if query.sort is not None and query.sort.fields else None
     skip = query.skip if query.after is None else 0
-    return Wanted(query.filter, sort, query.limit + skip, paths, query.hint, skip=skip, context=context)
+    return PlanRequirements(query.filter, sort, query.limit + skip, paths, query.hint, skip=skip, context=context)
 
 
-def _for_page(query: FindQuery, reader: DocumentReader, wanted: Wanted, plans: list[Plan]) -> list[Plan]:
+def _for_page(query: FindQuery, reader: DocumentReader, wanted: PlanRequirements, plans: list[Plan]) -> list[Plan]:
     """Return the plans that can give a page, the best first."""
     if query.after is not None:
         goes_on = partial(_goes_on, query.after, is_sorted=query.sort is not None)
@@ -151,7 +153,7 @@ def find(
         if len(documents) >= query.limit or byte_count >= query.bytes_max:
             # Documents that are examined from here on do not count for the query.
             counters.documents_max = None
-            after = with_origin(_position(row, query), reader.life) if may_go_on(rows) else None
+            after = with_origin(_position(row, query), reader.epoch) if may_go_on(rows) else None
             yield FoundPage(documents, after, run.plan, counters)
             return
     yield FoundPage(documents, None, run.plan, counters)
@@ -172,7 +174,7 @@ def ordered_rows(
     Raises:
         InvalidCursor: the position is one in an earlier collection of this name.
     """
-    check_origin(query.after, reader.life)
+    check_origin(query.after, reader.epoch)
     if plans.chosen.sort == "memory":
         run = Run(plans, query, reader, context, counters)
         rows = sorted_rows(run.rows(None), query, reader, context)
@@ -191,19 +193,19 @@ def _position(row: Row, query: FindQuery) -> Position:
     return Position("s", 0, query.sort.key(row.decoded()), position.id_key)
 
 
-def check_origin(after: Position | None, life: int) -> None:
+def check_origin(after: Position | None, epoch: int) -> None:
     """Check that the last page ended in this collection.
 
     Raises:
         InvalidCursor: it was an earlier one of this name.
     """
-    if after is not None and after.kind not in KINDS_OF_INDEXES and len({after.origin, life} - {0}) > 1:
+    if after is not None and after.kind not in KINDS_OF_INDEXES and len({after.origin, epoch} - {0}) > 1:
         raise InvalidCursor("the collection was deleted since the last page, and another has its name: begin anew")
 
 
-def with_origin(position: Position, life: int) -> Position:
+def with_origin(position: Position, epoch: int) -> Position:
     """Return the end of a page as a cursor has it: it goes on in this collection, and in no later one of its name."""
-    return position if position.kind in KINDS_OF_INDEXES else position._replace(origin=life)
+    return position if position.kind in KINDS_OF_INDEXES else position._replace(origin=epoch)
 
 
 def may_go_on(rows: Iterator[object]) -> bool:

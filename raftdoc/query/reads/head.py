@@ -20,7 +20,7 @@ from raftdoc.query.plans.counters import Counters
 from raftdoc.query.plans.execute import Document, Row, Rows, Skip
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.position_token import Position
-from raftdoc.query.plans.wanted import Wanted
+from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.count import counted
 from raftdoc.query.reads.group_ends import Ends, can_leap, ends_of, rows_at_ends
@@ -133,7 +133,9 @@ class HeadRun:
         self._ends: Ends | None = None
         row_count = None if head.limit is None else min(head.skip + head.limit, INTEGER_MAX)
         paths = () if head.sort is None and only_counts(rest) else None
-        self.wanted = Wanted(query.filter, head.sort, row_count, paths, query.hint, skip=head.skip, context=context)
+        self.wanted = PlanRequirements(
+            query.filter, head.sort, row_count, paths, query.hint, skip=head.skip, context=context
+        )
         self.plans = self._plans(explains=explains)
 
     @property

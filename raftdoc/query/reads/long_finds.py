@@ -46,11 +46,11 @@ def _sorted_once(
                 break
             if (query.projection is not None and context.budget.rest()) or is_due:
                 yield None
-    yield sorted_answer(pager, reader.life, Stats.of(run.plan, counters), is_end=bool(left) or not may_go_on(rows))
+    yield sorted_answer(pager, reader.epoch, Stats.of(run.plan, counters), is_end=bool(left) or not may_go_on(rows))
 
 
-def sorted_answer(pager: Pager, life: int, stats: Stats, *, is_end: bool) -> FindAnswer:
+def sorted_answer(pager: Pager, epoch: int, stats: Stats, *, is_end: bool) -> FindAnswer:
     """Return the first page of a sorted find. `is_end`: the find has no more documents than the pager has."""
-    rest = pager.rest(life, is_end=is_end)
-    after = None if rest is None and is_end else Position("s", life, *pager.last_keys)
+    rest = pager.rest(epoch, is_end=is_end)
+    after = None if rest is None and is_end else Position("s", epoch, *pager.last_keys)
     return FindAnswer(pager.documents, after, stats, rest)

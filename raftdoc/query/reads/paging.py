@@ -1,7 +1,7 @@
 """Results that are computed once and read in pages.
 
 The work of a request answers the first page, and writes the `Rest` to a temporary file. The node keeps that, and puts a
-`Bookmark` in its place (`database.results`). A bookmark names a position, so a retry gets the same page.
+`Bookmark` in its place (`database.reads.results`). A bookmark names a position, so a retry gets the same page.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class Rest(NamedTuple):
 
     spool: Spool
     """Each row is a document, its sort key and its id key."""
-    life: int | None = None
+    epoch: int | None = None
     """Of a find: see `DocumentReader`. None: the rows have no keys, so nothing can continue from one of them."""
     is_end: bool = True
     """False: the find has more documents than were computed."""
@@ -76,12 +76,12 @@ class Pager:
             self._spool = Spool(self._budget)
         return self._spool.add((document, sort_key, id_key), len(document) + len(sort_key))
 
-    def rest(self, life: int | None = None, *, is_end: bool = True) -> Rest | None:
+    def rest(self, epoch: int | None = None, *, is_end: bool = True) -> Rest | None:
         """Return what follows the first page, if anything was added behind it. Raises as `add` does."""
         if self._spool is None:
             return None
         self._spool.seal()
-        return Rest(self._spool, life, is_end)
+        return Rest(self._spool, epoch, is_end)
 
 
 def read_page(
@@ -101,4 +101,4 @@ def read_page(
                 break
         if bytes_left <= 0:
             break
-    yield documents, None if rest.life is None else Position("s", rest.life, sort_key, id_key)
+    yield documents, None if rest.epoch is None else Position("s", rest.epoch, sort_key, id_key)

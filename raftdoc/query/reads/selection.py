@@ -16,7 +16,7 @@ from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.planner import best, candidates
 from raftdoc.query.plans.position_token import KINDS_OF_INDEXES, Position
 from raftdoc.query.plans.race import race
-from raftdoc.query.plans.wanted import Wanted
+from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.query.reader import DocumentReader
 
 NO_PLAN: Final = 291
@@ -37,7 +37,7 @@ Query = TypeVar("Query", bound=Selection)
 
 def seen(query: Query, reader: DocumentReader) -> Query:
     """Return the selection of a request, restricted to the documents that it may see."""
-    return query if reader.sight is None else replace(query, filter=query.filter.within(reader.sight))
+    return query if reader.row_filter is None else replace(query, filter=query.filter.within(reader.row_filter))
 
 
 class Plans(NamedTuple):
@@ -48,7 +48,7 @@ class Plans(NamedTuple):
 def plans_for(
     query: Selection,
     reader: DocumentReader,
-    wanted: Wanted,
+    wanted: PlanRequirements,
     *,
     explains: bool = False,
     usable: Callable[[list[Plan]], list[Plan]] | None = None,
@@ -96,28 +96,28 @@ class Run:
         self._row_count = row_count
         # A budget for documents only makes sense if an index restricts them.
         may_race = plans.rejected and row_count is not None and query.documents_max is None
-        self._rivals = _rivals(plans) if may_race else None
-        self._predicate = query.filter.bind(context) if plan.needs_predicate or self._rivals else None
+        self._contention = _contention(plans) if may_race else None
+        self._predicate = query.filter.bind(context) if plan.needs_predicate or self._contention else None
 
     @property
     def plan(self) -> Plan:
         """The plan that gave the last rows."""
-        return (self._rivals and self._counters.plan) or self._plan
+        return (self._contention and self._counters.plan) or self._plan
 
     def rows(self, after: Position | None, skip: Skip | None = None) -> Rows:
         """Yield the rows of the plan after a position, without those that are skipped."""
         reading = self._reader, self._predicate, self._counters, after
         skip = skip or Skip()
         is_of_index = after is not None and after.kind in KINDS_OF_INDEXES
-        if self._rivals is not None and self._row_count is not None and not is_of_index:
-            scan, index = self._rivals
+        if self._contention is not None and self._row_count is not None and not is_of_index:
+            scan, index = self._contention
             rows = race(scan, index, *reading, row_count=self._row_count, skip=skip)
         else:
             rows = run_plan(self._plan, *reading, row_count=self._row_count, skip=skip)
         return skip.rows(rows) if skip.left else rows
 
 
-def _rivals(plans: Plans) -> tuple[Plan, Plan] | None:
+def _contention(plans: Plans) -> tuple[Plan, Plan] | None:
     """Return a plan in the order of ids and one by an index, if either may find the first rows faster."""
     known = (plans.chosen, *plans.rejected)
     scan = next((plan for plan in known if plan.is_by_id and plan.order is not None), None)
@@ -129,6 +129,6 @@ def _rivals(plans: Plans) -> tuple[Plan, Plan] | None:
 
 def rows_of(query: Selection, reader: DocumentReader, context: Context, counters: Counters) -> tuple[Plan, Rows]:
     """Return the plan of a request and its rows in any order, of which only the ids are needed: for updates."""
-    wanted = Wanted(query.filter, paths=(), hint=query.hint, is_ordered=False, context=context)
+    wanted = PlanRequirements(query.filter, paths=(), hint=query.hint, is_ordered=False, context=context)
     plans = plans_for(query, reader, wanted)
     return plans.chosen, Run(plans, query, reader, context, counters).rows(None)

@@ -1,7 +1,7 @@
 """`$group`, `$sortByCount`, `$bucket`: documents folded into groups.
 
 A group takes one entry of a dict. The speed is limited by the evaluation of `_id` and of the operands. For several
-nodes, call `Folder.partials` on each node, and `Folder.merge` on one (see `query.spread.groups`).
+nodes, call `Folder.partials` on each node, and `Folder.merge` on one (see `query.sharded.groups`).
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ from raftdoc.query.filters.allowance import value_count
 from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.sort import SORT_FIELDS_MAX
 from raftdoc.query.spec_size import SizeLimits
-from raftdoc.query.updates.moment import Moment
+from raftdoc.query.updates.context import UpdateContext
 from raftdoc.query.updates.numbers import is_identical
 from raftdoc.query.updates.tree import Act
 from raftdoc.query.values.order import member_key, sorting_key
@@ -27,8 +27,8 @@ SAME_ELEMENTS_LEVEL: Final = 2
 have to be the same objects, which depends on the version of Python."""
 
 Check = Callable[[JsonValue, str], None]
-IsUnwanted = Callable[[JsonValue, Moment], bool]
-Rearrange = Callable[[list[JsonValue], Moment], list[JsonValue]]
+IsUnwanted = Callable[[JsonValue, UpdateContext], bool]
+Rearrange = Callable[[list[JsonValue], UpdateContext], list[JsonValue]]
 
 
 def _fault(detail: str, pointer: str, mongo_code: int = BAD_VALUE) -> InvalidQuery:
@@ -93,7 +93,7 @@ def _clause(argument: dict[str, JsonValue], name: str, pointer: str) -> int | No
 
 
 def _push(each: list[JsonValue], position: int | None, rearrange: Sequence[Rearrange], pointer: str) -> Act:
-    def act(value: Reached, moment: Moment) -> Reached:
+    def act(value: Reached, moment: UpdateContext) -> Reached:
         old: list[JsonValue] = [] if value is MISSING else _array("$push", value, pointer)
         new = list(old)
         at = len(new) if position is None else position
@@ -128,7 +128,7 @@ def _parse_sort(argument: JsonValue, pointer: str) -> Rearrange:
         steps.append((path, _direction(value, f"{pointer}/{text}") < 0))
     steps.reverse()
 
-    def rearrange(array: list[JsonValue], moment: Moment) -> list[JsonValue]:
+    def rearrange(array: list[JsonValue], moment: UpdateContext) -> list[JsonValue]:
         new = list(array)
         for path, is_descending in steps:
             found = [_value_at(element, path) for element in new]
@@ -177,7 +177,7 @@ def parse_add_to_set(argument: JsonValue, pointer: str, check: Check) -> Act:
         each = given
     check(each, pointer)
 
-    def act(value: Reached, moment: Moment) -> Reached:
+    def act(value: Reached, moment: UpdateContext) -> Reached:
         old: list[JsonValue] = [] if value is MISSING else _array("$addToSet", value, pointer)
         known = {member_key(element) for element in old}
         new = list(old)
@@ -204,7 +204,7 @@ def parse_pop(argument: JsonValue, pointer: str) -> Act:
         raise _fault(f"$pop needs 1 or -1, not {shown(argument)}", pointer, FAILED_TO_PARSE)
     takes_last = argument == 1
 
-    def act(value: Reached, moment: Moment) -> Reached:
+    def act(value: Reached, moment: UpdateContext) -> Reached:
         if value is MISSING:
             return value
         array = _array("$pop", value, pointer, TYPE_MISMATCH)
@@ -241,7 +241,7 @@ def parse_pull(argument: JsonValue, pointer: str, limits: SizeLimits) -> tuple[A
         return _cull("$pull", pointer, _meets_as_value(condition, pointer), condition), condition
     condition = parse_filter(argument, pointer, limits=limits)
 
-    def is_unwanted(element: JsonValue, moment: Moment) -> bool:
+    def is_unwanted(element: JsonValue, moment: UpdateContext) -> bool:
         return isinstance(element, dict) and is_object(element) and moment.meets(element, condition, pointer)
 
     return _cull("$pull", pointer, is_unwanted, condition), condition
@@ -258,7 +258,7 @@ def _is_logic(argument: dict[str, JsonValue]) -> bool:
 def _cull(operator: str, pointer: str, is_unwanted: IsUnwanted, condition: Filter | None = None) -> Act:
     tests = 1 if condition is None else condition.condition_count
 
-    def act(value: Reached, moment: Moment) -> Reached:
+    def act(value: Reached, moment: UpdateContext) -> Reached:
         if value is MISSING:
             return value
         array = _array(operator, value, pointer)

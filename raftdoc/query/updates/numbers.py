@@ -23,7 +23,7 @@ from raftdoc.document.value import JsonValue, compare
 from raftdoc.errors import InvalidQuery, UpdateRefused, shown
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
 from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
-from raftdoc.query.updates.moment import Moment
+from raftdoc.query.updates.context import UpdateContext
 from raftdoc.query.updates.tree import Act
 
 Number: TypeAlias = "int | float | Decimal"
@@ -73,7 +73,7 @@ def parse_arithmetic(operator: str, argument: JsonValue, pointer: str) -> Act:
         )
     is_sum = operator == "$inc"
 
-    def act(value: Reached, moment: Moment) -> Reached:
+    def act(value: Reached, moment: UpdateContext) -> Reached:
         if value is MISSING:
             return argument if is_sum else _stored(_calculated(operand, 0, is_sum=False), pointer)
         number = number_of(value)
@@ -124,7 +124,7 @@ def parse_extreme(operator: str, argument: JsonValue, pointer: str, check: Calla
     """Return the change for `$min` or `$max`, in the order of all values. `check` refuses what cannot be stored."""
     wanted = -1 if operator == "$min" else 1
 
-    def act(value: Reached, moment: Moment) -> Reached:
+    def act(value: Reached, moment: UpdateContext) -> Reached:
         if value is MISSING or compare(argument, value) == wanted:
             check(argument, pointer)
             return argument
@@ -153,7 +153,7 @@ def parse_bit(argument: JsonValue, pointer: str) -> Act:
             )
         steps.append((_BIT_ACTS[name], operand))
 
-    def act(value: Reached, moment: Moment) -> Reached:
+    def act(value: Reached, moment: UpdateContext) -> Reached:
         number: Reached = 0 if value is MISSING else value
         if isinstance(number, bool) or not isinstance(number, int):
             detail = "$bit needs an integer, and another value stands there"
@@ -176,7 +176,7 @@ def parse_current_date(argument: JsonValue, pointer: str) -> Act:
         detail = f'$currentDate needs true or {{"$type": "date"}}, not {shown(argument)}'
         raise InvalidQuery(detail, pointer=pointer, mongo_code=BAD_VALUE)
 
-    def act(value: Reached, moment: Moment) -> Reached:
+    def act(value: Reached, moment: UpdateContext) -> Reached:
         return kept(value, moment.context.now)
 
     return act

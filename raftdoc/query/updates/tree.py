@@ -23,7 +23,7 @@ from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery, UpdateRefused
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.query.filters.filter import Filter
-from raftdoc.query.updates.moment import PADDING_MAX, Moment
+from raftdoc.query.updates.context import PADDING_MAX, UpdateContext
 
 PATH_NOT_VIABLE: Final = 28
 CONFLICT: Final = 40
@@ -44,7 +44,7 @@ class Effect(Enum):
     """None."""
 
 
-Act: TypeAlias = Callable[[Reached, Moment], Reached]
+Act: TypeAlias = Callable[[Reached, UpdateContext], Reached]
 """Returns the new value for the value at a place. The same object: nothing changes. MISSING removes the value."""
 
 
@@ -59,7 +59,7 @@ class Leaf:
     weight: int = 1
     """The number of values that the operator examines, besides the value at the place."""
 
-    def is_active(self, moment: Moment) -> bool:
+    def is_active(self, moment: UpdateContext) -> bool:
         if self.operator == "$setOnInsert":
             return moment.is_insert
         return self.source is None or self._has_source(moment.root)
@@ -203,7 +203,7 @@ def _weight(node: Node) -> int:
 # Applying -----------------------------------------------------------------------------------------
 
 
-def apply_node(node: Node, value: Reached, path: Path, moment: Moment) -> Reached:
+def apply_node(node: Node, value: Reached, path: Path, moment: UpdateContext) -> Reached:
     """Return the new value for the value at path. The same object: nothing changes.
 
     Raises:
@@ -220,12 +220,12 @@ def apply_node(node: Node, value: Reached, path: Path, moment: Moment) -> Reache
     return _leave(node, value, path, moment)
 
 
-def _apply_below(child: Node, value: Reached, path: Path, name: str, moment: Moment) -> Reached:
+def _apply_below(child: Node, value: Reached, path: Path, name: str, moment: UpdateContext) -> Reached:
     """Apply children to names or positions in the value at path. Only nodes need to know their place."""
     return apply_node(child, value, path if isinstance(child, Leaf) else (*path, name), moment)
 
 
-def _children(node: ObjectNode, path: Path, moment: Moment) -> list[tuple[str, Node]]:
+def _children(node: ObjectNode, path: Path, moment: UpdateContext) -> list[tuple[str, Node]]:
     if node.positional is not None:
         index = _position(node.positional, path, moment)
         return _sorted(_merged_children(node.children, {str(index): node.positional}, path), moment)
@@ -234,12 +234,12 @@ def _children(node: ObjectNode, path: Path, moment: Moment) -> list[tuple[str, N
     return node.ordered
 
 
-def _sorted(children: dict[str, Node], moment: Moment) -> list[tuple[str, Node]]:
+def _sorted(children: dict[str, Node], moment: UpdateContext) -> list[tuple[str, Node]]:
     order = member_order if moment.level >= 2 else _order_of_level_1
     return [(name, children[name]) for name in sorted(children, key=order)]
 
 
-def _position(node: Node, path: Path, moment: Moment) -> int:
+def _position(node: Node, path: Path, moment: UpdateContext) -> int:
     """Return the position for `$`.
 
     Raises:
@@ -267,7 +267,7 @@ def _order_of_level_1(name: str) -> tuple[int, int, str]:
     return (0, int(name), name) if is_index(name) and len(name) < 10 else (1, 0, name)
 
 
-def _apply_to_members(node: ObjectNode, value: Reached, path: Path, moment: Moment) -> Reached:
+def _apply_to_members(node: ObjectNode, value: Reached, path: Path, moment: UpdateContext) -> Reached:
     members: dict[str, JsonValue] = value if isinstance(value, dict) else {}
     changed: dict[str, JsonValue] | None = None
     for name, child in _children(node, path, moment):
@@ -284,7 +284,7 @@ def _apply_to_members(node: ObjectNode, value: Reached, path: Path, moment: Mome
     return value if changed is None else changed
 
 
-def _apply_to_list(node: ObjectNode, value: list[JsonValue], path: Path, moment: Moment) -> Reached:
+def _apply_to_list(node: ObjectNode, value: list[JsonValue], path: Path, moment: UpdateContext) -> Reached:
     changed: list[JsonValue] | None = None
     for name, child in _children(node, path, moment):
         if not is_index(name) or len(name) > 9:
@@ -312,7 +312,7 @@ def _in_place(new: Reached) -> JsonValue:
     return None if new is MISSING else new
 
 
-def _pad(array: list[JsonValue], length: int, leaf: Leaf, moment: Moment) -> None:
+def _pad(array: list[JsonValue], length: int, leaf: Leaf, moment: UpdateContext) -> None:
     moment.padding_left -= length - len(array)
     if moment.padding_left < 0:
         detail = f"an update puts at most {PADDING_MAX} nulls before new elements"
@@ -320,13 +320,13 @@ def _pad(array: list[JsonValue], length: int, leaf: Leaf, moment: Moment) -> Non
     array.extend([None] * (length - len(array)))
 
 
-def _check_no_rename(node: Node, moment: Moment) -> None:
+def _check_no_rename(node: Node, moment: UpdateContext) -> None:
     for leaf in leaves(node):
         if leaf.operator == "$rename" and leaf.source is not None and leaf.is_active(moment):
             raise UpdateRefused("the target of $rename is in an array", pointer=leaf.pointer, mongo_code=BAD_VALUE)
 
 
-def _apply_to_elements(node: ArrayNode, value: Reached, path: Path, moment: Moment) -> Reached:
+def _apply_to_elements(node: ArrayNode, value: Reached, path: Path, moment: UpdateContext) -> Reached:
     active = next((leaf for leaf in leaves(node) if leaf.is_active(moment)), None)
     if active is None:
         return value
@@ -360,7 +360,7 @@ class _Meant:
 
     __slots__ = ("_known", "_names", "_node", "moment", "path", "pointer", "test_count")
 
-    def __init__(self, node: ArrayNode, path: Path, moment: Moment, pointer: str) -> None:
+    def __init__(self, node: ArrayNode, path: Path, moment: UpdateContext, pointer: str) -> None:
         self.path = path
         self.moment = moment
         self.pointer = pointer
@@ -386,7 +386,7 @@ class _Meant:
         return known[0]
 
 
-def _is_meant(node: ArrayNode, identifier: str, element: JsonValue, moment: Moment, pointer: str) -> bool:
+def _is_meant(node: ArrayNode, identifier: str, element: JsonValue, moment: UpdateContext, pointer: str) -> bool:
     return not identifier or moment.meets({identifier: element}, node.filters[identifier], pointer)
 
 
@@ -397,7 +397,7 @@ def _union(nodes: list[Node], path: Path) -> Node:
     return union
 
 
-def _leave(node: Node, value: Reached, path: Path, moment: Moment) -> Reached:
+def _leave(node: Node, value: Reached, path: Path, moment: UpdateContext) -> Reached:
     """Return the value, which has no place for the changes below the node.
 
     Raises:
@@ -417,7 +417,7 @@ def _not_viable(leaf: Leaf, path: Path, value: Reached) -> UpdateRefused:
     return UpdateRefused(detail, pointer=leaf.pointer, mongo_code=PATH_NOT_VIABLE)
 
 
-def value_at_source(leaf: Leaf, moment: Moment) -> JsonValue:
+def value_at_source(leaf: Leaf, moment: UpdateContext) -> JsonValue:
     """Return the value that `$rename` moves. It exists."""
     assert leaf.source is not None
     value = get_path(moment.root, leaf.source)

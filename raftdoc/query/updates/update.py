@@ -31,7 +31,7 @@ from raftdoc.query.filters.filter import Filter
 from raftdoc.query.filters.portable import is_portable
 from raftdoc.query.spec_size import LONG, PORTABLE, SizeLimits, SpecSize
 from raftdoc.query.updates.arrays import parse_add_to_set, parse_pop, parse_pull, parse_pull_all, parse_push
-from raftdoc.query.updates.moment import Moment
+from raftdoc.query.updates.context import UpdateContext
 from raftdoc.query.updates.numbers import (
     is_identical,
     kept,
@@ -111,7 +111,7 @@ class Update:
         elif isinstance(content, Pipeline):
             changed = _run(content, document, context)
         else:
-            moment = Moment(document, is_insert, context, None if is_insert else filter, bytes_max, self._level)
+            moment = UpdateContext(document, is_insert, context, None if is_insert else filter, bytes_max, self._level)
             result = apply_node(content, document, (), moment)
             assert isinstance(result, dict), type(result)
             changed = result
@@ -304,18 +304,18 @@ class _Parser:
             raise InvalidQuery(detail, pointer=pointer, mongo_code=BAD_VALUE)
         moved = Leaf("$rename", pointer, _ignored, source=source)
 
-        def move(value: Reached, moment: Moment) -> Reached:
+        def move(value: Reached, moment: UpdateContext) -> Reached:
             return value_at_source(moved, moment)
 
         add_leaf(self.root, target, Leaf("$rename", pointer, move, source=source), self._filters)
         add_leaf(self.root, source, Leaf("$rename", pointer, _removed, Effect.LENIENT), self._filters)
 
 
-def _removed(value: Reached, moment: Moment) -> Reached:
+def _removed(value: Reached, moment: UpdateContext) -> Reached:
     return MISSING
 
 
-def _ignored(value: Reached, moment: Moment) -> Reached:
+def _ignored(value: Reached, moment: UpdateContext) -> Reached:
     return value
 
 

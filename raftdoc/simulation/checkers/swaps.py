@@ -54,9 +54,9 @@ class _Swaps:
         _, mark, ids = write.value
         yield from self._faults_of_choice(write, {database for database, _ in self._places[mark]})
         marked = [id for _, id in self._places[mark]]
-        for id, fate in zip(ids, write.result or [write.type] * len(ids), strict=True):
-            if marked.count(id) not in {"ok": (1,), "fail": (0,), "info": (0, 1)}[fate]:
-                yield f"document {id} has the mark {marked.count(id)} times after {fate}"
+        for id, request_status in zip(ids, write.result or [write.type] * len(ids), strict=True):
+            if marked.count(id) not in {"ok": (1,), "fail": (0,), "info": (0, 1)}[request_status]:
+                yield f"document {id} has the mark {marked.count(id)} times after {request_status}"
 
     def faults_of_read(self, read: Operation) -> Iterator[str]:
         if read.type != "ok":
@@ -66,9 +66,9 @@ class _Swaps:
         yield from self._faults_of_choice(read, {origin for _, origin, _ in read.result})
         for write in (one for one in self._writes if precedes(one, read)):
             _, mark, ids = write.value
-            fates = dict(zip(ids, write.result, strict=True))
+            statuses = dict(zip(ids, write.result, strict=True))
             for id, origin, marks in read.result:
-                if fates.get(id) == "ok" and (origin, id) in self._places[mark] and mark not in marks:
+                if statuses.get(id) == "ok" and (origin, id) in self._places[mark] and mark not in marks:
                     yield f"document {id} lacks the mark of {write}"
 
     def is_wrongly_missing(self, request: Operation) -> bool:

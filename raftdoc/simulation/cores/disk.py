@@ -108,21 +108,21 @@ class Disk:
         self._segment_bytes = segment_bytes
         self._written_count = 0
         """The number of pending records that the file already has. They may be there after a crash."""
-        self._life = 0
+        self._epoch = 0
         self._incarnation = FIRST_INCARNATION
         self._lost: list[Pending] = []
         self._create(configuration)
 
     def open(self) -> RecoveredGroup:
         """Start with the current content."""
-        self._life += 1
+        self._epoch += 1
         self.log = SharedLog.open(
             DIRECTORY,
             segment_bytes=self._segment_bytes,
             reserve_bytes=RESERVE_BYTES,
             log_bytes_max=8 * self._segment_bytes,
             files=self.files,
-            life=self._life,
+            epoch=self._epoch,
         )
         recovered = self.log.groups[GROUP]
         self._recognise(recovered)
@@ -198,7 +198,7 @@ class Disk:
             segment_bytes=self._segment_bytes,
             reserve_bytes=RESERVE_BYTES,
             files=self.files,
-            life=0,
+            epoch=0,
         )
         record = log_record(GROUP, hard_state=HardState(), configuration=configuration, incarnation=FIRST_INCARNATION)
         log.write([log.append([record])])

@@ -31,7 +31,7 @@ from raftdoc.storage.log.log import log_record
 COLLECTION = "registers"
 
 
-class Surroundings(Protocol):
+class Dependencies(Protocol):
     """The methods of the world that a host needs."""
 
     now_ns: int
@@ -115,7 +115,7 @@ class Machine:
 class Host:
     """A node that outlives its processes. `replica` belongs to the newest life, whether it runs or not."""
 
-    def __init__(self, world: Surroundings, number: int, node: NodeId, plan: Plan, disk: Disk, clock: SimulatedClock):
+    def __init__(self, world: Dependencies, number: int, node: NodeId, plan: Plan, disk: Disk, clock: SimulatedClock):
         self.world = world
         self.number = number
         self.node = node

@@ -30,7 +30,7 @@ LOSS_SHARE: Final = 0.1
 
 class Stream(NamedTuple):
     sender: NodeId
-    sender_life: int
+    sender_epoch: int
     boot_id: BootId
     peer: NodeId
     meta: SnapshotMeta
@@ -85,11 +85,11 @@ class Streams:
         else:
             self._later(self._end, stream, verdict is not SnapshotVerdict.REFUSED)
 
-    def _write(self, stream: Stream, life: int) -> None:
+    def _write(self, stream: Stream, epoch: int) -> None:
         """The chunks have arrived at the peer. Write them beside the current state, and check that they are intact."""
         peer = self._world.hosts[stream.peer]
         is_lost = self._random.random() < LOSS_SHARE and not self._world.is_calm
-        if is_lost or not self._is_reached(stream) or peer.boot != life:
+        if is_lost or not self._is_reached(stream) or peer.boot != epoch:
             self._later(self._end, stream, False)
             return
         incarnation = peer.disk_model.fresh_incarnation()
@@ -97,7 +97,7 @@ class Streams:
             is_whole = self._write_chunks(stream, peer, incarnation)
         except EngineBusy:
             self._world.count("busy_streams")
-            self._later(self._write, stream, life)
+            self._later(self._write, stream, epoch)
             return
         if not is_whole:
             self._world.count("damaged_chunks")
@@ -128,10 +128,10 @@ class Streams:
         require(not wrong, "I5: a state is not what was sent", stream.sender, stream.peer, wrong)
         return True
 
-    def _install(self, stream: Stream, life: int, incarnation: Incarnation) -> None:
+    def _install(self, stream: Stream, epoch: int, incarnation: Incarnation) -> None:
         """The state is complete. Flush it, then let the log switch to it."""
         peer = self._world.hosts[stream.peer]
-        is_ok = peer.is_reachable and peer.boot == life and not peer.core.is_installing
+        is_ok = peer.is_reachable and peer.boot == epoch and not peer.core.is_installing
         if is_ok:
             peer.disk_model.engine.flush()
             is_ok = peer.core.install_snapshot(stream.meta, incarnation, peer.clock())
@@ -144,7 +144,7 @@ class Streams:
     def _end(self, stream: Stream, is_ok: bool) -> None:
         """Inform the sender, if it still lives. A paused sender learns it when it continues."""
         sender = self._world.hosts[stream.sender]
-        if not sender.is_up or sender.boot != stream.sender_life:
+        if not sender.is_up or sender.boot != stream.sender_epoch:
             return
         if self._world.now_ns < sender.paused_until_ns:
             self._world.schedule(sender.paused_until_ns - self._world.now_ns, self._end, stream, is_ok)

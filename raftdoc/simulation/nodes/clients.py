@@ -14,17 +14,17 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import orjson
 
-from raftdoc.database.requests import UNKNOWN_AGE_MS, Request
-from raftdoc.database.transactions.asked import TransactionCheck, TransactionWrite
-from raftdoc.database.updates.plan import Wanted
+from raftdoc.database.transactions.spec import TransactionCheck, TransactionWrite
+from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_key
 from raftdoc.errors import NotFound, RaftdocError
 from raftdoc.ids import UUID_REST_BITS, GroupId, Index, NodeId, Term, timed_uuid
 from raftdoc.limits import MIB, NS_PER_MS, NS_PER_S
 from raftdoc.query.reads.answers import find_work
-from raftdoc.query.reads.asked import Asked
+from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_find
+from raftdoc.routing.requests import UNKNOWN_AGE_MS, Request
 from raftdoc.simulation.history import Event, RaftPosition, Recorder
 from raftdoc.simulation.nodes.acknowledged import Acknowledged
 from raftdoc.simulation.nodes.clock import WALL_START_MS
@@ -312,7 +312,7 @@ class Client:
         )
 
     def _change(self, filter: dict[str, Any], update: dict[str, Any]) -> Callable[[Process, Request], Any]:
-        wanted = Wanted(filter=filter, update=update)
+        wanted = UpdateSpec(filter=filter, update=update)
         return lambda process, request: process.database.change_documents(request, self.database, COLLECTION, wanted)
 
     # Attempts ---------------------------------------------------------------------------------------
@@ -414,7 +414,7 @@ async def count_money(process: Process, request: Request) -> None:
     Raises:
         WrongAnswer: the sum is not zero, so only a part of a transfer was done, or seen.
     """
-    everything = Asked.of(parse_find({"filter": {}}), find_work)
+    everything = PreparedRead.of(parse_find({"filter": {}}), find_work)
     found = await process.database.run_query(request, DATABASE, BANK, everything, max_time_ms=None)
     accounts = [orjson.loads(body) for body in found.documents]
     if sum(account["v"] for account in accounts):
@@ -430,9 +430,9 @@ async def compare_index(process: Process, request: Request, least: int) -> bool:
     by_index = parse_find({"filter": {"v": {"$gte": least}}, "hint": INDEX, "limit": 1000})
     everything = parse_find({"filter": {}, "limit": 1000})
     run = process.database.run_query
-    found = await run(request, DATABASE, COLLECTION, Asked.of(by_index, find_work), max_time_ms=None)
+    found = await run(request, DATABASE, COLLECTION, PreparedRead.of(by_index, find_work), max_time_ms=None)
     seen_by_index = request.indexes
-    all_found = await run(request, DATABASE, COLLECTION, Asked.of(everything, find_work), max_time_ms=None)
+    all_found = await run(request, DATABASE, COLLECTION, PreparedRead.of(everything, find_work), max_time_ms=None)
     if seen_by_index != request.indexes:
         return False
     indexed = sorted(found.documents)

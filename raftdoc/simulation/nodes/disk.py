@@ -54,18 +54,18 @@ class Disk:
         self._loop = loop
         self._plan = plan
         self._random = random
-        self._life = 0
+        self._epoch = 0
 
     def open_log(self) -> SharedLog:
         """Open the log with its current content."""
-        self._life += 1
+        self._epoch += 1
         log = SharedLog.open(
             DIRECTORY,
             segment_bytes=self._plan.segment_bytes,
             reserve_bytes=RESERVE_BYTES,
             log_bytes_max=self._plan.log_bytes_max,
             files=self.files,
-            life=self._life,
+            epoch=self._epoch,
         )
         # The changes by recovery itself (cutting a tear, creating spares) are durable before anything depends on them.
         self.files.settle()

@@ -10,16 +10,16 @@ from typing import Any, Final
 
 import orjson
 
-from raftdoc.database.requests import Request
-from raftdoc.database.transactions.asked import TransactionCheck, TransactionWrite
+from raftdoc.database.transactions.spec import TransactionCheck, TransactionWrite
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import JsonValue, id_key
 from raftdoc.errors import NotFound
 from raftdoc.ids import GroupId, Index
 from raftdoc.limits import MIB
 from raftdoc.query.reads.answers import find_work
-from raftdoc.query.reads.asked import Asked
+from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_find
+from raftdoc.routing.requests import Request
 from raftdoc.simulation.nodes.clients import DATABASE, Client, WrongAnswer, code_of
 from raftdoc.simulation.nodes.process import Process
 from raftdoc.statemachine import checks, update_steps
@@ -69,7 +69,7 @@ async def who_is_on(process: Process, request: Request) -> list[str]:
     Raises:
         WrongAnswer: there are two.
     """
-    asked = Asked.of(parse_find({"filter": IS_ON}), find_work)
+    asked = PreparedRead.of(parse_find({"filter": IS_ON}), find_work)
     try:
         found = await process.database.run_query(request, DATABASE, DUTY, asked, max_time_ms=None)
     except NotFound as error:

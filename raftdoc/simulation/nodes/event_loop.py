@@ -73,9 +73,9 @@ class VirtualLoop(asyncio.BaseEventLoop):
         """Let time pass for the running code."""
         self.now_ns += duration_ns
 
-    def resume(self, life: Life) -> None:
+    def resume(self, epoch: Life) -> None:
         """Run the handles that a paused process has missed."""
-        held, life.held = life.held, []
+        held, epoch.held = epoch.held, []
         self._handles.extend(held)
 
     def bury(self) -> None:

@@ -20,7 +20,7 @@ from raftdoc.simulation.nodes.clients import COUNTER, session_of_process
 from raftdoc.simulation.nodes.duty import DUTY
 from raftdoc.simulation.nodes.lists import LISTS
 from raftdoc.simulation.nodes.outputs import REPORT, OutClient
-from raftdoc.simulation.nodes.parts import OWN
+from raftdoc.simulation.nodes.shards import OWN
 from raftdoc.simulation.nodes.swaps import LIVE, SwapClient, Swapper
 from raftdoc.simulation.nodes.world import World
 from raftdoc.statemachine.requests import PART_MARK
@@ -76,7 +76,7 @@ def _effects_to_resolve(world: World) -> dict[str, list[RaftPosition]]:
     for key, places in world.watch.effects.items():
         if key in made or key.partition(PART_MARK)[0] in sent:
             # The parts of a database do their shares of a bulk under one key. `check_swaps` counts what they wrote.
-            is_once = len(places) == 1 or bool(world.plan.swapped_part_counts)
+            is_once = len(places) == 1 or bool(world.plan.swapped_shard_counts)
             require(is_once, "I13: a step of a pipeline took effect twice", key, places)
         else:
             effects[key] = places

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import orjson
 
-from raftdoc.database.transactions.asked import TransactionCheck, TransactionWrite
+from raftdoc.database.transactions.spec import TransactionCheck, TransactionWrite
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_key
 from raftdoc.errors import NotFound

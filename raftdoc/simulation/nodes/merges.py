@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, Final
 
-from raftdoc.database.updates.plan import Wanted
+from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.simulation.checkers.merges import MARKS, MERGE, PUSH
 from raftdoc.simulation.nodes.outputs import ID_COUNT, REPORT, OutClient
 from raftdoc.simulation.nodes.process import Process
@@ -40,7 +40,7 @@ class MergeClient(OutClient):
         await self._repeat(MERGE, pairs, partial(self._write_result, {"$merge": spec}, documents))
 
     async def _push(self, id: int, mark: int, key: Idempotency | None, process: Process) -> None:
-        wanted = Wanted(filter={"_id": id}, update={"$push": {"marks": mark}}, upsert=True)
+        wanted = UpdateSpec(filter={"_id": id}, update={"$push": {"marks": mark}}, upsert=True)
         await process.database.change_documents(self._request(process, key), self.database, REPORT, wanted)
 
     async def _survey(self) -> bool:

@@ -11,11 +11,11 @@ import asyncio
 from random import Random
 from typing import Final, Protocol
 
-from raftdoc.database.requests import Request
 from raftdoc.errors import RaftdocError
 from raftdoc.ids import NodeId
 from raftdoc.levels import LEVEL_MAX
 from raftdoc.limits import NS_PER_MS
+from raftdoc.routing.requests import Request
 from raftdoc.simulation.nodes.gateway import Gateway, Lost, Refused
 from raftdoc.simulation.nodes.process import Machine, Process
 

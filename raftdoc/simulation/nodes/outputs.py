@@ -11,17 +11,17 @@ from typing import Any, Final
 
 import orjson
 
-from raftdoc.database.outputs.asked import split_output
+from raftdoc.database.outputs.spec import split_output
 from raftdoc.errors import NotFound
 from raftdoc.limits import MIB
 from raftdoc.query.reads.answers import aggregate_work
-from raftdoc.query.reads.asked import Asked
+from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_aggregate
 from raftdoc.simulation.checkers.outputs import OUT, SURVEY, SURVEY_STAGE, Result, shares_of
 from raftdoc.simulation.nodes.clients import DATABASE, PROCESS_STEP, Answer, Service, WrongAnswer, code_of
-from raftdoc.simulation.nodes.parts import WIDE, InParts
 from raftdoc.simulation.nodes.plan import MS
 from raftdoc.simulation.nodes.process import Process
+from raftdoc.simulation.nodes.shards import WIDE, InShards
 from raftdoc.statemachine.outcome import Idempotency
 
 REPORT: Final = "report"
@@ -33,13 +33,13 @@ ATTEMPTS_MAX: Final = 4
 KEYED_SHARE: Final = 0.8
 
 
-class OutClient(InParts):
+class OutClient(InShards):
     patiences_s: tuple[float, ...] = (0.05, 1.0, 10.0)
     """How long a client waits for an attempt before it sends the next one."""
 
     def __init__(self, world: Service, number: int, random: Random) -> None:
         super().__init__(world, number, random)
-        self.database = WIDE if world.plan.has_outs_in_parts else DATABASE
+        self.database = WIDE if world.plan.has_outs_in_shards else DATABASE
         self._has_database = self.database == DATABASE
         self._plan = replace(world.plan, attempts_max=1, deadline_ms=DEADLINE_MS, timeout_ns=DEADLINE_MS * MS)
         self._attempts: list[asyncio.Task[Answer]] = []
@@ -115,7 +115,7 @@ class OutClient(InParts):
     async def _aggregate(self, pipeline: list[Any], process: Process) -> list[Any]:
         request = self._request(process, None)
         request.consistency = "snapshot"
-        asked = Asked.of(parse_aggregate({"pipeline": pipeline}), aggregate_work)
+        asked = PreparedRead.of(parse_aggregate({"pipeline": pipeline}), aggregate_work)
         try:
             found = await process.database.run_query(request, self.database, REPORT, asked, max_time_ms=None)
         except NotFound as error:

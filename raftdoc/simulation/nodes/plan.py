@@ -93,18 +93,18 @@ class Plan:
     reader_count: int = 0
     """Readers who follow what changes. With them there are clients who check what a filter finds, and an operator who
     changes how long changes are kept."""
-    part_client_count: int = 0
+    shard_client_count: int = 0
     """The number of additional clients of a database with parts."""
-    part_list_client_count: int = 0
+    shard_list_client_count: int = 0
     """The number of additional clients whose transactions are over several of its groups."""
-    part_reader_count: int = 0
+    shard_reader_count: int = 0
     """Readers who follow what changes in it."""
     out_client_count: int = 0
     """The number of additional clients that replace the documents of one collection by `$out`."""
-    has_outs_in_parts: bool = False
+    has_outs_in_shards: bool = False
     has_merges: bool = False
     """Whether these clients add to the documents by `$merge` instead."""
-    swapped_part_counts: tuple[int, ...] = ()
+    swapped_shard_counts: tuple[int, ...] = ()
     """The parts of each of the databases that take turns with one name. Additional clients use that name."""
     key_count: int = 4
     padding_bytes: int = 0
@@ -227,7 +227,7 @@ def draw_outs(random: Random) -> Plan:
         delay_tail_ns=random.choice((0, 0, 100)) * MS,
         client_count=1,
         out_client_count=3,
-        has_outs_in_parts=random.random() < 0.5,
+        has_outs_in_shards=random.random() < 0.5,
         think_ns=300 * MS,
         fault_interval_ns=random.choice((1_000, 3_000)) * MS,
         faults=("long_pause", *random.sample(FAULTS, 4)),
@@ -268,7 +268,7 @@ def draw_swaps(random: Random) -> Plan:
         heartbeat_interval_ms=100,
         delay_tail_ns=random.choice((0, 0, 100, 400)) * MS,
         client_count=1,
-        swapped_part_counts=random.choice(((1, 1), (1, 2), (2, 2))),
+        swapped_shard_counts=random.choice(((1, 1), (1, 2), (2, 2))),
         think_ns=100 * MS,
         timeout_ns=3_500 * MS,
         deadline_ms=3_000,
@@ -318,5 +318,5 @@ def draw(random: Random) -> Plan:
     plan = replace(plan, reader_count=choice((0, 0, 3)))
     # The number of faults is as good as a draw, which would change all that follows in the seeds that tests name.
     plan = replace(plan, old_level=LEVEL_MIN + len(plan.faults) % (LEVEL_MAX - LEVEL_MIN))
-    has_parts = plan.client_count == max(CLIENT_COUNTS) and not plan.reader_count and plan.node_count > 1
-    return replace(plan, part_client_count=2, part_list_client_count=2, part_reader_count=1) if has_parts else plan
+    has_shards = plan.client_count == max(CLIENT_COUNTS) and not plan.reader_count and plan.node_count > 1
+    return replace(plan, shard_client_count=2, shard_list_client_count=2, shard_reader_count=1) if has_shards else plan

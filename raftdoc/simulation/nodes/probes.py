@@ -9,16 +9,16 @@ from inspect import isawaitable
 from random import Random
 from typing import Final
 
-from raftdoc.database.feeds.scope import Scope, Subject
-from raftdoc.database.feeds.token import encode_token
-from raftdoc.database.requests import Request
+from raftdoc.database.changes.scope import Scope, Subject
+from raftdoc.database.changes.token import encode_token
 from raftdoc.errors import NotFound, RaftdocError
 from raftdoc.ids import NodeId
 from raftdoc.limits import MIB
+from raftdoc.routing.requests import Request
 from raftdoc.simulation.nodes.clients import Client, Service, increase
 from raftdoc.simulation.nodes.gateway import Lost, Refused
-from raftdoc.simulation.nodes.parts import KEYS, OWN
 from raftdoc.simulation.nodes.process import Process
+from raftdoc.simulation.nodes.shards import KEYS, OWN
 from raftdoc.statemachine.outcome import Idempotency
 
 PROBED: Final = "probed"
@@ -80,5 +80,5 @@ class Probe(Client):
         body = b'{"_id":"%s","v":%d}' % (self.node.encode(), self._world.loop.now_ns)
         await on.put_document(request("write"), name, PROBED, self.node, body, if_match=None, if_none_match=False)
         while all(event.document != body for event in told.batch.events):
-            token = encode_token(told.life, SCOPE.name, told.batch.reached)
+            token = encode_token(told.epoch, SCOPE.name, told.batch.reached)
             told = await on.follow(request("feed"), name, SCOPE, token, wait_ms=WAIT_MS)

@@ -9,17 +9,17 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import orjson
 
-from raftdoc.database.feeds.batches import Event, Told
-from raftdoc.database.feeds.feeds import Since
-from raftdoc.database.feeds.scope import Scope, Subject
-from raftdoc.database.feeds.token import Joint, Reached, encode_token
-from raftdoc.database.requests import Request
+from raftdoc.database.changes.batches import Event, FeedBatch
+from raftdoc.database.changes.feeds import Since
+from raftdoc.database.changes.scope import Scope, Subject
+from raftdoc.database.changes.token import Joint, Reached, encode_token
 from raftdoc.errors import Compacted, DatabaseReplaced, RaftdocError
 from raftdoc.ids import NodeId
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.raft.invariants import require
+from raftdoc.routing.requests import Request
+from raftdoc.simulation.checkers.feeds import FeedBatch as ToldEvent
 from raftdoc.simulation.checkers.feeds import Reading
-from raftdoc.simulation.checkers.feeds import Told as ToldEvent
 from raftdoc.simulation.nodes.acknowledged import Acknowledged
 from raftdoc.simulation.nodes.clients import BANK, COLLECTION, DATABASE
 from raftdoc.simulation.nodes.event_loop import VirtualLoop
@@ -150,7 +150,7 @@ class FeedReader:
 
         return ask
 
-    def _take(self, told: Told, least: int, *, is_cut: bool) -> None:
+    def _take(self, told: FeedBatch, least: int, *, is_cut: bool) -> None:
         """Deal with what was told: with the beginning of it, if the reader dies in the midst."""
         world, events, reached = self._world, told.batch.events, told.batch.reached
         if self._reached is None:
@@ -164,7 +164,7 @@ class FeedReader:
         self._told.extend(map(told_event, events))
         if events and not is_cut:
             self._ends.append(len(self._told))
-        self._reached, self._since = reached, encode_token(told.life, self._scope.name, reached)
+        self._reached, self._since = reached, encode_token(told.epoch, self._scope.name, reached)
         world.count("feeds_answered")
         for event in events:
             world.count("feeds_ready" if event.operation == "ready" else "feeds_events")

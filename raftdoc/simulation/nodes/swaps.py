@@ -13,18 +13,18 @@ import orjson
 
 from raftdoc.database import store
 from raftdoc.database.database import Database
-from raftdoc.database.outputs.asked import split_output
-from raftdoc.database.requests import Request
-from raftdoc.database.transactions.asked import TransactionWrite
-from raftdoc.database.updates.plan import Wanted
+from raftdoc.database.outputs.spec import split_output
+from raftdoc.database.transactions.spec import TransactionWrite
+from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_key
 from raftdoc.errors import OutcomeUnknown
 from raftdoc.ids import NodeId
 from raftdoc.limits import MIB
 from raftdoc.query.reads.answers import aggregate_work
-from raftdoc.query.reads.asked import Asked
+from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_aggregate
+from raftdoc.routing.requests import Request
 from raftdoc.simulation.checkers.swaps import CENSUS, GLANCE, LEND, RECLAIM, STAMP
 from raftdoc.simulation.nodes.clients import COLLECTION, PROCESS_STEP, Answer, Client, Service, WrongAnswer, code_of
 from raftdoc.simulation.nodes.merges import APPEND
@@ -54,21 +54,21 @@ class Swapper(Client):
 
     def __init__(self, world: Service, number: int, random: Random) -> None:
         super().__init__(world, number, random)
-        self._names = [f"db{number}" for number in range(len(world.plan.swapped_part_counts))]
+        self._names = [f"db{number}" for number in range(len(world.plan.swapped_shard_counts))]
         # It does not wait long for a node that is cut off: that node is to miss the renames.
         self._plan = replace(world.plan, think_ns=0, deadline_ms=RENAME_MS, timeout_ns=(RENAME_MS + 100) * MS)
 
     async def create_databases(self) -> None:
-        for name, part_count in zip(self._names, self._plan.swapped_part_counts, strict=True):
-            await self._create_database(name, part_count)
+        for name, shard_count in zip(self._names, self._plan.swapped_shard_counts, strict=True):
+            await self._create_database(name, shard_count)
 
     async def take_census(self) -> None:
         for name in self._names:
             invoked = self._invoke(CENSUS, LIVE, name)
             self._complete(invoked, "ok", _rows(await self._insist(partial(_aggregate, name, []), None)))
 
-    async def _create_database(self, name: str, part_count: int) -> None:
-        await self._insist(lambda on, request: on.create_database(request, name, {"parts": part_count}), None)
+    async def _create_database(self, name: str, shard_count: int) -> None:
+        await self._insist(lambda on, request: on.create_database(request, name, {"parts": shard_count}), None)
         items = [(id, orjson.dumps({"_id": id, "origin": name, "marks": []})) for id in IDS]
         await self._insist(
             lambda on, request: on.create_documents(request, name, COLLECTION, items, atomic=True),
@@ -119,8 +119,8 @@ class SwapClient(Client):
         invoked = self._invoke(STAMP, LIVE, [kind, mark, ids])
         answer = await self._attempt(lambda process: write(process.database, self._request(process, key), mark, ids))
         if answer.is_decided:
-            fates = {OK: "ok", OutcomeUnknown.code: "info"}
-            self._complete(invoked, "ok", [fates.get(code, "fail") for code in _value_of(answer) or [OK] * count])
+            statuses = {OK: "ok", OutcomeUnknown.code: "info"}
+            self._complete(invoked, "ok", [statuses.get(code, "fail") for code in _value_of(answer) or [OK] * count])
         else:
             self._complete(invoked, "info" if answer.may_have_happened else "fail", None, error=code_of(answer))
 
@@ -160,7 +160,7 @@ async def _find(on: Database, request: Request) -> list[bytes]:
 
 
 async def _aggregate(name: str, pipeline: list[Any], on: Database, request: Request) -> list[bytes]:
-    asked = Asked.of(parse_aggregate({"pipeline": pipeline}), aggregate_work)
+    asked = PreparedRead.of(parse_aggregate({"pipeline": pipeline}), aggregate_work)
     return (await on.run_query(request, name, COLLECTION, asked, max_time_ms=None)).documents
 
 
@@ -201,7 +201,7 @@ async def _patch(on: Database, request: Request, mark: int, ids: list[int]) -> N
 async def _update(on: Database, request: Request, mark: int, ids: list[int], **options: Any) -> None:
     # No id leads this filter to a part. It also finds what an upsert has made.
     filter: Any = {"$or": [{"_id": {"$gte": id, "$lte": id}} for id in ids]}
-    wanted = Wanted(filter=filter, update=_push(mark), new_id=ids[0], **options)
+    wanted = UpdateSpec(filter=filter, update=_push(mark), new_id=ids[0], **options)
     await on.change_documents(request, LIVE, COLLECTION, wanted)
 
 

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Any
 
 import msgpack
 
-from raftdoc.database.fingerprints import NO_FINGERPRINT
 from raftdoc.ids import CATALOG_GROUP, GroupId, Incarnation, Index, NodeId, Term
 from raftdoc.node.replica import Replica, StateMachine
 from raftdoc.raft.invariants import require
 from raftdoc.raft.messages import Entry, EntryKind
+from raftdoc.routing.fingerprints import NO_FINGERPRINT
 from raftdoc.simulation.history import RaftPosition
 from raftdoc.simulation.nodes.ledger import GROUP
 from raftdoc.simulation.nodes.process import Process
@@ -87,7 +87,7 @@ class Watch:
                 self.applied_count += 1
                 if group == GROUP and self._world.plan.reader_count:
                     self._world.ledger.apply(entry)
-                if group not in (CATALOG_GROUP, GROUP) and self._world.plan.part_reader_count:
+                if group not in (CATALOG_GROUP, GROUP) and self._world.plan.shard_reader_count:
                     self._world.ledger_of(group).apply(entry)
                 if results and group != CATALOG_GROUP:
                     self._note_effects(process.id, group, entry, results)

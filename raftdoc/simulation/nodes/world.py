@@ -16,12 +16,12 @@ from itertools import product
 from random import Random
 from typing import Any, Final, TypeVar
 
-from raftdoc.database.requests import Request
 from raftdoc.errors import DiskFailed, NodeRemoved, RaftdocError
 from raftdoc.ids import GroupId, NodeId
 from raftdoc.levels import LEVEL_MAX
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.raft.invariants import InvariantBroken, require
+from raftdoc.routing.requests import Request
 from raftdoc.simulation.history import Recorder
 from raftdoc.simulation.nodes.acknowledged import Acknowledged
 from raftdoc.simulation.nodes.clients import COLLECTION, COUNTER, DATABASE, INDEX, Client, compare_index
@@ -38,12 +38,12 @@ from raftdoc.simulation.nodes.nemesis import Nemesis
 from raftdoc.simulation.nodes.network import Network
 from raftdoc.simulation.nodes.operator import Operator
 from raftdoc.simulation.nodes.outputs import OutClient
-from raftdoc.simulation.nodes.part_readers import LASTING, PartFeedReader
-from raftdoc.simulation.nodes.parts import WIDE, PartClient, PartListClient
 from raftdoc.simulation.nodes.plan import MS, Plan, plan_of
 from raftdoc.simulation.nodes.probes import Probe
 from raftdoc.simulation.nodes.process import REPLICAS, Machine, Process, first_error
 from raftdoc.simulation.nodes.readers import FeedReader, Keeper
+from raftdoc.simulation.nodes.shard_readers import LASTING, ShardedFeedReader
+from raftdoc.simulation.nodes.shards import WIDE, ShardClient, ShardedListClient
 from raftdoc.simulation.nodes.swaps import SwapClient, Swapper
 from raftdoc.simulation.nodes.watch import Watch
 from raftdoc.statemachine.catalog_machine import DatabaseRecord
@@ -94,7 +94,7 @@ class World:
         """The world's own context: its tasks belong to no process."""
         self._is_over = False
         """From now on, no node is started."""
-        self._lives: list[Process] = []
+        self._epochs: list[Process] = []
         """All processes that ever lived."""
         self._stopping: set[NodeId] = set()
         for _ in range(plan.node_count):
@@ -109,15 +109,15 @@ class World:
         self._add_clients(ListClient, plan.list_client_count, random)
         self._add_clients(DutyClient, DUTY_CLIENTS if plan.reader_count else 0, random)
         self.readers = [FeedReader(self, number, Random(random.getrandbits(62))) for number in range(plan.reader_count)]
-        self._part_clients = self._add_clients(PartClient, plan.part_client_count, random)
-        self._add_clients(PartListClient, plan.part_list_client_count, random)
+        self._shard_clients = self._add_clients(ShardClient, plan.shard_client_count, random)
+        self._add_clients(ShardedListClient, plan.shard_list_client_count, random)
         self._add_clients(MergeClient if plan.has_merges else OutClient, plan.out_client_count, random)
-        self._swappers = self._add_clients(Swapper, 1 if plan.swapped_part_counts else 0, random)
-        self._add_clients(SwapClient, SWAP_CLIENTS if plan.swapped_part_counts else 0, random)
+        self._swappers = self._add_clients(Swapper, 1 if plan.swapped_shard_counts else 0, random)
+        self._add_clients(SwapClient, SWAP_CLIENTS if plan.swapped_shard_counts else 0, random)
         self.part_readers = [
-            PartFeedReader(self, number, Random(random.getrandbits(62))) for number in range(plan.part_reader_count)
+            ShardedFeedReader(self, number, Random(random.getrandbits(62))) for number in range(plan.shard_reader_count)
         ]
-        self._all_readers: list[FeedReader | PartFeedReader] = [*self.readers, *self.part_readers]
+        self._all_readers: list[FeedReader | ShardedFeedReader] = [*self.readers, *self.part_readers]
         self._ledgers: dict[GroupId, Ledger] = {}
         """Of the groups of databases with parts."""
         self._wide: DatabaseRecord | None = None
@@ -221,7 +221,7 @@ class World:
 
     async def _endure(self) -> None:
         """I16: while a minority stays broken, every other node serves every database again."""
-        names = (DATABASE, WIDE) if self.part_groups() else (DATABASE,)
+        names = (DATABASE, WIDE) if self.shard_groups() else (DATABASE,)
         places = enumerate(product(self.processes, names), len(self.clients))
         probes = [Probe(self, number, self._random, node, name) for number, (node, name) in places]
         for client in (*self.clients, *probes):
@@ -250,7 +250,7 @@ class World:
             while not await self.clients[0].read(key, "linearizable"):
                 self._check()
                 require(self.loop.now_ns < stop_ns, "I16: reads are not answered", *self.watch.states())
-        for client in self._part_clients:
+        for client in self._shard_clients:
             while not await client.read_all():
                 self._check()
                 require(self.loop.now_ns < stop_ns, "I16: reads of parts are not answered", *self.watch.states())
@@ -283,7 +283,7 @@ class World:
     def _bury(self) -> None:
         """Let the remaining tasks of dead processes end, so that asyncio does not complain."""
         loop, self._is_over = self.loop, True
-        for process in self._lives:
+        for process in self._epochs:
             process.lay_down()
             loop.resume(process)
         left = [task for task, _ in loop.unfinished()]
@@ -372,7 +372,7 @@ class World:
         self.note("start", machine.id, "", "")
         context.run(process.build)
         self.processes[machine.id] = process
-        self._lives.append(process)
+        self._epochs.append(process)
         process.main = self.loop.create_task(process.start(), context=context)
         process.main.add_done_callback(partial(self._ended, process))
 
@@ -469,7 +469,7 @@ class World:
             self._ledgers[group] = Ledger(group, LASTING)
         return self._ledgers[group]
 
-    def part_groups(self) -> tuple[GroupId, ...]:
+    def shard_groups(self) -> tuple[GroupId, ...]:
         """Return the groups of the database with parts, home first; none, as long as no node knows it."""
         if self._wide is None:
             found = [process.directory.database(WIDE) for process in self.processes.values() if process.is_serving]

@@ -45,7 +45,7 @@ _SEARCH = Struct("<I")
 class FrameHeader(NamedTuple):
     flags: int
     segment: int
-    life: int
+    epoch: int
     offset: int
     durable_offset: int
     body_bytes: int
@@ -56,9 +56,9 @@ class FrameHeader(NamedTuple):
         return self.offset + HEADER_BYTES + self.body_bytes
 
 
-def encode_frame(body: bytes, *, flags: int, segment: int, life: int, offset: int, durable_offset: int) -> list[bytes]:
+def encode_frame(body: bytes, *, flags: int, segment: int, epoch: int, offset: int, durable_offset: int) -> list[bytes]:
     """Return the buffers to write at offset, one after another."""
-    rest = _REST.pack(FRAME_MAGIC, flags, segment, life, offset, durable_offset, len(body), 0)
+    rest = _REST.pack(FRAME_MAGIC, flags, segment, epoch, offset, durable_offset, len(body), 0)
     checksum = xxh3_64_intdigest(body, xxh3_64_intdigest(rest))
     return [_CHECKSUM.pack(checksum) + rest, body]
 
@@ -67,12 +67,12 @@ def parse_header(data: bytes | memoryview, position: int = 0) -> FrameHeader | N
     """Return the header at position of data, or None if there is none. Only its magic is checked."""
     if len(data) - position < HEADER_BYTES:
         return None
-    magic, flags, segment, life, offset, durable_offset, body_bytes, _ = _REST.unpack_from(
+    magic, flags, segment, epoch, offset, durable_offset, body_bytes, _ = _REST.unpack_from(
         data, position + _CHECKSUM.size
     )
     if magic != FRAME_MAGIC:
         return None
-    return FrameHeader(flags, segment, life, offset, durable_offset, body_bytes)
+    return FrameHeader(flags, segment, epoch, offset, durable_offset, body_bytes)
 
 
 def is_intact(frame: bytes | memoryview) -> bool:

@@ -40,7 +40,7 @@ class SharedLog:
         *,
         segment_bytes: int,
         log_bytes_max: int,
-        life: int,
+        epoch: int,
     ) -> None:
         """Private: use `open`."""
         self._files = files
@@ -54,7 +54,7 @@ class SharedLog:
         self._departing: list[GroupLog] = []
         self._first_segment = recovered.first_segment
         self._durable = (recovered.last_segment, recovered.stop)
-        self._tail = Tail(self._groups, recovered, segment_bytes=segment_bytes, life=life)
+        self._tail = Tail(self._groups, recovered, segment_bytes=segment_bytes, epoch=epoch)
         self._writer = SegmentWriter(files, space, self._durable)
         self._frames = FrameReader(files)
         for log in self._groups.values():
@@ -70,7 +70,7 @@ class SharedLog:
         reserve_bytes: int = DISK_RESERVE_BYTES,
         log_bytes_max: int = LOG_BYTES_MAX,
         files: LogFiles | None = None,
-        life: int | None = None,
+        epoch: int | None = None,
     ) -> Self:
         """Recover the log in an existing directory. An empty directory is an empty log.
 
@@ -92,9 +92,9 @@ class SharedLog:
             space.recover(2 if recovered.last_header is None or recovered.is_sealed else 1)
         except OSError as error:
             raise DiskFailed(f"opening the log in {directory} failed: {error}") from error
-        if life is None:
-            life = int.from_bytes(os.urandom(8), "little")
-        return cls(files, recovered, space, segment_bytes=space.segment_bytes, log_bytes_max=log_bytes_max, life=life)
+        if epoch is None:
+            epoch = int.from_bytes(os.urandom(8), "little")
+        return cls(files, recovered, space, segment_bytes=space.segment_bytes, log_bytes_max=log_bytes_max, epoch=epoch)
 
     @property
     def groups(self) -> dict[GroupId, RecoveredGroup]:

@@ -203,13 +203,13 @@ class _SegmentScan:
 
     def _scan(self, segment: SegmentHeader, recovered: Recovered) -> int:
         """Apply the frames. Return the offset up to which they say that everything is durable."""
-        life, flags = segment.life, 0
+        epoch, flags = segment.epoch, 0
         offset = durable_offset = segment.stop
         groups, sequence = recovered.groups, self._sequence
         for header, body in self._frames(offset):
-            if header.life != life and not header.flags & FrameFlags.OPENING:
+            if header.epoch != epoch and not header.flags & FrameFlags.OPENING:
                 break
-            life, flags = header.life, header.flags
+            epoch, flags = header.epoch, header.flags
             durable_offset = max(durable_offset, header.durable_offset)
             recovered.entry_count += apply_frame(groups, body, sequence, offset)
             offset += HEADER_BYTES + header.body_bytes

@@ -45,7 +45,7 @@ class SegmentHeader(NamedTuple):
     sequence: int
     file_bytes: int
     """The file has at least this size."""
-    life: int
+    epoch: int
     """The life of the process that created it."""
     table: bytes
 
@@ -76,7 +76,7 @@ def parse_segment_name(name: str) -> int | None:
 def encode_header(header: SegmentHeader) -> bytes:
     """Return the header with its table."""
     checked = _HEADER_CHECKED.pack(
-        HEADER_MAGIC, VERSION, len(header.table), header.sequence, header.file_bytes, header.life
+        HEADER_MAGIC, VERSION, len(header.table), header.sequence, header.file_bytes, header.epoch
     )
     checksum = xxh3_64_intdigest(header.table, xxh3_64_intdigest(checked))
     return checked + checksum.to_bytes(8, "little") + header.table
@@ -95,7 +95,7 @@ def decode_header(data: bytes, sequence: int) -> SegmentHeader | str:
     """
     if len(data) < HEADER_BYTES:
         return "the file is shorter than a segment header"
-    magic, version, table_bytes, found, file_bytes, life, checksum = _HEADER.unpack_from(data)
+    magic, version, table_bytes, found, file_bytes, epoch, checksum = _HEADER.unpack_from(data)
     table = data[HEADER_BYTES : HEADER_BYTES + table_bytes]
     if checksum != xxh3_64_intdigest(table, xxh3_64_intdigest(data[: _HEADER_CHECKED.size])):
         return "the checksum of the segment header is wrong"
@@ -108,7 +108,7 @@ def decode_header(data: bytes, sequence: int) -> SegmentHeader | str:
         )
     if found != sequence:
         return f"the header belongs to segment {found}"
-    return SegmentHeader(sequence, file_bytes, life, table)
+    return SegmentHeader(sequence, file_bytes, epoch, table)
 
 
 def encode_table(groups: Iterable[GroupLog]) -> bytes:

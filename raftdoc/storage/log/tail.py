@@ -20,7 +20,7 @@ class Tail:
     """`segment` and `offset` are the place of the next frame, if it fits there."""
 
     def __init__(
-        self, groups: Mapping[GroupId, GroupLog], recovered: Recovered, *, segment_bytes: int, life: int
+        self, groups: Mapping[GroupId, GroupLog], recovered: Recovered, *, segment_bytes: int, epoch: int
     ) -> None:
         header = recovered.last_header
         self.segment = recovered.last_segment
@@ -29,7 +29,7 @@ class Tail:
         """False: the next frame begins a new segment, whatever its size."""
         self._groups = groups
         self._segment_bytes = segment_bytes
-        self._life = life
+        self._epoch = epoch
         self._flags = FrameFlags.OPENING
         self._file_bytes = 0 if header is None else header.file_bytes
         # The space at the end of the segment that is reserved for its footer. If it is too small, the file grows.
@@ -46,7 +46,7 @@ class Tail:
             body,
             flags=flags | self._flags if self._flags else flags,
             segment=segment,
-            life=self._life,
+            epoch=self._epoch,
             offset=offset,
             durable_offset=durable[1] if durable[0] == segment else 0,
         )
@@ -70,7 +70,7 @@ class Tail:
         self.segment += 1
         self.is_segment_open = True
         self._footer_bytes = self._empty_footer_bytes()
-        header = SegmentHeader(self.segment, 0, self._life, encode_table(self._groups.values()))
+        header = SegmentHeader(self.segment, 0, self._epoch, encode_table(self._groups.values()))
         self.offset = header.stop
         self._file_bytes = max(self._segment_bytes, header.stop + frame_bytes + self._footer_bytes)
         encoded = encode_header(header._replace(file_bytes=self._file_bytes))

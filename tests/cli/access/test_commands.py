@@ -232,7 +232,7 @@ def test_an_export_warns_of_a_filter_that_held_for_a_part_of_its_time(
         monkeypatch.setenv("RAFTDOC_TOKEN", client.create_token("changed", user="changed").token)
         later = grants(has_filter=not is_widened)
         monkeypatch.setattr(
-            "raftdoc.cli.progress.Progress.show", lambda *_: client.change_user("changed", grants=later)
+            "raftdoc.tools.progress.Progress.show", lambda *_: client.change_user("changed", grants=later)
         )
         assert main(["export", "shop", "orders", str(tmp_path / "out.json"), "--url", cluster.urls[0]]) == 0
         client.drop_user("changed")

@@ -95,7 +95,7 @@ def _term_runs(entries: list[Entry]) -> list[tuple[Index, Term]]:
 def open_log(
     files: LogFiles,
     *,
-    life: int = 1,
+    epoch: int = 1,
     segment_bytes: int = SEGMENT_BYTES,
     reserve_bytes: int = 0,
     log_bytes_max: int = LOG_BYTES_MAX,
@@ -103,7 +103,7 @@ def open_log(
     return SharedLog.open(
         files.path(""),
         files=files,
-        life=life,
+        epoch=epoch,
         segment_bytes=segment_bytes,
         reserve_bytes=reserve_bytes,
         log_bytes_max=log_bytes_max,

@@ -49,8 +49,8 @@ def segment_bytes_of(files: MemoryFiles) -> int:
 )
 def test_each_segment_counts_with_its_own_size(sizes: tuple[int, int], payload_bytes: int) -> None:
     files, index = MemoryFiles(), 0
-    for life, segment_bytes in enumerate(sizes, 1):
-        log = open_log(files, life=life, segment_bytes=segment_bytes)
+    for epoch, segment_bytes in enumerate(sizes, 1):
+        log = open_log(files, epoch=epoch, segment_bytes=segment_bytes)
         for _ in range(100):
             index += 1
             commit(log, log_record(BUSY, entries=entries(index, index, 1, bytes(payload_bytes))))
@@ -69,5 +69,5 @@ def test_another_size_of_segments_does_not_change_who_is_over_budget(segment_byt
     for index in range(1, 100):
         commit(log, log_record(BUSY, entries=entries(index, index, 1, bytes(1000))))
     log.close()
-    log = open_log(files, life=2, segment_bytes=segment_bytes, log_bytes_max=segment_bytes_of(files) - excess_bytes)
+    log = open_log(files, epoch=2, segment_bytes=segment_bytes, log_bytes_max=segment_bytes_of(files) - excess_bytes)
     assert log.groups_over_budget() == ({BUSY} if excess_bytes else set())

@@ -67,7 +67,7 @@ def test_p6_crash_at_every_operation_keeps_all_acknowledged_frames_whole(surviva
         files = MemoryFiles(auto_settle=False)
         run(files)
         files.crash_after(done, SURVIVAL[survival])
-        assert observe(open_log(files, life=2)) in states_after_crash(done, states, needed), done
+        assert observe(open_log(files, epoch=2)) in states_after_crash(done, states, needed), done
 
 
 def test_a_log_recovered_from_a_crash_goes_on_and_is_recovered_again() -> None:
@@ -76,7 +76,7 @@ def test_a_log_recovered_from_a_crash_goes_on_and_is_recovered_again() -> None:
         files = MemoryFiles(auto_settle=False)
         run(files)
         files.crash(random)
-        log = open_log(files, life=2)
+        log = open_log(files, epoch=2)
         expected = observe(log)
         for _ in range(random.randint(1, 8)):
             last = log.groups[FIRST].last_index if FIRST in log.groups else Index(0)
@@ -86,7 +86,7 @@ def test_a_log_recovered_from_a_crash_goes_on_and_is_recovered_again() -> None:
             log.durable(pending)
             expected = expected.apply([record])
         files.crash_after(len(files.unsettled), SURVIVAL["nothing"])
-        assert observe(open_log(files, life=3)) == expected, seed
+        assert observe(open_log(files, epoch=3)) == expected, seed
 
 
 @pytest.mark.parametrize("is_flaky", [True, False])
@@ -104,31 +104,31 @@ def test_p9_what_a_start_finds_after_a_failed_write_outlives_the_next_power_loss
             # The first start meets the same device.
             files.fail()
             with suppress(DiskFailed):
-                open_log(files, life=2)
+                open_log(files, epoch=2)
             files.end_process()
-        log = open_log(files, life=3)
+        log = open_log(files, epoch=3)
         expected = observe(log)
         last = log.groups[FIRST].last_index if FIRST in log.groups else Index(0)
         record = log_record(FIRST, entries=entries(last + 1, last + 1, 9))
         log.write([log.append([record])])
         files.crash_after(0, SURVIVAL["nothing"])
-        assert observe(open_log(files, life=4)) == expected.apply([record]), written
+        assert observe(open_log(files, epoch=4)) == expected.apply([record]), written
 
 
 def test_what_a_killed_process_did_not_wait_for_is_durable_once_a_start_has_found_it() -> None:
     files = MemoryFiles(auto_settle=False)
     run(files)
     files.settle()
-    log = open_log(files, life=2)
+    log = open_log(files, epoch=2)
     files.settle()
     last = log.groups[FIRST].last_index
     log.write([log.append([log_record(FIRST, entries=entries(last + 1, last + 9, 9))])])
     files.end_process()
-    found = observe(open_log(files, life=3))
+    found = observe(open_log(files, epoch=3))
     assert found.groups[FIRST].last_index == last + 9
     files.settle()
     files.crash_after(0, SURVIVAL["nothing"])
-    assert observe(open_log(files, life=4)) == found
+    assert observe(open_log(files, epoch=4)) == found
 
 
 @pytest.mark.parametrize("lost", range(4))
@@ -140,22 +140,22 @@ def test_two_torn_footers_that_add_up_to_the_first_do_not_hide_the_frames_betwee
     files.settle()
     log.write([log.append([too_long])])
     files.crash_after(0, lambda sector: sector != lost)
-    log = open_log(files, life=2, segment_bytes=16384)
+    log = open_log(files, epoch=2, segment_bytes=16384)
     commit(log, log_record(FIRST, hard_state=voted(2, "n2")))
     files.settle()
     log.write([log.append([too_long])])
     files.crash_after(0, lambda sector: sector == lost)
-    log = open_log(files, life=3, segment_bytes=16384)
+    log = open_log(files, epoch=3, segment_bytes=16384)
     assert log.groups[FIRST].hard_state == voted(2, "n2")
     commit(log, too_long)
-    assert observe(open_log(files, life=4)) == observe(log)
+    assert observe(open_log(files, epoch=4)) == observe(log)
 
 
 def test_a_start_writes_again_only_what_may_be_unwritten() -> None:
     files = MemoryFiles(auto_settle=False)
     run(files)
     files.settle()
-    open_log(files, life=2)
+    open_log(files, epoch=2)
     (written,) = [operation for operation in files.unsettled if operation.kind == "write"]
     assert written.size < 2 * 3200, "the last frames: the one before them was known durable"
 

@@ -62,7 +62,7 @@ def small_log(*, together: int = 0) -> SmallLog:
 
 
 def reopen(files: MemoryFiles) -> LogModel:
-    return observe(open_log(files, life=2))
+    return observe(open_log(files, epoch=2))
 
 
 def frame_at(log: SmallLog, offset: int) -> int:
@@ -148,7 +148,7 @@ def test_p10_a_file_cut_short_at_any_byte_is_refused_because_segments_are_made_w
 
 def test_p10_after_a_clean_shutdown_damage_to_the_last_frame_is_refused() -> None:
     log = small_log()
-    open_log(log.files, life=2).close()
+    open_log(log.files, epoch=2).close()
     for offset in range(*log.frames[-1]):
         files = copy_of(log.files)
         flip(files, NAME, offset, offset % 8)
@@ -159,7 +159,7 @@ def test_p10_after_a_clean_shutdown_damage_to_the_last_frame_is_refused() -> Non
 
 def test_p10_damage_to_the_closing_frame_loses_nothing() -> None:
     log = small_log()
-    open_log(log.files, life=2).close()
+    open_log(log.files, epoch=2).close()
     for offset in range(log.stop, log.stop + 60):
         files = copy_of(log.files)
         flip(files, NAME, offset, offset % 8)
@@ -171,7 +171,7 @@ def test_p10_what_follows_a_cut_is_never_taken_up_again() -> None:
     log = small_log(together=2)
     torn, _ = log.frames[-2]
     zero(log.files, NAME, torn, torn + 8)
-    second_life = open_log(log.files, life=2)
+    second_life = open_log(log.files, epoch=2)
     assert observe(second_life) == log.states[-3]
     commit(second_life, *TURNS[-2])
     assert second_life.append([]).offset == log.frames[-1][0], "the gap is filled exactly"
@@ -189,7 +189,7 @@ def test_p10_a_reused_file_shows_nothing_of_its_former_life() -> None:
     while log.segment_count < 3:
         index += 1
         commit(log, log_record(FIRST, entries=entries(index, index, payload=b"x" * 500)))
-    assert observe(open_log(files, life=2)) == observe(log)
+    assert observe(open_log(files, epoch=2)) == observe(log)
 
 
 def test_p10_a_reused_file_shows_nothing_of_its_former_life_after_any_frame() -> None:
@@ -201,12 +201,12 @@ def test_p10_a_reused_file_shows_nothing_of_its_former_life_after_any_frame() ->
         commit(log, log_record(FIRST, compacted=(Index(index), entries(index, index)[0].term)))
         log.release()
         if index > 256:
-            assert observe(open_log(deepcopy(files), life=2)) == observe(log), index
+            assert observe(open_log(deepcopy(files), epoch=2)) == observe(log), index
 
 
 def test_p10_damage_is_found_before_an_entry_is_sent_from_disk() -> None:
     log = small_log()
-    opened = open_log(log.files, life=2)
+    opened = open_log(log.files, epoch=2)
     start, _ = log.frames[1]
     flip(log.files, NAME, start + 60)
     with pytest.raises(LogCorrupt) as caught:
@@ -236,7 +236,7 @@ def test_p10_every_flip_in_the_footer_of_a_sealed_segment_is_refused() -> None:
         damaged = copy_of(files)
         flip(damaged, NAME, offset, offset % 8)
         try:
-            reopened = open_log(damaged, life=2)
+            reopened = open_log(damaged, epoch=2)
         except LogCorrupt:
             refused += 1
         else:

@@ -62,7 +62,7 @@ def test_a_frame_that_is_larger_than_one_read_comes_back(first_bytes: int, *, is
         commit(log, log_record(FIRST, entries=entries(index, index, 1, b"x" * byte_count)))
     if is_closed:
         log.close()
-    assert open_log(files, life=2, segment_bytes=4 * CHUNK_BYTES).groups[FIRST].last_index == 2
+    assert open_log(files, epoch=2, segment_bytes=4 * CHUNK_BYTES).groups[FIRST].last_index == 2
 
 
 def test_a_segment_that_a_torn_footer_has_made_longer_is_sealed_at_its_new_end() -> None:
@@ -78,11 +78,11 @@ def test_a_segment_that_a_torn_footer_has_made_longer_is_sealed_at_its_new_end()
     footer = files.unsettled[0]
     assert footer.offset + footer.size > SEGMENT_BYTES
     files.crash_after(0, lambda _: False)
-    log = open_log(files, life=2)
+    log = open_log(files, epoch=2)
     commit(log, log_record(FIRST, compacted=(Index(120), Term(1))))
     commit(log, too_long)
     assert log.segment_count == 2
-    assert open_log(files, life=3).groups[FIRST].last_index == 122
+    assert open_log(files, epoch=3).groups[FIRST].last_index == 122
 
 
 def test_groups_share_segments_and_are_told_apart() -> None:
@@ -91,7 +91,7 @@ def test_groups_share_segments_and_are_told_apart() -> None:
     for index in range(1, 60):
         records = [log_record(GroupId(group), entries=entries(index, index, 1, b"%d" % group)) for group in range(8)]
         commit(log, *records)
-    again = open_log(files, life=2)
+    again = open_log(files, epoch=2)
     assert observe(again) == observe(log)
     for group in range(8):
         found = again.reader(GroupId(group)).read(Index(1), Index(59), 1 << 20)
@@ -134,7 +134,7 @@ def test_p5_and_p6_a_term_with_its_first_entry_and_a_truncation_with_its_append_
         copy.settle()
         commit(again, log_record(FIRST, hard_state=voted(2), truncate_from=Index(3), entries=entries(3, 6, 2)))
         copy.crash_after(0, lambda sector, count=sector_count: sector < count)  # type: ignore[misc]
-        assert observe(open_log(copy, life=2)) in (before, after)
+        assert observe(open_log(copy, epoch=2)) in (before, after)
 
 
 @pytest.mark.parametrize(("hint", "clamped"), [(0, 2), (1, 2), (3, 3), (5, 5), (99, 5)])
@@ -145,7 +145,7 @@ def test_p11_the_commit_index_is_a_hint_clamped_to_what_is_there(hint: int, clam
         log,
         log_record(FIRST, compacted=(Index(2), Term(1)), entries=entries(3, 5), hard_state=voted(1, None, hint)),
     )
-    assert open_log(files, life=2).groups[FIRST].hard_state.commit == clamped
+    assert open_log(files, epoch=2).groups[FIRST].hard_state.commit == clamped
 
 
 def test_segments_roll_and_their_frames_lie_within_the_file() -> None:
@@ -156,7 +156,7 @@ def test_segments_roll_and_their_frames_lie_within_the_file() -> None:
     names = sorted(name for name in files.names() if name.endswith(".log"))
     assert log.segment_count == len(names) > 8
     assert {files.open(name).size() for name in names} == {SEGMENT_BYTES}
-    assert observe(open_log(files, life=2)) == observe(log)
+    assert observe(open_log(files, epoch=2)) == observe(log)
 
 
 def test_a_frame_larger_than_a_segment_has_one_of_its_own() -> None:
@@ -166,7 +166,7 @@ def test_a_frame_larger_than_a_segment_has_one_of_its_own() -> None:
     commit(log, log_record(FIRST, entries=entries(2, 2, 1, b"x" * 5 * SEGMENT_BYTES)))
     commit(log, log_record(FIRST, entries=entries(3, 3)))
     assert log.segment_count == 3
-    assert observe(open_log(files, life=2)) == observe(log)
+    assert observe(open_log(files, epoch=2)) == observe(log)
 
 
 def test_recovery_reads_no_frame_of_a_sealed_segment() -> None:
@@ -176,7 +176,7 @@ def test_recovery_reads_no_frame_of_a_sealed_segment() -> None:
         index = log.groups[FIRST].last_index + 1 if log.groups else 1
         commit(log, log_record(FIRST, entries=entries(index, index, 1, b"x" * 300)))
     flip(files, "0000000000000001.log", 1000)
-    opened = open_log(files, life=2)
+    opened = open_log(files, epoch=2)
     assert opened.groups == log.groups
     with pytest.raises(LogCorrupt, match="0000000000000001"):
         observe(opened)
@@ -187,7 +187,7 @@ def test_many_terms_come_back_as_runs() -> None:
     log = open_log(files)
     for index in range(1, 40):
         commit(log, log_record(FIRST, entries=(entry(index, 1 + index // 3),)))
-    runs = open_log(files, life=2).groups[FIRST].term_runs
+    runs = open_log(files, epoch=2).groups[FIRST].term_runs
     assert runs == log.groups[FIRST].term_runs
     assert all(before[1] < after[1] for before, after in pairwise(runs))
 
@@ -201,7 +201,7 @@ def test_a_clean_shutdown_is_told_by_its_closing_frame_even_if_nobody_called_dur
     log.close()
     flip(files, "0000000000000001.log", pending.offset + 10)
     with pytest.raises(LogCorrupt) as caught:
-        open_log(files, life=2)
+        open_log(files, epoch=2)
     assert caught.value.offset == pending.offset
 
 
@@ -212,7 +212,7 @@ def test_closing_with_frames_that_were_never_written_leaves_no_hole() -> None:
     expected = observe(log)
     log.append([log_record(FIRST, entries=entries(3, 3))])
     log.close()
-    assert observe(open_log(files, life=2)) == expected
+    assert observe(open_log(files, epoch=2)) == expected
 
 
 def test_restarts_without_writes_take_no_space() -> None:
@@ -221,8 +221,8 @@ def test_restarts_without_writes_take_no_space() -> None:
     commit(log, log_record(FIRST, entries=entries(1, 2)))
     log.close()
     taken = files.free_bytes()
-    for life in range(2, 12):
-        log = open_log(files, life=life)
+    for epoch in range(2, 12):
+        log = open_log(files, epoch=epoch)
         log.close()
     assert (files.free_bytes(), log.segment_count) == (taken, 1)
 
@@ -243,7 +243,7 @@ def test_p9_a_failed_write_goes_up_and_nothing_is_written_after_it() -> None:
     log.close()
     assert files.write_count == write_count
     files.crash_after(0, lambda sector: False)
-    assert open_log(files, life=2).groups[FIRST].last_index in (2, 3)
+    assert open_log(files, epoch=2).groups[FIRST].last_index in (2, 3)
     assert expected.groups[FIRST].last_index == 2
 
 
@@ -268,7 +268,7 @@ def test_votes_are_written_into_the_reserve_when_nothing_can_be_allocated() -> N
     while log.segment_count < 2:
         term += 1
         commit(log, log_record(FIRST, hard_state=voted(term, "n1")))
-    assert open_log(files, life=2).groups[FIRST].hard_state == voted(term, "n1")
+    assert open_log(files, epoch=2).groups[FIRST].hard_state == voted(term, "n1")
 
 
 @pytest.mark.parametrize("segment_bytes", [4 * SEGMENT_BYTES, SEGMENT_BYTES // 2])
@@ -276,11 +276,11 @@ def test_the_reserve_stays_when_segments_of_another_size_find_no_space(segment_b
     files = MemoryFiles(capacity_bytes=3 * SEGMENT_BYTES)
     commit(open_log(files), log_record(FIRST, hard_state=voted(1, "n1")))
     files.capacity_bytes = files.capacity_bytes - files.free_bytes()
-    log = open_log(files, life=2, segment_bytes=segment_bytes)
+    log = open_log(files, epoch=2, segment_bytes=segment_bytes)
     while log.segment_count < 2:
         commit(log, log_record(FIRST, hard_state=voted(2, "n1")))
     files.capacity_bytes += 4 * SEGMENT_BYTES
-    open_log(files, life=3, segment_bytes=segment_bytes)
+    open_log(files, epoch=3, segment_bytes=segment_bytes)
     assert {files.open(name).size() for name in files.names() if name.startswith("spare-")} == {segment_bytes}
 
 
@@ -338,7 +338,7 @@ def test_enospc_for_a_new_segment_without_reserve_is_a_failed_write() -> None:
     with pytest.raises(OSError, match="full") as caught:
         log.write(pending)
     assert caught.value.errno == ENOSPC
-    assert open_log(files, life=2).groups[FIRST].last_index >= 4
+    assert open_log(files, epoch=2).groups[FIRST].last_index >= 4
 
 
 def test_numbers_for_metrics_count_what_happened() -> None:

@@ -26,7 +26,7 @@ class SharedLogWorld:
     def __init__(self, seed: int) -> None:
         self.random = Random(seed)
         self.files = MemoryFiles(auto_settle=False)
-        self.life = 0
+        self.epoch = 0
         self.group_count = self.random.randint(1, 5)
         self.entry_bytes = self.random.choice([0, 40, 400, 1500])
         self.segments_seen = 0
@@ -35,8 +35,8 @@ class SharedLogWorld:
         self.reopen([self.acknowledged])
 
     def reopen(self, possible: list[LogModel]) -> None:
-        self.life += 1
-        self.log = open_log(self.files, life=self.life)
+        self.epoch += 1
+        self.log = open_log(self.files, epoch=self.epoch)
         self.acknowledged = observe(self.log)
         assert self.acknowledged in possible
         self.newest = self.acknowledged

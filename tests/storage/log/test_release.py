@@ -112,8 +112,8 @@ def test_an_idle_group_pins_nothing_because_each_segment_repeats_its_state() -> 
         compact(log, BUSY, fill(log, log.segment_count + 1))
         log.release()
     assert log.segment_count == 1
-    assert observe(open_log(files, life=2)) == observe(log)
-    assert open_log(files, life=3).groups[IDLE].hard_state == voted(7, "n2")
+    assert observe(open_log(files, epoch=2)) == observe(log)
+    assert open_log(files, epoch=3).groups[IDLE].hard_state == voted(7, "n2")
 
 
 def test_an_idle_group_that_wakes_pins_only_where_it_wakes() -> None:
@@ -135,7 +135,7 @@ def test_a_segment_that_is_not_durable_yet_does_not_let_its_predecessors_go() ->
         log.append([log_record(IDLE, hard_state=voted(8))] * 80)
     assert log.segment_count > 1
     assert log.release() == []
-    assert open_log(files, life=2).groups[IDLE].hard_state == voted(7, "n2")
+    assert open_log(files, epoch=2).groups[IDLE].hard_state == voted(7, "n2")
 
 
 def test_a_group_that_wakes_after_its_last_compaction_keeps_what_it_appended() -> None:
@@ -149,7 +149,7 @@ def test_a_group_that_wakes_after_its_last_compaction_keeps_what_it_appended() -
     log.durable(awakening)
     compact(log, BUSY, fill(log, 3))
     assert log.release() == []
-    assert observe(open_log(files, life=2)) == observe(log)
+    assert observe(open_log(files, epoch=2)) == observe(log)
 
 
 def test_a_released_segment_is_used_again_and_nothing_new_allocated() -> None:
@@ -199,7 +199,7 @@ def test_a_crash_at_every_step_of_a_release_keeps_the_log() -> None:
         copy.settle()
         again.release()
         copy.crash_after(done, lambda sector: False)
-        assert observe(open_log(copy, life=2)) == expected
+        assert observe(open_log(copy, epoch=2)) == expected
 
 
 def test_little_that_a_lagging_group_left_behind_is_copied_to_the_head_so_that_old_segments_go() -> None:
@@ -215,7 +215,7 @@ def test_little_that_a_lagging_group_left_behind_is_copied_to_the_head_so_that_o
         assert log.segment_count <= 5
     expected = observe(log)
     assert expected.groups[IDLE].entries == entries(1, 3, 1, b"lagging")
-    assert observe(open_log(files, life=2)) == expected
+    assert observe(open_log(files, epoch=2)) == expected
 
 
 def lagging_log() -> SharedLog:
@@ -273,7 +273,7 @@ def test_recovery_tells_positions_apart_while_older_entries_are_missing() -> Non
     commit(log, log_record(IDLE, compacted=(Index(2), Term(1)), entries=entries(5, 5)))
     commit(log, log_record(IDLE, relocated=True, entries=entries(4, 4)))
     assert len(log.release()) == 1
-    assert observe(open_log(files, life=2)) == observe(log)
+    assert observe(open_log(files, epoch=2)) == observe(log)
 
 
 @pytest.mark.parametrize(
@@ -295,7 +295,7 @@ def test_an_idle_group_whose_log_was_once_longer_pins_nothing_after_a_start(reco
     fill(log, 2)
     commit(log, *records)
     last = fill(log, 4)
-    log = open_log(files, life=2, log_bytes_max=2 * SEGMENT_BYTES)
+    log = open_log(files, epoch=2, log_bytes_max=2 * SEGMENT_BYTES)
     compact(log, BUSY, last)
     assert log.relocate(1000) is None
     assert len(log.release()) == 3
@@ -308,9 +308,9 @@ def test_what_a_replica_promised_outlives_its_log_its_segments_and_restarts() ->
     commit(log, log_record(BUSY, tombstone=True, hard_state=voted(7, "n2")))
     assert BUSY not in log.groups
     assert len(log.release()) == 2
-    for life in (2, 3):
+    for epoch in (2, 3):
         fill(log, log.segment_count + 2, IDLE)
-        log = open_log(copy_of(files), life=life)
+        log = open_log(copy_of(files), epoch=epoch)
         left = log.left_groups[BUSY]
         assert (left.hard_state, left.floor) == (voted(7, "n2"), (Term(1), last))
         assert (left.last_index, left.incarnation) == (0, 0)
@@ -322,7 +322,7 @@ def test_a_group_that_comes_back_begins_at_its_first_entry_above_what_was_promis
     last = fill(log, 2)
     commit(log, log_record(BUSY, tombstone=True, hard_state=voted(7)))
     commit(log, log_record(BUSY, hard_state=voted(8), incarnation=Incarnation(2), entries=entries(1, 3)))
-    for found in (log, open_log(copy_of(files), life=2)):
+    for found in (log, open_log(copy_of(files), epoch=2)):
         assert found.left_groups == {}
         group = found.groups[BUSY]
         assert (group.last_index, group.floor, group.hard_state.term) == (3, (Term(1), last), 8)
@@ -334,5 +334,5 @@ def test_a_group_that_is_gone_everywhere_leaves_nothing() -> None:
     fill(log, 2)
     commit(log, log_record(BUSY, tombstone=True, hard_state=voted(7)))
     commit(log, log_record(BUSY, tombstone=True))
-    for found in (log, open_log(copy_of(files), life=2)):
+    for found in (log, open_log(copy_of(files), epoch=2)):
         assert found.group(BUSY) is None

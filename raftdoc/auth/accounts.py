@@ -1,0 +1,297 @@
+"""Users, roles and tokens: changed through the catalog, and answered when every node that can be reached knows it."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from random import Random
+from typing import Final, Literal, NamedTuple, TypeVar
+
+from raftdoc.access.grants import Grant, shown_grants
+from raftdoc.access.passwords import SALT_BYTES, PasswordKeys, check_new_password, derive_keys
+from raftdoc.access.tokens import SECRET_BYTES, token_hash, token_text
+from raftdoc.document import encode_json
+from raftdoc.errors import (
+    Conflict,
+    DeadlineExceeded,
+    InvalidQuery,
+    LoginRequired,
+    NotFound,
+    PreconditionFailed,
+    TooLarge,
+    Unavailable,
+    UpgradeUnfinished,
+)
+from raftdoc.errors.mongo_codes import BAD_VALUE
+from raftdoc.ids import CATALOG_GROUP, Index, NodeId
+from raftdoc.limits import GRANTS_BYTES_MAX, NS_PER_MS
+from raftdoc.node.node import Node
+from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.filters.portable import is_portable
+from raftdoc.query.spec_size import PORTABLE
+from raftdoc.routing.directory import Directory
+from raftdoc.routing.outcomes import applied, result_of
+from raftdoc.routing.requests import Request
+from raftdoc.routing.router import Router
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.access_records import RoleRecord, TokenRecord, UserRecord
+from raftdoc.statemachine.commands import AccessKind
+from raftdoc.threads import finished
+
+ACCESS_SINCE: Final = 2
+"""The level of the cluster from which on there are users."""
+DISK_LOOK_MS: Final = 2_000
+"""A node that has waited this long for its own copy of a change checks whether its disk hangs."""
+
+Record = TypeVar("Record")
+
+
+class AccessChange(NamedTuple):
+    """A change of access that was made."""
+
+    created: bool
+    pending: tuple[NodeId, ...]
+    """The nodes that may not know of it yet: they cannot be reached."""
+
+
+class UserChange(NamedTuple):
+    """What is to change of a user; None leaves it as it is."""
+
+    password: str | None = None
+    keys: PasswordKeys | None = None
+    """Of a password that only its user knows."""
+    roles: tuple[str, ...] | None = None
+    grants: tuple[Grant, ...] | None = None
+
+
+class Accounts:
+    def __init__(
+        self,
+        node: Node,
+        directory: Directory,
+        router: Router,
+        random: Random,
+        spread: Callable[[Index, int], Awaitable[tuple[NodeId, ...]]],
+    ) -> None:
+        """`spread`: see `Status`."""
+        self._node = node
+        self._directory = directory
+        self._router = router
+        self._random = random
+        self._spread = spread
+
+    # Users ------------------------------------------------------------------------------------------
+
+    async def users(self, request: Request) -> list[UserRecord]:
+        await self._barrier(request)
+        return sorted(self._directory.catalog.access.users.values())
+
+    async def user(self, request: Request, name: str) -> UserRecord:
+        await self._barrier(request)
+        return self._found(self._directory.catalog.access.users.get(name), "user", name)
+
+    async def set_user(
+        self, request: Request, name: str, change: UserChange, *, must_exist: bool, must_be_new: bool = False
+    ) -> AccessChange:
+        """Create or change a user.
+
+        Raises:
+            LastAdministrator: nobody could administrate the cluster then.
+            NotFound: a role; or the user, where it has to be there.
+            PreconditionFailed: the user exists, and has to be new.
+        """
+        self._check_level()
+        keys = change.keys
+        if change.password is not None:
+            check_new_password(change.password)
+            keys = await finished(
+                self._node.beside.hash(derive_keys, change.password, self._random.randbytes(SALT_BYTES))
+            )
+        command = commands.set_user(
+            name,
+            keys=keys,
+            roles=change.roles,
+            grants=_encoded(change.grants),
+            must_exist=must_exist,
+            must_be_new=must_be_new,
+            epoch=_own_epoch(request, name),
+            idempotency=None if must_be_new else self._router.own_key(CATALOG_GROUP),
+        )
+        return await self._set(request, command, "user", name, must_be_new=must_be_new)
+
+    async def drop_user(self, request: Request, name: str) -> AccessChange:
+        return await self._drop(request, AccessKind.USER, {"user": name})
+
+    # Roles ------------------------------------------------------------------------------------------
+
+    async def roles(self, request: Request) -> list[RoleRecord]:
+        await self._barrier(request)
+        return sorted(self._directory.catalog.access.roles.values())
+
+    async def role(self, request: Request, name: str) -> RoleRecord:
+        await self._barrier(request)
+        return self._found(self._directory.catalog.access.roles.get(name), "role", name)
+
+    async def set_role(
+        self, request: Request, name: str, grants: tuple[Grant, ...], *, must_be_new: bool = False
+    ) -> AccessChange:
+        """Create or change a role.
+
+        Raises:
+            PreconditionFailed: the role exists, and has to be new.
+        """
+        self._check_level()
+        key = None if must_be_new else self._router.own_key(CATALOG_GROUP)
+        command = commands.set_role(name, _encoded(grants) or b"[]", must_be_new=must_be_new, idempotency=key)
+        return await self._set(request, command, "role", name, must_be_new=must_be_new)
+
+    async def drop_role(self, request: Request, name: str) -> AccessChange:
+        return await self._drop(request, AccessKind.ROLE, {"role": name})
+
+    # Tokens -----------------------------------------------------------------------------------------
+
+    async def tokens(self, request: Request) -> list[TokenRecord]:
+        await self._barrier(request)
+        return sorted(self._directory.catalog.access.tokens.values())
+
+    async def add_token(
+        self,
+        request: Request,
+        name: str,
+        user: str,
+        *,
+        roles: Sequence[str] | None,
+        expires_ms: int | None,
+        hash: bytes | None = None,
+    ) -> tuple[str | None, AccessChange]:
+        """Create a token, and return it: it is not kept. With the `hash` of one that somebody has, there is no other.
+
+        Raises:
+            Conflict: there is one of this name.
+            LimitReached: the cluster has as many as it may.
+        """
+        self._check_level()
+        token = None if hash is not None else token_text(self._random.randbytes(SECRET_BYTES))
+        hash = token_hash(token) if token is not None else hash
+        assert hash is not None
+        key = self._router.own_key(CATALOG_GROUP)
+        command = commands.add_token(name, user, hash, roles=roles, expires_ms=expires_ms, idempotency=key)
+        try:
+            return token, await self._change(request, command, {"user": user, "token": name})
+        except Conflict as error:
+            error.detail = f"there is a token {name}: delete it, or choose another name"
+            raise
+
+    async def drop_token(self, request: Request, name: str, hash: bytes | None = None) -> AccessChange:
+        """Delete a token. With a `hash`, only that one: another token may have got the name."""
+        return await self._drop(request, AccessKind.TOKEN, {"token": name}, hash)
+
+    # Inside -----------------------------------------------------------------------------------------
+
+    def _check_level(self) -> None:
+        if self._directory.level < ACCESS_SINCE:
+            raise UpgradeUnfinished(ACCESS_SINCE, self._directory.level)
+
+    async def _barrier(self, request: Request) -> None:
+        await self._router.read_barrier(CATALOG_GROUP, request.deadline_ns)
+
+    async def _set(self, request: Request, command: bytes, what: str, name: str, *, must_be_new: bool) -> AccessChange:
+        """Create or change a user or a role.
+
+        If it must be new and the outcome is unknown, the command is not sent again: it would find its own work.
+        """
+        try:
+            return await self._change(request, command, {what: name}, is_repeatable=not must_be_new)
+        except PreconditionFailed as error:
+            error.detail = f"there is a {what} {name} already"
+            raise
+
+    async def _drop(
+        self, request: Request, kind: AccessKind, names: dict[str, str], hash: bytes | None = None
+    ) -> AccessChange:
+        """Delete what is named. If the outcome is unknown, it is not sent again: the answer would be that it was never
+        there."""
+        (name,) = names.values()
+        return await self._change(request, commands.drop_access(kind, name, hash), names, is_repeatable=False)
+
+    async def _change(
+        self, request: Request, command: bytes, names: dict[str, str], *, is_repeatable: bool = True
+    ) -> AccessChange:
+        """Commit a change of access, and wait until the nodes know it.
+
+        `is_repeatable`: the command has a key, and is sent again if its outcome is unknown. Without the key, the second
+        copy would bring back what somebody has revoked in between.
+        """
+        outcome = await self._router.write(
+            CATALOG_GROUP, command, request.deadline_ns, has_key=is_repeatable, request=request
+        )
+        if outcome.code == LoginRequired.code:
+            raise LoginRequired("the password was changed, or its user deleted: log in again")
+        if outcome.code == "role_not_found" and isinstance(outcome.data, str):
+            names = {**names, "role": outcome.data}
+            outcome = outcome._replace(data=None)
+        outcome = result_of(outcome, names)
+        with applied():
+            # An error would lose a new token or a generated password: nobody can ask for them again.
+            here = () if await self._catches_up(request.deadline_ns) else (self._node.node,)
+            others = await self._spread(outcome.entry_index, request.deadline_ns)
+            return AccessChange(outcome.created, tuple(sorted(here + others)))
+
+    async def _catches_up(self, deadline_ns: int) -> bool:
+        """Wait until this node has the newest catalog. Return False if its disk is full or hangs."""
+        health = self._node.health
+        while True:
+            until_ns = min(deadline_ns, self._node.clock.now_ns() + DISK_LOOK_MS * NS_PER_MS)
+            try:
+                await self._router.read_barrier(CATALOG_GROUP, until_ns)
+            except (Unavailable, DeadlineExceeded) as error:
+                if health.is_disk_full or health.is_disk_stalled or health.state_refuses_since_ns is not None:
+                    return False
+                if isinstance(error, Unavailable) or until_ns == deadline_ns:
+                    raise
+            else:
+                return True
+
+    @staticmethod
+    def _found(record: Record | None, what: Literal["user", "role"], name: str) -> Record:
+        if record is None:
+            raise NotFound(what, name)
+        return record
+
+
+def _own_epoch(request: Request, user: str) -> int | bytes | None:
+    """Return the life of the password that the caller has used, if he changes his own user.
+
+    Safety: a new password may be in the log already. A request with the old password must not replace it.
+    """
+    if request.caller is None or request.caller.name != user:
+        return None
+    identity = request.caller.identity
+    return identity.epoch if identity.credential in ("password", "session") else None
+
+
+def check_filters(grants: Sequence[Grant]) -> None:
+    """Refuse a filter that apply could not judge alike everywhere.
+
+    Raises:
+        InvalidQuery: names its place.
+    """
+    for position, grant in enumerate(grants):
+        for verb, filter_ in grant.verbs.items():
+            place = f"/grants/{position}/verbs/{verb}/filter"
+            if filter_ is not None and not is_portable(parse_filter(filter_, place, limits=PORTABLE).checked().root):
+                detail = "the filter of a grant compares values: it has no $regex, $expr or $jsonSchema"
+                raise InvalidQuery(detail, pointer=place, mongo_code=BAD_VALUE)
+
+
+def _encoded(grants: Sequence[Grant] | None) -> bytes | None:
+    """Return grants as they are stored.
+
+    Raises:
+        TooLarge: a restore could not send them back.
+    """
+    if grants is None:
+        return None
+    encoded = encode_json(shown_grants(grants))
+    if len(encoded) > GRANTS_BYTES_MAX:
+        raise TooLarge("the stored form of the grants", limit=GRANTS_BYTES_MAX, came=len(encoded))
+    return encoded

@@ -1,0 +1,365 @@
+"""Tells who sends a request, by what it brings: the one place where credentials are compared with the catalog.
+
+A cluster without users is open: there is nobody to tell apart. It is locked as soon as it has one, on every node.
+
+What was found out is remembered until access changes, so that a token costs a look-up, and a password is hashed once in
+a few minutes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+from collections import Counter
+from collections.abc import Awaitable
+from hashlib import sha256
+from random import Random
+from typing import Final, NamedTuple
+
+from raftdoc.access.caller import Caller, Identity
+from raftdoc.access.passwords import ITERATIONS, SALT_BYTES, PasswordKeys, fits
+from raftdoc.access.tokens import CLUSTER, SESSION, TOKEN, Claims, read_signed, sign, token_hash
+from raftdoc.auth.login_backoff import LoginBackoff
+from raftdoc.errors import LoginRequired, NoLeader, OverBudget
+from raftdoc.ids import CATALOG_GROUP
+from raftdoc.limits import NS_PER_MS
+from raftdoc.node.node import Node
+from raftdoc.routing.callers import CLUSTER_USER, NOT_VALID, Callers
+from raftdoc.routing.directory import Directory
+from raftdoc.routing.requests import Request
+from raftdoc.routing.router import Router
+from raftdoc.statemachine.access_records import AccessState
+from raftdoc.threads import finished
+
+PASSWORD_KEPT_MS: Final = 5 * 60 * 1000
+"""How long a password that was right is remembered."""
+TRUSTED_NS: Final = 100 * NS_PER_MS
+CALLERS_KEPT: Final = 10_000
+HASHING_MAX: Final = 200
+"""Passwords that wait to be hashed. One takes some 12 ms."""
+SESSION_MS: Final = 12 * 3600 * 1000
+FIRST_WITH_USERS: Final = 2
+"""The first level of a cluster that has them."""
+
+
+class Credential(NamedTuple):
+    """What a request brings: a user with a password, a secret, or a certificate that was verified."""
+
+    user: str = ""
+    password: str | None = None
+    secret: str = ""
+    certificate: str = ""
+    """The name in it."""
+
+
+NOTHING: Final = Credential()
+
+
+class Authenticator:
+    def __init__(
+        self,
+        node: Node,
+        directory: Directory,
+        router: Router,
+        random: Random,
+        callers: Callers,
+        secret: bytes,
+        grace_ms: int,
+    ) -> None:
+        """`secret` is the cluster's; empty: it has none, and only nodes get in by a proof.
+
+        A node that has not heard from a majority of the catalog for `grace_ms` lets nobody in: it may not know who was
+        locked out.
+        """
+        self._node = node
+        self._directory = directory
+        self._router = router
+        self._callers = callers
+        self._secret = secret
+        self._grace_ms = grace_ms
+        self._now_ns = node.clock.now_ns
+        self._wall_ms = node.clock.wall_ms
+        self._key = random.randbytes(32)
+        """Passwords in memory are told apart by this key, and not kept."""
+        self._nobody = PasswordKeys(random.randbytes(SALT_BYTES), ITERATIONS, random.randbytes(32), b"")
+        """Takes the place of the keys of a user that does not exist: it is as slow to refuse."""
+        self._slowdown = LoginBackoff()
+        self._hashing: Counter[bytes] = Counter()
+        """How many requests wait for each password to be hashed."""
+        self._turn = asyncio.Lock()
+        """Passwords are hashed one after the other."""
+        self._known: dict[bytes | str, tuple[Caller, int]] = {}
+        """Callers of the present number, with the time on the node's clock until which they are remembered."""
+        self._number = -1
+        self._confirmed_ns: int | None = None
+        """When this node last asked a majority."""
+        self._tokens: dict[bytes, str] = {}
+        """Names of tokens by their hashes."""
+
+    @property
+    def is_open(self) -> bool:
+        """Whether there is nobody to tell apart."""
+        return self._directory.is_open
+
+    @property
+    def is_strict(self) -> bool:
+        """Whether the cluster began with a release that knows users: nobody relies on what it did before."""
+        return self._directory.catalog.first_level >= FIRST_WITH_USERS
+
+    @property
+    def session_name(self) -> str:
+        """The name under which a browser keeps a session. Clusters on other ports of a host have other names."""
+        return f"raftdoc-{sha256(str(self._directory.catalog.cluster_id).encode()).hexdigest()[:12]}"
+
+    def admit(self, credential: Credential, address: str, deadline_ns: int) -> Caller | Awaitable[Caller | None] | None:
+        """Return who sends a request, at once if that is known; None: the cluster turns out to be open.
+
+        Raises:
+            LoginRequired: the cluster does not know the caller.
+            LoginSlowed: too many attempts failed.
+            NoLeader: this node may not know the newest state of access.
+        """
+        if self._secret and credential.secret.startswith(CLUSTER):
+            # Nobody can be locked out who has the secret of the cluster: what this node missed does not matter.
+            return self._admit(credential, address)
+        if not self.is_informed():
+            return self._admit_later(credential, address, deadline_ns)
+        return self._admit(credential, address)
+
+    def still_admits(self, caller: Caller, now_ns: int) -> bool:
+        """Return whether somebody who was let in before would be again, with the same credential and rights.
+
+        It is asked for nearly every request, so what only time changes is looked at ten times a second.
+        """
+        if caller.number != self._directory.access_number:
+            return False
+        if now_ns < caller.trusted_until_ns:
+            return True
+        if not self._is_recent(self._told_ms()) or not self._callers.is_current(caller):
+            return False
+        caller.trusted_until_ns = now_ns + TRUSTED_NS
+        return True
+
+    async def _admit_later(self, credential: Credential, address: str, deadline_ns: int) -> Caller | None:
+        """Find out first what has changed while this node was not there."""
+        await self.inform(deadline_ns)
+        if not self._directory.catalog.access.users:
+            return None
+        caller = self._admit(credential, address)
+        return caller if isinstance(caller, Caller) else await caller
+
+    async def inform(self, deadline_ns: int) -> None:
+        """Ask a majority for what has changed of access, if nobody has told this node anything lately.
+
+        Raises:
+            NoLeader: it may not know the newest state of access.
+        """
+        if not self.is_informed():
+            await self._router.read_barrier(CATALOG_GROUP, deadline_ns)
+            self._confirmed_ns = self._now_ns()
+
+    async def inform_for(self, request: Request) -> None:
+        """Do as `inform` does, for a request that has no end: it must not outlast the grace of this node.
+
+        Raises:
+            NoLeader: this node may not know that the sender was locked out.
+        """
+        if request.caller is not None and request.caller.identity.credential != "secret":
+            await self.inform(request.deadline_ns)
+
+    def is_informed(self) -> bool:
+        """Return whether this node knows the state of access; False: `inform` finds out.
+
+        Raises:
+            NoLeader: leaders told it, and have not for too long.
+        """
+        told_ms = self._told_ms()
+        if told_ms is not None and told_ms > self._grace_ms:
+            is_full = self._node.staleness.lack_of_room(self._node.replicas[CATALOG_GROUP]) is not None
+            cause = "has a full disk" if is_full else "has lost the others"
+            raise NoLeader(f"this node {cause}, and may not know who was locked out since: ask another one")
+        return self._is_recent(told_ms)
+
+    def _admit(self, credential: Credential, address: str) -> Caller | Awaitable[Caller]:
+        access = self._current()
+        if credential.secret:
+            return self._admit_secret(access, credential.secret)
+        if credential.password is not None:
+            return self._admit_password(credential.user, credential.password, address)
+        if credential.certificate:
+            return self._callers.of(Identity(credential.certificate, "certificate"))
+        raise LoginRequired(
+            "this cluster is locked: send a user and a password (Authorization: Basic), or a token (Authorization: "
+            "Bearer)"
+        )
+
+    def renewed(self, caller: Caller | None) -> Caller | None:
+        """See `Callers.renewed`."""
+        return self._callers.renewed(caller)
+
+    def still(self, caller: Caller) -> Caller:
+        """Return who sends one more request on a connection after his login, with the rights that he has now.
+
+        Raises:
+            LoginRequired: he would not get in any more.
+            NoLeader: this node may not know the newest state of access.
+        """
+        if self.still_admits(caller, self._now_ns()):
+            return caller
+        self.is_informed()
+        return self._callers.of(caller.identity, caller.number)
+
+    def open_session(self, caller: Caller) -> tuple[str, int]:
+        """Return a secret for a caller who has logged in, and the wall time of its end in ms."""
+        catalog = self._directory.catalog
+        expires_ms = self._wall_ms() + SESSION_MS
+        assert catalog.cursor_key is not None, "a user without a cluster"
+        claims = Claims(caller.name, expires_ms, catalog.access.users[caller.name].epoch)
+        return sign(SESSION, claims, catalog.cursor_key), expires_ms
+
+    def prove(self, valid_ms: int) -> str:
+        """Return a secret by which a process of this node gets in everywhere, whoever is locked out."""
+        return sign(CLUSTER, Claims(CLUSTER_USER, self._wall_ms() + valid_ms), self._proof_key())
+
+    def _proof_key(self) -> bytes:
+        return self._secret or self._directory.catalog.cursor_key or b""
+
+    def _told_ms(self) -> int | None:
+        """Return how long ago the leader told this node the state of access; None: it tells nothing by itself."""
+        return self._node.staleness.staleness_ms(self._node.replicas[CATALOG_GROUP], self._now_ns())
+
+    def _is_recent(self, told_ms: int | None) -> bool:
+        if told_ms is not None:
+            return told_ms <= self._grace_ms
+        # Leaders without leases never do.
+        asked_ns = self._confirmed_ns
+        return asked_ns is not None and (self._now_ns() - asked_ns) // NS_PER_MS <= self._grace_ms
+
+    def _current(self) -> AccessState:
+        """Return the state of access; what was worked out of an earlier one is forgotten."""
+        access = self._directory.catalog.access
+        if access.number != self._number:
+            self._number = access.number
+            self._known.clear()
+            self._tokens = {token.hash: token.name for token in access.tokens.values()}
+        return access
+
+    # Secrets ----------------------------------------------------------------------------------------
+
+    def _admit_secret(self, access: AccessState, secret: str) -> Caller:
+        now_ms = self._wall_ms()
+        known = self._known.get(secret)
+        if known is not None and ((end_ms := known[0].identity.expires_ms) is None or now_ms < end_ms):
+            return known[0]
+        identity = self._by_token(access, secret) if secret.startswith(TOKEN) else self._by_signature(secret, now_ms)
+        if identity is None:
+            raise LoginRequired(NOT_VALID)
+        caller = self._callers.of(identity)
+        self._remember(secret, caller, 0)
+        return caller
+
+    def _by_token(self, access: AccessState, secret: str) -> Identity | None:
+        name = self._tokens.get(token_hash(secret))
+        if name is None and self._node.replicas[CATALOG_GROUP].core.leader is None:
+            # The token may be new. After a refusal, its client would not ask a node that knows it.
+            raise NoLeader("this node does not know the token, but has lost the others: ask another one")
+        if name is None:
+            self._router.check_room_for_catalog()
+            return None
+        token = access.tokens[name]
+        return Identity(token.user, "token", token.hash, name, token.expires_ms)
+
+    def _by_signature(self, secret: str, now_ms: int) -> Identity | None:
+        is_session = secret.startswith(SESSION)
+        key = self._directory.catalog.cursor_key if is_session else self._proof_key()
+        claims = read_signed(secret, key or b"", now_ms)
+        if claims is None:
+            return None
+        if is_session:
+            return Identity(claims.user, "session", claims.epoch, expires_ms=claims.expires_ms)
+        return Identity(CLUSTER_USER, "secret", expires_ms=claims.expires_ms)
+
+    # Passwords --------------------------------------------------------------------------------------
+
+    def _admit_password(self, name: str, password: str, address: str) -> Caller | Awaitable[Caller]:
+        mark = hmac.digest(self._key, f"{name}\0{password}".encode("utf-8", "surrogatepass"), "sha256")
+        caller = self._known_by_password(mark)
+        if caller is not None:
+            return caller
+        self._slowdown.check(address, name, self._now_ns())
+        if mark not in self._hashing and len(self._hashing) >= HASHING_MAX:
+            raise OverBudget("too many logins at once")
+        return self._hash(name, password, address, mark)
+
+    def _known_by_password(self, mark: bytes) -> Caller | None:
+        known = self._known.get(mark)
+        return known[0] if known is not None and self._now_ns() < known[1] else None
+
+    def keys_of(self, name: str, address: str) -> PasswordKeys:
+        """Return the keys by which a user proves to know the password without sending it (`access.scram`).
+
+        Somebody who does not exist has keys as well, with the same salt on every node: nobody learns which users there
+        are.
+
+        Raises:
+            LoginSlowed: too many attempts failed.
+        """
+        self._slowdown.check(address, name, self._now_ns())
+        user = self._current().users.get(name)
+        if user is not None and user.password_keys is not None:
+            return user.password_keys
+        secret = self._directory.catalog.cursor_key or self._key
+        return self._nobody._replace(salt=hmac.digest(secret, f"salt\0{name}".encode(), "sha256")[:SALT_BYTES])
+
+    def name_of(self, name: str) -> str | None:
+        """Return a name, if a user has it. Any other may be a password, typed in the wrong place."""
+        return name if name in self._current().users else None
+
+    def judge(self, name: str, keys: PasswordKeys, address: str, *, is_right: bool) -> Caller:
+        """Return the user who has given the password of these keys, or count a failure.
+
+        Raises:
+            LoginRequired: it was not right, or is so no longer.
+            LoginSlowed: too many attempts have failed since this one began.
+        """
+        self._slowdown.check(address, name, self._now_ns())
+        # Access may have changed in the meantime.
+        user = self._current().users.get(name)
+        if not is_right or user is None or user.password_keys != keys:
+            self._slowdown.failed(address, name, self._now_ns())
+            raise LoginRequired("the user or the password is wrong")
+        self._slowdown.succeeded(address, name)
+        return self._callers.of(Identity(name, "password", user.epoch))
+
+    async def _hash(self, name: str, password: str, address: str, mark: bytes) -> Caller:
+        self._hashing[mark] += 1
+        try:
+            async with self._turn:
+                access = self._current()
+                # A client with many connections brings the same password on each: the first one has it hashed.
+                caller = self._known_by_password(mark)
+                if caller is not None:
+                    return caller
+                self._slowdown.check(address, name, self._now_ns())
+                return await self._hash_now(access, name, password, address, mark)
+        finally:
+            self._hashing[mark] -= 1
+            if not self._hashing[mark]:
+                del self._hashing[mark]
+
+    async def _hash_now(self, access: AccessState, name: str, password: str, address: str, mark: bytes) -> Caller:
+        user = access.users.get(name)
+        keys = (None if user is None else user.password_keys) or self._nobody
+        is_right = await finished(self._node.beside.hash(fits, password, keys))
+        caller = self.judge(name, keys, address, is_right=is_right)
+        self._remember(mark, caller, self._now_ns() + PASSWORD_KEPT_MS * NS_PER_MS)
+        return caller
+
+    # Inside -----------------------------------------------------------------------------------------
+
+    def _remember(self, what: bytes | str, caller: Caller, until_ns: int) -> None:
+        if caller.number != self._number:
+            return
+        if len(self._known) >= CALLERS_KEPT:
+            self._known.clear()
+        self._known[what] = caller, until_ns

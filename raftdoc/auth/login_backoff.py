@@ -1,0 +1,56 @@
+"""Failed logins wait longer each time, by address and name, and before anything is hashed."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import Final, NamedTuple
+
+from raftdoc.errors import LoginSlowed
+from raftdoc.limits import NS_PER_MS
+from raftdoc.pauses import doubled
+
+FREE_FAILURES: Final = 5
+"""People mistype."""
+DELAY_MS_MIN: Final = 250
+DELAY_MS_MAX: Final = 30_000
+KEPT_MAX: Final = 10_000
+FORGOTTEN_MS: Final = 15 * 60 * 1000
+
+
+class _Failures(NamedTuple):
+    times: int
+    next_ns: int
+    """From when on the next attempt is looked at."""
+    last_ns: int
+
+
+class LoginBackoff:
+    def __init__(self) -> None:
+        self._failures: OrderedDict[tuple[str, str], _Failures] = OrderedDict()
+
+    def check(self, address: str, user: str, now_ns: int) -> None:
+        """Refuse an attempt that comes too early.
+
+        Raises:
+            LoginSlowed: says how long to wait.
+        """
+        known = self._failures.get((address, user))
+        if known is not None and now_ns < known.next_ns:
+            wait_ms = (known.next_ns - now_ns) // NS_PER_MS + 1
+            raise LoginSlowed(
+                f"{known.times} logins of {user} from {address} have failed; the next one is looked at in {wait_ms} ms",
+                retry_after_ms=wait_ms,
+            )
+
+    def failed(self, address: str, user: str, now_ns: int) -> None:
+        known = self._failures.pop((address, user), None)
+        if known is None or now_ns - known.last_ns > FORGOTTEN_MS * NS_PER_MS:
+            known = _Failures(0, now_ns, now_ns)
+        count = known.times + 1
+        delay_ms = 0 if count < FREE_FAILURES else doubled(DELAY_MS_MIN, count - FREE_FAILURES, bound=DELAY_MS_MAX)
+        self._failures[address, user] = _Failures(count, now_ns + delay_ms * NS_PER_MS, now_ns)
+        if len(self._failures) > KEPT_MAX:
+            self._failures.popitem(last=False)
+
+    def succeeded(self, address: str, user: str) -> None:
+        self._failures.pop((address, user), None)

@@ -1,0 +1,140 @@
+"""`raftdoc backup attend`: the process in which a node writes the backups of a database that it leads.
+
+It is one of its own, so that compressing, checksums and verifying take no time from the node. The node writes to its
+standard input what is to be done, in one line, and then the users, roles, tokens and schedules whenever they change.
+When the input ends, so does the process, whatever became of the node. It answers with a line for each new status.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
+from pathlib import Path
+from types import TracebackType
+from typing import Any, Final, NoReturn, Self
+
+import orjson
+
+from raftdoc.client.client import AsyncClient
+from raftdoc.client.credentials import credentials_of
+from raftdoc.client.options import ClientOptions
+from raftdoc.database.backups.options import Schedule, Status
+from raftdoc.errors import InvalidRequest
+from raftdoc.tools.backup.archive import Archive
+from raftdoc.tools.backup.continuous import ContinuousBackup
+from raftdoc.tools.backup.destinations import open_destination
+
+LINE_BYTES_MAX: Final = 1 << 28
+FAULT_CHARS_MAX: Final = 4000
+"""The node reads lines of up to 64 KiB, and stores each status in the catalog."""
+FOLDER_LOOK_S: Final = 5.0
+"""How often the process looks for a folder that is missing."""
+
+
+async def attend() -> None:
+    """Do what the first line says until the input ends."""
+    reader = asyncio.StreamReader(LINE_BYTES_MAX)
+    await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
+    line = await reader.readline()
+    if not line.endswith(b"\n"):
+        # The node has ended before it had said what to do.
+        return
+    news = News()
+    await until(news.read(reader), _keep(orjson.loads(line), news))
+
+
+class News:
+    """What the node has told last of users, roles, tokens and schedules."""
+
+    def __init__(self) -> None:
+        self.state: dict[str, Any] | None = None
+
+    async def read(self, reader: asyncio.StreamReader) -> None:
+        async for line in reader:
+            # A node that is killed may leave half a line.
+            if line.endswith(b"\n"):
+                self.state = orjson.loads(line)
+
+
+async def until(end: Awaitable[object], work: Coroutine[Any, Any, None]) -> NoReturn:
+    """Work until something else ends, tidy up, and end the process: a thread that still reads is not waited for."""
+    ending, working = asyncio.ensure_future(end), asyncio.ensure_future(work)
+    await asyncio.wait({ending, working}, return_when=asyncio.FIRST_COMPLETED)
+    if working.done():
+        await working
+    working.cancel()
+    await asyncio.wait({working})
+    # Work that gives up does not wait for the end: the node starts a new process only after this one.
+    if ending.done():
+        await ending
+    sys.stdout.flush()
+    os._exit(0)
+
+
+class _Teller:
+    """Tells the node each status, and the error that ends the work: the exit code would say nothing of that."""
+
+    def __init__(self, status: Status) -> None:
+        self.status = status
+
+    def tell(self, status: Status) -> None:
+        self.status = status
+        _tell(status)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if isinstance(error, Exception):
+            self.tell(self.status._replace(fault=f"{type(error).__name__}: {error}"))
+
+
+async def _keep(task: dict[str, Any], news: News) -> None:
+    with _Teller(Status(**task["status"])) as teller:
+        await _keep_telling(task, news, teller.status, teller.tell)
+
+
+async def _keep_telling(task: dict[str, Any], news: News, status: Status, tell: Callable[[Status], None]) -> None:
+    key_file, tls_ca = task["key_file"], task["tls_ca"]
+    is_key_new = key_file is not None and not status.is_encrypted
+    status = status._replace(is_encrypted=key_file is not None)
+    if is_key_new:
+        # Safety: the first backup may take hours, or fail, and a node without a key may become the leader meanwhile.
+        tell(status)
+    place = None
+    while place is None:
+        try:
+            place = open_destination(task["place"], None if key_file is None else Path(key_file))
+        except (OSError, InvalidRequest) as error:
+            status = status._replace(fault=str(error))
+            tell(status)
+            if not isinstance(error, NotADirectoryError):
+                # Only a new process gets new credentials.
+                return
+            await asyncio.sleep(FOLDER_LOOK_S)
+    options = ClientOptions(tls_ca=tls_ca, credentials=credentials_of(token=task["token"]))
+    async with AsyncClient(task["urls"], options) as client:
+        archive, schedule = Archive(place, task["database"]), Schedule(**task["schedule"])
+        await ContinuousBackup(
+            client, archive, schedule, status, tell, lambda: news.state, since_ms=task["since_ms"]
+        ).run()
+
+
+def _tell(status: Status) -> None:
+    if status.fault is not None:
+        status = status._replace(fault=_shortened(status.fault))
+    # Where nobody reads, the node has ended, and the input of this process as well. Nothing may stay in a buffer: it
+    # would fail again at the end.
+    with suppress(BrokenPipeError):
+        os.write(sys.stdout.fileno(), orjson.dumps(status._asdict()) + b"\n")
+
+
+def _shortened(fault: str) -> str:
+    """Return a fault as valid UTF-8. A long one loses its middle, which may name thousands of collections."""
+    text, half = fault.encode(errors="backslashreplace").decode(), FAULT_CHARS_MAX // 2
+    return text if len(text) <= FAULT_CHARS_MAX else f"{text[:half]} ... {text[-half:]}"

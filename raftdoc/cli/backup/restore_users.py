@@ -1,0 +1,173 @@
+"""`raftdoc backup restore-users`: users, roles, tokens and schedules as a cluster had them."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+from raftdoc.api.protocol.periods import period_of, shown_period
+from raftdoc.cli.commands import complain, counted
+from raftdoc.cli.connection import options_of, urls_of
+from raftdoc.client.call import path_of
+from raftdoc.client.client import AsyncClient
+from raftdoc.client.errors import AccessDenied, Conflict, InvalidRequest, NotFound, RaftdocError, Refused
+from raftdoc.client.options import CallOptions
+from raftdoc.client.values import encode
+from raftdoc.tools.backup.access import access_at, later_schedules
+from raftdoc.tools.backup.manifest import ArchiveFault, shown_time
+from raftdoc.tools.backup.target import Target
+
+TTL_MS_MIN: Final = 1000
+WAVE_RECORDS_MAX: Final = 32
+"""The command sets this many records at once, because each change waits until all nodes confirm it."""
+WAVES_MIN: Final = 10
+"""A short list needs no haste, so its records and their refusals keep their order."""
+
+
+async def restore_users(arguments: argparse.Namespace, target: Target) -> None:
+    """Set everything as it was; who is not in the backup stays, and so does the user who restores.
+
+    Raises:
+        ArchiveFault: there is nothing, or nobody who could go on: the cluster is open.
+        Refused: the first refusal of a role, a user, a token or a schedule, after all others were set.
+    """
+    state, before = access_at(target, arguments.at)
+    moment = shown_time(state["time_ms"])
+    later = later_schedules(target, state)
+    refusals: list[Refused] = []
+    async with AsyncClient(urls_of(arguments), options_of(arguments)) as client:
+        me = (await client.whoami())["user"]
+        if me is None:
+            raise ArchiveFault("create an administrator first, with `raftdoc user add NAME --role root`, and log in")
+        try:
+            others = [user for user in state["users"] if user["name"] != me]
+            roles = await _set_all(state["roles"], lambda role: _put(client, "role", role, refusals))
+            users = await _set_all(others, lambda user: _put(client, "user", user, refusals))
+            tokens = await _set_all(state["tokens"], lambda token: _has_token(client, token, refusals))
+            schedules = [
+                each for each in state["schedules"] if await _has_schedule(client, each, later, moment, refusals)
+            ]
+        except RaftdocError:
+            _tell_of_rest(moment)
+            raise
+        # A copy has all passwords or none. If it has them, a user without one had none before either.
+        has_passwords = any("keys" in user for user in state["users"])
+        without = set() if has_passwords else {user["name"] for user in users}
+        if without:
+            # A user who was there already keeps his password.
+            without -= {user["name"] for user in await client.users() if user["has_password"]}
+    restored = {"role": roles, "user": users, "token": tokens, "schedule": schedules}
+    counts = ", ".join(counted(len(each), what) for what, each in restored.items())
+    print(f"{counts}, as they were at {moment}")
+    if before and arguments.at is None:
+        # A new cluster may have written its own there already.
+        complain(f"this is the newest copy in {arguments.place}: {before}")
+    if without:
+        who = "1 user has" if len(without) == 1 else f"{len(without)} users have"
+        complain(f"{who} no password, because these backups are not encrypted: set new ones")
+    if refusals:
+        _tell_of_rest(moment)
+        raise refusals[0]
+
+
+async def _set_all(
+    records: list[dict[str, Any]], set_one: Callable[[dict[str, Any]], Awaitable[bool]]
+) -> list[dict[str, Any]]:
+    """Set records of one kind, and return those that the cluster took."""
+    size = max(1, min(WAVE_RECORDS_MAX, len(records) // WAVES_MIN))
+    taken = []
+    for start in range(0, len(records), size):
+        wave = records[start : start + size]
+        # Safety: an error abandons no other request, which could then be done after the command has ended.
+        results = await asyncio.gather(*map(set_one, wave), return_exceptions=True)
+        for record, result in zip(wave, results, strict=True):
+            if isinstance(result, BaseException):
+                raise result
+            if result:
+                taken.append(record)
+    return taken
+
+
+def _tell_of_rest(moment: str) -> None:
+    """Name the copy. Schedules may run again, so the newest one will soon lack what was not restored."""
+    complain(f"not all was restored: to try again, use --at {moment}")
+
+
+async def _has_token(client: AsyncClient, token: dict[str, Any], refusals: list[Refused]) -> bool:
+    """Make a token valid again, unless it has expired or there is another one of its name; return whether it is."""
+    expires_ms = token.pop("expires_ms")
+    ttl_ms = None if expires_ms is None else expires_ms - time.time_ns() // 1_000_000
+    if ttl_ms is not None and ttl_ms < TTL_MS_MIN:
+        return False
+    return await _put(client, "token", token | {"ttl_ms": ttl_ms}, refusals)
+
+
+async def _has_schedule(
+    client: AsyncClient,
+    schedule: dict[str, Any],
+    later: dict[str, dict[str, Any]],
+    moment: str,
+    refusals: list[Refused],
+) -> bool:
+    """Schedule the backups of a database, and return whether the cluster took it.
+
+    `moment` is that of the copy, and `later` has what became of its schedules.
+    """
+    database, had_ms = schedule["database"], schedule.get("keep_ms", 0)
+    # Safety: the place has backups as old as its last schedule kept them.
+    longer = max(schedule, later.get(database, schedule), key=lambda each: each.get("keep_ms", 0))
+    keep_ms = longer.get("keep_ms", 0)
+    schedule = schedule | {"keep_ms": keep_ms}
+    periods = {
+        name.removesuffix("_ms"): f"{ms // 1000}s" for name, ms in schedule.items() if name.endswith("_ms") and ms
+    }
+    running = next((each for each in await client.backups() if each["database"] == database), None)
+    is_shorter = running is not None and _keep_ms(running) > keep_ms
+    # Safety: backups would be deleted for good: by a shorter time, and by a named one those from before the schedule.
+    left_out = periods.pop("keep", None) if is_shorter or longer.get("spares_earlier") else None
+    try:
+        begun = await client.schedule_backup(database, schedule["to"], **periods)
+    except NotFound:
+        # The other schedules run again, so the newest copy will soon be one without this schedule.
+        complain(f"there is no database {database}: restore it, then run this again with --at {moment} to schedule it")
+        return False
+    except InvalidRequest as error:
+        complain(f"the schedule of {database} is not restored: {error.detail}")
+        refusals.append(error)
+        return False
+    if running is not None and running["to"] != schedule["to"]:
+        complain(f"the backups of {database} now go to {schedule['to']}, and no longer to {running['to']}")
+    if (left_out or keep_ms != had_ms) and _keep_ms(begun) != had_ms:
+        times = f"{begun['keep']}, not {shown_period(had_ms)}"
+        complain(f"the schedule of {database} keeps its backups for {times}: to change that, set it with --keep")
+    return True
+
+
+def _keep_ms(backup: dict[str, Any]) -> int:
+    return period_of(backup["keep"]) or 0
+
+
+async def _put(client: AsyncClient, kind: str, record: dict[str, Any], refusals: list[Refused]) -> bool:
+    """Set a role, a user or a token, and return whether the cluster took it.
+
+    A refusal is told and added to `refusals`: one record must not keep all later ones from coming back.
+    """
+    record = dict(record)
+    name = record.pop("name")
+    try:
+        # Safety: it is not repeatable. A late copy would bring back a right that was taken since.
+        await client.call("PUT", path_of(f"{kind}s", name), CallOptions(), body=encode(record), is_write=True, key=None)
+    except (AccessDenied, Conflict, InvalidRequest, NotFound) as error:
+        # An administrator's token with roles of its own may set all but tokens. Any other denial holds for all records.
+        if isinstance(error, AccessDenied) and kind != "token":
+            raise
+        if kind == "token" and error.code == "conflict":
+            complain(f"there is another token {name}: it stays")
+        else:
+            complain(f"the {kind} {name} is not restored: {error.detail}")
+            refusals.append(error)
+        return False
+    return True

@@ -1,0 +1,97 @@
+"""Whether a node that keeps its callers waiting is alive, and able to answer them.
+
+A long query, a loaded machine and a slow line look the same to a caller as a process that hangs. A node that says that
+it is ready goes on with what it was asked. One that is cut off from its peers answers too, but knows no leader; then it
+matters whether that is so for the caller's database, or for another one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import http
+from typing import Final, TypeAlias
+
+from raftdoc.client.call import Answer, Call, make_call
+from raftdoc.client.checkout import Checkout
+from raftdoc.client.cluster_view import ClusterView, view_of
+from raftdoc.client.errors import RaftdocError
+from raftdoc.client.options import CallOptions
+from raftdoc.client.pool import Pool
+
+QUESTION_TIMEOUT_S: Final = 2.0
+FRESH_S: Final = 0.2
+"""For how long an answer holds for the next call that waits."""
+
+Health: TypeAlias = ClusterView | bool
+"""The leaders that a node knows, if it is not ready. True: it is ready. False: it does not say."""
+
+
+class HealthProbe:
+    """Asks each node a few times a second at most, however many calls wait there."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._questions: dict[Pool, asyncio.Task[Health]] = {}
+        self._told: dict[Pool, tuple[float, Health]] = {}
+        """When each node was asked last, and how it was."""
+
+    async def is_felt(self, pool: Pool, database: str | None, patience_s: float) -> bool:
+        """Return whether the node says within this time that it can answer for a database, or has just said so."""
+        told_s, health = self._told.get(pool, (float("-inf"), False))
+        if self._loop.time() - told_s < FRESH_S:
+            return _can_answer(health, database)
+        question = self._questions.get(pool)
+        # An eager task may have ended before it was noted here.
+        if question is None or question.done():
+            question = self._questions[pool] = self._loop.create_task(self._ask(pool))
+        done, _ = await asyncio.wait([question], timeout=patience_s)
+        health = question.result() if done and not question.cancelled() else False
+        return _can_answer(health, database)
+
+    def has_declined(self, pool: Pool) -> bool:
+        """Return whether the node has just said that it is not ready. One that is slow or hangs says nothing."""
+        told_s, health = self._told.get(pool, (float("-inf"), False))
+        return not isinstance(health, bool) and self._loop.time() - told_s < FRESH_S
+
+    async def _ask(self, pool: Pool) -> Health:
+        try:
+            health = await _health_of(pool)
+        except RaftdocError:
+            health = False  # whatever the reason, it does not say that it can answer
+        finally:
+            self._questions.pop(pool, None)
+        self._told[pool] = self._loop.time(), health
+        return health
+
+    async def close(self) -> None:
+        questions = list(self._questions.values())
+        for question in questions:
+            question.cancel()
+        if questions:
+            await asyncio.wait(questions)
+
+
+async def _health_of(pool: Pool) -> Health:
+    options = CallOptions(timeout_s=QUESTION_TIMEOUT_S)
+    if (await probe(pool, make_call("GET", "/readyz", options))).status == http.HTTPStatus.OK:
+        return True
+    view = view_of((await probe(pool, make_call("GET", "/v1/cluster", options))).object())
+    return False if view is None else view
+
+
+def _can_answer(health: Health, database: str | None) -> bool:
+    return health if isinstance(health, bool) else health.can_answer(database)
+
+
+async def probe(pool: Pool, call: Call) -> Answer:
+    """Return what one node answers, without a second attempt.
+
+    Raises:
+        RaftdocError: the node did not answer, or its answer cannot be read.
+    """
+    loop = asyncio.get_running_loop()
+    deadline_s = loop.time() + call.options.timeout_s
+    # The calls that a question is about may hold all the connections that there may be.
+    lease = Checkout(pool, await pool.acquire(call.options.timeout_s, is_bounded=False), call)
+    head = await lease.ask(deadline_s)
+    return Answer(head.status, head.fields, await lease.read(head))

@@ -1,0 +1,51 @@
+"""Names that only pymongo has: using one raises an error that says what to use instead."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+INSTEAD: Final = {
+    "Client": {
+        "get_database": "database",
+        "list_databases": "databases",
+        "server_info": "cluster",
+        "start_session": "session",
+    },
+    "Database": {"get_collection": "collection", "list_collections": "collections"},
+    "Collection": {
+        "count": "count_documents",
+        "create_indexes": "create_index",
+        "drop_indexes": "drop_index",
+        "index_information": "indexes",
+        "insert": "insert_one or insert_many",
+        "list_indexes": "indexes",
+        "remove": "delete_one or delete_many",
+        "save": "put",
+        "update": "update_one or update_many",
+    },
+    "Cursor": {"batch_size": "pages", "count": "count_documents of the collection"},
+}
+MEMBERS: Final = {
+    "Client": "a database is client[{!r}]",
+    "ClientView": "a database is client[{!r}], and everything else is only in the client without options",
+    "Database": "a collection is database[{!r}]",
+}
+
+
+class PymongoNames:
+    """A base of the classes that users call."""
+
+    # Not for type checkers: they would take every name for an attribute.
+    if not TYPE_CHECKING:
+        # Without this, `for` and `in` would ask for `client[0]`, `client[1]` and so on, for ever.
+        __iter__ = None
+
+        def __getattr__(self, name: str) -> object:
+            kind = type(self).__name__
+            message = f"{kind!r} object has no attribute {name!r}"
+            plain = kind.removeprefix("Async")
+            if instead := INSTEAD.get(plain.removesuffix("View"), {}).get(name):
+                message += f": use {instead}"
+            elif plain in MEMBERS and not name.startswith("_"):
+                message += f": {MEMBERS[plain].format(name)}"
+            raise AttributeError(message, name=name, obj=self)

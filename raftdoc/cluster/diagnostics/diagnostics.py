@@ -1,0 +1,48 @@
+"""All that a node tells about itself and the cluster, for `api` and the server."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raftdoc.cluster.diagnostics.activity import Activity
+from raftdoc.cluster.diagnostics.health import ClusterHealth
+from raftdoc.cluster.diagnostics.indexes import IndexOverview
+from raftdoc.cluster.diagnostics.nodes import NodeReplies, Nodes
+from raftdoc.cluster.diagnostics.slow import SlowLog
+from raftdoc.cluster.members.status import Status
+from raftdoc.limits import NODE_GROUPS_MAX
+from raftdoc.node.background_tasks import BackgroundTasks
+from raftdoc.node.node import Node
+from raftdoc.routing.directory import Directory
+from raftdoc.routing.dispatcher import RpcDispatcher
+from raftdoc.routing.requests import Request
+from raftdoc.telemetry.history import History
+
+HISTORY = "history"
+
+
+class Diagnostics:
+    def __init__(
+        self,
+        node: Node,
+        directory: Directory,
+        dispatcher: RpcDispatcher,
+        status: Status,
+        background_tasks: BackgroundTasks,
+        node_groups_max: int = NODE_GROUPS_MAX,
+    ) -> None:
+        self.nodes = Nodes(node.clock, directory, dispatcher)
+        self.health = ClusterHealth(node, directory, self.nodes, status, background_tasks, node_groups_max)
+        self.activity = Activity(node.node, node.clock, self.nodes)
+        self.indexes = IndexOverview(node, directory, self.nodes)
+        self.slow = SlowLog(node.node, node.clock, self.nodes)
+        self.history = History()
+        """Of this node. The server adds to it, and takes its steps."""
+        self.nodes.open(HISTORY, self._tell_history, is_same_for_all=True)
+
+    async def past(self, request: Request, since_ms: int, *, only: str | None) -> NodeReplies:
+        """Return the history of the nodes after a time."""
+        return await self.nodes.ask(request, HISTORY, since_ms, only=only)
+
+    def _tell_history(self, _request: Request, since_ms: int) -> dict[str, Any]:
+        return self.history.since(since_ms)

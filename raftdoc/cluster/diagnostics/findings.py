@@ -1,0 +1,646 @@
+"""What is wrong in a cluster, in words, and what helps. Pure: one function for each rule.
+
+A rule says something only if somebody should do something, or wants to know why a thing is as it is. The alerts of
+examples/deploy have the same bounds.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final, Literal, NamedTuple, TypeAlias
+
+from raftdoc.cluster.diagnostics.report import Report
+from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
+from raftdoc.limits import (
+    CERTIFICATE_WARNING_DAYS,
+    IDEMPOTENCY_KEPT_BYTES_MAX,
+    KIB,
+    MIB,
+    NODE_GROUPS_MAX,
+    REPLICAS,
+    WALL_CLOCK_SKEW_MS_MAX,
+)
+from raftdoc.sharding import NodeState
+
+Severity = Literal["critical", "warning", "notice"]
+SEVERITIES: Final[tuple[Severity, ...]] = ("critical", "warning", "notice")
+
+GIB: Final = 1024 * MIB
+NAMED_MAX: Final = 3
+
+LAG_ENTRIES_MIN: Final = 1000
+SKEW_MS_MIN: Final = WALL_CLOCK_SKEW_MS_MAX // 2
+DISK_SHARE_MIN: Final = 0.1
+"""A disk with less free space is nearly full."""
+FSYNC_MS_MIN: Final = 50
+LOOP_LAG_MS_MIN: Final = 50
+CERTIFICATE_DAYS_MIN: Final = 7
+HOME_BYTES_MIN: Final = 16 * KIB
+"""Less in a home group is only a small table beside parts that are still empty."""
+BACKUP_LATE_MS: Final = 10 * 60 * 1000
+"""Backups may be so much older than their schedule says."""
+
+
+class Finding(NamedTuple):
+    severity: Severity
+    code: str
+    text: str
+    help: str
+    node: NodeId | None = None
+    group: GroupId | None = None
+    database: str | None = None
+
+
+class Member(NamedTuple):
+    id: NodeId
+    state: NodeState
+
+
+class Group(NamedTuple):
+    id: GroupId
+    replicas: tuple[NodeId, ...]
+    database: str | None = None
+    """None: the caller may not know it; or it is the catalog."""
+    part: int | None = None
+    """Its number among the parts of the database, from 1 on."""
+
+    @property
+    def name(self) -> str:
+        if self.id == CATALOG_GROUP:
+            return "The catalog"
+        if self.database is None:
+            return f"Group {self.id}"
+        return self.database if self.part is None else f"{self.database} (part {self.part})"
+
+
+class Backup(NamedTuple):
+    group: Group
+    """The database."""
+    until_ms: int
+    """The last moment that they have; before the first one: when they began."""
+    every_ms: int
+    fault: str | None
+    has_first: bool = True
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Cluster:
+    """What the rules look at."""
+
+    now_ms: int
+    members: tuple[Member, ...]
+    reports: Mapping[NodeId, Report]
+    """Of the nodes that answered."""
+    faults: Mapping[NodeId, str] = field(default_factory=dict)
+    """Why the node that is asked has no link to another."""
+    groups: tuple[Group, ...] = ()
+    backups: tuple[Backup, ...] = ()
+    unscheduled: tuple[Group, ...] = ()
+    """The databases without a schedule of backups."""
+    waits_for: tuple[str, ...] | None = None
+    """What an upgrade waits for; None: there is none to finish."""
+    node_groups_max: int = NODE_GROUPS_MAX
+
+
+Rule: TypeAlias = Callable[[Cluster], Iterator[Finding]]
+
+
+def findings(cluster: Cluster) -> list[Finding]:
+    """Return everything that is wrong, the most serious first."""
+    found = [finding for rule in RULES for finding in rule(cluster)]
+    return sorted(found, key=lambda finding: SEVERITIES.index(finding.severity))
+
+
+def worst(found: Iterable[Finding]) -> Literal["critical", "warning", "ok"]:
+    """Return the state of a cluster in one word."""
+    severities = {finding.severity for finding in found}
+    return "critical" if "critical" in severities else "warning" if "warning" in severities else "ok"
+
+
+# Groups -------------------------------------------------------------------------------------------
+
+
+def _voteless(cluster: Cluster, group: Group) -> set[NodeId]:
+    """Return the replicas of a group that say that they have no vote. The catalog names a copy from its first byte."""
+    return {node for node in group.replicas if node in cluster.reports and group.id in cluster.reports[node].voteless}
+
+
+def _group_without_leader(cluster: Cluster) -> Iterator[Finding]:
+    led = {group for report in cluster.reports.values() for group in report.leads}
+    is_alone = bool(_out_of_reach(cluster))
+    for group in cluster.groups:
+        if group.id in led or not group.replicas:
+            continue
+        voters = set(group.replicas) - _voteless(cluster, group)
+        missing = [node for node in voters if node not in cluster.reports]
+        if any(group.id not in cluster.reports[node].leaderless for node in voters if node in cluster.reports):
+            # Somebody knows a leader that did not answer this time.
+            continue
+        needed = len(voters) // 2 + 1
+        yield Finding(
+            "critical",
+            "group_without_leader",
+            f"{group.name} has no leader: it takes no reads and no writes.",
+            f"{needed} of {_names(voters)} must answer, and {_names(missing)} "
+            f"{'do' if missing[1:] else 'does'} not. "
+            "Start those that do not run; if they do, look at their processors and their network."
+            + ("" if is_alone else " If too many are lost for good: raftdoc cluster recover --help")
+            if missing
+            else "An election takes a second. If this stays, look at the network between the nodes, and at their "
+            "disks. If the disks are slow, raise election_timeout_ms to five times what a write takes.",
+            group=group.id,
+            database=group.database,
+        )
+
+
+def _group_lost(cluster: Cluster) -> Iterator[Finding]:
+    """Nothing else shows it: the database answers as if it had never had these documents."""
+    lost = {group for report in cluster.reports.values() for group in report.begun_anew}
+    for group in cluster.groups:
+        if group.id in lost:
+            # The parts of this database may still have their documents.
+            name = f"The home group of {group.name}" if group.database and group.part is None else group.name
+            yield Finding(
+                "critical",
+                "group_lost",
+                f"{name} was lost with all its replicas, and began anew, empty. Reads and new backups of the "
+                "database lack what it had.",
+                "Restore an earlier backup under another name, and delete this database. To go on with what is left, "
+                "copy it first: raftdoc copy.",
+                group=group.id,
+                database=group.database,
+            )
+
+
+def _replica_lags(cluster: Cluster) -> Iterator[Finding]:
+    groups = {group.id: group for group in cluster.groups}
+    for report in cluster.reports.values():
+        for id, node, entries in report.lags:
+            group = groups.get(id, Group(id, ()))
+            if node in cluster.reports and entries >= LAG_ENTRIES_MIN:
+                yield Finding(
+                    "warning",
+                    "replica_lags",
+                    f"{node} is {entries:,} log entries behind in {group.name}.",
+                    "It cannot catch up while its disk is full."
+                    if cluster.reports[node].is_disk_full
+                    else "It catches up by itself. "
+                    "If the number grows, its disk, its processor or its network is too slow.",
+                    node,
+                    id,
+                    group.database,
+                )
+
+
+def _keys_fill(cluster: Cluster) -> Iterator[Finding]:
+    kept = {group: kept_bytes for report in cluster.reports.values() for group, kept_bytes in report.kept_keys}
+    for group in cluster.groups:
+        if group.id in kept:
+            is_full = kept[group.id] >= IDEMPOTENCY_KEPT_BYTES_MAX
+            yield Finding(
+                "critical" if is_full else "warning",
+                "keys_full" if is_full else "keys_nearly_full",
+                f"{group.name} keeps {kept[group.id] / GIB:.1f} GiB of idempotency keys that are not UUIDv7. "
+                f"At {IDEMPOTENCY_KEPT_BYTES_MAX / GIB:.0f} GiB it refuses new ones, and so imports, uploads and "
+                "retryable writes of MongoDB drivers.",
+                "Room returns when keys expire. Have programs that choose their own keys use UUIDv7, or shorten "
+                "idempotency_retention_ms, which holds for new keys only.",
+                group=group.id,
+                database=group.database,
+            )
+
+
+def _not_spread(cluster: Cluster) -> Iterator[Finding]:
+    """A copy or a restore into parts keeps each collection with a unique index in the home group."""
+    sizes = {group: size for report in cluster.reports.values() for group, size in report.document_bytes}
+    parts = defaultdict[str | None, list[GroupId]](list)
+    for group in cluster.groups:
+        if group.part is not None:
+            parts[group.database].append(group.id)
+    for home in cluster.groups:
+        if home.part is not None or home.database not in parts or not sizes.keys() >= {home.id, *parts[home.database]}:
+            continue
+        home_bytes, spread_bytes = sizes[home.id], sum([sizes[part] for part in parts[home.database]])
+        if home_bytes > max(spread_bytes, HOME_BYTES_MIN):
+            yield Finding(
+                "notice",
+                "not_spread",
+                f"{home.name} has {len(parts[home.database])} parts, but "
+                f"{home_bytes / (home_bytes + spread_bytes):.0%} of its data is in one group.",
+                "A collection that is whole is not spread, and one with a unique index has to be whole. To spread it, "
+                "make the unique value its _id.",
+                group=home.id,
+                database=home.database,
+            )
+
+
+# Nodes --------------------------------------------------------------------------------------------
+
+
+def _survivors(cluster: Cluster) -> tuple[NodeId, ...]:
+    """Return the voters of the catalog, if they go on without a majority of the members, as after a recovery."""
+    voters = next((group.replicas for group in cluster.groups if group.id == CATALOG_GROUP), ())
+    is_led = any(CATALOG_GROUP in report.leads for report in cluster.reports.values())
+    return voters if is_led and 2 * max(len(voters), len(cluster.reports)) <= len(cluster.members) else ()
+
+
+def _out_of_reach(cluster: Cluster) -> list[NodeId]:
+    """Return all other nodes, if only the one that is asked has answered, and they can be a majority without it."""
+    others = [member.id for member in cluster.members if member.id not in cluster.reports and member.state != "joining"]
+    return others if len(cluster.reports) == 1 and len(others) > 1 and len(_survivors(cluster)) != 1 else []
+
+
+def _node_alone(cluster: Cluster) -> Iterator[Finding]:
+    """From here, a node that is cut off looks like the last one. To recover it would make a second cluster."""
+    if others := _out_of_reach(cluster):
+        (node,) = cluster.reports
+        yield Finding(
+            "critical",
+            "node_alone",
+            f"This node, {node}, reaches no other. They may work without it: what follows is only what {node} sees.",
+            f"Ask {others[0]} or {others[1]} first, from another machine. If the others work, look at the network of "
+            f"{node}, and recover nothing. Only if they are lost for good: raftdoc cluster recover --help",
+            node,
+        )
+
+
+def _node_gone(cluster: Cluster) -> Iterator[Finding]:
+    is_majority = 2 * len(cluster.reports) > len(cluster.members)
+    survivors = _survivors(cluster)
+    for member in cluster.members:
+        if member.id not in cluster.reports and member.state != "joining":
+            yield Finding(
+                "warning",
+                "node_gone",
+                f"{member.id} does not answer."
+                + (f" The last attempt to reach it: {fault}." if (fault := cluster.faults.get(member.id)) else ""),
+                (
+                    f"If a recovery has left it out, do not start it: raftdoc cluster remove {member.id}. "
+                    "Otherwise start"
+                    if survivors and member.id not in survivors
+                    else "Start"
+                )
+                # It may run, and the others cannot reach it or do not trust its certificate.
+                + " it if it does not run. The end of its log says what is wrong, also if it runs."
+                + (
+                    " If it is lost for good, start a new node, and let it take its place: "
+                    f"raftdoc cluster replace {member.id} NEW"
+                    if is_majority
+                    else ""
+                ),
+                member.id,
+            )
+
+
+def _link_broken(cluster: Cluster) -> Iterator[Finding]:
+    """The node that is asked may reach both ends."""
+    leaders = {node for node, report in cluster.reports.items() if report.leads}
+    for member in cluster.members:
+        report = cluster.reports.get(member.id)
+        if report is not None and member.state != "joining" and (lost := leaders.intersection(report.lost)):
+            yield Finding(
+                "warning",
+                "link_broken",
+                f"{member.id} does not reach {_names(lost)}: it cannot use or follow the groups that are led there.",
+                f"If this stays, look at the log of {member.id}, and at the network between them.",
+                member.id,
+            )
+
+
+def _node_moves(cluster: Cluster) -> Iterator[Finding]:
+    doing = {"joining": "is joining the cluster", "draining": "gives its replicas to others", "leaving": "is leaving"}
+    for member in cluster.members:
+        if member.state in doing:
+            text = f"{member.id} {doing[member.state]}."
+            help = "This goes on by itself."
+            if member.state == "joining" and member.id not in cluster.reports:
+                text = f"{member.id} is joining the cluster, but does not answer."
+                help = (
+                    "No other node can join or leave meanwhile. If this stays, start it, or read its log. To give it "
+                    f"up: raftdoc cluster remove {member.id}"
+                )
+            if member.state == "leaving" and any(
+                other.state == "member" and other.id not in cluster.reports for other in cluster.members
+            ):
+                help = (
+                    f"No other member can leave meanwhile. If this stays, GET /v1/operations/remove-{member.id} "
+                    "shows what it waits for."
+                )
+            if member.state == "draining":
+                help = f"GET /v1/operations/drain-{member.id} shows how far it is, and what it waits for."
+                if not any(member.id in group.replicas for group in cluster.groups if group.id != CATALOG_GROUP):
+                    text = f"{member.id} is drained: it has no replicas of databases."
+                    help = f"To let it have replicas again: raftdoc cluster drain {member.id} --undo"
+            yield Finding("notice", f"node_{member.state}", text, help, member.id)
+
+
+def _clock_wrong(cluster: Cluster) -> Iterator[Finding]:
+    for node, report in cluster.reports.items():
+        skew_ms = abs(report.clock_skew_ms)
+        if skew_ms > SKEW_MS_MIN:
+            may_lead = skew_ms <= WALL_CLOCK_SKEW_MS_MAX
+            yield Finding(
+                "warning" if may_lead else "critical",
+                "clock_wrong",
+                f"The clock of {node} is {skew_ms / 1000:.1f} s {'ahead' if report.clock_skew_ms > 0 else 'behind'}"
+                f"{'.' if may_lead else ': it avoids leading.'}",
+                "Look at its time service (chrony, systemd-timesyncd).",
+                node,
+            )
+
+
+def _work_fails(cluster: Cluster) -> Iterator[Finding]:
+    groups = {group.id: group for group in cluster.groups}
+    for node, report in cluster.reports.items():
+        for id, work in report.failing:
+            if (group := groups.get(id)) is not None:
+                yield Finding(
+                    "warning",
+                    "work_fails",
+                    f"{group.name} has background work that failed on {node} in the last minutes: {work}.",
+                    f"That is a bug: please report it with the traceback in the log of {node}. The node tries again.",
+                    node,
+                    id,
+                    group.database,
+                )
+
+
+def _time_ahead(cluster: Cluster) -> Iterator[Finding]:
+    """Log time never goes back. So when the clocks of a majority were wrong and are right again, it stands still."""
+    groups = {group.id: group for group in cluster.groups}
+    for report in cluster.reports.values():
+        for id, ahead_ms in report.ahead:
+            group = groups.get(id, Group(id, ()))
+            yield Finding(
+                "warning",
+                "time_ahead",
+                f"{group.name} is {_age(ahead_ms)} ahead of the clocks: they were wrong when it was written to. Until "
+                "they get there, all its changes have the same time.",
+                "Nothing else depends on this time: it ends by itself."
+                if id == CATALOG_GROUP
+                else "Backups cannot tell these changes apart by their time. A copy has the right time: raftdoc copy.",
+                group=id,
+                database=group.database,
+            )
+
+
+def _disk_fills(cluster: Cluster) -> Iterator[Finding]:
+    help = "Enlarge the volume, or delete documents or databases."
+    # It refuses deletions too.
+    help_if_full = (
+        "Enlarge the volume: it goes on when twice disk_reserve_bytes are free. Or start it with a smaller "
+        "disk_reserve_bytes, then delete documents or databases."
+    )
+    for node, report in cluster.reports.items():
+        free, size = report.disk_free_bytes, report.disk_size_bytes
+        if report.is_disk_full:
+            yield Finding(
+                "critical", "disk_full", f"The disk of {node} is full: it refuses writes.", help_if_full, node
+            )
+        elif free is not None and size and free < size * DISK_SHARE_MIN:
+            text = f"The disk of {node} is nearly full: {free / GIB:.1f} GiB of {size / GIB:.0f} GiB are free."
+            yield Finding("warning", "disk_nearly_full", text, help, node)
+
+
+def _disk_hangs(cluster: Cluster) -> Iterator[Finding]:
+    """A write that never ends is not in `fsync_ms`."""
+    for node, report in cluster.reports.items():
+        if report.is_disk_hung:
+            yield Finding(
+                "critical",
+                "disk_hangs",
+                f"The disk of {node} has not finished a write for seconds: the node stores nothing new.",
+                "Look at its volume, and at the log of its kernel. The node goes on when the disk does.",
+                node,
+            )
+
+
+def _disk_slow(cluster: Cluster) -> Iterator[Finding]:
+    for node, report in cluster.reports.items():
+        if report.fsync_ms is not None and report.fsync_ms > FSYNC_MS_MIN:
+            yield Finding(
+                "warning",
+                "disk_slow",
+                f"{node} waits {report.fsync_ms:.0f} ms for each write to its disk.",
+                "Every write of a client waits for the disks of a majority. Use a disk with a faster fsync.",
+                node,
+            )
+
+
+def _node_busy(cluster: Cluster) -> Iterator[Finding]:
+    for node, report in cluster.reports.items():
+        if report.loop_lag_ms is not None and report.loop_lag_ms > LOOP_LAG_MS_MIN:
+            yield Finding(
+                "warning",
+                "node_busy",
+                f"{node} is overloaded: its loop is {report.loop_lag_ms:.0f} ms late.",
+                "Look for heavy requests (raftdoc diagnostics slow), or for something else that uses the machine.",
+                node,
+            )
+
+
+def _many_groups(cluster: Cluster) -> Iterator[Finding]:
+    counts = Counter(node for group in cluster.groups if group.id != CATALOG_GROUP for node in group.replicas)
+    crowded = [node for node, count in counts.items() if count > cluster.node_groups_max]
+    if crowded:
+        yield Finding(
+            "warning",
+            "many_groups",
+            f"{_names(crowded)} {'have' if crowded[1:] else 'has'} up to {max(counts.values())} groups, more than "
+            f"{cluster.node_groups_max}: each takes some processor time, also if nobody uses it.",
+            "Add nodes, or drop databases with parts. Or raise node_groups_max if the nodes have the time.",
+            crowded[0] if len(crowded) == 1 else None,
+        )
+
+
+def _interpreter_slow(cluster: Cluster) -> Iterator[Finding]:
+    slow = [node for node, report in cluster.reports.items() if report.is_unoptimised]
+    if slow:
+        yield Finding(
+            "notice",
+            "interpreter_slow",
+            f"The Python of {_names(slow)} was built without optimisation: raftdoc is 10 to 20 % slower.",
+            "Use the Python of your distribution, or one built with --enable-optimizations.",
+            slow[0] if len(slow) == 1 else None,
+        )
+
+
+# Access and certificates --------------------------------------------------------------------------
+
+
+def _open_to_all(cluster: Cluster) -> Iterator[Finding]:
+    exposed = [node for node, report in cluster.reports.items() if report.is_exposed]
+    if exposed:
+        yield Finding(
+            "critical",
+            "open_to_all",
+            f"Everybody who can reach {_names(exposed)} can read and change all data.",
+            "Create a user, which locks the cluster: raftdoc user add NAME --role root",
+            exposed[0] if len(exposed) == 1 else None,
+        )
+
+
+def _certificate_ends(cluster: Cluster) -> Iterator[Finding]:
+    help = "Replace the file. The node takes it without a restart."
+    for node, report in cluster.reports.items():
+        for setting, days in (report.certificates or {}).items():
+            if days > CERTIFICATE_WARNING_DAYS:
+                continue
+            when = "has expired" if days <= 0 else f"expires in {_days(days)}"
+            text = f"The certificate {setting} of {node} {when}."
+            severity: Severity = "critical" if days <= CERTIFICATE_DAYS_MIN else "warning"
+            yield Finding(severity, "certificate_ends", text, help, node)
+        if report.certificates_refused:
+            text = f"{node} cannot use its new certificates, and keeps the old ones."
+            yield Finding("warning", "certificate_refused", text, "Its log says why.", node)
+
+
+# Backups and releases -----------------------------------------------------------------------------
+
+
+def _backup_late(cluster: Cluster) -> Iterator[Finding]:
+    for backup in cluster.backups:
+        age_ms = cluster.now_ms - backup.until_ms
+        if backup.fault is None and age_ms <= backup.every_ms + BACKUP_LATE_MS:
+            continue
+        name, age = backup.group.name, _age(age_ms)
+        if not backup.has_first:
+            text = f"The first backup of {name} {'fails' if backup.fault else 'is late'}. It was scheduled {age} ago."
+        elif backup.fault:
+            text = f"The backups of {name} fail. The newest is {age} old."
+        else:
+            text = f"The newest backup of {name} is {age} old."
+        yield Finding(
+            "warning",
+            "backup_late",
+            text,
+            # The reason can have the name of the database.
+            f"The last attempt failed: {backup.fault}"
+            if backup.fault and backup.group.database
+            else "The log of its leader says why.",
+            database=backup.group.database,
+        )
+
+
+def _backup_unready(cluster: Cluster) -> Iterator[Finding]:
+    """Each node may become the leader, which writes the backups."""
+    groups = {group.id: group for group in cluster.groups}
+    for node, report in cluster.reports.items():
+        for setting in sorted({setting for _, setting in report.backup_lacks}):
+            lacking = [groups.get(id, Group(id, ())) for id, name in report.backup_lacks if name == setting]
+            yield Finding(
+                "warning",
+                "backup_unready",
+                f"The backups of {_some_names(lacking)} fail whenever {node} leads: its {setting} is missing or wrong.",
+                f"Start {node} with the {setting} of the other nodes.",
+                node,
+                database=None if lacking[1:] else lacking[0].database,
+            )
+
+
+def _not_backed_up(cluster: Cluster) -> Iterator[Finding]:
+    """Only where others are: a cluster without any schedule may be backed up by commands."""
+    named = [group for group in cluster.unscheduled if group.database is not None]
+    if cluster.backups and named:
+        yield Finding(
+            "notice",
+            "not_backed_up",
+            f"{_some_names(named)} {'have' if named[1:] else 'has'} no schedule of backups, unlike "
+            f"{_some_names([backup.group for backup in cluster.backups])}.",
+            "A schedule follows its database through a rename, and a copy or a restore has none. To set one: "
+            "raftdoc backup schedule --help",
+            database=None if named[1:] else named[0].database,
+        )
+
+
+def _versions_differ(cluster: Cluster) -> Iterator[Finding]:
+    versions = {report.version for report in cluster.reports.values() if report.version}
+    if len(versions) > 1:
+        shown = ", ".join(f"{node} {cluster.reports[node].version}" for node in sorted(cluster.reports))
+        yield Finding(
+            "notice",
+            "versions_differ",
+            f"The nodes run different releases: {shown}.",
+            "Upgrade the others, one by one.",
+        )
+    elif cluster.waits_for == ():
+        help = "When you are sure that you will not go back: raftdoc cluster finish-upgrade"
+        yield Finding("notice", "upgrade_unfinished", "The upgrade can be finished.", help)
+
+
+def _few_replicas(cluster: Cluster) -> Iterator[Finding]:
+    few = [
+        group
+        for group in cluster.groups
+        if group.id != CATALOG_GROUP and len(group.replicas) - len(_voteless(cluster, group)) < REPLICAS
+    ]
+    if few:
+        copying = {node for group in few for node in _voteless(cluster, group)}
+        named = _some_names(few)
+        yield Finding(
+            "notice",
+            "few_replicas",
+            f"{named} {'have' if few[1:] else 'has'} fewer than {REPLICAS} replicas: the failure of one node is "
+            f"enough to stop {'them' if few[1:] else 'it'}.",
+            f"The copies on {_names(copying)} have no vote, and do not count. Stop no node until the replicas have "
+            "moved: raftdoc cluster rebalance waits for that."
+            if copying
+            else "Let more nodes join (raftdoc serve --join), and create databases with more replicas.",
+        )
+
+
+RULES: Final[tuple[Rule, ...]] = (
+    _node_alone,
+    _group_without_leader,
+    _group_lost,
+    _open_to_all,
+    _disk_fills,
+    _disk_hangs,
+    _keys_fill,
+    _clock_wrong,
+    _time_ahead,
+    _certificate_ends,
+    _node_gone,
+    _link_broken,
+    _replica_lags,
+    _backup_late,
+    _backup_unready,
+    _work_fails,
+    _disk_slow,
+    _node_busy,
+    _many_groups,
+    _node_moves,
+    _versions_differ,
+    _few_replicas,
+    _not_backed_up,
+    _not_spread,
+    _interpreter_slow,
+)
+"""In the order in which equally serious things are told."""
+
+
+def _names(nodes: Iterable[str]) -> str:
+    *others, last = sorted(nodes)
+    return f"{', '.join(others)} and {last}" if others else last
+
+
+def _some_names(groups: Sequence[Group]) -> str:
+    names = [group.name for group in groups[:NAMED_MAX]]
+    return f"{', '.join(names)} and others" if groups[NAMED_MAX:] else _names(names)
+
+
+def _days(days: float) -> str:
+    if days < 1:
+        return "less than a day"
+    return "1 day" if round(days) == 1 else f"{days:.0f} days"
+
+
+def _age(ms: int) -> str:
+    minutes = ms // 60_000
+    if minutes < 2:
+        return "1 minute" if minutes == 1 else "less than a minute"
+    if minutes < 120:
+        return f"{minutes} minutes"
+    return f"{minutes // 60} hours" if minutes < 2880 else f"{minutes // 1440} days"

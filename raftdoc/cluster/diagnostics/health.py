@@ -1,0 +1,103 @@
+"""How the cluster is, as far as the node that is asked can find out."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+import orjson
+
+from raftdoc.cluster.diagnostics.findings import LAG_ENTRIES_MIN, Backup, Cluster, Finding, Group, Member, findings
+from raftdoc.cluster.diagnostics.nodes import Nodes
+from raftdoc.cluster.diagnostics.report import Report, Vitals, read_report, report
+from raftdoc.cluster.members.status import Status
+from raftdoc.ids import CATALOG_GROUP, NodeId
+from raftdoc.node.background_tasks import BackgroundTasks
+from raftdoc.node.node import Node
+from raftdoc.routing.directory import Directory
+from raftdoc.routing.requests import Request
+from raftdoc.statemachine.backup_schedules import BackupSchedule
+
+REPORT: Final = "report"
+
+
+class HealthInfo(NamedTuple):
+    findings: list[Finding]
+    reports: dict[NodeId, Report]
+    """Of the nodes that answered."""
+    unreachable: tuple[NodeId, ...]
+
+
+class ClusterHealth:
+    def __init__(
+        self,
+        node: Node,
+        directory: Directory,
+        nodes: Nodes,
+        status: Status,
+        background_tasks: BackgroundTasks,
+        node_groups_max: int,
+    ) -> None:
+        self._node = node
+        self._directory = directory
+        self._nodes = nodes
+        self._status = status
+        self._node_groups_max = node_groups_max
+        self.vitals: Callable[[], Vitals] = Vitals
+        """What the process knows of itself; the server sets it."""
+        self.fault: Callable[[NodeId], str | None] = lambda _node: None
+        """Why this node has no link to another; the server sets it too."""
+        nodes.open(
+            REPORT,
+            lambda _request: report(
+                node, directory.nodes(), self.vitals(), background_tasks.failing(), LAG_ENTRIES_MIN
+            ),
+            is_same_for_all=True,
+        )
+
+    async def look(self, request: Request) -> HealthInfo:
+        """Ask every node, and return what is wrong."""
+        told = await self._nodes.ask(request, REPORT)
+        reports = {node: read_report(answer) for node, answer in told.answers.items()}
+        faults = {node: fault for node in told.unreachable if (fault := self.fault(node)) is not None}
+        return HealthInfo(findings(replace(self._cluster(request, reports), faults=faults)), reports, told.unreachable)
+
+    def _cluster(self, request: Request, reports: dict[NodeId, Report]) -> Cluster:
+        directory, caller = self._directory, request.caller
+        names = {
+            group: (record.name, part or None)
+            for record in directory.catalog.databases.values()
+            if caller is None or caller.rights.sees(record.name)
+            for part, group in enumerate((record.group, *record.parts))
+        }
+        groups = {
+            group: Group(group, record.replicas, *names.get(group, (None, None)))
+            for group, record in sorted(directory.catalog.groups.items())
+        }
+        voters = self._node.replicas[CATALOG_GROUP].core.configuration.voters
+        upgrade = self._status.upgrade()
+        return Cluster(
+            now_ms=self._node.clock.wall_ms(),
+            members=tuple(Member(node, record.state) for node, record in sorted(directory.nodes().items())),
+            reports=reports,
+            groups=(Group(CATALOG_GROUP, tuple(sorted(voters))), *groups.values()),
+            backups=tuple(
+                _backup(each, groups[record.group])
+                for each in directory.catalog.backups.values()
+                if (record := directory.database(each.database)) is not None
+            ),
+            unscheduled=tuple(
+                groups[record.group]
+                for name, record in sorted(directory.catalog.databases.items())
+                if record.state == "open" and name not in directory.catalog.backups and name not in directory.unfinished
+            ),
+            waits_for=None if upgrade is None else upgrade.waits_for,
+            node_groups_max=self._node_groups_max,
+        )
+
+
+def _backup(schedule: BackupSchedule, group: Group) -> Backup:
+    status, settings = orjson.loads(schedule.status_json), orjson.loads(schedule.settings_json)
+    until_ms = status.get("until_ms") or schedule.since_ms
+    return Backup(group, until_ms, settings.get("every_ms", 0), status.get("fault"), bool(status.get("until_ms")))

@@ -1,0 +1,131 @@
+"""All indexes of the cluster, with their sizes and their use."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+from itertools import islice
+from operator import itemgetter
+from typing import Any, Final
+
+from raftdoc.access.caller import Caller
+from raftdoc.auth.permissions import reads_all
+from raftdoc.cluster.diagnostics.index_uses import IndexUses
+from raftdoc.cluster.diagnostics.nodes import Nodes
+from raftdoc.ids import GroupId, Index, NodeId
+from raftdoc.node.node import Node
+from raftdoc.routing.directory import Directory, database_machine
+from raftdoc.routing.requests import Request
+from raftdoc.statemachine.reader import CollectionReader, DatabaseReader
+from raftdoc.threads import finished
+
+INDEXES: Final = "indexes"
+STATES: Final = ("failed", "building", "ready")
+ENTRIES_WEIGHED: Final = 64
+"""The size of an index follows from that of so many entries."""
+
+Row = dict[str, Any]
+
+
+class IndexOverview:
+    def __init__(self, node: Node, directory: Directory, nodes: Nodes) -> None:
+        self._node = node
+        self._directory = directory
+        self._nodes = nodes
+        self.uses = IndexUses(node.clock.wall_ms)
+        """By queries on this node."""
+        nodes.open(INDEXES, self._tell)
+
+    async def list(self, request: Request, database: str | None) -> tuple[list[Row], tuple[NodeId, ...]]:
+        """Return the indexes of one database or of all, and the nodes that did not answer."""
+        told = await self._nodes.ask(request, INDEXES, database)
+        # While a group has no leader, or two nodes take themselves for it, several tell of it.
+        states = sorted((state for answer in told.answers.values() for state in answer["groups"]), key=itemgetter(1))
+        # A node that lacks a drop, as with a full disk, still tells of that database. The newest catalog decides.
+        catalogs = (answer["catalog"] for answer in told.answers.values())
+        existing = set(max(catalogs, key=itemgetter(0), default=(0, ()))[1])
+        newest = {group: rows for group, _, rows in states if group in existing}
+        found: dict[tuple[str, str, str], Row] = {}
+        for row in (row for rows in newest.values() for row in rows):
+            known = found.setdefault((row["database"], row["collection"], row["name"]), row)
+            if known is not row:
+                # Another group of the same database. The index is ready when it is ready in all of them.
+                known["state"] = next(state for state in STATES if state in (known["state"], row["state"]))
+                known["entry_count"] += row["entry_count"]
+                known["bytes"] += row["bytes"]
+                known["of"] += row["of"]
+        since_ms = max((answer["since_ms"] for answer in told.answers.values()), default=0)
+        owners = {(*of, row["name"]): row for row in found.values() for of in map(tuple, row.pop("of"))}
+        for row in found.values():
+            row |= {"use_count": 0, "last_used_ms": None, "since_ms": since_ms}
+            if not reads_all(request, row["database"], row["collection"]):
+                # The size of a partial index tells of values.
+                row |= {"entry_count": None, "bytes": None}
+        for *name, count, last_ms in (use for answer in told.answers.values() for use in answer["uses"]):
+            used = owners.get(tuple(name))
+            if used is not None:
+                used["use_count"] += count
+                used["last_used_ms"] = max(last_ms, used["last_used_ms"] or 0)
+        return [found[name] for name in sorted(found)], told.unreachable
+
+    async def _tell(self, request: Request, database: str | None) -> dict[str, Any]:
+        """Return the indexes in the groups that this node leads, or that have no leader as far as it knows, and the
+        uses that it has counted."""
+        told: list[tuple[GroupId, Index, list[Row]]] = []
+        groups: set[GroupId] = set()
+        catalog_index = self._directory.catalog.applied_index
+        for record in self._directory.catalog.databases.values():
+            if record.state != "open" or database not in (None, record.name):
+                continue
+            groups |= {record.group, *record.parts}
+            for group in (record.group, *record.parts):
+                replica = self._node.replicas.get(group)
+                if replica is None or not (replica.is_leader or replica.core.leader is None):
+                    continue
+                machine = database_machine(replica)
+                if machine.is_closed:
+                    # The database is being dropped.
+                    continue
+                applied_index = machine.applied_index
+                with closing(machine.reader()) as reader:
+                    weighing = self._node.beside.query(_weighed, reader, record.name, group, request.caller)
+                    told.append((group, applied_index, await finished(weighing)))
+        uses = [(*name, *use) for name, use in self.uses.known.items() if name[0] in groups]
+        return {
+            "groups": told,
+            "uses": uses,
+            "since_ms": self.uses.since_ms,
+            "catalog": (catalog_index, sorted(groups)),
+        }
+
+
+def _weighed(reader: DatabaseReader, database: str, group: GroupId, caller: Caller | None) -> list[Row]:
+    """Return the indexes of a database that a caller may know of."""
+    names = [info.name for info in reader.collections()]
+    return [
+        row
+        for name in names
+        if caller is None or caller.rights.sees(database, name)
+        for row in _rows(reader.whole(name), database, name, group)
+    ]
+
+
+def _rows(reader: CollectionReader, database: str, collection: str, group: GroupId) -> Iterator[Row]:
+    for info in reader.index_infos():
+        definition = info.definition
+        sizes = []
+        if definition.state == "ready":
+            entries = islice(reader.scan_index(definition, b"", None), ENTRIES_WEIGHED)
+            sizes = [sum(map(len, entry)) for entry in entries]
+        yield {
+            "database": database,
+            "collection": collection,
+            "name": definition.name,
+            "fields": dict(definition.fields),
+            "unique": definition.unique,
+            "expire_after_s": definition.expire_after_s,
+            "state": definition.state,
+            "entry_count": info.entry_count,
+            "of": [(group, reader.epoch)],
+            "bytes": sum(sizes) * info.entry_count // len(sizes) if sizes else 0,
+        }

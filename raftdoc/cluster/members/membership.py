@@ -1,0 +1,354 @@
+"""The operations on the members of the cluster: checks whether a change is allowed, starts it, and reports its
+progress.
+
+Nothing here moves a replica: a change is a word in the catalog, and the conductor does the rest.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
+
+from raftdoc.cluster.group_calls import CATCH_UP_WAIT_NS, NOT_CAUGHT_UP, NOT_LEADER, OK, GroupCalls
+from raftdoc.cluster.members.replica_scheduler import SUSPECT_MINUTES
+from raftdoc.cluster.members.status import Status
+from raftdoc.cluster.view import ClusterView
+from raftdoc.errors import (
+    NOT_NOW,
+    DeadlineExceeded,
+    InvalidRequest,
+    NodeTooOld,
+    NodeUnreachable,
+    NoLeader,
+    NotFound,
+    NotLeader,
+    OtherCluster,
+    QuorumAtRisk,
+    Unavailable,
+    shown,
+)
+from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
+from raftdoc.levels import LEVELS
+from raftdoc.limits import NS_PER_MS, NS_PER_S
+from raftdoc.routing.directory import Directory
+from raftdoc.routing.fan_out import fan_out
+from raftdoc.routing.outcomes import applied, result_of
+from raftdoc.routing.requests import JoiningNode, MembershipInfo, OperationInfo, Request
+from raftdoc.routing.router import Router
+from raftdoc.sharding import NodeState, View, at_risk, awaited
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.catalog_machine import NodeRecord
+from raftdoc.statemachine.outcome import Outcome
+
+log = logging.getLogger("raftdoc.database")
+
+Reaches = Callable[[str], Awaitable[bool]]
+"""Returns whether something takes connections at `host:port`."""
+
+KINDS: Final = ("join", "drain", "remove")
+KEPT_SINCE: Final = 2
+"""The level from which on the catalog knows which leaders were chosen."""
+KEEP_TIMEOUT_MS: Final = 2000
+ELECTION_LOOK_S: Final = 0.1
+
+
+class Membership:
+    def __init__(
+        self,
+        directory: Directory,
+        router: Router,
+        views: ClusterView,
+        calls: GroupCalls,
+        reaches: Reaches,
+        status: Status,
+        now_ns: Callable[[], int],
+    ) -> None:
+        self._directory = directory
+        self._router = router
+        self._views = views
+        self._calls = calls
+        self._reaches = reaches
+        self._status = status
+        self._now_ns = now_ns
+
+    async def members(self, request: Request) -> list[MembershipInfo]:
+        """Return the nodes by id, including removed ones."""
+        await self._router.catalog_barrier(request)
+        return [self._info(record) for _, record in sorted(self._directory.catalog.nodes.items())]
+
+    async def member(self, request: Request, node: NodeId) -> MembershipInfo:
+        await self._router.catalog_barrier(request)
+        return self._info(self._record(node))
+
+    async def add(self, request: Request, joining: JoiningNode) -> tuple[Outcome, MembershipInfo]:
+        """Let a node join. If the same node asks again, it gets its current state.
+
+        Raises:
+            OtherCluster, NodeTooOld, NodeIdUsed, NodeUnreachable, ChangePending, LimitReached: it is not let in.
+        """
+        cluster_id = self._status.cluster_id
+        if joining.cluster_id != cluster_id:
+            raise OtherCluster(
+                f"this is cluster {cluster_id}, but the node was started for cluster {joining.cluster_id}"
+            )
+        # Safety: this node may have missed the upgrade, and the catalog does not check the level of a new node.
+        await self._router.catalog_barrier(request)
+        level = self._directory.level
+        if joining.level_max < level:
+            raise NodeTooOld(
+                f"this cluster is at level {level}: node {joining.id} has to run raftdoc {LEVELS[level].release} or "
+                "later"
+            )
+        if not await self._reaches(joining.peer):
+            raise NodeUnreachable(
+                f"no connection was accepted at {joining.peer}, the address at which node {joining.id} says that its "
+                "peers can reach it"
+            )
+        command = commands.add_node(
+            joining.cluster_id,
+            joining.id,
+            joining.store_id,
+            http=joining.http,
+            peer=joining.peer,
+            host=joining.host,
+        )
+        outcome = await self._write(request, command, joining.id)
+        with applied():
+            return outcome, await self.member(request, joining.id)
+
+    async def remove(self, request: Request, node: NodeId) -> MembershipInfo:
+        """Begin to remove a node: its replicas move to other nodes first.
+
+        Raises:
+            NotFound: there is no such node.
+            QuorumAtRisk: a group would be left without a living majority.
+            ChangePending: another node joins or leaves.
+            NoLeader: a group that would be changed has no leader now.
+        """
+        await self._router.catalog_barrier(request)
+        if self._record(node).state not in ("leaving", "removed"):
+            await self._check_quorums(node, request.deadline_ns)
+        return await self._set_state(request, node, "leaving")
+
+    async def drain(self, request: Request, node: NodeId, *, undo: bool) -> MembershipInfo:
+        """Begin to move the replicas of a node elsewhere, or let it have replicas again."""
+        await self._router.catalog_barrier(request)
+        record = self._record(node)
+        if record.state not in ("member", "draining"):
+            raise InvalidRequest(f"node {node} is {record.state}: only a member can be drained")
+        if not undo:
+            await self._check_quorums(node, request.deadline_ns)
+        return await self._set_state(request, node, "member" if undo else "draining")
+
+    async def operation(self, request: Request, id: str) -> OperationInfo:
+        """Return the progress of a change: `join-n4`, `drain-n4`, `remove-n4`."""
+        await self._router.catalog_barrier(request)
+        kind, _, name = id.partition("-")
+        record = self._directory.catalog.nodes.get(NodeId(name))
+        if kind not in KINDS or record is None or (kind == "remove" and record.state not in ("leaving", "removed")):
+            raise NotFound("operation", id)
+        left = len(self._groups_of(record.id))
+        if kind == "drain" and left and record.state == "member":
+            # The drain never began, or was undone.
+            raise NotFound("operation", id)
+        progress = _progress(id, kind, record, left, self._notes(), self._views.view(), self._directory.level)
+        if kind != "join" and not left and self._has_growing_group():
+            # A node without replicas is replaced at once, long before the new one has the missing copies.
+            advice = "missing replicas are still being copied: stop no node until `raftdoc cluster rebalance` has ended"
+            return progress._replace(detail=f"{progress.detail}; {advice}")
+        return progress
+
+    async def transfer(self, group: GroupId, target: NodeId | None, deadline_ns: int | None) -> None:
+        """Begin to hand the leadership of a group over, wherever its leader is. It stays there for a while.
+
+        Raises:
+            NotFound: there is no such group.
+            InvalidRequest: the target has no vote in it, or its disk takes no writes.
+            Unavailable: it cannot be begun now.
+            DeadlineExceeded: the leader was found too late.
+        """
+        if group >= self._directory.catalog.next_group and deadline_ns is not None:
+            # This node may have missed its creation.
+            await self._router.read_barrier(CATALOG_GROUP, deadline_ns)
+        record = self._directory.group_record(group)
+        if record is None and group != CATALOG_GROUP:
+            raise NotFound("group", str(group))
+        hosts = self._directory.nodes() if record is None else record.replicas
+        state = await self._calls.look(group, hosts)
+        if target is not None and target not in state.voters:
+            raise InvalidRequest(f"node {shown(target)} is not a voter of group {group}", pointer="/to")
+        if target is None or target != state.leader:
+            # Such a node does not campaign, and the group would hold its writes until the transfer has failed.
+            if any(node.id == target and node.is_full for node in self._views.view().nodes.values()):
+                detail = f"node {target} cannot lead while its disk is full or hung: choose another node"
+                raise InvalidRequest(detail, pointer="/to")
+            until_ns = self._now_ns() + CATCH_UP_WAIT_NS
+            if deadline_ns is not None:
+                if self._now_ns() >= deadline_ns:
+                    raise DeadlineExceeded(f"the deadline passed before the leader of group {group} was found")
+                # The last pause ends before the deadline.
+                until_ns = min(until_ns, deadline_ns - int(ELECTION_LOOK_S * NS_PER_S))
+            try:
+                answer = await self._calls.transfer(group, hosts, target)
+                while answer.code == NOT_CAUGHT_UP and self._now_ns() < until_ns:
+                    await asyncio.sleep(ELECTION_LOOK_S)
+                    answer = await self._calls.transfer(group, hosts, target)
+            except NoLeader as error:
+                # The leader may have got the call, and only its answer is lost.
+                error.outcome = "unknown"
+                raise
+            if answer.code == NOT_LEADER:
+                raise NotLeader(group, answer.leader)
+            if answer.code != OK:
+                raise Unavailable(f"the leadership of group {group} cannot be handed over now: {answer.code}")
+        if record is not None and self._directory.level >= KEPT_SINCE:
+            await self._keep(group, target)
+
+    # Inside -----------------------------------------------------------------------------------------
+
+    async def _keep(self, group: GroupId, leader: NodeId | None) -> None:
+        """Have the conductor leave the leadership of a group where an operator wants it."""
+        try:
+            deadline_ns = self._now_ns() + KEEP_TIMEOUT_MS * NS_PER_MS
+            await self._router.write(CATALOG_GROUP, commands.keep_leader(group, leader), deadline_ns, has_key=True)
+        except NOT_NOW as error:
+            # Leaderships are handed over also when the catalog has no leader. Then nobody balances them either.
+            log.warning("the leader of a group may be changed again by balancing group=%d reason=%s", group, error)
+
+    async def _check_quorums(self, node: NodeId, deadline_ns: int) -> None:
+        """Raise QuorumAtRisk if a group cannot do without the node, given its voters and the nodes that are alive."""
+        records = [record for record in self._directory.catalog.groups.values() if node in record.replicas]
+        groups = [(CATALOG_GROUP, tuple(self._directory.nodes())), *((r.group, r.replicas) for r in records)]
+        # The other half of the time is for the change, or for an error that says what helps.
+        until_ns = (self._now_ns() + deadline_ns) // 2
+        voters = dict(await fan_out(self._voters(group, hosts, until_ns) for group, hosts in groups))
+        view = self._views.view()
+        endangered = at_risk(view, voters, node)
+        if endangered:
+            names = ", ".join(
+                f"{group} ({self._directory.database_of(group) or 'the catalog'})" for group in endangered
+            )
+            detail = f"without node {node}, these groups would not have a living majority: {names}"
+            if full := [each.id for each in view.nodes.values() if each.is_full]:
+                detail += f". Nodes with a hung or full disk do not count: {', '.join(full)}"
+            raise QuorumAtRisk(detail)
+
+    async def _voters(
+        self, group: GroupId, hosts: Sequence[NodeId], until_ns: int
+    ) -> tuple[GroupId, tuple[NodeId, ...]]:
+        try:
+            return group, await self._voters_after_election(group, hosts, until_ns)
+        except NoLeader as error:
+            raise NoLeader(
+                f"group {group} ({self._directory.database_of(group) or 'the catalog'}) has no leader that answers, so "
+                f"its replicas cannot move. They are on {', '.join(hosts)}: start what is down. If most of these nodes "
+                "are lost for good, see `raftdoc cluster recover --help`",
+                retry_after_ms=error.retry_after_ms,
+            ) from error
+
+    async def _voters_after_election(
+        self, group: GroupId, hosts: Sequence[NodeId], until_ns: int
+    ) -> tuple[NodeId, ...]:
+        """Ask again while the group can elect a leader: the node that is to leave may have led it, and just died."""
+        while True:
+            try:
+                return (await self._calls.look(group, hosts)).voters
+            except NoLeader:
+                if self._now_ns() >= until_ns or 2 * sum(map(self._status.answers, hosts)) <= len(hosts):
+                    raise
+            await asyncio.sleep(ELECTION_LOOK_S)
+
+    async def _set_state(self, request: Request, node: NodeId, state: NodeState) -> MembershipInfo:
+        await self._write(request, commands.set_node_state(node, state), node)
+        with applied():
+            return await self.member(request, node)
+
+    async def _write(self, request: Request, command: bytes, node: NodeId) -> Outcome:
+        # Every command here is idempotent, so it can be repeated if its outcome is unknown.
+        outcome = await self._router.write(CATALOG_GROUP, command, request.deadline_ns, has_key=True, request=request)
+        return result_of(outcome, {"node": node})
+
+    def _record(self, node: NodeId) -> NodeRecord:
+        record = self._directory.catalog.nodes.get(node)
+        if record is None:
+            raise NotFound("node", node)
+        return record
+
+    def _groups_of(self, node: NodeId) -> tuple[GroupId, ...]:
+        records = self._directory.catalog.groups.values()
+        return tuple(sorted(record.group for record in records if node in record.replicas))
+
+    def _has_growing_group(self) -> bool:
+        """Return whether a group gets a replica, and gives up none for it."""
+        return any({*record.wanted} == {*record.replicas} for record in self._directory.catalog.groups.values())
+
+    def _notes(self) -> list[str]:
+        return [record.note for record in self._directory.catalog.groups.values() if record.note]
+
+    def _info(self, record: NodeRecord) -> MembershipInfo:
+        view = self._views.view().nodes.get(record.id)
+        is_alive = view is not None and view.is_alive
+        return MembershipInfo(
+            record.id,
+            record.http,
+            record.peer,
+            record.host,
+            record.state,
+            is_alive,
+            self._groups_of(record.id),
+            self._status.version_of(record.id),
+        )
+
+
+def _progress(
+    id: str, kind: str, record: NodeRecord, left: int, notes: list[str], view: View, level: int
+) -> OperationInfo:
+    """Return how far an operation is, by the state of its node and the number of replicas left on it.
+
+    Where it began is not kept: what is to be done is the last step, and one for each replica.
+    """
+    is_done = {"join": record.state != "joining", "drain": not left, "remove": False}[kind] or record.state == "removed"
+    detail = f"node {record.id} is {record.state}"
+    if kind != "join":
+        detail += f"; {left} {'replica is' if left == 1 else 'replicas are'} still on it"
+        detail = "; ".join([detail, *_shortages(view, record, level)])
+    if not is_done:
+        detail = "; ".join([detail, *notes])
+    left = 0 if kind == "join" else left
+    return OperationInfo(id, kind, "done" if is_done else "running", detail, int(is_done), 1 + left * (not is_done))
+
+
+def _shortages(view: View, record: NodeRecord, level: int) -> list[str]:
+    """Return what an operator has to know if too few nodes can take the replicas that a node gives away."""
+    found = []
+    if record.state == "draining" and (absent := awaited(view, record.id)):
+        found.append(
+            f"it waits for {' or '.join(absent)}, because no other node can take a replica: start or remove a node "
+            "that is down, or add a new one"
+        )
+    if record.state == "leaving":
+        living = [node.id for node in view.members() if node.is_alive]
+        down = [node.id for node in view.members() if not node.is_alive]
+        # A node that answers without any other is its own majority, as after a recovery.
+        is_alone = sum(node.is_alive for node in view.nodes.values()) == 1
+        # Only the conductor knows for how long a node has been down.
+        nodes = {id: node._replace(is_suspect=not node.is_alive) for id, node in view.nodes.items()}
+        if absent := awaited(view._replace(nodes=nodes), record.id):
+            found.append(
+                f"it waits up to {SUSPECT_MINUTES} minutes for {' or '.join(absent)}, because no other node can take a "
+                "replica: start a node that is down, or drain it to go on without it"
+            )
+        elif len(living) == 1 and down and not is_alone:
+            # At level 1, no node can join while this one leaves.
+            join = "add a new node, or " if level >= 2 else ""
+            found.append(
+                f"it waits for {' or '.join(down)}, because the nodes that stay have no living majority: start a node "
+                f"that is down. If it is lost for good, {join}drain it to go on with {living[0]} alone"
+            )
+    few = sum(len(group.replicas) < group.replica_count for group in view.groups)
+    if few:
+        groups = "1 group has fewer replicas than it" if few == 1 else f"{few} groups have fewer replicas than they"
+        found.append(f"{groups} should, until more nodes are there")
+    return found

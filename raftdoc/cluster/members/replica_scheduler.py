@@ -1,0 +1,379 @@
+"""Turns what the catalog says of nodes and placements into changes of Raft groups, one step at a time.
+
+Runs on every node and acts on the leader of the catalog's group. Each round looks at what is there, in the catalog
+and at the leaders of the groups that move, and asks for the next step (`sharding.next_step`). So it may stop at any
+point, and another node's conductor goes on.
+
+    joining node   -> learner of the catalog's group -> caught up -> member, which gets replicas
+    leaving node   -> its replicas go elsewhere -> no vote in the catalog's group -> removed -> gets nothing any more
+    moving group   -> learner, caught up, voter; old ones out; then the catalog says that it is settled
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from typing import Final
+
+from raftdoc.cluster.group_calls import OK, GroupCalls
+from raftdoc.cluster.members.rebalancing import LeadershipCare, LeadershipPass
+from raftdoc.cluster.view import ClusterView
+from raftdoc.errors import NoLeader
+from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
+from raftdoc.limits import NS_PER_MS, NS_PER_S
+from raftdoc.node.background_tasks import BackgroundTasks
+from raftdoc.node.node import Node
+from raftdoc.raft import MembershipChange
+from raftdoc.routing.directory import Directory
+from raftdoc.routing.router import Router
+from raftdoc.sharding import (
+    Change,
+    Done,
+    GiveUp,
+    GroupState,
+    HandOver,
+    Move,
+    NodeState,
+    NodeView,
+    View,
+    catalog_voters,
+    next_step,
+    plan,
+)
+from raftdoc.sharding.steps import CAUGHT_UP
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.catalog_machine import GroupRecord
+from raftdoc.wire.messages import GroupAnswer
+
+log = logging.getLogger("raftdoc.database")
+
+IDLE_INTERVAL_S: Final = 0.5
+BUSY_INTERVAL_S: Final = 0.05
+STEP_TIMEOUT_MS: Final = 5000
+MOVES_MAX: Final = 4
+"""Maximum number of groups that move at the same time."""
+ALIVE_GRACE_NS: Final = 3 * NS_PER_S
+"""How long a node still counts as alive after its link broke, or it fell silent."""
+SUSPECT_MINUTES: Final = 5
+SUSPECT_NS: Final = SUSPECT_MINUTES * 60 * NS_PER_S
+"""How long a removal waits for the restart of another node before it gives up a healthy replica."""
+ROOM_GRACE_NS: Final = 60 * NS_PER_S
+"""How long a move waits for a disk that is full or hangs. The copy itself can stall a disk, and would begin anew."""
+UNSEEN_RETRY_NS: Final = 5 * NS_PER_S
+"""How long to wait before a group whose leader did not answer is asked again whether it can be moved."""
+RETRY_AFTER_NS: Final = 30 * NS_PER_S
+RETRY_AFTER_NS_MAX: Final = 3600 * NS_PER_S
+"""How long to wait before a move that was given up is started again: twice as long each time. It copies everything."""
+LEFT_NS: Final = 3600 * NS_PER_S
+"""How long a group does not return to a node that it has left, unless it has to."""
+CHOSEN_MS: Final = 3600 * 1000
+"""How long a group stays with the leader that an operator has chosen."""
+
+
+class ReplicaScheduler:
+    def __init__(
+        self,
+        node: Node,
+        directory: Directory,
+        router: Router,
+        views: ClusterView,
+        calls: GroupCalls,
+        background_tasks: BackgroundTasks,
+    ) -> None:
+        self._node = node
+        self._directory = directory
+        self._router = router
+        self._views = views
+        self._calls = calls
+        self._background_tasks = background_tasks
+        self._seen_ns: dict[NodeId, int] = {}
+        self._room_ns: dict[NodeId, int] = {}
+        """When the disk of each node was last seen to take entries."""
+        self._given_up_ns: dict[GroupId, int] = {}
+        """Until when a group is not placed again."""
+        self._failures: Counter[GroupId] = Counter()
+        self._left_ns: dict[tuple[GroupId, NodeId], int] = {}
+        """When a group has left a node."""
+        self._pass = LeadershipPass(directory, calls)
+        self._leaderships = LeadershipCare(directory, calls)
+        self._is_busy = False
+        self._checked_count = 0
+
+    async def run(self) -> None:
+        """Check the cluster again and again, and take the next steps; runs until cancelled."""
+        while True:
+            self._is_busy = False
+            replica = self._node.replicas.get(CATALOG_GROUP)
+            if replica is not None and replica.is_leader and self._directory.catalog.cluster_id:
+                with self._background_tasks.attempt("placing replicas and changing members", CATALOG_GROUP):
+                    await self._round()
+            else:
+                self._seen_ns.clear()
+                self._room_ns.clear()
+            await asyncio.sleep(BUSY_INTERVAL_S if self._is_busy else IDLE_INTERVAL_S)
+
+    async def _round(self) -> None:
+        moving = [record for record in self._directory.catalog.groups.values() if record.wanted]
+        states = dict(zip([record.group for record in moving], await self._look(moving), strict=True))
+        known = {group: state.voters for group, state in states.items() if state is not None}
+        # Only now: the wait for silent hosts can outlast a sign of life, and then every node would count as dead.
+        self._look_for_life()
+        view = self._views.view(settled=known, is_alive=self._is_alive, left=self._left(), chosen=self._chosen())
+        view = view._replace(nodes={id: self._with_past(node) for id, node in view.nodes.items()})
+        await self._conduct_catalog(view)
+        if self._pass.take_up(self._directory.catalog.rebalancing):
+            # An operator asks for it now: nothing is put off any longer.
+            self._given_up_ns.clear()
+            self._failures.clear()
+            self._left_ns.clear()
+        await self._begin_moves(view, len(known))
+        for record in moving:
+            state = states[record.group]
+            if state is not None:
+                await self._conduct(record, state, view)
+        await self._check_one(view)
+        if self._directory.catalog.rebalancing.is_open:
+            await self._rebalance(view, is_moving=bool(moving))
+        elif not moving and self._node.staleness.silent().isdisjoint(node.id for node in view.members()):
+            # A group would take no writes while it is handed to a node that hangs, again and again.
+            await self._leaderships.look(view, self._node.clock.now_ns())
+
+    def _left(self) -> dict[GroupId, tuple[NodeId, ...]]:
+        """Return the nodes that groups have left lately."""
+        since_ns = self._node.clock.now_ns() - LEFT_NS
+        self._left_ns = {left: at_ns for left, at_ns in self._left_ns.items() if at_ns > since_ns}
+        found: dict[GroupId, tuple[NodeId, ...]] = {}
+        for group, node in self._left_ns:
+            found[group] = (*found.get(group, ()), node)
+        return found
+
+    def _chosen(self) -> dict[GroupId, NodeId | None]:
+        """Return the leaders that an operator has chosen lately."""
+        since_ms = self._node.clock.wall_ms() - CHOSEN_MS
+        return {
+            each.group: each.node for each in self._directory.catalog.rebalancing.chosen if each.since_ms > since_ms
+        }
+
+    # Nodes ------------------------------------------------------------------------------------------
+
+    async def _conduct_catalog(self, view: View) -> None:
+        """Take the next step of the catalog's own group, and of the nodes that join or leave."""
+        state = _state(await self._calls.look(CATALOG_GROUP, ()))
+        founding = self._with_late_founders(view, state)
+        voters = catalog_voters(founding, state.voters)
+        step = next_step(state, voters, list(founding.nodes), living=self._living(founding), unfit=_unfit(view))
+        if isinstance(step, Change | HandOver):
+            await self._carry_out(CATALOG_GROUP, step)
+        for node in view.nodes.values():
+            if node.state == "joining":
+                self._is_busy = True
+                if state.fitness.get(node.id) == CAUGHT_UP and node.is_alive:
+                    await self._set_state(node.id, "joining", "member")
+            elif node.state == "leaving":
+                self._is_busy = True
+                if node.id not in state.voters and not self._has_replicas(node.id):
+                    await self._set_state(node.id, "leaving", "removed")
+
+    def _with_late_founders(self, view: View, catalog: GroupState) -> View:
+        """Return the cluster with those first members that have a vote in the catalog's group, and no record there yet.
+
+        Safety: one that starts slowly registers late. Without its vote it would never hear of the catalog again, and
+        could not register at all.
+        """
+        late = catalog.voters - self._directory.catalog.nodes.keys()
+        nodes = {node: NodeView(node, host="", state="member", is_alive=self._node.answers(node)) for node in late}
+        return view._replace(nodes={**view.nodes, **nodes})
+
+    def _has_replicas(self, node: NodeId) -> bool:
+        return any(node in record.replicas for record in self._directory.catalog.groups.values())
+
+    async def _set_state(self, node: NodeId, before: NodeState, state: NodeState) -> None:
+        """Bring a node from the state `before` into the next one, if it still has that and this node still leads.
+
+        Safety: the command that admits a node also ends a drain. So it is never sent on, or sent again, to a leader
+        that may have admitted the node already.
+        """
+        deadline_ns = self._node.clock.now_ns() + STEP_TIMEOUT_MS * NS_PER_MS
+        replica = await self._router.read_barrier(CATALOG_GROUP, deadline_ns)
+        if self._directory.catalog.nodes[node].state != before:
+            return
+        outcome = await self._node.propose_here(replica, commands.set_node_state(node, state), deadline_ns)
+        if outcome.is_ok:
+            log.info("node changed node=%s state=%s", node, state)
+
+    # Groups -----------------------------------------------------------------------------------------
+
+    async def _begin_moves(self, view: View, moving_count: int) -> None:
+        for record, move in self._to_begin(view):
+            if not record.wanted and moving_count >= MOVES_MAX:
+                # Those that move already may be behind it, on their way to a node that has died.
+                continue
+            moving_count += await self._begin(record, move) and not record.wanted
+
+    def _to_begin(self, view: View) -> list[tuple[GroupRecord, Move]]:
+        """Return the groups that should be placed again, except those that were put off."""
+        now_ns = self._node.clock.now_ns()
+        found = [(self._directory.group_record(move.group), move) for move in plan(view)]
+        return [
+            (record, move)
+            for record, move in found
+            if record is not None and self._is_open(move.group) and now_ns >= self._given_up_ns.get(move.group, 0)
+        ]
+
+    def _is_open(self, group: GroupId) -> bool:
+        owner = self._directory.owner_of(group)
+        return owner is not None and owner.state == "open"
+
+    async def _rebalance(self, view: View, *, is_moving: bool) -> None:
+        """Continue the open pass: leaderships are balanced when all replicas are in their place."""
+        self._is_busy = True
+        if is_moving or self._to_begin(view):
+            return
+        end = await self._pass.advance(view, self._node.clock.now_ns())
+        if end is not None:
+            await self._write(end)
+            log.info("rebalancing has ended pass=%d", self._directory.catalog.rebalancing.number)
+
+    async def _begin(self, record: GroupRecord, move: Move) -> bool:
+        """Place a group again; return whether that was done."""
+        # Safety: a group is placed anew only when it works. Who hosts it later begins without a configuration: there
+        # have to be others that have one.
+        state = await self._look_at(record)
+        if state is None:
+            # The group may have lost its quorum. The other groups should not wait for it, now or in later rounds.
+            self._given_up_ns[record.group] = self._node.clock.now_ns() + UNSEEN_RETRY_NS
+            return False
+        self._is_busy = True
+        if not (state.is_settled or record.wanted):
+            return False
+        await self._write(commands.place_group(record.group, record.generation, move.replicas))
+        leaving = {*record.placement} - {*move.replicas}
+        self._left_ns.update(dict.fromkeys([(record.group, node) for node in leaving], self._node.clock.now_ns()))
+        log.info("group starts to move group=%d from=%s to=%s", record.group, record.placement, move.replicas)
+        return True
+
+    async def _conduct(self, record: GroupRecord, state: GroupState, view: View) -> None:
+        self._is_busy = True
+        step = next_step(state, record.wanted, living=self._living(view), unfit=_unfit(view))
+        if isinstance(step, Change | HandOver):
+            await self._carry_out(record.group, step)
+        elif isinstance(step, Done):
+            await self._write(commands.settle_group(record.group, record.generation))
+            if not record.note:
+                # Else it is back where it was, because the move was given up.
+                del self._failures[record.group]
+            log.info("group moved group=%d replicas=%s", record.group, record.wanted)
+        elif isinstance(step, GiveUp):
+            await self._give_up(record, state, step.node)
+        else:
+            log.debug("group waits group=%d reason=%s", record.group, step.reason)
+
+    async def _check_one(self, view: View) -> None:
+        """See whether a group that does not move has the members that it is to have, in each round another one.
+
+        A step that was sent for an earlier move may arrive when all is done.
+        """
+        living = self._living(view)
+        # Groups without a leader are left out: others would wait for them.
+        resting = [group.group for group in view.groups if not group.is_moving and group.leader in living]
+        if not resting:
+            return
+        self._checked_count += 1
+        record = self._directory.group_record(resting[self._checked_count % len(resting)])
+        state = None if record is None else await self._look_at(record)
+        if record is None or state is None or not self._is_open(record.group):
+            return
+        step = next_step(state, record.placement, living=living, unfit=_unfit(view))
+        if isinstance(step, Change | HandOver):
+            # Safety: another node may lead the catalog by now, and have moved the group.
+            deadline_ns = self._node.clock.now_ns() + STEP_TIMEOUT_MS * NS_PER_MS
+            await self._router.read_barrier(CATALOG_GROUP, deadline_ns)
+            if self._directory.group_record(record.group) == record:
+                await self._carry_out(record.group, step)
+
+    async def _give_up(self, record: GroupRecord, state: GroupState, node: NodeId) -> None:
+        """Leave the group where it is for a while: its log grows as fast as the new replica can follow."""
+        note = (
+            f"node {node} could not catch up with group {record.group} in ten rounds: the group is written to faster "
+            "than the node can copy it, or its link or disk is too slow"
+        )
+        wait_ns = min(RETRY_AFTER_NS << self._failures[record.group], RETRY_AFTER_NS_MAX)
+        self._failures[record.group] += 1
+        self._given_up_ns[record.group] = self._node.clock.now_ns() + wait_ns
+        await self._write(commands.place_group(record.group, record.generation, sorted(state.voters), note=note))
+        log.warning("group not moved group=%d reason=%s", record.group, note)
+
+    async def _carry_out(self, group: GroupId, step: Change | HandOver) -> None:
+        self._is_busy = True
+        record = self._directory.group_record(group)
+        hosts = () if record is None else record.replicas
+        if isinstance(step, HandOver):
+            answer = await self._calls.transfer(group, hosts, step.target)
+        else:
+            answer = await self._calls.change(group, hosts, MembershipChange(step.voters, step.learners))
+        level = logging.INFO if answer.code == OK else logging.DEBUG
+        log.log(level, "group step group=%d step=%s answer=%s", group, step, answer.code)
+
+    async def _look(self, records: list[GroupRecord]) -> list[GroupState | None]:
+        """Return the state of the groups as their leaders know it; None if no leader answers."""
+        return list(await asyncio.gather(*(self._look_at(record) for record in records)))
+
+    async def _look_at(self, record: GroupRecord) -> GroupState | None:
+        # Each dead host would hold up every step of all other groups.
+        hosts = filter(self._node.answers, record.replicas)
+        try:
+            return _state(await self._calls.look(record.group, hosts))
+        except NoLeader as error:
+            log.debug("cannot reach the group now group=%d reason=%s", record.group, error)
+            return None
+
+    # What is alive ----------------------------------------------------------------------------------
+
+    def _look_for_life(self) -> None:
+        """Note which nodes answer. Nodes that this conductor has not checked yet count as alive."""
+        now_ns = self._node.clock.now_ns()
+        for node in self._directory.nodes():
+            if node == self._node.node or self._node.answers(node) or node not in self._seen_ns:
+                self._seen_ns[node] = now_ns
+
+    def _is_alive(self, node: NodeId) -> bool:
+        return self._node.clock.now_ns() - self._seen_ns.get(node, 0) < ALIVE_GRACE_NS
+
+    def _with_past(self, node: NodeView) -> NodeView:
+        """Return a node with `had_room` and `is_suspect`. One that this conductor has not checked yet has had room."""
+        now_ns = self._node.clock.now_ns()
+        if not node.is_full or node.id not in self._room_ns:
+            self._room_ns[node.id] = now_ns
+        return node._replace(
+            had_room=now_ns - self._room_ns[node.id] < ROOM_GRACE_NS,
+            is_suspect=not node.is_alive and now_ns - self._seen_ns[node.id] < SUSPECT_NS,
+        )
+
+    def _living(self, view: View) -> list[NodeId]:
+        """Return the nodes that can help to commit a change."""
+        roomy = [node.id for node in view.nodes.values() if not node.is_full]
+        return [node for node in roomy if node == self._node.node or self._node.answers(node)]
+
+    async def _write(self, command: bytes) -> None:
+        # Every command here is idempotent, so it can be repeated if its outcome is unknown.
+        deadline_ns = self._node.clock.now_ns() + STEP_TIMEOUT_MS * NS_PER_MS
+        outcome = await self._router.write(CATALOG_GROUP, command, deadline_ns, has_key=True)
+        if not outcome.is_ok:
+            log.debug("the catalog refused the change code=%s data=%s", outcome.code, outcome.data)
+
+
+def _unfit(view: View) -> list[NodeId]:
+    return [node.id for node in view.nodes.values() if not node.can_lead]
+
+
+def _state(answer: GroupAnswer) -> GroupState:
+    assert answer.leader is not None, answer
+    return GroupState(
+        leader=answer.leader,
+        voters=frozenset(answer.voters),
+        learners=frozenset(answer.learners),
+        is_settled=answer.is_settled,
+        matches={node: match_index for node, match_index, _ in answer.progress},
+        fitness={node: fitness for node, _, fitness in answer.progress},
+    )

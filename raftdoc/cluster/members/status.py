@@ -1,0 +1,227 @@
+"""This node's view of the cluster: members, groups, leaders, indexes; and whether the node is ready."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+
+from raftdoc import limits
+from raftdoc.cluster.releases import Releases
+from raftdoc.ids import CATALOG_GROUP, ClusterId, GroupId, Index, NodeId, Term
+from raftdoc.node.node import Node
+from raftdoc.node.replica import Replica
+from raftdoc.routing.directory import Directory
+from raftdoc.routing.leaders import Leaders
+from raftdoc.routing.requests import ClusterStatus, GroupStatus, MemberStatus, ReplicaStatus, UpgradeStatus
+from raftdoc.statemachine.catalog_machine import DatabaseRecord, GroupRecord
+from raftdoc.statemachine.database_machine import DatabaseMachine
+
+READY_LAG_ENTRIES_MAX = 1000
+HEARD_MS_MAX = 2_000
+"""How long a change of the catalog waits for the nodes that can be reached."""
+LOOK_S = 0.02
+
+SHOWN_LIMITS = (
+    "DOCUMENT_BYTES_MAX",
+    "DOCUMENT_DEPTH_MAX",
+    "DOCUMENT_ID_BYTES_MAX",
+    "BULK_BYTES_MAX",
+    "BULK_DOCUMENTS_MAX",
+    "ATOMIC_BATCH_BYTES_MAX",
+    "LIST_LIMIT_MAX",
+    "FILE_BYTES_MAX",
+    "CLUSTER_NODES_MAX",
+    "REMOVED_NODES_MAX",
+    "DATABASES_MAX",
+    "SHARDS_MAX",
+    "GROUPS_MAX",
+    "NODE_GROUPS_MAX",
+    "COLLECTIONS_MAX",
+    "USERS_MAX",
+    "ROLES_MAX",
+    "TOKENS_MAX",
+    "INDEXES_MAX",
+    "INDEX_SHARE_MAX",
+    "INDEX_WORK_MAX",
+    "INDEX_FIELDS_MAX",
+    "INDEX_KEY_BYTES_MAX",
+    "INDEX_ENTRIES_PER_DOCUMENT_MAX",
+    "IDEMPOTENCY_KEY_BYTES_MAX",
+    "IDEMPOTENCY_RETENTION_MS",
+    "IDEMPOTENCY_RECORDS_MAX",
+    "IDEMPOTENCY_KEPT_BYTES_MAX",
+    "IDEMPOTENCY_ANSWER_BYTES_MAX",
+    "REQUEST_TIMEOUT_MS",
+    "REQUEST_TIMEOUT_MS_MAX",
+)
+
+
+class Status:
+    def __init__(
+        self,
+        node: Node,
+        directory: Directory,
+        leaders: Leaders,
+        cluster_id: ClusterId,
+        is_connected: Callable[[NodeId], bool],
+        limits_in_force: Mapping[str, int],
+        releases: Releases,
+    ) -> None:
+        self._node = node
+        self._directory = directory
+        self._leaders = leaders
+        self.cluster_id = cluster_id
+        self._is_connected = is_connected
+        self._releases = releases
+        self._limits = {name.lower(): int(getattr(limits, name)) for name in SHOWN_LIMITS} | dict(limits_in_force)
+
+    def cluster(self) -> ClusterStatus:
+        members = tuple(
+            MemberStatus(
+                record.id,
+                record.http,
+                record.peer,
+                record.host,
+                self.answers(record.id),
+                record.state,
+                self.version_of(record.id),
+                record.store_id,
+            )
+            for _, record in sorted(self._directory.nodes().items())
+        )
+        records = self._directory.catalog.groups
+        groups = tuple(
+            self._group(replica)
+            if (replica := self._node.replicas.get(group))
+            else self._group_elsewhere(records[group])
+            for group in sorted({*self._node.replicas, *records})
+        )
+        level = self._directory.level
+        return ClusterStatus(self.cluster_id, self._node.node, members, groups, self._limits, level, self.upgrade())
+
+    def version_of(self, node: NodeId) -> str | None:
+        """Return the release of a node, if this node knows it."""
+        release = self._releases.of(node)
+        return None if release is None else release.version
+
+    def upgrade(self) -> UpgradeStatus | None:
+        """Return the upgrade that can be finished, or waits for something; None: there is none."""
+        level = self._releases.own.level_max
+        if self._directory.level >= level:
+            return None
+        reasons = [self._releases.hindrance(node, level) for node in sorted(self._directory.nodes())]
+        return UpgradeStatus(level, tuple(reason for reason in reasons if reason is not None))
+
+    def readiness(self) -> list[str]:
+        """Return the reasons why this node is not ready; none: it is ready."""
+        missing = []
+        me = self._directory.nodes().get(self._node.node)
+        if me is not None and me.state == "joining":
+            missing.append("this node is joining the cluster")
+        if self._node.is_draining:
+            missing.append("this node is stopping")
+        if me is None:
+            missing.append("this node is not registered in the catalog yet")
+        missing += [lack for replica in self._node.replicas.values() if (lack := self._lack_of(replica))]
+        if missing and self._node.health.is_disk_full:
+            # Alone that is no reason: such a node answers reads as long as it lacks no write.
+            missing.insert(0, "the disk of this node is full")
+        return missing
+
+    def _lack_of(self, replica: Replica) -> str:
+        """Return why a group on this node is not ready; empty if it is, or if other nodes answer in its place."""
+        group, core, me = replica.group, replica.core, self._node.node
+        if group != CATALOG_GROUP and not self._directory.serves(replica):
+            return ""
+        if core.leader is None:
+            return f"group {group} has no leader"
+        # Not `answers`: when a leader dies, all its followers would be taken out of service at once.
+        if core.leader != me and self._node.has_lost(core.leader):
+            return f"this node does not reach {core.leader}, the leader of group {group}"
+        # A node that needs a snapshot cannot learn from the log how far its leader is.
+        told = core.commit_index if core.leader == me else self._node.staleness.applied_index(core.leader, group)
+        if told is None or core.commit_index == 0:
+            return f"group {group} has not learned from its leader how far it is"
+        lag = max(told, core.commit_index) - replica.machine.applied_index
+        is_behind = lag > READY_LAG_ENTRIES_MAX or core.has_no_room_for(told)
+        return f"group {group} has {lag} entries to apply" if is_behind else ""
+
+    def urls_of(self, record: DatabaseRecord | None) -> tuple[str, ...]:
+        """Return the URLs of the nodes that have a database: its leader first, then who answers.
+
+        Nothing where this node is one of them, or knows of no such database.
+        """
+        if record is None or self._node.node in record.replicas:
+            return ()
+        leader, nodes = self._leaders.of(record.group), self._directory.nodes()
+        ranked = sorted(record.replicas, key=lambda node: (node != leader, not self.answers(node), node))
+        return tuple(nodes[node].http for node in ranked if node in nodes)
+
+    def answers(self, node: NodeId) -> bool:
+        """Return whether a node is this one, or a peer that answers: one that hangs is connected, too."""
+        return node == self._node.node or self._node.answers(node)
+
+    async def spread(self, index: Index, deadline_ns: int) -> tuple[NodeId, ...]:
+        """Wait until all nodes that can be reached know what this one knows of the catalog. Return the others."""
+        index = max(index, self._directory.catalog.applied_index)
+        return await self.wait_for(lambda: self.behind(index), deadline_ns)
+
+    async def wait_for(self, missing: Callable[[], tuple[NodeId, ...]], deadline_ns: int) -> tuple[NodeId, ...]:
+        """Wait a little while nodes are missing that answer. Return those that are still missing."""
+        now_ns = self._node.clock.now_ns
+        until_ns = min(now_ns() + HEARD_MS_MAX * limits.NS_PER_MS, deadline_ns)
+        while nodes := missing():
+            if now_ns() >= until_ns or not any(map(self.answers, nodes)):
+                break
+            await asyncio.sleep(LOOK_S)
+        return nodes
+
+    def behind(self, index: Index) -> tuple[NodeId, ...]:
+        """Return the other nodes that are not known to have applied the catalog up to an index."""
+        applied_index = self._node.staleness.applied_index
+        return tuple(
+            node
+            for node in sorted(self._directory.nodes())
+            if node != self._node.node
+            and (not self._is_connected(node) or (applied_index(node, CATALOG_GROUP) or 0) < index)
+        )
+
+    def _group(self, replica: Replica) -> GroupStatus:
+        core = replica.core
+        database = None if replica.group == CATALOG_GROUP else self._directory.database_of(replica.group)
+        members = core.configuration.members()
+        replicas = tuple(self._replica(replica, member) for member in sorted(members))
+        part = self._part_of(replica.group)
+        size = replica.machine.document_bytes if isinstance(replica.machine, DatabaseMachine) else None
+        load = self._node.loads.of(replica.group)
+        return GroupStatus(
+            replica.group, database, core.leader, core.term, core.commit_index, replicas, part, size, load
+        )
+
+    def _group_elsewhere(self, record: GroupRecord) -> GroupStatus:
+        """Return the known facts about a group without a replica here; its term and commit index are not known."""
+        leader = self._leaders.shown(record.group)
+        replicas = tuple(
+            ReplicaStatus(
+                node, "leader" if node == leader else "follower", self._node.staleness.applied_index(node, record.group)
+            )
+            for node in record.replicas
+        )
+        database = self._directory.database_of(record.group)
+        load = self._node.loads.of(record.group)
+        size = None if load is None else load.bytes
+        part = self._part_of(record.group)
+        return GroupStatus(record.group, database, leader, Term(0), Index(0), replicas, part, size, load)
+
+    def _part_of(self, group: GroupId) -> int | None:
+        """Return the number of the part that a group serves, from 1 on."""
+        owner = self._directory.owner_of(group)
+        return owner.parts.index(group) + 1 if owner is not None and group in owner.parts else None
+
+    def _replica(self, replica: Replica, member: NodeId) -> ReplicaStatus:
+        if member == self._node.node:
+            role = replica.core.role.name.lower() if replica.core.configuration.is_voter(member) else "learner"
+            return ReplicaStatus(member, role, replica.machine.applied_index)
+        is_voter = replica.core.configuration.is_voter(member)
+        role = "leader" if member == replica.core.leader else "follower" if is_voter else "learner"
+        return ReplicaStatus(member, role, self._node.staleness.applied_index(member, replica.group))

@@ -1,0 +1,99 @@
+"""What the restore of a database needs: a note of how far it has come, and checksums to compare."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+from raftdoc.database import rpcs as calls
+from raftdoc.database.catalog.databases import Catalog
+from raftdoc.database.consistent_snapshots.coordinator import SnapshotCoordinator
+from raftdoc.database.reads.queries import Queries
+from raftdoc.database.writes.writes import Writes
+from raftdoc.errors import Conflict, RaftdocError
+from raftdoc.ids import Index, revision
+from raftdoc.query.context import Budget
+from raftdoc.routing.dispatcher import RpcDispatcher
+from raftdoc.routing.placement import Placements
+from raftdoc.routing.requests import Request
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.catalog_records import NO_ATTEMPT, RESTORING, attempt_of
+from raftdoc.statemachine.checksum import added
+
+
+class Restores:
+    def __init__(
+        self,
+        catalog: Catalog,
+        places: Placements,
+        dispatcher: RpcDispatcher,
+        cuts: SnapshotCoordinator,
+        writes: Writes,
+        queries: Queries,
+    ) -> None:
+        self._catalog = catalog
+        self._placements = places
+        self._dispatcher = dispatcher
+        self._cuts = cuts
+        self._writes = writes
+        self._queries = queries
+        dispatcher.open(calls.CHECKSUMS, self._checksums_here)
+        dispatcher.open_over_shards(calls.CHECKSUMS, self._checksums_over_shards)
+
+    async def note(self, request: Request, database: str, note: dict[str, object], above: Index | None) -> None:
+        """Say how far the restore of a database has come; nobody else may use it until it is renamed.
+
+        With `above`, an empty database is prepared for the documents of an earlier one: see `commands.begin_restore`.
+        A note that names another attempt than the request gives it the database: see `statemachine.fences`.
+
+        Raises:
+            Conflict: it is not empty.
+        """
+        attempt = attempt_of(note)
+        takes_over = attempt not in (NO_ATTEMPT, request.attempt)
+        if above is not None:
+            await self._require_empty(request, database, attempt)
+        noted = None
+        try:
+            noted = await self._catalog.note_restore(request, database, note)
+            if takes_over:
+                # One entry can hold the notes of two attempts.
+                position = revision(Index(noted.entry_index), noted.data)
+                request.attempt = None
+                await self._tell_groups(request, database, commands.set_fence(attempt, noted.time_ms, position))
+                request.attempt = attempt
+            if above is not None:
+                await self._tell_groups(request, database, commands.begin_restore(above))
+        except RaftdocError as error:
+            is_noted = noted is not None or error.outcome == "applied"
+            if is_noted and (takes_over or above is not None):
+                error.outcome = "unknown"
+                error.detail += "; the note is stored, but the database may not be prepared for the restore"
+            raise
+
+    async def _require_empty(self, request: Request, database: str, attempt: str) -> None:
+        """Refuse a database with collections before the note shuts its users out."""
+        if not await self._dispatcher.do(calls.COLLECTIONS, self._dispatcher.own_step(request), database):
+            return
+        record = await self._placements.record(database, deadline_ns=request.deadline_ns, is_doubted=True)
+        # If another attempt has the database, the catalog refuses the note, and the sender learns that.
+        if request.attempt is None or attempt_of(record.options.get(RESTORING)) in (request.attempt, attempt):
+            raise Conflict(f"{database} has collections: a restore can only begin in an empty database")
+
+    async def _tell_groups(self, request: Request, database: str, command: bytes) -> None:
+        record = await self._placements.record(database, deadline_ns=request.deadline_ns)
+        for group in (record.group, *record.parts):
+            asked = request.in_part(group) if record.parts else request
+            await self._writes.write(asked, database, command)
+
+    async def _checksums_here(self, request: Request, database: str) -> dict[str, str]:
+        if request.cut is None:
+            return await self._queries.checksums(request, database)
+        assert request.part is not None, database
+        with self._cuts.pins.reading(request, request.part) as reader, closing(reader.checksums()) as steps:
+            return await self._queries.finish(steps, Budget(), request.deadline_ns)
+
+    async def _checksums_over_shards(self, request: Request, database: str) -> dict[str, str]:
+        """Return the checksums of all parts together: with the consistency `snapshot`, as of one moment."""
+        found = await self._cuts.read_each(calls.CHECKSUMS, request, database)
+        names = dict.fromkeys([name for each in found for name in each])
+        return {name: added([each[name] for each in found if name in each]) for name in names}

@@ -1,0 +1,259 @@
+"""Databases: created and dropped through the catalog, group 0."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+
+from raftdoc.cluster.view import ClusterView
+from raftdoc.document.shard_hash import spans
+from raftdoc.errors import Conflict, InvalidRequest, NoLeader, NotFound, OutcomeUnknown, shown, unknown_member
+from raftdoc.ids import CATALOG_GROUP, NodeId
+from raftdoc.limits import NODE_GROUPS_MAX, SHARDS_MAX
+from raftdoc.node.node import Node
+from raftdoc.routing.directory import Directory
+from raftdoc.routing.fan_out import fan_out
+from raftdoc.routing.leaders import Leaders
+from raftdoc.routing.outcomes import applied, not_applied, result_of
+from raftdoc.routing.requests import DatabaseInfo, Request, ShardInfo
+from raftdoc.routing.router import Router
+from raftdoc.sharding import choose_all
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.catalog_machine import DatabaseRecord
+from raftdoc.statemachine.outcome import Outcome
+
+
+class Catalog:
+    def __init__(
+        self,
+        node: Node,
+        directory: Directory,
+        router: Router,
+        views: ClusterView,
+        leaders: Leaders,
+        replica_count: int,
+        node_groups_max: int = NODE_GROUPS_MAX,
+    ) -> None:
+        self._node = node
+        self._directory = directory
+        self._router = router
+        self._views = views
+        self._leaders = leaders
+        self._replica_count = replica_count
+        self._node_groups_max = node_groups_max
+
+    async def create(self, request: Request, name: str, options: dict[str, object]) -> tuple[Outcome, DatabaseInfo]:
+        """Create a database and wait until it accepts writes. The result is not `created` if it existed with the same
+        options.
+
+        Raises:
+            UnknownOption: `options` has another member than `parts`.
+            InvalidRequest: the number of parts is not possible.
+            Conflict: it is being dropped.
+            LimitReached: the cluster has as many databases as it may, or a node would have too many groups.
+        """
+        options = checked_options(options)
+        shard_count = options.get("parts", 1)
+        assert isinstance(shard_count, int), shard_count
+        await self._router.catalog_barrier(request)
+        (replicas, leader), *parts = await self._placements(name, shard_count, request.deadline_ns)
+        command = commands.create_database(
+            name,
+            options,
+            replicas=replicas,
+            preferred_leader=leader,
+            replica_count=self._replica_count,
+            parts=parts,
+            node_groups_max=self._node_groups_max,
+            idempotency=request.idempotency,
+        )
+        outcome = await self._write(request, command, name)
+        with applied():
+            await self._until_open(request, name)
+            await self._until_ready(self._record(name), request)
+            # Looked up again: it may have been dropped meanwhile.
+            return outcome, self._info(self._record(name))
+
+    def _obstacle(self) -> str:
+        """Return why no database can be placed now; empty if one can.
+
+        Safety: replicas go to nodes that are registered and connected. If these are not a majority of those that the
+        database is to have, it would acknowledge writes that are on too few disks, perhaps on one.
+        """
+        catalog = self._directory.catalog
+        if catalog.cluster_id is None:
+            # Its level is found first: see the steward.
+            return "the cluster is still being created"
+        members = self._views.view().members()
+        voters = self._node.replicas[CATALOG_GROUP].core.configuration.members()
+        unregistered = [node for node in voters if node not in catalog.nodes]
+        needed = min(self._replica_count, len(members) + len(unregistered)) // 2 + 1
+        present = sum(member.is_alive for member in members)
+        if present < needed:
+            return f"too few nodes can take a new database: {present} of {needed}. The others are down or drained"
+        return ""
+
+    async def _placements(
+        self, name: str, shard_count: int, deadline_ns: int
+    ) -> list[tuple[tuple[NodeId, ...], NodeId]]:
+        """Return where each group of a new database belongs, and which node is to lead it: its home group first.
+
+        Raises:
+            DeadlineExceeded: too few nodes could take it until then.
+        """
+        group_count = 1 if shard_count == 1 else 1 + shard_count
+        attempt = 0
+        while obstacle := self._obstacle():
+            known = self._directory.database(name)
+            if known is not None:
+                # The command finds the database, and places nothing. If it is dropped first, its nodes get the new one.
+                return [(known.placement, known.placement[0])] * group_count
+            await self._router.back_off(attempt, deadline_ns, NoLeader(obstacle))
+            attempt += 1
+        return choose_all(self._views.view(), self._replica_count, group_count)
+
+    async def finish_opening(self, record: DatabaseRecord, deadline_ns: int) -> None:
+        """Tell the groups of a database with parts what they serve, then open it. Safe to repeat."""
+        groups = [(record.group, None), *zip(record.parts, spans(len(record.parts)), strict=True)]
+        told = [self._router.write(group, commands.serve(span), deadline_ns, has_key=True) for group, span in groups]
+        outcomes = await fan_out(told)
+        for outcome in outcomes:
+            result_of(outcome, {"database": record.name})
+        command = commands.open_database(record.name, record.group)
+        await self._router.write(CATALOG_GROUP, command, deadline_ns, has_key=True)
+
+    async def probe(self, record: DatabaseRecord, deadline_ns: int) -> None:
+        """Write an entry that changes nothing, so that a node which does not hear the catalog falls behind."""
+        if record.state == "open":
+            command = commands.open_database(record.name, record.group)
+            await self._router.write(CATALOG_GROUP, command, deadline_ns, has_key=True)
+            await self._router.read_barrier(CATALOG_GROUP, deadline_ns)
+
+    async def rename(self, request: Request, name: str, to: str) -> tuple[Outcome, DatabaseInfo]:
+        """Give a database another name.
+
+        Raises:
+            Conflict: there is one of the new name.
+        """
+        command = commands.rename_database(name, to, attempt=request.attempt, idempotency=request.idempotency)
+        outcome = await self._write(request, command, name, to=to)
+        with applied():
+            await self._router.catalog_barrier(request)
+            return outcome, self._info(self._record(to))
+
+    async def note_restore(self, request: Request, name: str, note: dict[str, object]) -> Outcome:
+        """Say that a database is being restored, and how far that has come."""
+        outcome = await self._write(request, commands.note_restore(name, note, attempt=request.attempt), name)
+        with applied():
+            await self._router.catalog_barrier(request)
+        return outcome
+
+    async def drop(self, request: Request, name: str) -> Outcome:
+        """Close a database to every write, then remove it. If this fails after the closing, other nodes finish it."""
+        command = commands.drop_database(name, attempt=request.attempt, idempotency=request.idempotency)
+        outcome = await self._write(request, command, name)
+        with applied():
+            await self._router.catalog_barrier(request)
+            record = self._directory.catalog.databases.get(name)
+            if record is not None and record.state == "closing":
+                await self.finish_drop(record, request.deadline_ns)
+        return outcome
+
+    async def finish_drop(self, record: DatabaseRecord, deadline_ns: int) -> None:
+        """Commit `close` in the database's own group, then take it out of the catalog. Safe to repeat."""
+        # Both commands are idempotent by themselves, so that an unknown outcome may be repeated.
+        command = commands.close_database(record.name)
+        try:
+            if self._node.node in record.replicas:
+                await self._router.hosted(record.group, deadline_ns)
+            await self._router.write(record.group, command, deadline_ns, has_key=True)
+            await fan_out(self._router.write(part, command, deadline_ns, has_key=True) for part in record.parts)
+        except (NotFound, OutcomeUnknown):
+            await self._router.read_barrier(CATALOG_GROUP, deadline_ns)
+            if self._directory.group_record(record.group) is None:
+                return  # Somebody else has finished it.
+            raise
+        forget = commands.forget_database(record.name, record.group)
+        await self._router.write(CATALOG_GROUP, forget, deadline_ns, has_key=True)
+
+    async def records(self, request: Request) -> list[DatabaseRecord]:
+        await self._router.catalog_barrier(request)
+        records = self._directory.catalog.databases.values()
+        return [record for record in sorted(records, key=lambda r: r.name) if record.state == "open"]
+
+    async def list(self, request: Request) -> list[DatabaseInfo]:
+        return [self._info(record) for record in await self.records(request)]
+
+    async def info(self, request: Request, name: str) -> DatabaseInfo:
+        await self._router.catalog_barrier(request)
+        return self._info(self._record(name))
+
+    async def _until_open(self, request: Request, name: str) -> None:
+        """Complete the creation of a database with parts, if one is under way with this name."""
+        await self._router.catalog_barrier(request)
+        known = self._directory.catalog.databases.get(name)
+        if known is not None and known.state == "opening":
+            await self.finish_opening(known, request.deadline_ns)
+            await self._router.catalog_barrier(request)
+
+    async def _until_ready(self, record: DatabaseRecord, request: Request) -> None:
+        """Wait until a database accepts writes, here or on the nodes that have it."""
+        if self._node.node in record.replicas:
+            await self._router.hosted(record.group, request.deadline_ns)
+            await self._router.read_barrier(record.group, request.deadline_ns)
+            return
+        # Nothing to sweep yet: it changes nothing, and is answered by a leader that can commit.
+        await self._router.write(record.group, commands.sweep(1), request.deadline_ns, has_key=True)
+
+    def _info(self, record: DatabaseRecord) -> DatabaseInfo:
+        placement, options = record.placement, record.options
+        groups, loads = self._directory.catalog.groups, self._node.loads
+        parts = tuple(
+            [
+                ShardInfo(part, groups[part].placement, self._leaders.shown(part), load=loads.of(part))
+                for part in record.parts
+            ]
+        )
+        return DatabaseInfo(record.name, record.group, record.created_ms, options, placement, parts)
+
+    def _record(self, name: str) -> DatabaseRecord:
+        record = self._directory.database(name)
+        if record is None:
+            raise NotFound("database", name)
+        return record
+
+    async def _write(self, request: Request, command: bytes, name: str, *, to: str | None = None) -> Outcome:
+        outcome = await self._router.write(
+            CATALOG_GROUP, command, request.deadline_ns, has_key=request.idempotency is not None, request=request
+        )
+        if outcome.code == Conflict.code:
+            # Callers go on to use the database that has the name. If it is deleted meanwhile, the conflict stands.
+            with not_applied(), suppress(NotFound):
+                await self._until_open(request, to or name)
+        holder = self._directory.catalog.databases.get(to or name)
+        if outcome.code == Conflict.code and holder is not None and holder.state == "closing":
+            # Nobody can see this database any more.
+            detail = (
+                f"{holder.name} is still being deleted, and each of its groups needs a leader for that "
+                "(raftdoc status): try again later, or choose another name"
+            )
+            outcome = outcome._replace(data={"detail": detail})
+        elif outcome.code == Conflict.code and to is not None:
+            outcome = outcome._replace(data={"detail": f"there is already a database {to}: choose another name"})
+        return result_of(outcome, {"database": name})
+
+
+def checked_options(options: dict[str, Any]) -> dict[str, Any]:
+    """Return the options of a new database without those that have their default value: `{"parts": 8}`.
+
+    Raises:
+        UnknownOption: there is no such option.
+        InvalidRequest: the number of parts is not possible.
+    """
+    for name in options:
+        if name != "parts":
+            raise unknown_member(name, ("parts",))
+    parts = options.get("parts", 1)
+    if type(parts) is not int or not 1 <= parts <= SHARDS_MAX:
+        raise InvalidRequest(f"parts must be a number from 1 to {SHARDS_MAX}, not {shown(parts)}", pointer="/parts")
+    return {} if parts == 1 else {"parts": parts}

@@ -1,0 +1,255 @@
+"""Background maintenance of the catalog: the entry of this node, and databases that are half made or half dropped.
+
+Every node sees that it is registered as it is now. The catalog's leader makes the cluster's first record, and
+finishes what a dead node left half done: databases that were created with parts, or dropped. The leader of a database
+removes what dropped collections left, makes its parts alike, and opens collections that nobody drops any more.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterator
+from random import Random
+
+from raftdoc.cluster.members.upgrade import Upgrade
+from raftdoc.database.catalog.databases import Catalog
+from raftdoc.database.dependencies import Dependencies
+from raftdoc.database.shards.primary import PrimaryShard
+from raftdoc.errors import NOT_NOW, Fatal, NodeIdUsed, NodeRemoved, NodeTooOld, NodeUnreachable, WrongStore
+from raftdoc.ids import CATALOG_GROUP, ClusterId, GroupId
+from raftdoc.limits import NS_PER_MS
+from raftdoc.node.background_tasks import BackgroundTasks
+from raftdoc.node.node import Node
+from raftdoc.node.proposals import Proposal
+from raftdoc.node.replica import Replica
+from raftdoc.routing.directory import Directory
+from raftdoc.routing.router import Router
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.catalog_machine import NodeRecord
+from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.statemachine.outcome import Outcome
+from raftdoc.transport.handshake import REMOVED, removal_of
+
+log = logging.getLogger("raftdoc.database")
+
+ROUND_INTERVAL_S = 0.5
+STEP_TIMEOUT_MS = 5000
+BARRIER_TIMEOUT_MS = 1000
+SWEEP_DOCUMENTS = 256
+FOUNDING_MS_MAX = 5000
+"""How long a new cluster waits for the last of its first nodes before it takes requests at an older level."""
+SWEEPS_PER_ROUND = 100
+CLOSED_MS_MAX = 5000
+"""How long somebody may take to have a collection closed in every part."""
+
+
+class Janitor:
+    def __init__(
+        self,
+        node: Node,
+        directory: Directory,
+        router: Router,
+        catalog: Catalog,
+        home: PrimaryShard,
+        me: NodeRecord,
+        cluster_id: ClusterId,
+        dependencies: Dependencies,
+        random: Random,
+        background_tasks: BackgroundTasks,
+    ) -> None:
+        self._node = node
+        self._directory = directory
+        self._router = router
+        self._catalog = catalog
+        self._home = home
+        self._me = me
+        self._cluster_id = cluster_id
+        self._dependencies = dependencies
+        self._random = random
+        self._attempt = background_tasks.attempt
+        self._releases = dependencies.releases
+        self._upgrade = Upgrade(directory, router, dependencies.releases)
+        self._founding_until_ns: int | None = None
+        self._misses_founders = False
+        """This node has begun the cluster, and has not heard yet from all of its first nodes."""
+        self._closed: dict[tuple[GroupId, str], int] = {}
+        """Since when this node has seen collections closed in the databases that it leads."""
+        self.is_registered = False
+
+    async def run(self) -> None:
+        """Check the catalog every half second and correct what is wrong; runs until cancelled.
+
+        Raises:
+            WrongStore: another data directory is registered under this node's id.
+            NodeRemoved: this node was removed from the cluster.
+        """
+        while True:
+            self._check_removed()
+            if not self._directory.is_current:
+                await self._catch_up()
+            if self._directory.is_current:
+                with self._attempt("keeping the catalog", CATALOG_GROUP):
+                    await self._round()
+            await asyncio.sleep(ROUND_INTERVAL_S if self.is_registered else ROUND_INTERVAL_S / 25)
+
+    async def _catch_up(self) -> None:
+        """Try to make the catalog on this node as new as the cluster's, and the replicas agree with it."""
+        with self._attempt("reading the catalog", CATALOG_GROUP):
+            deadline_ns = self._node.clock.now_ns() + BARRIER_TIMEOUT_MS * NS_PER_MS
+            try:
+                await self._router.read_barrier(CATALOG_GROUP, deadline_ns)
+            except NOT_NOW:
+                await self._register_from_outside(self._node.replicas[CATALOG_GROUP])
+                raise
+            self._directory.is_current = True
+        if self._directory.is_current:
+            # Safety: this removes replicas, so any error in it stops the node, as it does within the turn.
+            self._dependencies.reconcile()
+
+    async def _round(self) -> None:
+        replica, machine = self._node.replicas[CATALOG_GROUP], self._directory.catalog
+        await self._releases.get_ready(self._directory.level)
+        if replica.is_leader and not machine.cluster_id:
+            await self._begin_level()
+            if self._misses_founders and not self._is_founding_over():
+                return
+            cursor_key = self._random.randbytes(commands.CURSOR_KEY_BYTES)
+            await self._write(commands.initialise(self._cluster_id, cursor_key))
+        elif self._misses_founders:
+            # They may be started by hand, one by one.
+            with self._attempt("raising the level of a new cluster", CATALOG_GROUP):
+                await self._begin_level()
+        if machine.cluster_id and not self._is_known():
+            await self._register()
+        self.is_registered = self._is_known()
+        if replica.is_leader:
+            await self._finish_databases()
+        for replica, database in self._led():
+            with self._attempt("removing what was dropped or has expired", replica.group):
+                await self._sweep(replica, database)
+            with self._attempt("making the parts alike", replica.group):
+                if database.unsettled():
+                    await self._settle(replica, database)
+        with self._attempt("opening closed collections", CATALOG_GROUP):
+            await self._open_collections()
+        await self._releases.look(self._directory.nodes())
+
+    def _led(self) -> Iterator[tuple[Replica, DatabaseMachine]]:
+        """Yield the groups of databases that this node leads by the time that each is reached."""
+        for replica in list(self._node.replicas.values()):
+            if replica.is_leader and isinstance(replica.machine, DatabaseMachine):
+                yield replica, replica.machine
+
+    async def _finish_databases(self) -> None:
+        """Go on with what a leader before this one may have begun."""
+        for record in list(self._directory.catalog.databases.values()):
+            if record.state == "closing":
+                with self._attempt("dropping the database", record.group):
+                    await self._catalog.finish_drop(record, self._deadline_ns())
+            if record.state == "opening":
+                with self._attempt("creating the database", record.group):
+                    await self._catalog.finish_opening(record, self._deadline_ns())
+
+    async def _begin_level(self) -> None:
+        """Raise a new cluster to the highest level that its first nodes know, if all of them were heard from."""
+        try:
+            begun = await self._upgrade.begin(self._deadline_ns())
+        except (NodeTooOld, NodeUnreachable) as error:
+            log.debug("the level of the new cluster is not known yet reason=%s", error)
+            self._misses_founders = True
+            return
+        if begun.level < self._releases.own.level_max:
+            log.info("the cluster begins at an older level: not every node knows the newest level=%d", begun.level)
+        self._misses_founders = False
+
+    def _is_founding_over(self) -> bool:
+        now_ns = self._node.clock.now_ns()
+        if self._founding_until_ns is None:
+            self._founding_until_ns = now_ns + FOUNDING_MS_MAX * NS_PER_MS
+        if now_ns < self._founding_until_ns:
+            return False
+        log.warning("the cluster begins at an older level, until all of its first nodes have started")
+        return True
+
+    def _is_known(self) -> bool:
+        """Return whether the catalog has the current entry of this node. The node does not decide its own state."""
+        known = self._directory.catalog.nodes.get(self._me.id)
+        return known is not None and known._replace(state=self._me.state) == self._me
+
+    def _check_removed(self) -> None:
+        if self._directory.is_removed(self._me.id):
+            raise NodeRemoved(f"the catalog says that node {self._me.id} was removed")
+        for peer in self._directory.addresses():
+            refusal = self._dependencies.refusal(peer)
+            # Only a refusal that names this node counts: the peer uses the same code for other nodes.
+            if refusal is not None and refusal.code == REMOVED and refusal.detail == removal_of(self._me.id):
+                raise NodeRemoved(f"node {peer} says: {refusal.detail}")
+
+    async def _settle(self, replica: Replica, machine: DatabaseMachine) -> None:
+        """Finish a change of collections, or of the change log, that did not reach every part of a database."""
+        owner = self._directory.owner_of(replica.group)
+        if owner is None:
+            return
+        await self._home.settle(owner, self._deadline_ns())
+        if owner.group != replica.group and machine.unsettled():
+            # This part has lost the end of its log, and home does not know what it has lost with that.
+            await self._router.write(owner.group, commands.begin_epoch(0), self._deadline_ns(), has_key=True)
+            await self._home.settle(owner, self._deadline_ns())
+
+    async def _open_collections(self) -> None:
+        """Open the collections whose drop was begun by a node that is lost."""
+        now_ns, seen = self._node.clock.now_ns(), self._closed
+        closed = [(replica.group, name) for replica, database in self._led() for name in database.closing()]
+        self._closed = {each: seen.get(each, now_ns) for each in closed}
+        for group, name in closed:
+            if now_ns - self._closed[group, name] > CLOSED_MS_MAX * NS_PER_MS:
+                del self._closed[group, name]
+                await self._router.write(group, commands.set_collection(name, {}), self._deadline_ns(), has_key=True)
+
+    async def _sweep(self, replica: Replica, machine: DatabaseMachine) -> None:
+        """Remove through the log what was dropped or is to be forgotten, a slice at a time, for some rounds."""
+        command = commands.sweep(SWEEP_DOCUMENTS)
+        for _ in range(SWEEPS_PER_ROUND):
+            if not machine.has_to_forget(self._node.entry_time_ms()) or not replica.is_leader:
+                return
+            await self._router.write(replica.group, command, self._deadline_ns(), has_key=True)
+
+    async def _register(self) -> None:
+        self._check_registered(await self._write(self._registration()))
+
+    async def _register_from_outside(self, replica: Replica) -> None:
+        """Have a leader of the catalog enter this node that does not speak to it: then it gets its vote back.
+
+        The first release has left out founders that registered later than others.
+        """
+        leader = self._node.staleness.leader(CATALOG_GROUP)
+        if leader is None or replica.core.leader is not None or self._is_known():
+            return
+        outcome: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
+        self._node.forward(leader, CATALOG_GROUP, Proposal(self._registration(), outcome, self._deadline_ns()))
+        self._check_registered((await outcome).code)
+        log.warning("this node was left out of the catalog's group, and is registered now leader=%s", leader)
+
+    def _registration(self) -> bytes:
+        me = self._me
+        return commands.register_node(me.id, me.store_id, http=me.http, peer=me.peer, host=me.host)
+
+    def _check_registered(self, code: str) -> None:
+        if code == WrongStore.code:
+            raise WrongStore(
+                f"another data directory is registered as node {self._me.id}; start this one under a new id with "
+                "--join and an empty data directory, or restore the old data"
+            )
+        if code == NodeIdUsed.code:
+            raise NodeRemoved(f"the catalog says that node {self._me.id} was removed")
+        if code != "ok":
+            raise Fatal(f"the catalog refused to register this node: {code}")
+
+    async def _write(self, command: bytes) -> str:
+        # Every command of the steward is idempotent, so it can be repeated if its outcome is unknown.
+        outcome = await self._router.write(CATALOG_GROUP, command, self._deadline_ns(), has_key=True)
+        return outcome.code
+
+    def _deadline_ns(self) -> int:
+        return self._node.clock.now_ns() + STEP_TIMEOUT_MS * NS_PER_MS

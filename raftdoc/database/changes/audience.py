@@ -1,0 +1,194 @@
+"""Who waits for which changes of a group, found by the change. Pure.
+
+Feeds that tell the same are one interest: their filter is judged once. If it asks for a value, as `{"customer": "ada"}`
+does, the interest is looked up by that value; all others are asked about every change of their collection.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterable, Iterator
+from typing import Any, Final, Generic, TypeAlias, TypeVar
+
+import orjson
+
+from raftdoc.database.changes.batches import BATCH_BYTES, EVENT_BYTES, Event, event_of
+from raftdoc.database.changes.scope import Scope
+from raftdoc.errors import InvalidQuery, NotIndexable, QueryOverBudget
+from raftdoc.query.indexes.definition import parse_index_definition
+from raftdoc.query.indexes.keys import IndexKeyMaker
+from raftdoc.statemachine.changes import Change
+
+Waiter = TypeVar("Waiter", bound=Hashable)
+Names: TypeAlias = "dict[bytes, Interest[Any]]"
+PATHS_MAX: Final = 8
+"""Of one collection, by whose values interests are looked up; those of further paths are asked."""
+
+
+class Interest(Generic[Waiter]):
+    """Feeds that tell the same."""
+
+    __slots__ = ("byte_count", "events", "path", "scope", "value", "waiters")
+
+    def __init__(self, scope: Scope, path: str | None, value: bytes) -> None:
+        self.scope = scope
+        self.path = path
+        self.value = value
+        self.waiters: dict[Waiter, None] = {}
+        self.events: list[Event] = []
+        self.byte_count = 0
+
+    @property
+    def is_full(self) -> bool:
+        """Whether there is more than is told at once."""
+        return self.byte_count >= BATCH_BYTES
+
+    def take(self) -> tuple[Event, ...]:
+        """Return what was heard, and forget it."""
+        events = tuple(self.events)
+        self.events, self.byte_count = [], 0
+        return events
+
+    def hear(self, change: Change, parsed: Parsed) -> bool:
+        """Take a change if the feeds tell of it; return whether they do."""
+        try:
+            operation = self.scope.tell(change, parsed)
+        except QueryOverBudget:
+            # Each feed finds that by itself, and says it to its reader.
+            self.byte_count = BATCH_BYTES
+            return True
+        if operation is None:
+            return False
+        if not self.is_full:
+            event = event_of(change, operation, self.scope)
+            self.events.append(event)
+            self.byte_count += EVENT_BYTES + event.byte_count
+        return True
+
+
+class _Listeners:
+    """Interests in one collection, or in all."""
+
+    __slots__ = ("asked", "by_path")
+
+    def __init__(self) -> None:
+        self.asked: Names = {}
+        self.by_path: dict[str, tuple[IndexKeyMaker, dict[bytes, Names]]] = {}
+
+    def names(self, path: str | None, value: bytes) -> Names:
+        """Return where an interest in a value at a path belongs."""
+        return self.asked if path is None else self.by_path[path][1].setdefault(value, {})
+
+    def discard(self, interest: Interest[Any]) -> None:
+        path, value = interest.path, interest.value
+        names = self.names(path, value)
+        names.pop(interest.scope.name, None)
+        if path is not None and not names:
+            del self.by_path[path][1][value]
+            if not self.by_path[path][1]:
+                del self.by_path[path]
+
+    def of(self, change: Change, parsed: Parsed) -> Iterator[Interest[Any]]:
+        """Yield those that a change may mean something to."""
+        yield from self.asked.values()
+        if not self.by_path:
+            return
+        if change.old is None and change.operation != "insert":
+            # What was there before is not known: anybody may have been told of it.
+            for _, by_value in self.by_path.values():
+                yield from _all(by_value).values()
+            return
+        documents = [parsed(body) for body in (change.document, change.old) if body is not None]
+        for maker, by_value in self.by_path.values():
+            found: Names = {}
+            try:
+                for document in documents:
+                    for value in maker.entries(document).entries:
+                        found |= by_value.get(value, {})
+            except NotIndexable:
+                found = _all(by_value)
+            yield from found.values()
+
+
+def _all(by_value: dict[bytes, Names]) -> Names:
+    return {name: interest for names in by_value.values() for name, interest in names.items()}
+
+
+class Parsed:
+    """Parses the documents of one change once for all who look at them."""
+
+    __slots__ = ("_known",)
+
+    def __init__(self) -> None:
+        self._known: list[tuple[bytes, Any]] = []
+
+    def __call__(self, body: bytes) -> Any:
+        for its_body, document in self._known:
+            if its_body is body:
+                return document
+        document = orjson.loads(body)
+        self._known.append((body, document))
+        return document
+
+
+class Audience(Generic[Waiter]):
+    def __init__(self) -> None:
+        self._interests: dict[bytes, Interest[Waiter]] = {}
+        self._listeners: dict[str | None, _Listeners] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._interests)
+
+    def add(self, scope: Scope, waiter: Waiter) -> None:
+        interest = self._interests.get(scope.name)
+        if interest is None:
+            interest = self._interests[scope.name] = self._found(scope)
+        interest.waiters[waiter] = None
+
+    def discard(self, scope: Scope, waiter: Waiter) -> None:
+        """Forget a waiter, who may have been woken already."""
+        interest = self._interests.get(scope.name)
+        if interest is not None and waiter in interest.waiters:
+            del interest.waiters[waiter]
+            if not interest.waiters:
+                self.remove(interest)
+
+    def remove(self, interest: Interest[Waiter]) -> None:
+        """Forget an interest."""
+        del self._interests[interest.scope.name]
+        listeners = self._listeners[interest.scope.collection]
+        listeners.discard(interest)
+        if not listeners.asked and not listeners.by_path:
+            del self._listeners[interest.scope.collection]
+
+    def interests(self) -> list[Interest[Waiter]]:
+        return list(self._interests.values())
+
+    def hear(self, change: Change, parsed: Parsed) -> list[Interest[Waiter]]:
+        """Tell a change to all interests that it concerns, and return them."""
+        # What has no collection concerns all of them.
+        listening: Iterable[_Listeners | None] = self._listeners.values()
+        if change.collection:
+            names = [change.collection, None]
+            if change.new_name:
+                names.append(change.new_name)
+            listening = [self._listeners.get(collection) for collection in names]
+        found = [interest for each in listening if each is not None for interest in each.of(change, parsed)]
+        return [interest for interest in found if interest.hear(change, parsed)]
+
+    def _found(self, scope: Scope) -> Interest[Waiter]:
+        listeners = self._listeners.setdefault(scope.collection, _Listeners())
+        path, value = None, b""
+        for its_path, its_value in scope.values:
+            if its_path not in listeners.by_path:
+                if len(listeners.by_path) == PATHS_MAX:
+                    continue
+                try:
+                    maker = IndexKeyMaker(parse_index_definition({"fields": {its_path: 1}}))
+                except InvalidQuery:
+                    continue  # no index has such a path
+                listeners.by_path[its_path] = maker, {}
+            path, value = its_path, its_value
+            break
+        interest: Interest[Waiter] = Interest(scope, path, value)
+        listeners.names(path, value)[scope.name] = interest
+        return interest

@@ -1,0 +1,339 @@
+"""What comes next in a feed, read from the change log and the documents as of one moment. Pure, and done in steps.
+
+Outside a snapshot these are the changes of the next entries. Within one, at a moment b: what changed in (a, b] at or
+below the watermark w and what was removed above it, then the documents in (w, w'] as of b; the feed is at (w', b) then.
+See rule 5 of the package.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterator, Sequence
+from typing import Final, NamedTuple, Protocol
+
+import orjson
+
+from raftdoc.database.changes.scope import Scope
+from raftdoc.database.changes.token import Joint, Reached
+from raftdoc.document import decode_key, encode_json
+from raftdoc.document.key import STRING
+from raftdoc.errors import Compacted
+from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Index
+from raftdoc.query.context import Budget
+from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
+from raftdoc.statemachine.change_log import end_of
+from raftdoc.statemachine.changes import Change
+from raftdoc.statemachine.outcome import StoredDocument
+
+BATCH_BYTES: Final = 256 * 1024
+"""Of documents, and of what is counted for an event without one: a batch ends with the entry that brings it there."""
+EVENT_BYTES: Final = 256
+POSITION_BYTES: Final = 32
+"""Of each part in the token of each event."""
+LOOKED_AT_MAX: Final = 20_000
+"""Changes and documents that one batch goes over, told or not: so a feed that has little to tell says how far it is."""
+LOOKED_AT_BYTES_MAX: Final = 16 * 1024 * 1024
+"""The same for their bytes. A feed that cannot read one batch before its deadline never gets further."""
+AT_ONCE_MAX: Final = 64
+"""Those that are gone over on the loop; then a thread goes on."""
+PART_BYTES_MIN: Final = 16 * 1024
+"""Of a batch of one part: all parts together have one batch, or this for each."""
+SNAPSHOTS_AT_ONCE: Final = 2
+"""How many groups tell their documents at the same time: a token names the last document of each of them."""
+ABOVE_WATERMARK: Final = frozenset({"delete", "leave", "drop"})
+"""What a snapshot also tells above its watermark. A reader that went back to an older token has documents there."""
+UNBOUNDED: Final = 1 << 62
+NOTHING: Final = Index(0)
+EVERYTHING: Final = Index(UNBOUNDED)
+
+
+class Event(NamedTuple):
+    """Plain values: it travels from the node that has the data to the one that was asked."""
+
+    operation: str
+    """See `scope`; `ready`: the snapshot is over."""
+    reached: Reached | Joint
+    """How far the feed is when its reader has this."""
+    collection: str = ""
+    id: bytes = b""
+    """JSON."""
+    revision: int = 0
+    time_ms: int = 0
+    document: bytes | None = None
+    """As it is after the change."""
+    transaction: int = 1
+    """How many documents the same command changed."""
+    old: bytes | None = None
+    """The document before the change, for a feed that wants it."""
+    over_groups: bytes = b""
+    """The id of the transaction over several groups that the change belongs to, if it does."""
+    to: str = ""
+    """The new name of a collection that was renamed."""
+
+    @property
+    def byte_count(self) -> int:
+        """The size of the new and the old document together."""
+        return len(self.document or b"") + len(self.old or b"")
+
+
+class Batch(NamedTuple):
+    events: tuple[Event, ...]
+    reached: Reached | Joint
+
+    def up_to(self, end: int) -> Batch:
+        """Return what of it does not lie behind a position."""
+        if self.reached.position <= end:
+            return self
+        return Batch(tuple([event for event in self.events if event.reached.position <= end]), Reached(end))
+
+    def behind(self, position: int) -> Batch:
+        """Return what of it lies behind a position."""
+        return Batch(tuple([event for event in self.events if event.reached.position > position]), self.reached)
+
+    def pieces(self, piece_bytes: int) -> list[Batch]:
+        """Return it as one or more batches. Each ends with the event that brings its documents to this size."""
+        *full, last = divide_events(self.events, piece_bytes) or [()]
+        return [*(Batch(events, events[-1].reached) for events in full), Batch(last, self.reached)]
+
+
+def divide_events(events: Sequence[Event], piece_bytes: int, *, event_bytes: int = 0) -> list[tuple[Event, ...]]:
+    """Return events in pieces of about this size. Each event counts with its documents, plus `event_bytes`."""
+    pieces = []
+    start = byte_count = 0
+    for end, event in enumerate(events, 1):
+        byte_count += event_bytes + event.byte_count
+        if byte_count >= piece_bytes or end == len(events):
+            pieces.append(tuple(events[start:end]))
+            start, byte_count = end, 0
+    return pieces
+
+
+class FeedBatch(NamedTuple):
+    """What comes next in a feed, and which life of the database it is of."""
+
+    epoch: bytes
+    batch: Batch
+    aligned: Index = NOTHING
+    """Of a part, and if nothing follows the batch yet: it is like home was at this index. EVERYTHING: the feed ends
+    here with the batch."""
+    missing: tuple[GroupId, ...] = ()
+    """Of a database with parts: the groups that have no leader now. Their changes come later."""
+    ends: tuple[int, ...] = (0,)
+    """The position at which the change log of each group ends now. 0: it is not known."""
+
+    def is_before(self, ends: tuple[int, ...]) -> bool:
+        """Return whether the feed has yet to pass the `ends` of this answer, or of an earlier one."""
+        reached = self.batch.reached
+        groups = reached.groups if isinstance(reached, Joint) else (reached,)
+        return any(each.position < end for each, end in zip(groups, ends, strict=False))
+
+
+class Changes(Protocol):
+    """The change log as of one moment."""
+
+    @property
+    def applied_index(self) -> Index: ...
+
+    def read_in_steps(self, after: int, bytes_max: int) -> Iterator[Change | None]:
+        """Yield the changes above a position, and None as pauses within a long command.
+
+        Raises:
+            Compacted: some of them are gone.
+        """
+        ...
+
+
+class Documents(Protocol):
+    """The documents as of the same moment."""
+
+    def after(self, place: tuple[str, bytes], collection: str | None) -> Iterator[tuple[str, bytes, StoredDocument]]:
+        """Yield (collection, id key, document) behind a place, in this order; of one collection, or of all."""
+        ...
+
+
+def read_batch(
+    changes: Changes, documents: Documents | None, scope: Scope, start: Reached, budget: Budget
+) -> Generator[Batch | None, None, None]:
+    """Yield None at pauses, then what follows `start`: nothing where there is no more yet.
+
+    `documents` are needed within a snapshot.
+
+    Raises:
+        Compacted: what follows is no longer there.
+        QueryOverBudget: the filter takes too many tests for a document.
+    """
+    end = end_of(changes.applied_index)
+    if start.position > end:
+        # This replica is behind: it tells nothing before it has come as far.
+        yield Batch((), start)
+        return
+    position, watermark, changed_ms = start
+    writer = _Writer(scope, budget, has_documents=watermark is not None and not scope.subject.is_put_off)
+    entry = position >> REVISION_ORDINAL_BITS
+    for change in _kept(changes, position):
+        if change is None:
+            budget.on_loop = False
+            yield None
+            continue
+        its_entry = change.position >> REVISION_ORDINAL_BITS
+        if its_entry != entry:
+            if writer.is_full:
+                yield Batch(tuple(writer.events), Reached(end_of(Index(entry)), watermark, changed_ms))
+                return
+            entry = its_entry
+        changed_ms = change.time_ms
+        if writer.rest(change.byte_count):
+            yield None
+        if watermark is not None and change.new_name and scope.hears(change):
+            watermark = writer.add_rename(change, watermark)
+        else:
+            writer.add_change(change, watermark)
+    reached = Reached(end, watermark, changed_ms)
+    if watermark is not None and not scope.subject.is_put_off:
+        assert documents is not None
+        reached = yield from _add_documents(writer, documents.after(watermark, scope.collection), reached)
+    yield Batch(tuple(writer.events), reached)
+
+
+def _add_documents(
+    writer: _Writer, documents: Iterator[tuple[str, bytes, StoredDocument]], reached: Reached
+) -> Generator[None, None, Reached]:
+    """Fill a batch with the next documents of a snapshot. Return how far the feed is then."""
+    end, _, changed_ms = reached
+    for collection, id_key, document in documents:
+        if writer.is_full:
+            return reached
+        if writer.rest(len(document.body)):
+            yield None
+        reached = Reached(end, (collection, id_key), changed_ms)
+        writer.add_document(document, reached)
+    reached = Reached(end, None, changed_ms)
+    writer.events.append(Event("ready", reached))
+    return reached
+
+
+def _kept(changes: Changes, position: int) -> Iterator[Change | None]:
+    try:
+        yield from changes.read_in_steps(position, UNBOUNDED)
+    except Compacted as error:
+        detail = (
+            "the changes that follow are no longer kept: begin again, with snapshot=true where documents are needed"
+        )
+        raise Compacted(error.index, error.first, detail) from None
+
+
+class _Writer:
+    """Makes the events of one batch."""
+
+    __slots__ = (
+        "_budget",
+        "_byte_count",
+        "_bytes_max",
+        "_event_bytes",
+        "_looked_at",
+        "_read_bytes",
+        "_scope",
+        "events",
+    )
+
+    def __init__(self, scope: Scope, budget: Budget, *, has_documents: bool) -> None:
+        self._scope = scope
+        self._budget = budget
+        self._byte_count = 0
+        self._event_bytes = EVENT_BYTES + POSITION_BYTES * scope.subject.shard_count
+        sharing = min(scope.subject.shard_count, SNAPSHOTS_AT_ONCE) if has_documents else scope.subject.shard_count
+        self._bytes_max = min(BATCH_BYTES, max(PART_BYTES_MIN, BATCH_BYTES // max(sharing, 1)))
+        self._looked_at = 0
+        self._read_bytes = 0
+        """Also of what the feed leaves out."""
+        self.events: list[Event] = []
+
+    @property
+    def is_full(self) -> bool:
+        return (
+            self._byte_count >= self._bytes_max
+            or self._looked_at >= LOOKED_AT_MAX
+            or self._read_bytes >= LOOKED_AT_BYTES_MAX
+        )
+
+    def rest(self, byte_count: int) -> bool:
+        """Return whether a pause is due before the next document is looked at."""
+        self._looked_at += 1
+        self._read_bytes += byte_count
+        is_large = byte_count > LARGE_DOCUMENT_BYTES and (
+            self._scope.filter is not None or self._read_bytes > BATCH_BYTES
+        )
+        if is_large or self._looked_at > AT_ONCE_MAX:
+            self._budget.on_loop = False
+        return is_large or self._looked_at % AT_ONCE_MAX == 0
+
+    def add_change(self, change: Change, watermark: tuple[str, bytes] | None) -> None:
+        scope = self._scope
+        if not scope.hears(change):
+            return
+        operation = scope.tell(change)
+        is_to_come = watermark is not None and (change.collection, change.id_key) > watermark
+        if operation is not None and (not is_to_come or operation in ABOVE_WATERMARK):
+            self._add(event_of(change, operation, scope, watermark))
+
+    def add_rename(self, change: Change, watermark: tuple[str, bytes]) -> tuple[str, bytes]:
+        """Tell a rename within a snapshot, in which documents come in the order of the names; return its new watermark.
+
+        The reader has all documents of the collections before that of the watermark, and some of this one. If it
+        went back to an older token, it may have any others too.
+
+        Raises:
+            Compacted: the documents would be missing under the new name, and the snapshot is past it.
+        """
+        old, new, reached = change.collection, change.new_name, watermark[0]
+        operation = None
+        if self._scope.collection == old or (old < reached and new < reached):
+            operation = "rename"
+        elif new >= reached:
+            # The snapshot comes to them, or begins the collection anew. What had this name was dropped just before.
+            operation = "drop" if self._scope.collection is None else None
+            watermark = (new, b"") if new == reached else watermark
+        else:
+            detail = f"{old} was renamed to {new} before all its documents were sent: begin again, with snapshot=true"
+            raise Compacted(change.position, change.position, detail)
+        if operation is not None:
+            self._add(event_of(change, operation, self._scope, watermark))
+        return watermark
+
+    def add_document(self, document: StoredDocument, reached: Reached) -> None:
+        if self._scope.means(document.body):
+            assert reached.watermark is not None
+            collection, id_key = reached.watermark
+            id = _id_of(id_key, document.body)
+            self._add(Event("insert", reached, collection, id, document.revision, document.time_ms, document.body))
+
+    def _add(self, event: Event) -> None:
+        self.events.append(event)
+        self._byte_count += self._event_bytes + event.byte_count
+
+
+def event_of(change: Change, operation: str, scope: Scope, watermark: tuple[str, bytes] | None = None) -> Event:
+    """Return what a feed tells of a change that it calls `operation`.
+
+    A document that does not match any more is not shown: the filter may be that of what the reader may see.
+    """
+    is_shown = bool(change.id_key) and operation != "leave"
+    return Event(
+        operation,
+        Reached(change.position, watermark, change.time_ms),
+        change.collection,
+        change.id or (_id_of(change.id_key, change.document or change.old) if change.id_key else b""),
+        change.revision,
+        change.time_ms,
+        change.document if is_shown else None,
+        change.transaction,
+        change.old if scope.subject.with_old else None,
+        change.over_groups,
+        change.new_name if operation == "rename" else "",
+    )
+
+
+def _id_of(id_key: bytes, document: bytes | None) -> bytes:
+    """Return an id as JSON: as it stands in the document, because a key does not tell 1 from 1.0."""
+    if id_key[0] == STRING or document is None:
+        return encode_json(decode_key(id_key)[0])
+    return encode_json(orjson.loads(document)["_id"])

@@ -1,0 +1,121 @@
+"""Makes one feed of those of home and of all parts. Pure.
+
+Each group tells its changes in their order. Between groups there is one rule: home decides about collections, and a
+part follows a moment later. Its log notes that (`align`), with the index of home as of which it was made like home.
+
+    what a part has before it follows home   comes before   `drop` of home   comes before   what it has after that
+
+So a `drop` waits until every part has told what it had of the collection, and what a part has in the next collection of
+that name waits for the `drop`. Everything else comes as soon as it is known, the oldest first.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from heapq import heappop, heappush
+from typing import NamedTuple
+
+from raftdoc.database.changes.batches import SNAPSHOTS_AT_ONCE, Batch, Event, FeedBatch
+from raftdoc.database.changes.token import BEGINNING, Joint, Reached
+from raftdoc.ids import REVISION_ORDINAL_BITS, Index
+from raftdoc.statemachine.change_log import end_of
+
+ALIGN = "align"
+"""The operation by which a part says that it follows home. Readers are not told."""
+
+
+class _Group:
+    """What one group has told, and how much of that is in the joint feed."""
+
+    __slots__ = ("aligned", "end", "events", "place")
+
+    def __init__(self, place: int | None, told: FeedBatch) -> None:
+        self.place = place
+        self.events = deque(told.batch.events)
+        self.end = told.batch.reached
+        self.aligned = told.aligned
+
+    @property
+    def told_before(self) -> int:
+        """The position before which nothing is left to tell."""
+        return self.events[0].reached.position - 1 if self.events else self.end.position
+
+    def follows(self, index: Index) -> bool:
+        """Return whether a part has told everything that it had before it was like home at an index."""
+        if not self.events:
+            return self.aligned >= index
+        return self.events[0].operation == ALIGN and self.events[0].revision >= index
+
+
+def put_off(reached: Sequence[Reached]) -> frozenset[int]:
+    """Return the groups whose documents have to wait until others have told theirs."""
+    left = [number for number, each in enumerate(reached) if each.watermark is not None]
+    # Those that have begun go on.
+    left.sort(key=lambda number: reached[number].watermark == BEGINNING)
+    return frozenset(left[SNAPSHOTS_AT_ONCE:])
+
+
+class Joined(NamedTuple):
+    batch: Batch
+    reached: tuple[Reached, ...]
+    """How far the feed is in each group."""
+    is_waiting: bool
+    """Something was told by a group, and waits for another one."""
+
+
+def join(places: Sequence[int | None], starts: Sequence[Reached], told: Sequence[FeedBatch]) -> Joined:
+    """Return what comes next in the feed over home and all parts, in this order; `starts` is how far it was.
+
+    `told` is what each group has behind that.
+    """
+    groups = list(map(_Group, places, told))
+    home, *parts = groups
+    reached = list(starts)
+    events: list[Event] = []
+    ready: list[tuple[int, int]] = []
+    """The time and the group of each next event that waits for nothing."""
+    held: set[int] = set()
+    """The groups whose next event may have to wait for others."""
+
+    def joint(number: int) -> Joint:
+        unfinished = next((each.watermark for each in reached if each.watermark is not None), None)
+        return Joint(reached[number].position, unfinished, groups[number].place, tuple(reached))
+
+    def look_at(number: int) -> None:
+        group = groups[number]
+        if not group.events:
+            assert isinstance(group.end, Reached)
+            reached[number] = group.end
+        elif group.events[0].operation == ("drop" if group is home else ALIGN):
+            held.add(number)
+        else:
+            heappush(ready, (group.events[0].time_ms, number))
+
+    def is_free(number: int) -> bool:
+        event = groups[number].events[0]
+        if number:
+            return home.told_before >= end_of(Index(event.revision))
+        index = Index(event.reached.position >> REVISION_ORDINAL_BITS)
+        return all(part.follows(index) for part in parts)
+
+    for number in range(len(groups)):
+        look_at(number)
+    while True:
+        if ready:
+            _, number = heappop(ready)
+        elif (free := next(filter(is_free, sorted(held)), None)) is not None:
+            number = free
+            held.remove(number)
+        else:
+            break
+        event = groups[number].events.popleft()
+        assert isinstance(event.reached, Reached)
+        reached[number] = event.reached
+        now = joint(number)
+        # Home alone tells of a drop, and the last group that is through with its documents says `ready`.
+        is_for_primary = event.operation == "drop" and groups[number] is not home
+        if event.operation != ALIGN and not is_for_primary and (event.operation != "ready" or now.watermark is None):
+            events.append(event._replace(reached=now))
+        look_at(number)
+    return Joined(Batch(tuple(events), joint(0)), tuple(reached), bool(held))

@@ -1,0 +1,136 @@
+"""What a feed tells of, and what a change is called in it. Pure.
+
+    without a filter    insert, update, replace, delete, as they were done; drop, rename
+    with one            beside those, `enter`: a change made the document match; `leave`: it matches no longer
+
+Whether a document matched before is told by the old one, which the change log keeps from the first feed with a filter
+on. Where an older record lacks it, a feed says `leave` or `delete` also of what may never have matched.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple, TypeAlias
+
+import orjson
+
+from raftdoc.document import JsonValue, encode_json
+from raftdoc.errors import InvalidQuery
+from raftdoc.errors.mongo_codes import BAD_VALUE
+from raftdoc.ids import GroupId, Index
+from raftdoc.query.filters.filter import Filter, parse_filter
+from raftdoc.query.filters.portable import is_portable
+from raftdoc.query.plans.bounds import conjunction_of
+from raftdoc.query.spec_size import SHORT
+from raftdoc.statemachine.change_log import end_of
+from raftdoc.statemachine.changes import Change
+
+SCOPE_BYTES: Final = 8
+Parse: TypeAlias = Callable[[bytes], Any]
+WRITES: Final = frozenset({"insert", "update", "replace", "delete"})
+SCHEMA_CHANGES: Final = {"drop_collection": "drop", "rename_collection": "rename"}
+"""What feeds call changes of whole collections. They tell no others."""
+
+
+class Subject(NamedTuple):
+    """What a feed was asked for: plain values, which travel to the node that has the data."""
+
+    collection: str | None = None
+    """None: all collections of the database."""
+    filter: JsonValue = None
+    """As it was sent; None: every document."""
+    with_old: bool = False
+    """Whether it tells what documents were before, where that is kept."""
+    shard_count: int = 0
+    """For one group of a database with so many parts: it also tells where the part became like home. 0: one group has
+    everything."""
+    until: tuple[tuple[GroupId, Index], ...] = ()
+    """The state with which the feed ends: the indexes of an answer. None: it goes on."""
+    is_put_off: bool = False
+    """The documents of this group come later, after those of others."""
+
+
+class Scope:
+    """What a feed tells of. `name` is the same for feeds that tell the same."""
+
+    __slots__ = ("_values", "collection", "filter", "name", "needs_old", "subject")
+
+    def __init__(self, subject: Subject) -> None:
+        """Read what a feed was asked for.
+
+        Raises:
+            InvalidQuery: the filter is not valid, or needs more than one document to be judged.
+        """
+        self.subject = subject
+        self.collection = subject.collection
+        self.filter: Filter | None = None
+        if subject.filter is not None:
+            asked = parse_filter(subject.filter, "/filter", limits=SHORT).checked()
+            if not is_portable(asked.root):
+                detail = "the filter of a feed compares values: it has no $regex, $expr or $jsonSchema"
+                raise InvalidQuery(detail, pointer="/filter", mongo_code=BAD_VALUE)
+            self.filter = None if asked.is_everything else asked
+        self.needs_old = subject.with_old or self.filter is not None
+        """Whether the change log has to keep what documents were before."""
+        text = encode_json([subject.collection, subject.filter if self.filter else None, *[True] * subject.with_old])
+        if subject.shard_count:
+            text += b"%d" % subject.shard_count
+        self.name = hashlib.sha256(text).digest()[:SCOPE_BYTES]
+        self._values: tuple[tuple[str, bytes], ...] | None = None
+
+    @property
+    def values(self) -> tuple[tuple[str, bytes], ...]:
+        """The values that the filter asks for: (path, key of an index). Only documents that have them match."""
+        if self._values is None:
+            conditions = () if self.filter is None else conjunction_of(self.filter.root).conditions
+            self._values = tuple(
+                [
+                    (".".join(condition.path), condition.intervals[0].low.key)
+                    for condition in conditions
+                    if condition.implies_presence and len(condition.intervals) == 1 and condition.intervals[0].is_point
+                ]
+            )
+        return self._values
+
+    def end(self, group: GroupId) -> int | None:
+        """Return the position in a group with which the feed ends. None: it goes on."""
+        return next((end_of(index) for its_group, index in self.subject.until if its_group == group), None)
+
+    def has(self, collection: str) -> bool:
+        """Return whether the feed may tell changes of a collection; "": of all collections of a part."""
+        return self.collection is None or self.collection == collection or not collection
+
+    def hears(self, change: Change) -> bool:
+        """Return whether the feed may tell a change: a rename is also told to those who follow the new name."""
+        return self.has(change.collection) or (self.collection is not None and change.is_of(self.collection))
+
+    def means(self, document: bytes, parse: Parse = orjson.loads) -> bool:
+        """Return whether a document is one of the feed's.
+
+        Raises:
+            QueryOverBudget: it takes too many tests to say.
+        """
+        return self.filter is None or self.filter.judge(parse(document))[0]
+
+    def tell(self, change: Change, parse: Parse = orjson.loads) -> str | None:
+        """Return what the feed calls a change of one of its collections. None: the feed does not tell it.
+
+        Raises:
+            QueryOverBudget: see `means`.
+        """
+        operation = change.operation
+        if operation not in WRITES:
+            if operation == "align":
+                return operation if self.subject.shard_count else None
+            return SCHEMA_CHANGES.get(operation)
+        if self.filter is None:
+            return operation
+        is_meant = change.document is not None and self.means(change.document, parse)
+        if operation == "insert":
+            return operation if is_meant else None
+        if is_meant:
+            return operation if change.old is None or self.means(change.old, parse) else "enter"
+        if change.old is not None and not self.means(change.old, parse):
+            return None
+        return operation if operation == "delete" else "leave"

@@ -1,0 +1,99 @@
+"""The settings of a database's change log, for those who run it: shown and changed by its name.
+
+In a database with parts, each group has a log. Home remembers the key of a change, and the parts do as home.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Final
+
+from raftdoc.database.reads.documents import Reads
+from raftdoc.database.rpcs import CHANGES
+from raftdoc.database.shards.primary import PrimaryShard
+from raftdoc.database.writes.writes import Writes
+from raftdoc.errors import NOT_NOW, RaftdocError
+from raftdoc.levels import CALLS_SINCE
+from raftdoc.limits import NS_PER_S
+from raftdoc.routing.directory import Directory, database_machine
+from raftdoc.routing.dispatcher import RpcDispatcher
+from raftdoc.routing.placement import Placements
+from raftdoc.routing.requests import Request
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.commands import ChangesAction
+from raftdoc.statemachine.outcome import ChangesInfo, Outcome
+
+PATIENCE_NS: Final = NS_PER_S
+"""For a group that has no leader: what the catalog knows of the database is told all the same."""
+
+
+class ChangeSettings:
+    def __init__(
+        self,
+        directory: Directory,
+        places: Placements,
+        dispatcher: RpcDispatcher,
+        reads: Reads,
+        writes: Writes,
+        home: PrimaryShard,
+    ) -> None:
+        self._directory = directory
+        self._placements = places
+        self._dispatcher = dispatcher
+        self._reads = reads
+        self._writes = writes
+        self._home = home
+        dispatcher.open(CHANGES, self._info_here)
+
+    async def info(self, request: Request, database: str) -> ChangesInfo | None:
+        """Return the settings as they are; None: the group of the database does not answer now."""
+        if self._directory.level < CALLS_SINCE:
+            return ChangesInfo(is_on=False)
+        # What the answer says of the state that it is of is the catalog's.
+        asked = replace(request, deadline_ns=min(request.deadline_ns, self._reads.now_ns() + PATIENCE_NS))
+        try:
+            info = await self._dispatcher.do(CHANGES, asked, database)
+        except NOT_NOW:
+            return None
+        request.take_in_age(asked)
+        return info
+
+    async def _info_here(self, request: Request, database: str) -> ChangesInfo:
+        return database_machine(await self._reads.barrier(request, database)).changes_info()
+
+    async def keep(self, request: Request, database: str, *, old: bool | None, keep_ms: int | None) -> Outcome:
+        """Have the log stay on, with these settings; None: as they are.
+
+        Raises:
+            UpgradeUnfinished: the cluster has no change logs yet.
+        """
+        return await self._set(request, database, ChangesAction.KEEP, old=old, keep_ms=keep_ms)
+
+    async def stop(self, request: Request, database: str) -> Outcome:
+        """Switch the log off and delete it. The next reader switches it on again."""
+        return await self._set(request, database, ChangesAction.STOP)
+
+    async def _set(
+        self,
+        request: Request,
+        database: str,
+        action: ChangesAction,
+        *,
+        old: bool | None = None,
+        keep_ms: int | None = None,
+    ) -> Outcome:
+        command = commands.set_changes(action, old=old, keep_ms=keep_ms, idempotency=request.idempotency)
+        if not await self._placements.has_shards(database, request.deadline_ns):
+            return await self._writes.write(request, database, command)
+        record = await self._placements.record(database, deadline_ns=request.deadline_ns)
+        on_primary = request.in_part(record.group)
+        outcome = await self._writes.write(on_primary, database, command)
+        request.take_in(on_primary)
+        try:
+            await self._home.settle(record, request.deadline_ns)
+        except RaftdocError as error:
+            # Not `applied`: the caller would rely on changes that a part does not keep yet.
+            error.outcome = "unknown"
+            error.detail += "; some parts may not do so yet: send the same request again"
+            raise
+        return outcome

@@ -1,0 +1,184 @@
+"""How far a feed is, and the bytes that say so. Pure.
+
+    msgpack [form, incarnation, scope, [[first place, position, watermark or nil, log time or nil], ...]]
+
+The bytes name no node and no group. There is a position for each range of places (see `document.shard_hash`): a database of
+one group has one range, from place 0. One with parts has one for each part, after that of home, whose place is nil. A
+client gets them encrypted, behind a digest of what it may read: see `Holder`.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Sequence
+from functools import cache, lru_cache
+from typing import Final, NamedTuple
+
+import msgpack
+
+from raftdoc.database.reads.cursors import CursorKey
+from raftdoc.document import JsonValue, encode_json
+from raftdoc.document.shard_hash import spans
+from raftdoc.errors import AccessDenied, DatabaseReplaced, InvalidCursor
+from raftdoc.ids import GroupId
+
+FORM: Final = 1
+FIRST_PLACE: Final = 0
+EPOCH_BYTES: Final = 8
+ROW_FILTER_BYTES: Final = 8
+NOTHING_LOST: Final = bytes(EPOCH_BYTES)
+REPLACED: Final = (
+    "the token is of an earlier database of this name, or of changes that the cluster has lost: begin again, without a "
+    "token"
+)
+
+
+class Reached(NamedTuple):
+    """How far a feed is: all changes up to `position` were told."""
+
+    position: int
+    watermark: tuple[str, bytes] | None = None
+    """Of a snapshot that is under way: (collection, id key) up to which documents were told. None: it is over."""
+    changed_ms: int | None = None
+    """The log time of the last change up to `position`, told or not. It tells that change from one that got its
+    position after the end of the log was lost. 0: there is no such change. None: it is not known."""
+
+
+class Joint(NamedTuple):
+    """How far a feed over several groups is."""
+
+    position: int
+    """That of an event in its own group."""
+    watermark: tuple[str, bytes] | None
+    """Not None: some group is still within the snapshot."""
+    place: int | None
+    """The first place of the group of the event. None: it is home."""
+    groups: tuple[Reached, ...]
+    """Of home, then of each part."""
+
+
+class Holder(NamedTuple):
+    """Who can use a token: readers of one database whose grants have the same filter, over HTTP or with a driver."""
+
+    database: str
+    row_filter_digest: bytes
+
+    @classmethod
+    def of(cls, database: str, row_filter: JsonValue) -> Holder:
+        """`row_filter` is the filter of the documents that the reader may see; None: all."""
+        return cls(database, hashlib.sha256(encode_json(row_filter)).digest()[:ROW_FILTER_BYTES])
+
+    def seal(self, key: CursorKey, token: bytes) -> str:
+        """Return a token as the reader gets it."""
+        return key.seal(("$changes", self.database), self.row_filter_digest + token)
+
+    def open(self, key: CursorKey, text: str) -> bytes:
+        """Return the token that a reader has brought back.
+
+        Raises:
+            InvalidCursor: this cluster has not given it for this database.
+            AccessDenied: it was given under another filter.
+        """
+        opened = key.open(("$changes", self.database), text)
+        # Safety: no event tells which documents the reader has gained or lost, and clients reconnect by themselves.
+        if opened[:ROW_FILTER_BYTES] != self.row_filter_digest:
+            raise AccessDenied("what you may read has changed since the token was given: begin again, without a token")
+        return opened[ROW_FILTER_BYTES:]
+
+
+BEGINNING: Final = "", b""
+"""The watermark before all documents."""
+
+
+def encode_token(incarnation: bytes, scope: bytes, reached: Reached | Joint) -> bytes:
+    """Return the bytes of a token.
+
+    `incarnation` names one life of a database: see `epoch_of`. `scope` says what the feed tells of: it only counts
+    within a snapshot, where a feed of other documents would miss some.
+    """
+    if reached.watermark is None:
+        scope = b""
+    if isinstance(reached, Joint):
+        ranges = b"".join(map(_range, _places(len(reached.groups)), reached.groups))
+        count = len(reached.groups)
+    else:
+        ranges, count = _range(FIRST_PLACE, reached), 1
+    array = bytes((0x90 | count,)) if count < 16 else b"\xdc%b" % count.to_bytes(2, "big")
+    head: bytes = msgpack.packb((FORM, incarnation, scope, ()))
+    return head[:-1] + array + ranges
+
+
+@lru_cache(maxsize=1024)
+def _range(place: int | None, reached: Reached) -> bytes:
+    """Return what a token says of one range. Of many parts, from event to event only one moves."""
+    encoded: bytes = msgpack.packb((place, *reached))
+    return encoded
+
+
+@cache
+def _places(group_count: int) -> tuple[int | None, ...]:
+    """Return the first place of each group: of home, then of the parts."""
+    return None, *[span.lo for span in spans(group_count - 1)]
+
+
+@lru_cache(maxsize=1024)
+def epoch_of(group: GroupId, created_ms: int, revisions_above: int = 0) -> bytes:
+    """Return what tells a database from an earlier one of its name, and from itself before it lost the end of its log.
+
+    `group` is home, or a part. `revisions_above` is that of its state.
+    """
+    database = hashlib.sha256(f"{group}:{created_ms}".encode()).digest()[:EPOCH_BYTES]
+    return database + (revisions_above.to_bytes(EPOCH_BYTES, "big") if revisions_above else b"")
+
+
+def joint_epoch_of(group: GroupId, created_ms: int, epochs: Iterable[bytes]) -> bytes:
+    """Return the same of a database with parts. `group` is home; `epochs` are those of all groups."""
+    above = [epoch[EPOCH_BYTES:] or NOTHING_LOST for epoch in epochs]
+    return epoch_of(group, created_ms) + (b"".join(above) if any(map(any, above)) else b"")
+
+
+def is_in_epoch(joint: bytes, number: int, epoch: bytes) -> bool:
+    """Return whether a group, by its number, has the life that a joint one says. One that is not known may have it."""
+    begin = EPOCH_BYTES * (number + 1)
+    return not epoch or (epoch[EPOCH_BYTES:] or NOTHING_LOST) == (joint[begin:][:EPOCH_BYTES] or NOTHING_LOST)
+
+
+def decode_token(token: bytes, incarnation: bytes, scope: bytes) -> Reached:
+    """Return how far the feed of a token was, in a database of one group. Raises as `decode_joint` does."""
+    epoch, (reached,) = _decode(token, incarnation, scope, (FIRST_PLACE,))
+    if epoch != incarnation:
+        raise DatabaseReplaced(REPLACED)
+    return reached
+
+
+def decode_joint(token: bytes, incarnation: bytes, scope: bytes, shard_count: int) -> tuple[bytes, tuple[Reached, ...]]:
+    """Return the life that a token is of, and how far its feed was in home, and in each part.
+
+    `incarnation` is the first part of the life: the groups know the rest.
+
+    Raises:
+        InvalidCursor: it is of another feed, or of a form that this release does not know.
+        DatabaseReplaced: it is of an earlier database of this name, which was dropped or restored since.
+    """
+    return _decode(token, incarnation, scope, _places(shard_count + 1))
+
+
+def _decode(
+    token: bytes, incarnation: bytes, scope: bytes, places: Sequence[int | None]
+) -> tuple[bytes, tuple[Reached, ...]]:
+    try:
+        form, its_incarnation, its_scope, ranges = msgpack.unpackb(token, use_list=False)
+        reached = tuple([Reached(*fields) for _, *fields in ranges])
+        is_known = form == FORM
+    except (ValueError, TypeError):
+        is_known = False
+    if not is_known:
+        raise InvalidCursor("the token is of a form that this release does not know", pointer="/since")
+    if not its_incarnation.startswith(incarnation) or [first for first, *_ in ranges] != [*places]:
+        raise DatabaseReplaced(REPLACED)
+    if its_scope != scope and any(each.watermark is not None for each in reached):
+        detail = (
+            "the token was given within a snapshot of another feed: the collection and the filter have to be the same"
+        )
+        raise InvalidCursor(detail, pointer="/since")
+    return its_incarnation, reached

@@ -1,0 +1,308 @@
+"""Takes cuts: the node that leads home goes through the steps, and others ask it."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+from dataclasses import replace
+from typing import Any, Final, TypeAlias, TypeVar
+
+from raftdoc.database import rpcs as calls
+from raftdoc.database.consistent_snapshots.holds import Holds
+from raftdoc.database.consistent_snapshots.pins import Pins
+from raftdoc.database.rpcs import Kind, Result
+from raftdoc.errors import DeadlineExceeded, NotLeader, RaftdocError, Unavailable
+from raftdoc.ids import GroupId
+from raftdoc.limits import NS_PER_MS, NS_PER_S
+from raftdoc.node.node import Node
+from raftdoc.pauses import doubled
+from raftdoc.routing.dispatcher import RpcDispatcher
+from raftdoc.routing.fan_out import check_answers, fan_out
+from raftdoc.routing.placement import Placements
+from raftdoc.routing.requests import ConsistentSnapshot, Pin, Pinned, Request
+from raftdoc.routing.router import Router
+from raftdoc.routing.rpc.attempts import goes_on
+
+log = logging.getLogger("raftdoc.database")
+
+T = TypeVar("T")
+Begin: TypeAlias = Callable[[Coroutine[Any, Any, None]], None]
+"""Begins work that nobody waits for."""
+
+HOLD_MS: Final = 250
+"""How long writes may be held for a cut."""
+HOLD_MS_MAX: Final = 1000
+"""It doubles with each try that fails, up to this: nodes may have too much to do."""
+PAUSE_S: Final = 0.1
+"""Between two cuts of a database, so that writes and transactions get on. It doubles with each try that fails."""
+PAUSE_S_MAX: Final = 1.0
+SHARED_MAX: Final = 32
+"""The number of requests that share a cut: each has a state of its own in every group."""
+LET_GO_MS: Final = 1000
+TRY_MS_MAX: Final = round(PAUSE_S_MAX * 1000) + 2 * HOLD_MS_MAX
+"""A try has a pause, a look for the leaders, and a hold."""
+
+
+class _Unsettled(Exception):
+    """A cut was taken while the parts had different collections."""
+
+
+class _Waiter:
+    """A request that waits for a cut."""
+
+    __slots__ = ("cut", "deadline_ns")
+
+    def __init__(self, deadline_ns: int) -> None:
+        self.deadline_ns = deadline_ns
+        self.cut: ConsistentSnapshot | None = None
+
+
+class _Line:
+    """Those who wait for a cut of one database, the first one first."""
+
+    def __init__(self) -> None:
+        self.trying: asyncio.Task[RaftdocError | None] | None = None
+        """The newest try. It is cancelled when no request waits."""
+        self.waiting: list[_Waiter] = []
+        self.free_ns = 0
+        """When the next cut may begin."""
+        self.failed_count = 0
+        """Since the last cut, as far as pauses grow by it."""
+        self.reason = "others were waiting"
+        """Why the last try failed."""
+
+
+class SnapshotCoordinator:
+    def __init__(self, node: Node, router: Router, places: Placements, dispatcher: RpcDispatcher, begin: Begin) -> None:
+        self._node = node
+        self._now_ns = node.clock.now_ns
+        self._router = router
+        self._placements = places
+        self._dispatcher = dispatcher
+        self._begin = begin
+        self._lines: dict[GroupId, _Line] = {}
+        self._count = 0
+        self.taken_count = 0
+        """The number of cuts that this node has taken."""
+        self.pins = Pins(node)
+        self.holds = Holds(node, dispatcher, self.pins)
+        dispatcher.open(calls.CUT, self._take_here)
+
+    async def take(self, request: Request, database: str) -> ConsistentSnapshot:
+        """Return a moment that lies between this call and its answer. Its states are kept until the request's deadline,
+        at most for a minute; `let_go` forgets them sooner.
+
+        Raises:
+            DeadlineExceeded: a group has no leader, or holds a transaction whose end nobody can tell.
+            NotFound: there is no such database.
+        """
+        attempt = 0
+        while True:
+            record = await self._placements.record(database, deadline_ns=request.deadline_ns, is_doubted=attempt > 0)
+            try:
+                return await self._dispatcher.do_at_leader(record.group, calls.CUT, request, database)
+            except Unavailable as error:
+                await self._router.back_off(attempt, request.deadline_ns, error)
+            attempt += 1
+
+    async def read(self, request: Request, database: str, act: Callable[[Request], Awaitable[T]]) -> T:
+        """Return the result of reads as of one moment over all groups. If its states are lost, all is read again.
+
+        `act` gets the request with its cut: `do_at(cut.node_of(group), group, ...)` brings a read to the right node,
+        and `pins.reading` gives the state out there.
+
+        Raises: see `take`, and whatever `act` raises.
+        """
+        attempt = 0
+        while True:
+            cut = await self.take(request, database)
+            asked = replace(request, cut=cut)
+            try:
+                found = await act(asked)
+            except _Unsettled:
+                reason = Unavailable(f"the parts of {database} do not have the same collections yet")
+                await self._router.back_off(attempt, request.deadline_ns, reason)
+            except RaftdocError as error:
+                if not goes_on(error):
+                    request.take_in(asked)
+                    raise
+                # What was read is not in the answer, so this must not name it.
+                await self._router.back_off(attempt, request.deadline_ns, error)
+            else:
+                request.take_in(asked)
+                return found
+            finally:
+                self.let_go(request, database, cut)
+            attempt += 1
+
+    async def read_each(self, kind: Kind[Result], request: Request, database: str, *arguments: Any) -> list[Result]:
+        """Return what home has, and then each part: with the consistency `snapshot`, as of one moment.
+
+        At that moment every part has the collections of home. Else there would be documents of a collection that home
+        has dropped already, and a feed that ended there would tell more of them behind the drop.
+        """
+        if request.consistency != "snapshot":
+            record = await self._placements.record(database, deadline_ns=request.deadline_ns)
+            return await self._dispatcher.do_in_each((record.group, *record.parts), kind, request, database, *arguments)
+
+        async def act(asked: Request) -> list[Result]:
+            assert asked.cut is not None, database
+            await self.check_settled(asked, database)
+            places = asked.cut.places
+            return await fan_out(
+                self._dispatcher.do_at(each.node, each.group, kind, asked, database, *arguments) for each in places
+            )
+
+        return await self.read(request, database, act)
+
+    async def check_settled(self, request: Request, database: str) -> None:
+        """Make sure that every part has the collections of home, as of the cut that `read` has given to a request.
+
+        If one has not, this ends the act, and `read` does it again with another cut.
+        """
+        assert request.cut is not None, database
+        home = request.cut.places[0]
+        # A copy of the request: the answer does not depend on the documents of home.
+        if not await self._dispatcher.do_at(home.node, home.group, calls.IS_SETTLED, replace(request), database):
+            raise _Unsettled
+
+    def let_go(self, request: Request, database: str, cut: ConsistentSnapshot) -> None:
+        """Have all nodes forget what they keep for a request."""
+        places = {place.node: place for place in cut.places}
+        self._begin(self._let_go(request, database, places.values(), cut.pin.cut, cut.pin.ticket))
+
+    # The node that leads home -----------------------------------------------------------------------
+
+    async def _take_here(self, request: Request, database: str) -> ConsistentSnapshot:
+        home = request.part
+        assert home is not None, database
+        line, waiter = self._lines.setdefault(home, _Line()), _Waiter(request.deadline_ns)
+        line.waiting.append(waiter)
+        try:
+            async with asyncio.timeout(max(0, request.deadline_ns - self._now_ns()) / NS_PER_S):
+                while waiter.cut is None:
+                    if line.trying is not None and not line.trying.done():
+                        await asyncio.wait([line.trying])
+                        continue
+                    own = line.trying = asyncio.create_task(self._try_for_all(request, database, home, line))
+                    await asyncio.wait([own])
+                    if (error := own.result()) is not None:
+                        raise error
+        except TimeoutError:
+            detail = f"the deadline passed before there was one moment for all parts of {database}: {line.reason}"
+            raise DeadlineExceeded(detail) from None
+        finally:
+            if waiter in line.waiting:
+                line.waiting.remove(waiter)
+            if not line.waiting and line.trying is not None:
+                line.trying.cancel()
+        assert waiter.cut is not None
+        return waiter.cut
+
+    async def _try_for_all(self, request: Request, database: str, home: GroupId, line: _Line) -> RaftdocError | None:
+        """Do a try in the name of a request, also beyond the end of this request. Return the error that it gets.
+
+        After an outage, the first request in the line is always about to expire. If each try ended with it, steady
+        readers would never get a cut again.
+        """
+        asked = replace(request, deadline_ns=request.deadline_ns + TRY_MS_MAX * NS_PER_MS, cancellation=None)
+        try:
+            await self._try(asked, database, home, line)
+        except RaftdocError as error:
+            return error
+        return None
+
+    async def _try(self, request: Request, database: str, home: GroupId, line: _Line) -> None:
+        """Take a cut for all who wait now, unless something is in the way."""
+        await asyncio.sleep(max(0, line.free_ns - self._now_ns()) / NS_PER_S)
+        record = await self._placements.record(database, deadline_ns=request.deadline_ns)
+        if record.group != home:
+            # Safety: a cut with the parts of the other one would be of no database.
+            raise Unavailable(f"another database is called {database} now", retry_after_ms=100)
+        # Safety: who comes later may have seen what the cut does not have.
+        sharing = line.waiting[:SHARED_MAX]
+        keep_ms = (max(waiter.deadline_ns for waiter in sharing) - self._now_ns()) // NS_PER_MS
+        name = self._name(home)
+        try:
+            hold_ms = doubled(HOLD_MS, line.failed_count, bound=HOLD_MS_MAX)
+            groups = home, *record.parts
+            if line.failed_count:
+                # Writes do not wait for a part that has no leader.
+                await self._hold(request, database, groups, name, 0, hold_ms)
+            places = await self._cut(request, database, groups, name, len(sharing), keep_ms, hold_ms)
+        except (Unavailable, DeadlineExceeded) as error:
+            log.debug("no cut database=%s reason=%s", database, error)
+            line.failed_count += 1
+            line.reason = error.detail
+            if isinstance(error, NotLeader) and error.group == home:
+                raise
+        else:
+            line.failed_count = 0
+            self.taken_count += 1
+            for ticket, waiter in enumerate(sharing):
+                waiter.cut = ConsistentSnapshot(Pin(name, ticket), places)
+            # Some may have given up meanwhile, so the others stand elsewhere now.
+            line.waiting = [waiter for waiter in line.waiting if waiter.cut is None]
+        finally:
+            pause_s = doubled(PAUSE_S, line.failed_count, bound=PAUSE_S_MAX)
+            line.free_ns = self._now_ns() + int(pause_s * NS_PER_S)
+
+    def _name(self, home: GroupId) -> str:
+        """Return a name that no other cut has.
+
+        Raises:
+            NotLeader: another node leads home.
+        """
+        replica = self._node.replicas.get(home)
+        if replica is None or not replica.is_leader:
+            raise NotLeader(home, None if replica is None else replica.core.leader)
+        self._count += 1
+        return f"{home}.{replica.core.term}.{self._count}"
+
+    async def _cut(
+        self,
+        request: Request,
+        database: str,
+        groups: Sequence[GroupId],
+        name: str,
+        ticket_count: int,
+        keep_ms: int,
+        hold_ms: int,
+    ) -> tuple[Pinned, ...]:
+        """Go through the steps of a cut. See the package for their order."""
+        ask, home = self._dispatcher.do_at_leader, groups[0]
+        terms = name, ticket_count, keep_ms
+        is_taken = False
+        try:
+            asked = await self._hold(request, database, groups, name, hold_ms, hold_ms)
+            on_primary = await ask(home, calls.PIN, asked, database, *terms)
+            in_shards = await fan_out(ask(group, calls.PIN, asked, database, *terms) for group in groups[1:])
+            is_taken = True
+            return on_primary, *in_shards
+        finally:
+            if not is_taken:
+                self._begin(self._release(request, database, groups, name))
+
+    async def _hold(
+        self, request: Request, database: str, groups: Sequence[GroupId], name: str, hold_ms: int, wait_ms: int
+    ) -> Request:
+        """Have all groups hold their writes; return the request with the time that is left for it."""
+        asked = replace(request, deadline_ns=min(request.deadline_ns, self._now_ns() + wait_ms * NS_PER_MS))
+        ask = self._dispatcher.do_at_leader
+        await fan_out(ask(group, calls.HOLD, asked, database, name, hold_ms) for group in groups)
+        return asked
+
+    async def _release(self, request: Request, database: str, groups: Iterable[GroupId], name: str) -> None:
+        """End the holds of a cut that was given up. What is kept for it goes by itself."""
+        asked = replace(request, deadline_ns=self._now_ns() + LET_GO_MS * NS_PER_MS)
+        calls_ = [self._dispatcher.do_at_leader(group, calls.LET_GO, asked, database, name, None) for group in groups]
+        check_answers(await asyncio.gather(*calls_, return_exceptions=True))
+
+    async def _let_go(self, request: Request, database: str, places: Iterable[Pinned], name: str, ticket: int) -> None:
+        asked = replace(request, deadline_ns=self._now_ns() + LET_GO_MS * NS_PER_MS)
+        calls_ = [
+            self._dispatcher.do_at(place.node, place.group, calls.LET_GO, asked, database, name, ticket)
+            for place in places
+        ]
+        check_answers(await asyncio.gather(*calls_, return_exceptions=True))

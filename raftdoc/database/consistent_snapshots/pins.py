@@ -1,0 +1,106 @@
+"""The states of cuts that are kept for requests, on the node that led the group at that moment."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from raftdoc.errors import NoLeader
+from raftdoc.ids import GroupId, Index, NodeId
+from raftdoc.limits import NS_PER_MS, NS_PER_S
+from raftdoc.node.node import Node
+from raftdoc.node.replica import Replica
+from raftdoc.routing.requests import Pin, Request
+from raftdoc.statemachine.reader import DatabaseReader
+
+KEPT_MS_MAX: Final = 60_000
+"""A kept state takes memory and disk: whatever is written or deleted, the old bytes stay."""
+
+
+class _Kept:
+    """The state of one group for one request."""
+
+    __slots__ = ("alarm", "index", "is_over", "is_read", "reader", "replica")
+
+    def __init__(self, replica: Replica, index: Index, reader: DatabaseReader, alarm: asyncio.TimerHandle) -> None:
+        self.replica = replica
+        self.index = index
+        self.reader = reader
+        self.alarm = alarm
+        self.is_read = False
+        self.is_over = False
+
+
+class Pins:
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._kept: dict[Pin, dict[GroupId, _Kept]] = {}
+        node.accompany(self)
+
+    def __len__(self) -> int:
+        return sum(map(len, self._kept.values()))
+
+    def keep(self, pin: Pin, replica: Replica, reader: DatabaseReader, keep_ms: int) -> None:
+        """Keep a reader of the present state, at most for some time."""
+        loop, group = asyncio.get_running_loop(), replica.group
+        delay_s = min(keep_ms, KEPT_MS_MAX) * NS_PER_MS / NS_PER_S
+        alarm = loop.call_later(delay_s, self._drop, pin, group)
+        self._kept.setdefault(pin, {})[group] = _Kept(replica, replica.machine.applied_index, reader, alarm)
+
+    @contextmanager
+    def reading(self, request: Request, group: GroupId) -> Iterator[DatabaseReader]:
+        """Give out the state of a group that is kept for a request, and note in the request which one it is.
+
+        Raises:
+            NoLeader: it is not here, or not any more. Another cut has to be taken.
+        """
+        assert request.cut is not None, request
+        kept = self._kept.get(request.cut.pin, {}).get(group)
+        if kept is None or kept.is_read or not self._node.hosts(kept.replica):
+            raise NoLeader(f"this node does not keep the state of group {group} that is asked for, or not any more")
+        request.group, request.leader, request.indexes = group, kept.replica.core.leader, ((group, kept.index),)
+        kept.is_read = True
+        try:
+            yield kept.reader
+        finally:
+            kept.is_read = False
+            if kept.is_over:
+                kept.reader.close()
+
+    def let_go(self, pin: Pin) -> None:
+        """Forget everything that is kept for a request."""
+        for group in list(self._kept.get(pin, ())):
+            self._drop(pin, group)
+
+    def give_up(self, name: str) -> None:
+        """Forget everything that is kept of a cut."""
+        for pin in [pin for pin in self._kept if pin.cut == name]:
+            self.let_go(pin)
+
+    def _drop(self, pin: Pin, group: GroupId) -> None:
+        groups = self._kept[pin]
+        kept = groups.pop(group)
+        if not groups:
+            del self._kept[pin]
+        kept.alarm.cancel()
+        kept.is_over = True
+        if not kept.is_read:
+            kept.reader.close()
+
+    # What the node tells its companions -------------------------------------------------------------
+
+    @property
+    def is_owing(self) -> bool:
+        return False
+
+    def unreachable(self, peer: NodeId) -> None:
+        """Do nothing: what is kept for a peer goes by itself."""
+
+    def silent(self, peer: NodeId) -> None:
+        """Do nothing, for the same reason."""
+
+    def close(self) -> None:
+        for pin in list(self._kept):
+            self.let_go(pin)

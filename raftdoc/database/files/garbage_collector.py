@@ -1,0 +1,155 @@
+"""Deletes the chunks that no file has any more, on the node that leads a database.
+
+`fs.upkeep` says which, and from when on. A note is renewed before its chunks are deleted: so nobody else does that at
+the same time, and an upload that is still alive sees that it was given up.
+
+A driver may use the id of a deleted file again, after it has deleted the chunks. Nothing shows that its upload is under
+way. So the note of such a file names one of the old chunks, and counts only while that one is there.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from dataclasses import replace
+from typing import Any, Final
+
+import orjson
+
+from raftdoc.database.files.layout import CHUNKS, FILES, UPKEEP
+from raftdoc.database.files.versions import delete, note_of, some_chunks
+from raftdoc.database.store import Store, find, get, unless_missing
+from raftdoc.database.updates.plan import UpdateSpec
+from raftdoc.document import DocumentId, check_id
+from raftdoc.errors import Conflict, InvalidRequest, PreconditionFailed
+from raftdoc.limits import DOCUMENT_BYTES_MAX, NS_PER_MS
+from raftdoc.node.background_tasks import BackgroundTasks
+from raftdoc.node.node import Node
+from raftdoc.query.expressions.calendar import tagged_date
+from raftdoc.routing.callers import Callers
+from raftdoc.routing.directory import Directory
+from raftdoc.routing.requests import Request
+from raftdoc.statemachine.catalog_machine import DatabaseRecord
+from raftdoc.statemachine.database_machine import DatabaseMachine
+
+log = logging.getLogger("raftdoc.database")
+
+ROUND_INTERVAL_S: Final = 10
+FILE_MS: Final = 60 * 1000
+"""What one round may take for one file. A large one takes several."""
+DATABASE_MS: Final = 60 * 1000
+"""After this time, a round looks for no more notes of one database: the other databases wait."""
+NOTES_AT_ONCE: Final = 100
+CHUNKS_AT_ONCE: Final = 256
+FIRST_OBJECT_ID: Final = {"$oid": "0" * 24}
+
+
+class ChunkCollector:
+    def __init__(
+        self, node: Node, directory: Directory, callers: Callers, store: Store, background_tasks: BackgroundTasks
+    ) -> None:
+        self._node = node
+        self._directory = directory
+        self._callers = callers
+        self._store = store
+        self._background_tasks = background_tasks
+
+    async def run(self) -> None:
+        """Look at the databases that this node leads; runs until cancelled."""
+        while True:
+            for database in self._led():
+                with self._background_tasks.attempt("deleting chunks of files", database.group):
+                    await self.tidy(database.name)
+            await asyncio.sleep(ROUND_INTERVAL_S)
+
+    def _led(self) -> list[DatabaseRecord]:
+        """Return the databases that have had files over HTTP."""
+        led = []
+        for replica in list(self._node.replicas.values()):
+            if replica.is_leader and isinstance(replica.machine, DatabaseMachine):
+                owner = self._directory.owner_of(replica.group)
+                if owner is not None and owner.group == replica.group and replica.machine.has_collection(UPKEEP):
+                    led.append(owner)
+        return led
+
+    async def tidy(self, database: str) -> None:
+        """Delete what is due, for about DATABASE_MS at most.
+
+        The notes of a database that is being restored are old. Until it is complete, it has to hold what its
+        backup does.
+
+        Users can write to the same collections, and give them rules and indexes. A note that is refused because of
+        that waits for a later round.
+        """
+        until_ns = self._store.now_ns() + DATABASE_MS * NS_PER_MS
+        while self._directory.is_complete(database) and (record := self._directory.database(database)):
+            now: Any = tagged_date(self._store.wall_ms(), "")
+            # Turns have numbers: they come before.
+            due = {"_id": {"$gte": FIRST_OBJECT_ID}, "files_id": {"$exists": True}, "delete_after": {"$lte": now}}
+            notes, _ = await find(
+                self._store, self._request(record), database, UPKEEP, {"filter": due, "limit": NOTES_AT_ONCE}
+            )
+            refusal = None
+            for note in notes:
+                try:
+                    await self._delete(record, note)
+                except PreconditionFailed:
+                    # It has just been renewed, by an upload or by another node.
+                    continue
+                except (InvalidRequest, Conflict) as error:
+                    refusal = error.detail
+            if refusal is not None:
+                log.warning("chunks of a file cannot be deleted database=%s reason=%s", database, refusal)
+            if refusal is not None or len(notes) < NOTES_AT_ONCE or self._store.now_ns() >= until_ns:
+                return
+
+    async def _delete(self, record: DatabaseRecord, note: dict[str, Any]) -> None:
+        database, id, file = record.name, note["_id"], note["files_id"]
+        stored = await get(self._store, self._request(record), database, UPKEEP, id)
+        if stored is None or orjson.loads(stored.body) != note:
+            return
+        chunk = check_id(note["chunk"]) if "chunk" in note else None
+        renewed = note_of(id, file, self._store.wall_ms() + 2 * FILE_MS, chunk)
+        mine = await self._store.put_document(
+            self._request(record), database, UPKEEP, id, renewed, if_match=stored.revision, if_none_match=False
+        )
+        if await get(self._store, self._request(record), database, FILES, file) is None:
+            if chunk is None:
+                await self._delete_chunks(self._request(record), database, {"files_id": {"$eq": file}})
+            else:
+                await self._delete_old_chunks(record, file, chunk)
+        await self._store.commit_transaction(
+            self._request(record),
+            database,
+            [],
+            [delete(UPKEEP, id, revision=mine.revision)],
+            bytes_max=DOCUMENT_BYTES_MAX,
+            answer=None,
+        )
+
+    async def _delete_old_chunks(self, record: DatabaseRecord, file: DocumentId, last: DocumentId) -> None:
+        """Delete the chunks of a file as long as one of them is there, and that one at the end."""
+        request, database = self._request(record), record.name
+        while True:
+            found = await some_chunks(self._store, replace(request), database, file, CHUNKS_AT_ONCE)
+            # Safety: if this is still there after the search, the search has found no chunk of a new upload.
+            if await get(self._store, replace(request), database, CHUNKS, last) is None:
+                return
+            others = [id for id in found if id != last]
+            gone = {"_id": {"$in": others or [last]}, "files_id": {"$eq": file}}
+            await self._delete_chunks(replace(request), database, gone)
+            if not others:
+                return
+
+    async def _delete_chunks(self, request: Request, database: str, filter: Any) -> None:
+        with unless_missing():
+            await self._store.change_documents(
+                request, database, CHUNKS, UpdateSpec(filter=filter, is_delete=True, multi=True)
+            )
+
+    def _request(self, record: DatabaseRecord) -> Request:
+        """Return a request of the node itself, which other nodes accept in a locked cluster too.
+
+        Safety: a restored database may get the name, and still need the chunks of a file that this one has deleted.
+        """
+        return Request(self._store.now_ns() + FILE_MS * NS_PER_MS, caller=self._callers.own(), bound_to=record)

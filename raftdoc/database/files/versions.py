@@ -1,0 +1,472 @@
+"""Every change of a name is one transaction, and the changes of one name follow each other.
+
+A name may have no document yet, so there is nothing that two uploads would both write. They write a *turn* in
+`fs.upkeep`: one of TURNS documents, which the name chooses. Whoever has read an older one is refused, and looks again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from random import Random
+from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
+
+import orjson
+from xxhash import xxh3_64_intdigest
+
+from raftdoc.access.grants import Verb
+from raftdoc.auth.permissions import filter_of
+from raftdoc.database.files.layout import CHUNKS, FILES, OWN_INDEXES, UPKEEP, StoredFile, chunk_id, file_of
+from raftdoc.database.request_status import OWN_ANSWER, attempt_key
+from raftdoc.database.store import Store, find, find_texts, get, status_of_request
+from raftdoc.database.transactions.spec import TransactionWrite
+from raftdoc.database.writes.bulk_writes import BulkItem
+from raftdoc.document import DocumentId, encode_json, id_key
+from raftdoc.errors import (
+    AccessDenied,
+    Conflict,
+    DeadlineExceeded,
+    DuplicateKey,
+    InvalidDocument,
+    KeyReused,
+    LimitReached,
+    NotFound,
+    OnePartOnly,
+    OutcomeUnknown,
+    PreconditionFailed,
+    RaftdocError,
+    Unavailable,
+)
+from raftdoc.limits import DOCUMENT_BYTES_MAX, FILE_KEPT_MS, NS_PER_S
+from raftdoc.pauses import doubled
+from raftdoc.query.expressions.calendar import tagged_date
+from raftdoc.routing.outcomes import applied, error_of, result_of
+from raftdoc.routing.requests import Request
+from raftdoc.statemachine import update_steps
+from raftdoc.statemachine.guards import filter_of_grants
+from raftdoc.statemachine.outcome import Idempotency, StoredDocument
+from raftdoc.statemachine.requests import PART_MARK
+
+TURNS: Final = 1024
+VERSIONS_MAX: Final = 1000
+"""Of one name, written by drivers: a change ends all of them in one transaction."""
+REST_S_MAX: Final = 0.2
+NO_FILE: Final = "file_not_found"
+
+Condition: TypeAlias = Callable[[StoredFile | None], None]
+"""Raises PreconditionFailed if what a name has now is not what the caller demands."""
+OwnWrites: TypeAlias = Callable[[], Awaitable[Sequence[TransactionWrite]]]
+"""Returns what a change writes beside the documents of files."""
+
+T = TypeVar("T")
+
+
+class Written(NamedTuple):
+    """What became of a name."""
+
+    file: StoredFile | None
+    """Its new version."""
+    is_new: bool
+    """There was none before."""
+    replayed: bool
+    time_ms: int
+
+
+def insert(collection: str, id: DocumentId, document: bytes) -> TransactionWrite:
+    return TransactionWrite(collection, BulkItem(id, update_steps.insert(id, document), None, len(document)))
+
+
+def delete(collection: str, id: DocumentId, *, revision: int | None = None) -> TransactionWrite:
+    return TransactionWrite(collection, BulkItem(id, update_steps.delete(id_key(id), expected=revision), None, 0))
+
+
+def note_of(id: DocumentId, file: DocumentId, delete_after_ms: int, chunk: DocumentId | None = None) -> bytes:
+    """Return the document by which the chunks of a file are deleted after a time, if `chunk` is still one of them."""
+    note = {"_id": id, "files_id": file, "delete_after": tagged_date(delete_after_ms, "")}
+    return encode_json(note if chunk is None else {**note, "chunk": chunk})
+
+
+async def some_chunks(store: Store, request: Request, database: str, file: DocumentId, limit: int) -> list[DocumentId]:
+    """Return the ids of chunks that name a file."""
+    body = {"filter": {"files_id": {"$eq": file}}, "projection": {"_id": 1}, "limit": limit}
+    chunks, _ = await find(store, request, database, CHUNKS, body)
+    return [chunk["_id"] for chunk in chunks]
+
+
+class FoundFile(NamedTuple):
+    """What a node needs of a document of `fs.files`."""
+
+    name: Any
+    """A driver may have stored any value."""
+    file: StoredFile | None
+    """None: the document describes no file."""
+
+
+async def find_files(
+    store: Store, request: Request, database: str, body: dict[str, Any]
+) -> tuple[list[FoundFile], bool]:
+    """Return the first results of a query of `fs.files`, and whether there may be more."""
+    texts, is_more = await find_texts(store, request, database, FILES, body)
+    # With the metadata of drivers, a page can have 16 MiB.
+    return await store.aside_if_large(sum(map(len, texts)), lambda: [_found_file(text) for text in texts]), is_more
+
+
+def _found_file(text: bytes) -> FoundFile:
+    document, file = orjson.loads(text), None
+    with suppress(InvalidDocument):
+        file = file_of(document)
+    return FoundFile(document["filename"], file)
+
+
+def _too_many(name: str) -> LimitReached:
+    return LimitReached(
+        f"a driver has written more than {VERSIONS_MAX} versions of {name}, "
+        "or more metadata for them than one answer holds: delete some with the driver"
+    )
+
+
+class FileVersions:
+    def __init__(self, store: Store, random: Random) -> None:
+        self._store = store
+        self._random = random
+
+    def new_id(self) -> DocumentId:
+        """Return an ObjectId that nothing else has: the time, and chance."""
+        return {"$oid": f"{self._store.wall_ms() // 1000:08x}{self._random.getrandbits(64):016x}"}
+
+    async def newest(self, request: Request, database: str, name: str) -> StoredFile | None:
+        """Return the newest version of a name, or None if it has none.
+
+        Raises:
+            LimitReached: too many of its documents describe no file.
+        """
+        versions, is_more = await self._versions(request, database, name, 1)
+        if is_more and not versions:
+            # The newest document of this name describes no file.
+            versions, is_more = await self._versions(request, database, name, VERSIONS_MAX + 1)
+            if is_more and not versions:
+                raise _too_many(name)
+        return versions[0] if versions else None
+
+    async def _versions(self, request: Request, database: str, name: str, limit: int) -> tuple[list[StoredFile], bool]:
+        """Return the versions among the newest documents of a name, the newest first, and whether there may be more."""
+        body = {"filter": {"filename": name}, "sort": {"uploadDate": -1}, "limit": limit}
+        found, is_more = await find_files(self._store, request, database, body)
+        return [each.file for each in found if each.file is not None], is_more or len(found) == limit
+
+    async def _check_not_hidden(self, request: Request, database: str, name: str) -> None:
+        """Safety: for all who see both, a new version would take the place of one that its sender does not know of.
+
+        Raises:
+            AccessDenied: a grant hides a version of this name from the caller.
+        """
+        readable = filter_of(request, Verb.READ, database, FILES)
+        if readable is None:
+            return
+        body = {"filter": {"filename": name, "$nor": [readable]}, "projection": {"_id": 1}, "limit": 1}
+        hidden, _ = await find(self._store, self._store.own_step(request), database, FILES, body)
+        if hidden:
+            raise AccessDenied(f"the name {name} is taken by a file that you may not read: choose another name")
+
+    async def change(
+        self,
+        request: Request,
+        database: str,
+        name: str,
+        file: StoredFile | None,
+        condition: Condition | None,
+        *,
+        own: OwnWrites | None = None,
+        key: Idempotency | None = None,
+    ) -> Written:
+        """Give a name a new version, or none. Its earlier ones end with that.
+
+        Raises:
+            NotFound: it has no version that could be deleted.
+            PreconditionFailed: see `Condition`.
+            AccessDenied: the caller may not replace or delete one of its versions.
+        """
+        once = partial(self._attempt, request, database, name, file, condition, own)
+        # Safety: another database that gets the name can have the same turn, but other versions of the file.
+        return await self._store.in_one_database(
+            request, database, partial(self._repeat, request, database, name, key, once)
+        )
+
+    async def _repeat(
+        self,
+        request: Request,
+        database: str,
+        name: str,
+        key: Idempotency | None,
+        once: Callable[[Idempotency | None], Awaitable[Written]],
+    ) -> Written:
+        """Try a change until it is done or refused. `once` takes the key of one attempt."""
+        attempt = 0
+        while True:
+            keyed, done = await self.earlier(request, database, name, key)
+            if done is not None:
+                return done
+            try:
+                return await once(keyed)
+            except (PreconditionFailed, NotFound, AccessDenied) as error:
+                if error.outcome != "not_applied":
+                    # Safety: the next look could fail as `not_applied`, and all would begin again in another database.
+                    raise
+                # The same request may have been done since it was looked for: then that is the reason.
+                keyed, done = await self.earlier(request, database, name, key)
+                if done is not None:
+                    return done
+                if keyed is None or error.code != NO_FILE:
+                    raise
+                # Safety: else an attempt that comes late would delete what the caller stores after this answer.
+                await self._store.refuse_write(replace(self.step(request), idempotency=keyed), database, error)
+                await self._rest(request, attempt, error)
+            except _Overtaken as overtaken:
+                await self._rest(request, attempt, overtaken.cause)
+            except Unavailable as error:
+                await self._rest(request, attempt, error)
+            attempt += 1
+
+    async def earlier(
+        self, request: Request, database: str, name: str, key: Idempotency | None
+    ) -> tuple[Idempotency | None, Written | None]:
+        """Return what an earlier request with a key has done; else the key for the next attempt.
+
+        An attempt that was overtaken is remembered as refused. So each has a key of its own, made from the caller's.
+
+        Raises:
+            KeyReused: the key belongs to another request.
+            NotFound: the earlier request found no file to delete.
+        """
+        if key is None:
+            return None, None
+        looking = self.step(request)
+        request_status = await status_of_request(self._store, looking, database, key.key)
+        if request_status is None:
+            return key, None
+        if request_status.fingerprint != key.fingerprint:
+            raise error_of(KeyReused.code, {})
+        if request_status.outcome.code == NO_FILE:
+            # Safety: without a token, a session could find the file again on a node that is behind.
+            await self._versions(looking, database, name, 1)
+            request.take_in(looking)
+            result_of(request_status.outcome._replace(replayed=True), {})
+        if not request_status.outcome.is_ok:
+            number = int(request_status.key.removeprefix(key.key).removeprefix(PART_MARK) or 0)
+            return key._replace(key=attempt_key(key.key, number + 1)), None
+        # A transaction that does nothing: it is answered as the one that had the key, or refused. If the key has just
+        # expired, it takes the place of that one.
+        asked, kept = (
+            replace(self.step(request), idempotency=key._replace(key=request_status.key)),
+            request_status.outcome.data["answer"],
+        )
+        told = await self._store.commit_transaction(asked, database, [], [], bytes_max=DOCUMENT_BYTES_MAX, answer=kept)
+        request.take_in(asked)
+        answer = orjson.loads(kept)
+        file = None if answer["file"] is None else file_of(answer["file"])
+        return None, Written(file, answer["is_new"], True, told.time_ms)
+
+    async def _attempt(
+        self,
+        request: Request,
+        database: str,
+        name: str,
+        file: StoredFile | None,
+        condition: Condition | None,
+        own: OwnWrites | None,
+        key: Idempotency | None,
+    ) -> Written:
+        number = xxh3_64_intdigest(name.encode()) % TURNS
+        # A filter of the caller could hide the turn: then every attempt would be refused.
+        turn = await get(self._store, self._store.own_step(request), database, UPKEEP, number)
+        looking = self.step(request)
+        present, is_more = await self._versions(looking, database, name, VERSIONS_MAX + 1)
+        # If the change is refused, its token names the state that had these versions.
+        request.take_in(looking)
+        if is_more:
+            # Safety: a version that stayed would take the place of a deleted file.
+            raise _too_many(name)
+        if file is not None and (turn is None or not present):
+            await self.make_collections(request, database)
+        if not present and file is None:
+            raise NotFound("file", name)
+        if condition is not None:
+            condition(present[0] if present else None)
+        ended: list[TransactionWrite] = []
+        for old in present:
+            if ended:
+                # A leader answers short reads without a pause, so nothing else would run until the last version.
+                await asyncio.sleep(0)
+            ended += await self._end(request, database, old)
+        writes = [self._take_turn(number, turn), *(await own() if own else ()), *ended]
+        if file is not None:
+            await self._check_not_hidden(request, database, name)
+            writes.append(insert(FILES, file.id, file.document()))
+        answer = OWN_ANSWER + b'{"is_new":%b,"file":%b}' % (
+            b"false" if present else b"true",
+            b"null" if file is None else file.document(),
+        )
+        # Safety: the key does not count as fresh, so home decides. A part does not know what other attempts did.
+        asked = replace(self.step(request), idempotency=key)
+        try:
+            done = await self._store.commit_transaction(
+                asked, database, [], writes, bytes_max=DOCUMENT_BYTES_MAX, answer=answer if key else None
+            )
+        except (PreconditionFailed, NotFound, Conflict) as error:
+            if isinstance(error, NotFound) and error.what == "database":
+                raise
+            if isinstance(error, DuplicateKey) and error.index is not None:
+                # The turn is written first, and was still free. So the index would refuse the next attempt too.
+                raise
+            raise _Overtaken(error) from None
+        # The commit is later than the look at the versions.
+        request.indexes = request.oldest = ()
+        request.take_in(asked)
+        if done.replayed and key is not None:
+            # The commit was sent again after a lost answer, or the same request was here at the same time.
+            with applied():
+                _, earlier = await self.patiently(request, partial(self.earlier, request, database, name, key))
+            if earlier is None:
+                raise _Overtaken(OutcomeUnknown("the idempotency key has expired, and is not forgotten yet"))
+            return earlier
+        return Written(file, not present, False, done.time_ms)
+
+    async def _revision_of(self, request: Request, database: str, file: StoredFile) -> int:
+        """Return the revision of the document of a version. A driver takes no turn when it renames or replaces one.
+
+        Raises:
+            _Overtaken: the document is not this version of this name any more.
+            AccessDenied: the caller may not write it.
+        """
+        stored = await get(self._store, self.step(request), database, FILES, file.id)
+        with suppress(InvalidDocument):
+            if stored is not None and file_of(orjson.loads(stored.body)) == file:
+                await self._check_writable(request, database, file.name, stored.body)
+                return stored.revision
+        raise _Overtaken(PreconditionFailed(f"somebody else has changed {file.name}"))
+
+    async def _check_writable(self, request: Request, database: str, name: str, document: bytes) -> None:
+        """Refuse a version outside the caller's grants. A transaction would call it missing, as after a rival's change.
+
+        Raises:
+            AccessDenied: the caller may not write it.
+        """
+        granted = filter_of(request, Verb.WRITE, database, FILES)
+        if granted is None:
+            return
+        filter_ = filter_of_grants(encode_json(granted))
+        if not await self._store.aside_if_large(len(document), lambda: filter_.matches(orjson.loads(document))):
+            raise AccessDenied(f"you may not replace or delete {name}: your right write in {FILES} does not cover it")
+
+    def _take_turn(self, number: int, turn: StoredDocument | None) -> TransactionWrite:
+        document = encode_json({"_id": number, "last": self.new_id()})
+        expected = 0 if turn is None else turn.revision
+        step = update_steps.replace(id_key(number), document, expected=expected, upsert=True)
+        return TransactionWrite(UPKEEP, BulkItem(number, step, None, len(document)))
+
+    async def _end(self, request: Request, database: str, old: StoredFile) -> list[TransactionWrite]:
+        """Return the writes that end a version. Its chunks go later.
+
+        Raises:
+            _Overtaken, AccessDenied: see `_revision_of`.
+        """
+        writes = [delete(FILES, old.id, revision=await self._revision_of(request, database, old))]
+        # The caller may write chunks, but need not be allowed to read them.
+        for chunk in await self._one_chunk(self._store.own_step(request), database, old):
+            id = self.new_id()
+            writes.append(insert(UPKEEP, id, note_of(id, old.id, self._store.wall_ms() + FILE_KEPT_MS, chunk)))
+        return writes
+
+    async def _one_chunk(self, request: Request, database: str, file: StoredFile) -> list[DocumentId]:
+        """Return the id of one chunk of a file, if it has any.
+
+        A search is the last resort: it needs every part, and it reads all chunks if a driver has dropped their index.
+        """
+        if file.has_known_chunks:
+            if not file.length:
+                return []
+            first = chunk_id(file.id, 0)
+            if await get(self._store, replace(request), database, CHUNKS, first) is not None:
+                return [first]
+        return await some_chunks(self._store, request, database, file.id, 1)
+
+    async def make_collections(self, request: Request, database: str) -> None:
+        """Create the collections that are missing, with the indexes that drivers give them.
+
+        In a database with parts, the home group has the files, and the parts have their chunks.
+
+        Raises:
+            LimitReached: the database has no room for them.
+        """
+        try:
+            # A driver that drops the bucket leaves UPKEEP. A look at CHUNKS would need a part.
+            for collection in (UPKEEP, FILES):
+                found = self._store.get_document(self.step(request), database, collection, 0)
+                if found is not None and not isinstance(found, StoredDocument):
+                    await found
+        except NotFound as error:
+            if error.what != "collection":
+                raise
+            has_shards = bool((await self._store.database_info(self.step(request), database)).parts)
+            # Those that are asked for come last: so none is forgotten if this breaks off.
+            try:
+                for collection in (CHUNKS, FILES, UPKEEP):
+                    await self._make(request, database, collection, has_shards=has_shards)
+            except RaftdocError as failure:
+                if failure.outcome == "applied":
+                    # That is true of a collection, but the client asks about its file.
+                    failure.outcome = "not_applied"
+                raise
+
+    async def _make(self, request: Request, database: str, collection: str, *, has_shards: bool) -> None:
+        options: dict[str, object] = {"whole": True} if has_shards and collection != CHUNKS else {}
+        # Without parts, the index creates its collection in one step. No later upload would notice a missing index.
+        if has_shards or collection not in OWN_INDEXES:
+            with suppress(Conflict):
+                # A driver may have made it meanwhile, in another form.
+                await self._store.create_collection(self.step(request), database, collection, options)
+        if collection not in OWN_INDEXES:
+            return
+        index: dict[str, object] = {"fields": OWN_INDEXES[collection]}
+        wanted = {**index, "unique": True} if collection == CHUNKS else index
+        with suppress(Conflict):
+            try:
+                await self._store.create_index(self.step(request), database, collection, wanted)
+            except OnePartOnly:
+                await self._store.create_index(self.step(request), database, collection, index)
+
+    async def patiently(self, request: Request, act: Callable[[], Awaitable[T]]) -> T:
+        """Return the result of an act that may be done twice. As long as there is time, only the moment is wrong."""
+        attempt = 0
+        while True:
+            try:
+                return await act()
+            except (Unavailable, OutcomeUnknown) as error:
+                await self._rest(request, attempt, error)
+            attempt += 1
+
+    def step(self, request: Request) -> Request:
+        """Return the request for one operation of several. A cancellation ends an upload only while its body comes."""
+        return replace(request.step(), cancellation=None)
+
+    async def _rest(self, request: Request, attempt: int, cause: RaftdocError) -> None:
+        """Wait a little before the next attempt.
+
+        Raises:
+            DeadlineExceeded: there is no time for one.
+        """
+        delay_s = self._random.uniform(0, doubled(0.005, attempt, bound=REST_S_MAX))
+        if self._store.now_ns() + int(delay_s * NS_PER_S) >= request.deadline_ns:
+            raise DeadlineExceeded(f"the last attempt ended with: {cause.detail}", outcome=cause.outcome) from cause
+        await asyncio.sleep(delay_s)
+
+
+class _Overtaken(Exception):
+    """Somebody else has changed what an attempt had read."""
+
+    def __init__(self, cause: RaftdocError) -> None:
+        super().__init__(cause.detail)
+        self.cause = cause

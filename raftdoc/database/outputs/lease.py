@@ -1,0 +1,171 @@
+"""The lease that one attempt at `$out` has on its collection: see `statemachine.output_leases`.
+
+Without it, two requests would delete each other's documents, or keep those of both.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import replace
+from random import Random
+from typing import Final, TypeVar
+
+from raftdoc.errors import DeadlineExceeded, RaftdocError
+from raftdoc.ids import GroupId
+from raftdoc.limits import NS_PER_MS, NS_PER_S
+from raftdoc.pauses import doubled
+from raftdoc.routing.fan_out import fan_out
+from raftdoc.routing.outcomes import error_of, not_applied, result_of
+from raftdoc.routing.placement import Placements
+from raftdoc.routing.requests import Request
+from raftdoc.routing.router import Router
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.catalog_records import DatabaseRecord
+from raftdoc.statemachine.outcome import Outcome
+from raftdoc.statemachine.output_leases import PASSED
+
+T = TypeVar("T")
+
+LEASE_MS: Final = 8000
+"""Longer than a failover, and shorter than the usual deadline of a request that waits for a dead one."""
+RENEWALS_PER_LEASE: Final = 8
+WAIT_S_MIN: Final = 0.02
+WAIT_S_MAX: Final = 0.25
+GIVE_UP_NS: Final = NS_PER_S
+"""How long an error waits for the end of the lease."""
+
+
+class OutputLease:
+    def __init__(
+        self,
+        router: Router,
+        places: Placements,
+        now_ns: Callable[[], int],
+        random: Random,
+        request: Request,
+        database: str,
+        collection: str,
+    ) -> None:
+        self._router = router
+        self._placements = places
+        self._now_ns = now_ns
+        self._random = random
+        self._request = request
+        self._database = database
+        self.attempt = attempt = random.getrandbits(63)
+        """No other attempt of any request has the same."""
+        # The attempts of one request share the lease: the keys of their steps keep them apart.
+        self._holder = collection, str(attempt) if request.idempotency is None else request.idempotency.key
+        self._record: DatabaseRecord | None = None
+        """The database whose home has granted the lease."""
+        self._epoch = 0
+        self._renewed_ns = 0
+        self._is_shared = False
+        """Another attempt of this request has had the lease at the same time."""
+
+    async def take(self) -> None:
+        """Wait until no other request has the lease, and take it.
+
+        Raises:
+            DeadlineExceeded, Cancelled: the request has ended before that.
+        """
+        with not_applied():
+            await self._placements.in_newest(self._request, self._database, self._take)
+
+    def fenced(self, step: Request) -> Request:
+        """Return a request that can write only under this lease, and not in another database with the same epoch."""
+        return replace(step, bound_to=self._record, lease=(self._holder[0], self._epoch))
+
+    async def keep(self) -> None:
+        """Make sure that most of the lease is left for the next step.
+
+        Raises:
+            Conflict: another request has had the lease since this one took it.
+        """
+        now_ns = self._now_ns()
+        if now_ns - self._renewed_ns >= LEASE_MS * NS_PER_MS // RENEWALS_PER_LEASE:
+            with not_applied():
+                await self._renew(self.attempt, LEASE_MS, self._request.deadline_ns)
+            self._renewed_ns = now_ns
+
+    async def kept_during(self, work: Awaitable[T]) -> T:
+        """Return the result of a read that may take longer than the lease. Raises as `keep` does, too."""
+        task, pause_s = asyncio.ensure_future(work), LEASE_MS * NS_PER_MS / NS_PER_S / RENEWALS_PER_LEASE
+        try:
+            while not task.done():
+                await self.keep()
+                await asyncio.wait([task], timeout=pause_s)
+            return task.result()
+        finally:
+            task.cancel()
+
+    async def release(self) -> None:
+        """Let the next request in. Call it when no attempt of this one has anything left to write."""
+        await self._end(None, self._request.deadline_ns)
+
+    async def give_up(self) -> None:
+        """Release the lease after an error, if that is quick."""
+        # Safety: the other attempt may be between two steps, and the next request would break it off.
+        if not self._is_shared:
+            await self._end(self.attempt, min(self._request.deadline_ns, self._now_ns() + GIVE_UP_NS))
+
+    async def _end(self, attempt: int | None, deadline_ns: int) -> None:
+        if self._record is not None:
+            # A failure changes nothing of what the request has done, and the lease then ends by itself.
+            with suppress(RaftdocError):
+                await self._renew(attempt, 0, deadline_ns)
+
+    async def _take(self) -> None:
+        deadline_ns, collection = self._request.deadline_ns, self._holder[0]
+        record = await self._placements.record(self._database, deadline_ns=deadline_ns)
+        self._request.check_bound(self._database, record.group)
+        while True:
+            await self._take_from(record)
+            command = commands.raise_epoch(collection, self._epoch)
+            told = await fan_out(self._send(part, command, deadline_ns) for part in record.parts)
+            highest = max([outcome.data["epoch"] for outcome in told], default=self._epoch)
+            if highest == self._epoch:
+                # This node may have heard of a rename only while it waited.
+                named = await self._placements.record(self._database, deadline_ns=deadline_ns)
+                self._request.check_bound(self._database, named.group)
+                return
+            # Another request has passed this one already, or a recovery has set home back.
+            await self._send(record.group, commands.raise_epoch(collection, highest), deadline_ns)
+
+    async def _take_from(self, record: DatabaseRecord) -> None:
+        deadline_ns = self._request.deadline_ns
+        seen, seen_ns, wait_count = None, 0, 0
+        while True:
+            self._renewed_ns = self._now_ns()
+            # After a clock was ahead, the time of the log stands still, and would never end a lease.
+            stale = seen if self._renewed_ns - seen_ns >= LEASE_MS * NS_PER_MS else None
+            command = commands.take_lease(*self._holder, self.attempt, LEASE_MS, stale)
+            outcome = await self._send(record.group, command, deadline_ns)
+            epoch, version = outcome.data["epoch"], outcome.data["version"]
+            if epoch is not None:
+                self._record, self._epoch = record, epoch
+                return
+            if version != seen:
+                seen, seen_ns = version, self._now_ns()
+            # If all that wait asked at the same moment, only one would get in after each pause.
+            wait_s = doubled(WAIT_S_MIN, wait_count, bound=WAIT_S_MAX) * self._random.uniform(0.5, 1)
+            if self._now_ns() + wait_s * NS_PER_S >= deadline_ns:
+                raise DeadlineExceeded("the deadline came while this request waited for another $out")
+            await asyncio.sleep(wait_s)
+            self._request.check_wanted()
+            wait_count += 1
+
+    async def _renew(self, attempt: int | None, lease_ms: int, deadline_ns: int) -> None:
+        assert self._record is not None
+        command = commands.renew_lease(*self._holder, attempt, lease_ms, self._epoch)
+        outcome = await self._send(self._record.group, command, deadline_ns)
+        if outcome.data["epoch"] is None:
+            raise error_of(PASSED, {})
+
+    async def _send(self, group: GroupId, command: bytes, deadline_ns: int) -> Outcome:
+        # Each of these commands may be done twice.
+        outcome = await self._router.write(group, command, deadline_ns, has_key=True)
+        self._is_shared |= result_of(outcome, {"database": self._database}).data["is_shared"]
+        return outcome

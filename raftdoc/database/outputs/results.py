@@ -1,0 +1,184 @@
+"""The documents that a pipeline has returned, as they are stored, in the order in which all attempts write them.
+
+They come in rounds: the first document of each key, then the second one of each, and so on. One sort brings equal keys
+together, a second one gives that order. Both spill, and the result is in a temporary file.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_right
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import closing
+from functools import partial
+from hashlib import blake2b
+from typing import Final, TypeVar
+
+import orjson
+
+from raftdoc.database.outputs.merging import Made, key_of
+from raftdoc.database.outputs.spec import Output
+from raftdoc.database.store import Store
+from raftdoc.document import DocumentId, document_of, encode_json, encode_key, id_key, id_text, with_id
+from raftdoc.errors import DuplicateKey
+from raftdoc.limits import MIB
+from raftdoc.query.context import Budget, Context
+from raftdoc.query.external_sort import ExternalSorter
+from raftdoc.query.reads.answers import Steps
+from raftdoc.query.spill import Spill
+from raftdoc.query.spool import Spool
+from raftdoc.routing.pacing import SLICE_BYTES
+from raftdoc.routing.requests import Request
+
+T = TypeVar("T")
+
+BATCH_COUNT: Final = 4000
+BATCH_BYTES: Final = 16 * MIB
+ROUND: Final = slice(1, 5)
+"""The bytes of a place that count the earlier documents with the same key."""
+_FIRST: Final = b"\0"
+
+
+class MadeDocuments:
+    """Call `add` with the documents, then `put_in_order`."""
+
+    def __init__(self, store: Store, request: Request, output: Output, spill: Spill) -> None:
+        self._store = store
+        self._request = request
+        self._output = output
+        self._budget = Budget(on_loop=True, spill=spill)
+        self._by_key = ExternalSorter(None, output.pointer, Context(budget=self._budget))
+        self._spool = Spool(self._budget)
+        self._marks: list[bytes] = [b""]
+        self._positions = [0]
+        """For each mark, which is a place: the number of documents up to it."""
+        self._count = 0
+        self.byte_count = 0
+        self.last_place = b""
+
+    def __len__(self) -> int:
+        return self._count
+
+    async def add(self, documents: Sequence[bytes], new_id: Callable[[int], DocumentId], bytes_max: int) -> None:
+        """Add the next documents of the pipeline. `new_id` returns the id of one that has none, by its position.
+
+        Raises:
+            InvalidRequest: one cannot be stored, or lacks the fields by which it is merged.
+        """
+        store, output, slice_bytes = self._store, self._output, 0
+        for text in documents:
+            value = await store.aside_if_large(len(text), partial(orjson.loads, text))
+            parsed = await store.aside_if_large(len(text), partial(document_of, value, bytes_max=bytes_max))
+            id = new_id(self._count) if parsed.id is None else parsed.id
+            if not output.is_by_id:
+                # Not as JSON: 1 and 1.0 find the same document, so they have to keep their order.
+                key = encode_key(key_of(output, value))
+            elif parsed.id is None:
+                # Each attempt gives it another id, but its place has to stay the same, whatever else the pipeline
+                # returns by then. No key of an id begins so.
+                key = _FIRST + _digest(parsed.normal)
+            else:
+                key = id_key(id)
+            stored = with_id(parsed.normal, id)
+            self._count += 1
+            self.byte_count += len(stored)
+            if self._by_key.add(key, (id, stored, parsed.id is not None), len(stored)):
+                await self._finish(_then_true(self._by_key.settle()), self._budget)
+            slice_bytes += len(text)
+            if slice_bytes >= SLICE_BYTES:
+                slice_bytes = 0
+                await asyncio.sleep(0)
+
+    async def put_in_order(self) -> None:
+        """Give each document its place.
+
+        Raises:
+            DuplicateKey: $out has two with one id.
+        """
+        await self._finish(_then_true(self._sort()), self._budget)
+
+    async def after(self, place: bytes, count: int, bytes_max: int = BATCH_BYTES) -> list[Made]:
+        """Return the documents behind a place: `count` of them, or fewer if they exceed `bytes_max`."""
+        if place >= self.last_place:
+            return []
+        return await self._finish(self._read(place, count, bytes_max), Budget(on_loop=not self._spool.file.is_on_disk))
+
+    def batches(self, place: bytes = b"") -> AsyncIterator[list[Made]]:
+        """Return all documents behind a place. The caller may stop early, and has nothing to close."""
+        return _Batches(self, place)
+
+    def _sort(self) -> Iterator[None]:
+        by_place = ExternalSorter(None, self._output.pointer, Context(budget=self._budget))
+        last_key, number = b"", 0
+        for entry in self._by_key.rows():
+            if entry is None:
+                yield None
+                continue
+            key, row = entry
+            last_key, number = key, number + 1 if key == last_key else 0
+            if by_place.add(self._place(key, number, row[0]), row, len(row[1])):
+                yield from by_place.settle()
+        del self._by_key
+        for entry in by_place.rows():
+            if entry is None:
+                yield None
+                continue
+            self.last_place, row = entry
+            if self._spool.add((self.last_place, *row), len(row[1])):
+                self._marks.append(self.last_place)
+                self._positions.append(len(self._spool))
+        self._spool.flush()
+
+    def _place(self, key: bytes, number: int, id: DocumentId) -> bytes:
+        """Return the place of a document that follows `number` others with its key."""
+        if key.startswith(_FIRST):
+            # Documents without an id are alike, but find no common counterpart.
+            key, number = key + number.to_bytes(4, "big"), 0
+        elif number and self._output.name == "$out":
+            detail = f"the pipeline has returned two documents with the _id {id_text(id)}"
+            raise DuplicateKey(detail, key=encode_json({"_id": id}).decode())
+        return _FIRST + number.to_bytes(4, "big") + _digest(key)
+
+    def _read(self, place: bytes, count: int, bytes_left: int) -> Steps[list[Made]]:
+        found: list[Made] = []
+        for number, block in enumerate(self._spool.blocks(self._positions[bisect_right(self._marks, place) - 1])):
+            if number:
+                yield None
+            for row in block:
+                if row[0] > place:
+                    found.append(Made(*row))
+                    bytes_left -= len(found[-1].text)
+                    if len(found) >= count or bytes_left < 0:
+                        yield found
+                        return
+        yield found
+
+    async def _finish(self, steps: Steps[T], budget: Budget) -> T:
+        with closing(steps):
+            return await self._store.finish_steps(
+                steps, budget, self._request.deadline_ns, cancellation=self._request.cancellation
+            )
+
+
+class _Batches(AsyncIterator[list[Made]]):
+    """No generator: one that a refused or cancelled write leaves behind keeps its batch until a task closes it."""
+
+    def __init__(self, made: MadeDocuments, place: bytes) -> None:
+        self._made = made
+        self._place = place
+
+    async def __anext__(self) -> list[Made]:
+        batch = await self._made.after(self._place, BATCH_COUNT)
+        if not batch:
+            raise StopAsyncIteration
+        self._place = batch[-1].place
+        return batch
+
+
+def _then_true(pauses: Iterator[None]) -> Steps[bool]:
+    yield from pauses
+    yield True
+
+
+def _digest(data: bytes) -> bytes:
+    return blake2b(data, digest_size=16).digest()

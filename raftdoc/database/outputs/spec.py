@@ -1,0 +1,163 @@
+"""What a stage that writes says."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import Any, Final, Literal, NamedTuple, cast, get_args
+
+from raftdoc.access.staging import parse_staged
+from raftdoc.document import JsonValue, parse_name
+from raftdoc.document.path import Path, parse_path
+from raftdoc.errors import InvalidName, InvalidQuery, escaped, shown, unknown_member
+from raftdoc.errors.mongo_codes import BAD_VALUE, INVALID_NAMESPACE
+from raftdoc.query.aggregate import Pipeline, split_writing
+from raftdoc.query.expressions.compile import check_outer
+from raftdoc.query.expressions.expression import parse_expression
+from raftdoc.query.expressions.parsed import Expression
+from raftdoc.query.updates.pipeline import parse_update_pipeline
+from raftdoc.read_sets.dependencies import joined_by
+
+Matched = Literal["replace", "keepExisting", "merge", "fail"]
+NotMatched = Literal["insert", "discard", "fail"]
+OUT_MEMBERS: Final = frozenset({"db", "coll"})
+MERGE_MEMBERS: Final = frozenset({"into", "on", "let", "whenMatched", "whenNotMatched"})
+NEW: Final = "new"
+"""The variable that an update in whenMatched has for the document of the pipeline."""
+ONE_BY_ONE: Final = frozenset({"$match", "$set", "$addFields", "$unset", "$project"})
+"""Stages that make each document of itself alone, and it stays the same one if they do not name its `_id`."""
+
+
+class Change(NamedTuple):
+    """An update in whenMatched."""
+
+    let: tuple[tuple[str, Expression], ...]
+    """Of the document of the pipeline."""
+    pipeline: Pipeline
+
+
+@dataclass(frozen=True, slots=True)
+class Output:
+    name: str
+    pointer: str
+    """Where the stage stands in the request."""
+    database: str
+    collection: str
+    on: tuple[Path, ...] = (("_id",),)
+    """The fields by which documents are found."""
+    matched: Matched | Change = "merge"
+    missing: NotMatched = "insert"
+    is_fed_back: bool = False
+    """The pipeline reads what is written: after a part of it, it would return something else for the rest."""
+    finishes: str | None = None
+    """The staging collection of the target, if this `$out` does nothing but copy that."""
+
+    @property
+    def reads_under_lease(self) -> bool:
+        """Whether another `$out` into the collection would change what the pipeline reads."""
+        return self.name == "$out" and (self.is_fed_back or self.finishes is not None)
+
+    @property
+    def is_by_id(self) -> bool:
+        return self.on == (("_id",),)
+
+
+def split_output(pipeline: Any, database: str, collection: str = "") -> tuple[Any, Output | None]:
+    """Return a pipeline without its last stage, and what that says; if it does not write: all of it, and None.
+
+    `database` and `collection` are those that it reads. It writes in the same database if it names no other.
+
+    Raises:
+        InvalidQuery, UnknownOption: with a pointer into a request that has the pipeline as `pipeline`.
+    """
+    rest, stage = split_writing(pipeline)
+    if stage is None:
+        return pipeline, None
+    ((name, spec),) = stage.items()
+    pointer = f"/pipeline/{len(pipeline) - 1}/{name}"
+    if name == "$out":
+        output = Output(name, pointer, *_target(name, spec, pointer, database))
+        staged = parse_staged(collection)
+        if not rest and staged is not None and (database, staged.target) == (output.database, output.collection):
+            output = replace(output, finishes=collection)
+    else:
+        output = _merge(spec, pointer, database)
+    is_read = output.database == database and output.collection in (collection, *joined_by(rest))
+    return rest, replace(output, is_fed_back=is_read and not _goes_on(output, rest))
+
+
+def _goes_on(output: Output, pipeline: list[JsonValue]) -> bool:
+    """Return whether a merge into the collection that is read can go on behind the documents that are done."""
+    if output.name == "$out" or not output.is_by_id:
+        return False
+    return all(isinstance(stage, dict) and all(_keeps_id(*member) for member in stage.items()) for stage in pipeline)
+
+
+def _keeps_id(stage: str, spec: JsonValue) -> bool:
+    """Return whether a stage makes each document of itself alone, and changes no part of its `_id`."""
+    if stage not in ONE_BY_ONE:
+        return False
+    paths = spec if isinstance(spec, dict | list) else [spec]
+    return stage == "$match" or not any(isinstance(path, str) and path.partition(".")[0] == "_id" for path in paths)
+
+
+def _merge(spec: JsonValue, pointer: str, database: str) -> Output:
+    if not isinstance(spec, dict):
+        return Output("$merge", pointer, *_target("$merge", spec, pointer, database))
+    for member in spec:
+        if member not in MERGE_MEMBERS:
+            error = unknown_member(member, MERGE_MEMBERS)
+            error.pointer = f"{pointer}{error.pointer}"
+            raise error
+    fields = spec.get("on", "_id")
+    names = [fields] if isinstance(fields, str) else fields
+    if not isinstance(names, list) or not names or not all(isinstance(name, str) for name in names):
+        raise _wrong(f"on must be a field or an array of fields, not {shown(fields)}", f"{pointer}/on")
+    matched = spec.get("whenMatched", "merge")
+    if not isinstance(matched, list) and matched not in get_args(Matched):
+        known = ", ".join(get_args(Matched))
+        raise _wrong(f"whenMatched must be {known} or a pipeline, not {shown(matched)}", f"{pointer}/whenMatched")
+    missing = spec.get("whenNotMatched", "insert")
+    if missing not in get_args(NotMatched):
+        known = ", ".join(get_args(NotMatched))
+        raise _wrong(f"whenNotMatched must be one of {known}, not {shown(missing)}", f"{pointer}/whenNotMatched")
+    return Output(
+        "$merge",
+        pointer,
+        *_target("$merge", spec.get("into"), f"{pointer}/into", database),
+        on=tuple([parse_path(cast("str", name), f"{pointer}/on") for name in names]),
+        matched=_change(spec, matched, pointer) if isinstance(matched, list) else cast("Matched", matched),
+        missing=cast("NotMatched", missing),
+    )
+
+
+def _change(spec: dict[str, Any], stages: list[JsonValue], pointer: str) -> Change:
+    variables = spec.get("let", {})
+    if not isinstance(variables, dict):
+        raise _wrong(f"let must be an object, not {shown(variables)}", f"{pointer}/let")
+    if variables.get(NEW, "$$ROOT") != "$$ROOT":
+        raise _wrong(f"let cannot define {NEW}: that is the document of the pipeline", f"{pointer}/let/{NEW}")
+    let = []
+    for name, value in {NEW: "$$ROOT", **variables}.items():
+        at = f"{pointer}/let/{escaped(name)}"
+        let.append((check_outer(name, at), parse_expression(value, at)))
+    pipeline = parse_update_pipeline(stages, f"{pointer}/whenMatched", variables=frozenset([name for name, _ in let]))
+    return Change(tuple(let), pipeline)
+
+
+def _target(stage: str, into: Any, pointer: str, database: str) -> tuple[str, str]:
+    named = {"coll": into} if isinstance(into, str) else into
+    if not isinstance(named, dict) or named.keys() - OUT_MEMBERS or "coll" not in named:
+        raise _wrong(f"{stage} must name a collection, or {{db, coll}}, not {shown(into)}", pointer)
+    target = named.get("db", database), named["coll"]
+    for name in target:
+        if not isinstance(name, str):
+            raise _wrong(f"{stage} must name a collection by a string, not {shown(name)}", pointer)
+        try:
+            parse_name(name)
+        except InvalidName as error:
+            raise _wrong(error.detail, pointer, INVALID_NAMESPACE) from None
+    return target
+
+
+def _wrong(detail: str, pointer: str, mongo_code: int = BAD_VALUE) -> InvalidQuery:
+    return InvalidQuery(detail, pointer=pointer, mongo_code=mongo_code)

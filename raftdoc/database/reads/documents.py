@@ -1,0 +1,367 @@
+"""Reads of documents: at once with a lease, else after a read barrier; stale reads with a maximum age."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Final, Protocol, TypeAlias, TypeVar
+
+import orjson
+
+from raftdoc.auth.permissions import row_filter_of
+from raftdoc.cluster.diagnostics.index_uses import IndexUses
+from raftdoc.document import DocumentId, JsonValue, id_key
+from raftdoc.errors import Moved, NotFound, NotHosted, StalenessNotMet
+from raftdoc.ids import CATALOG_GROUP, GroupId
+from raftdoc.limits import KIB, LIST_BYTES_MAX, NS_PER_US
+from raftdoc.node.node import Node
+from raftdoc.node.replica import READ_US, Replica
+from raftdoc.query.filters.filter import Filter
+from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
+from raftdoc.routing.directory import Directory, database_machine
+from raftdoc.routing.placement import Placements
+from raftdoc.routing.requests import UNKNOWN_AGE_MS, Page, Request
+from raftdoc.routing.router import Router
+from raftdoc.statemachine.catalog_records import DatabaseRecord
+from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.statemachine.open_transactions import OpenTransactions
+from raftdoc.statemachine.outcome import CollectionInfo, Idempotency, Outcome, RequestRecord, StoredDocument
+from raftdoc.statemachine.requests import has_expired
+
+SeeCommitted: TypeAlias = Callable[[Request, Replica, Sequence[bytes]], Awaitable[bool]]
+GetLater: TypeAlias = Callable[[Request, str, str, DocumentId], Awaitable[StoredDocument | None]]
+
+
+class View(Protocol):
+    def close(self) -> None: ...
+
+
+T = TypeVar("T", bound=View)
+
+PINS_MAX: Final = 8
+JUDGED_AT_ONCE_BYTES_MAX: Final = 256 * KIB
+"""Of documents that the loop judges for grants in one turn, for all requests together: some milliseconds."""
+
+
+class Reads:
+    def __init__(
+        self, node: Node, directory: Directory, router: Router, places: Placements, see_committed: SeeCommitted
+    ) -> None:
+        self._node = node
+        self._directory = directory
+        self._router = router
+        self._placements = places
+        self._turn = asyncio.Lock()
+        self._judged_bytes = 0
+        self._see_committed = see_committed
+        self._now_ns = self.now_ns = node.clock.now_ns
+        self.wall_ms = node.time_ms
+        self.get_later: GetLater = self.get_here
+        """What gets a document that cannot be answered at once: from here, or from wherever it is."""
+
+    def get(
+        self, request: Request, database: str, collection: str, id: DocumentId
+    ) -> StoredDocument | Awaitable[StoredDocument | None] | None:
+        """Return the document, or None; an awaitable of either where the answer needs a quorum or a wait.
+
+        Raises:
+            NotFound: the database or the collection.
+        """
+        replica = self._directory.replica(database) or self._placements.replica(request, database, collection, id)
+        if request.caller is not None and request.caller.rights.has_filters:
+            return self.get_later(request, database, collection, id)
+        if replica is None or request.min_index or request.bound_to or request.consistency != "linearizable":
+            return self.get_later(request, database, collection, id)
+        if not replica.is_leader:
+            if request.barriers is not None:
+                return self.get_later(request, database, collection, id)
+            return self._get_from_follower(request, replica, database, collection, id)
+        if replica.machine.applied_index < replica.core.commit_index:
+            return self.get_later(request, database, collection, id)
+        machine = database_machine(replica)
+        if machine.has_locks and machine.transactions.changing(collection, id_key(id)):
+            return self.get_later(request, database, collection, id)
+        try:
+            document = machine.get(collection, id_key(id))
+        except (NotFound, Moved):
+            # The absence of a document must be confirmed like any other answer.
+            return self.get_later(request, database, collection, id)
+        # Safety: the lease is checked after the read, with a fresh clock; a check before the read would prove nothing.
+        if not replica.core.lease_valid(self._now_ns()):
+            return self.get_later(request, database, collection, id)
+        self._note(request, replica)
+        return document
+
+    def get_by_unique(
+        self, request: Request, database: str, collection: str, filter: Mapping[str, JsonValue], uses: IndexUses
+    ) -> list[StoredDocument] | None:
+        """Return what a filter finds, if it names all fields of a unique index and this node may answer at once.
+
+        None: the caller has to run a query. That is so after any doubt, because a query handles every case.
+        """
+        replica = self._directory.replica(database)
+        if replica is None or not replica.is_leader or replica.machine.applied_index < replica.core.commit_index:
+            return None
+        if request.min_index or request.bound_to or (request.caller is not None and request.caller.rights.has_filters):
+            return None
+        machine = database_machine(replica)
+        lookup = None if machine.has_locks else machine.look_up(collection, filter)
+        if lookup is None:
+            return None
+        document = None if lookup.id_key is None else machine.get(collection, lookup.id_key)
+        # Safety: as in `get`, the lease is checked after the read. A query reports an entry without its document.
+        if not replica.core.lease_valid(self._now_ns()) or (document is None) != (lookup.id_key is None):
+            return None
+        self._note(request, replica)
+        uses.add((replica.group, lookup.epoch, lookup.index_name))
+        return [] if document is None else [document]
+
+    async def _get_from_follower(
+        self, request: Request, replica: Replica, database: str, collection: str, id: DocumentId
+    ) -> StoredDocument | None:
+        """Return the document, or None, from a replica on this node. That is what `get_later` comes to as well, for
+        nearly every read, after it has looked for the way."""
+        try:
+            replica = await self._router.read_barrier(replica.group, request.deadline_ns)
+            self._directory.check_name(replica.group, database)
+            machine, key = database_machine(replica), id_key(id)
+            if not machine.has_locks or not machine.transactions.changing(collection, key):
+                document = machine.get(collection, key)
+                self._note(request, replica)
+                return document
+        except (NotFound, NotHosted, Moved):
+            # The replica, the document or the collection may be elsewhere.
+            pass
+        return await self.get_later(request, database, collection, id)
+
+    async def get_here(self, request: Request, database: str, collection: str, id: DocumentId) -> StoredDocument | None:
+        """Return the document, or None, from the replica on this node after its barrier."""
+        key = id_key(id)
+        # The other open transactions are nothing to this reader.
+        replica = await self.barrier(request, database, lambda left: left.changing(collection, key))
+        document = database_machine(replica).get(collection, key)
+        row_filter = None if request.caller is None else row_filter_of(request, database, collection)
+        if document is None or row_filter is None or await self.matches(row_filter, document):
+            return document
+        return None
+
+    async def matches(self, row_filter: Filter, document: StoredDocument) -> bool:
+        """Return whether the filter of a grant shows a document. A thread judges a large one, or one of many."""
+
+        def judge() -> bool:
+            return row_filter.matches(orjson.loads(document.body))
+
+        if len(document.body) <= min(LARGE_DOCUMENT_BYTES, JUDGED_AT_ONCE_BYTES_MAX - self._judged_bytes):
+            if not self._judged_bytes:
+                asyncio.get_running_loop().call_soon(self._forget_judged)
+            self._judged_bytes += len(document.body)
+            return judge()
+        # One batch can bring hundreds. A query waits behind one of them at most.
+        async with self._turn:
+            return await self._node.beside.query(judge)
+
+    def _forget_judged(self) -> None:
+        self._judged_bytes = 0
+
+    def near(self, request: Request, database: str, collection: str, id: DocumentId) -> Request:
+        """Return a request as it is put to the part that has a document, if this node has a replica of that part."""
+        replica = None if request.part is not None else self._placements.replica(request, database, collection, id)
+        return request if replica is None else request.in_part(replica.group)
+
+    def stored_here(self, request: Request, database: str, collection: str, id_key: bytes) -> StoredDocument | None:
+        """Return a document as this node has it, which may be a little old; None also if this node has no replica."""
+        replica = self._replica_here(request, database)
+        if replica is None:
+            return None
+        try:
+            return database_machine(replica).get(collection, id_key)
+        except (NotFound, Moved):
+            return None
+
+    def has_outcome_here(self, request: Request, database: str, key: str) -> bool | None:
+        """Return whether this node knows an outcome under an idempotency key; None if it has no replica."""
+        if self._replica_here(request, database) is None:
+            return None
+        return self._record_here(request, database, key) is not None
+
+    def replay_here(self, request: Request, database: str, key: Idempotency) -> Outcome | None:
+        """Return the outcome of an earlier attempt at the same command, if this node has it. The node may be behind."""
+        record = self._record_here(request, database, key.key)
+        if record is None or record.fingerprint != key.fingerprint:
+            return None
+        return record.outcome._replace(replayed=True)
+
+    def _record_here(self, request: Request, database: str, key: str) -> RequestRecord | None:
+        """Return what this node has under an idempotency key, unless it has expired."""
+        replica = self._replica_here(request, database)
+        record = None if replica is None else database_machine(replica).request_outcome(key)
+        return None if record is None or has_expired(record, self._node.passed_time_ms()) else record
+
+    def _replica_here(self, request: Request, database: str) -> Replica | None:
+        """Return this node's replica of a database with one part, or of the part that the request is for."""
+        return self._directory.replica(database) if request.part is None else self._directory.replica_of(request.part)
+
+    async def page(self, request: Request, database: str, collection: str, after: bytes | None, limit: int) -> Page:
+        """Return up to limit documents in id order, those after the id key `after`."""
+        replica = await self.barrier(request, database)
+        documents, next_after = database_machine(replica).list_documents(
+            collection, after=after, limit=limit, bytes_max=LIST_BYTES_MAX
+        )
+        return Page(documents, next_after)
+
+    async def collections(self, request: Request, database: str) -> list[CollectionInfo]:
+        replica = await self.barrier(request, database)
+        return database_machine(replica).collections()
+
+    async def collection(self, request: Request, database: str, name: str) -> CollectionInfo:
+        replica = await self.barrier(request, database)
+        return database_machine(replica).collection(name)
+
+    async def pinned(self, request: Request, database: str, pin: Callable[[DatabaseMachine], T]) -> T:
+        """Return a view of the state that can answer the request. `pin` takes it.
+
+        If transactions over several groups are open, their home is asked after that. So the view has no later write
+        without an earlier transaction, unless they follow each other too fast.
+        """
+        tries_left = PINS_MAX
+        while True:
+            replica = await self._state(request, database)
+            machine = database_machine(replica)
+            view = pin(machine)
+            tries_left -= 1
+            if not tries_left or not self._is_behind(request, machine):
+                return view
+            try:
+                if not await self._see_committed(request, replica, machine.transactions.prepared()):
+                    return view
+            except BaseException:
+                view.close()
+                raise
+            view.close()
+
+    def _is_behind(self, request: Request, machine: DatabaseMachine) -> bool:
+        """Return whether something may be committed that a request has to see, and is not visible yet."""
+        return machine.has_locks and (request.consistency != "stale" or bool(request.min_index))
+
+    async def barrier(
+        self,
+        request: Request,
+        database: str,
+        concerning: Callable[[OpenTransactions], Sequence[bytes]] = OpenTransactions.prepared,
+    ) -> Replica:
+        """Return the replica whose state can answer the request with the requested consistency.
+
+        `concerning` returns the open transactions that the answer depends on.
+        """
+        while True:
+            replica = await self._state(request, database)
+            machine = database_machine(replica)
+            waiting = concerning(machine.transactions) if self._is_behind(request, machine) else ()
+            if not waiting:
+                return replica
+            await self._see_committed(request, replica, waiting)
+            # Safety: the replica may have left the node meanwhile, and its state may already be removed.
+            if self._node.hosts(replica):
+                self._note(request, replica)
+                return replica
+
+    async def _state(self, request: Request, database: str) -> Replica:
+        """Return the replica, when it has every entry that it needs for the requested consistency."""
+        replica = self._directory.replica(database) if request.part is None else None
+        if replica is None:
+            replica = await self.find(request, database)
+        if request.bound_to is not None:
+            request.check_bound(database, replica.group)
+        for group, index in request.min_index:
+            other = self._node.replicas.get(group)
+            # Other parts and databases are nothing to this read, and may have lost their leaders.
+            if other is not None and group in (CATALOG_GROUP, replica.group):
+                if error := other.refusal_to_wait(index):
+                    raise error
+                await self._node.wait_applied(other, index, request.deadline_ns)
+        is_stale = request.consistency == "stale"
+        if is_stale and request.min_index:
+            record = await self._named(request, database, replica.group)
+            # Safety: a token names only the groups that have answered. A replica of another part may lack a drop, or
+            # look for a document where an earlier collection of the name had it. Only its leader knows.
+            if record.parts:
+                is_stale, request.staleness_ms = False, 0
+        if is_stale:
+            self.check_here(replica)
+            self._check_staleness(request, replica)
+        else:
+            if request.barriers is None or request.barriers.get(replica.group) is not replica:
+                replica = await self._router.read_barrier(replica.group, request.deadline_ns)
+            if request.barriers is not None:
+                request.barriers[replica.group] = replica
+            self._directory.check_name(replica.group, database)
+        self._note(request, replica)
+        return replica
+
+    async def _named(self, request: Request, database: str, group: GroupId) -> DatabaseRecord:
+        """Return the database that has a name as of the token of a stale read. The group must belong to it.
+
+        Raises:
+            NotFound: it does not. `Placements.in_newest` then looks for the database that has the name now.
+        """
+        directory = self._directory
+        if any(named >= directory.catalog.next_group for named, _ in request.min_index):
+            # Safety: this node has not heard of that database. It may have the name now.
+            await self._router.read_barrier(CATALOG_GROUP, request.deadline_ns)
+        record = directory.database(database)
+        if record is None or directory.database_of(group) != database:
+            raise NotFound("database", database)
+        return record
+
+    async def find(self, request: Request, database: str) -> Replica:
+        """Return this node's replica of a database, or of the part of it that the request is for. If this node does not
+        know the database, it asks the catalog first.
+
+        Raises:
+            NotFound: there is no such database in the catalog as of now.
+        """
+        if request.part is not None:
+            return await self._router.hosted(request.part, request.deadline_ns)
+        replica = self._directory.replica(database)
+        if replica is not None:
+            return replica
+        record = await self._placements.record(database, deadline_ns=request.deadline_ns, is_doubted=True)
+        request.check_bound(database, record.group)
+        # Safety: this refuses a database with parts, whose home group lacks most documents.
+        place = await self._placements.find(database, deadline_ns=request.deadline_ns)
+        return await self._router.hosted(place.group, request.deadline_ns)
+
+    def check_here(self, replica: Replica) -> None:
+        """Make sure that a replica can still be read after a wait.
+
+        Safety: when a replica leaves its node, its state is removed, and documents seem not to exist.
+
+        Raises:
+            NotHosted: it has left. Other nodes have the data.
+        """
+        if not self._node.hosts(replica):
+            record = self._directory.group_record(replica.group)
+            raise NotHosted(replica.group, () if record is None else record.replicas)
+
+    def took(self, group: GroupId, spent_ns: int) -> None:
+        """Count the time of a query as work of the group's replica here."""
+        replica = self._node.replicas.get(group)
+        if replica is not None:
+            replica.served_us += spent_ns // NS_PER_US
+
+    def _check_staleness(self, request: Request, replica: Replica) -> None:
+        staleness_ms = self._node.staleness.staleness_ms(replica, self._now_ns())
+        limit_ms = request.max_staleness_ms
+        if limit_ms is not None and (staleness_ms is None or staleness_ms > limit_ms):
+            known = "not known" if staleness_ms is None else f"{staleness_ms} ms"
+            raise StalenessNotMet(
+                f"this node's data may be older than the {limit_ms} ms that the request allows; its age: {known}",
+                retry_after_ms=100,
+            )
+        request.staleness_ms = UNKNOWN_AGE_MS if staleness_ms is None else staleness_ms
+
+    def _note(self, request: Request, replica: Replica) -> None:
+        replica.served_us += READ_US
+        request.group = replica.group
+        request.leader = replica.core.leader
+        request.indexes = ((replica.group, replica.machine.applied_index),)

@@ -1,0 +1,314 @@
+"""Queries: one read barrier, one snapshot, then slices; many of them at once take turns.
+
+A brief query begins on the loop. If it is done within its first slice of a millisecond it never waits; else one of them
+runs a slice in each turn of the loop, in the order they came: so point reads wait for one slice, however many scans
+there are. A query with steps that may take longer than that runs in a thread from the start, and a brief one from the
+first large document on.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
+from traceback import clear_frames
+from typing import Any, Final, TypeVar, TypeVarTuple
+
+import msgpack
+
+from raftdoc.auth.permissions import PermittedDocuments, permitted, row_filter_of
+from raftdoc.cluster.diagnostics.index_uses import IndexUses
+from raftdoc.database.reads.documents import Reads
+from raftdoc.database.reads.memory_breaker import MemoryBreaker, can_hold_much
+from raftdoc.document import JsonValue, check_id, id_text
+from raftdoc.document.key import decode_key
+from raftdoc.errors import DeadlineExceeded, DuplicateKey, Fatal, RaftdocError
+from raftdoc.ids import GroupId
+from raftdoc.limits import NS_PER_MS, SCAN_SLICE_MS
+from raftdoc.node.node import Node
+from raftdoc.query.context import Budget, Context
+from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES, is_brief
+from raftdoc.query.reads.answers import FindAnswer, Work
+from raftdoc.query.reads.paging import Rest
+from raftdoc.query.reads.prepared import PreparedRead
+from raftdoc.query.spill import Spill, SpillFile, SpillStore
+from raftdoc.routing.cancellation import Cancellation
+from raftdoc.routing.outcomes import error_of, refusal_at
+from raftdoc.routing.requests import Request
+from raftdoc.statemachine.commands import bulk_size
+from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.statemachine.draft import Draft
+from raftdoc.statemachine.outcome import Outcome
+from raftdoc.statemachine.reader import DatabaseReader
+from raftdoc.statemachine.transaction_commands import Transaction
+from raftdoc.threads import finished
+
+Answer = TypeVar("Answer")
+Ts = TypeVarTuple("Ts")
+T = TypeVar("T")
+
+SLICE_NS: Final = SCAN_SLICE_MS * NS_PER_MS
+THREAD_SLICE_NS: Final = 20 * NS_PER_MS
+"""In a thread, only other queries wait for its end."""
+TRIAL: Final = b'"trial"'
+"""Pending writes with this `answer` are only tried: if the last one has a duplicate key, the read sees none of them."""
+
+
+class Queries:
+    def __init__(
+        self, node: Node, reads: Reads, index_uses: IndexUses, breaker: MemoryBreaker, spill: SpillStore
+    ) -> None:
+        self.spill = spill
+        self._breaker = breaker
+        self._reads = reads
+        self.index_uses = index_uses
+        self._now_ns = node.clock.now_ns
+        self._wall_ms = node.time_ms
+        self._turns = asyncio.Lock()
+        self._beside = node.beside
+        self._fail = node.fail
+        self._slices_beside = node.metrics.query_slices
+
+    async def run(
+        self,
+        request: Request,
+        database: str,
+        collection: str,
+        work: Work[Answer],
+        *,
+        max_time_ms: int | None,
+        asked: JsonValue = None,
+    ) -> Answer:
+        """Return what the work answers over a collection as it is now.
+
+        `asked` is what the work was made of, where the work does not say it itself: it tells whether it is brief.
+        Cancelling ends the work at its next pause. One snapshot is pinned while it runs. If the answer has a `Rest`,
+        the caller has to keep or close its file.
+
+        Raises:
+            NotFound: the database or the collection.
+            DeadlineExceeded: the request's deadline or max_time_ms passed.
+            InvalidQuery, InvalidCursor: whatever the work raises.
+        """
+        started_ns = self._now_ns()
+        deadline_ns = request.deadline_ns
+        if max_time_ms is not None:
+            deadline_ns = min(deadline_ns, started_ns + max_time_ms * NS_PER_MS)
+        caller = request.caller
+        pending = work.value.pending if isinstance(work, PreparedRead) else None
+        row_filter = None if caller is None else row_filter_of(request, database, collection)
+        if pending is None:
+            reader = await self._reads.pinned(request, database, DatabaseMachine.reader)
+        else:
+            command = permitted(request, database, pending)
+            draft = await self._reads.pinned(request, database, DatabaseMachine.draft)
+            reader = await self.with_pending(draft, pending, command)
+        now: JsonValue = {"$date": {"$numberLong": str(request.now_ms or self._wall_ms())}}
+        # The moment is as good a seed as any: what is drawn has to be even, not secret.
+        context = Context(now=now, seed=started_ns, held=[])
+        spill = context.budget.spill = Spill(self.spill)
+        try:
+            context.reader = reader if caller is None else PermittedDocuments(reader, request, database)
+            request.work = context.budget
+            context.budget.on_loop = is_brief(work.value.body if isinstance(work, PreparedRead) else asked)
+            context.budget.can_hold_much = isinstance(work, PreparedRead) and can_hold_much(
+                work.value.kind, work.value.body
+            )
+            documents = reader.collection(collection, row_filter)
+            steps = work(documents, context)
+            try:
+                answer = await self.finish(steps, context.budget, deadline_ns, request.group, request.cancellation)
+            finally:
+                steps.close()
+            if request.group is not None:
+                self.index_uses.note(request.group, documents, context.budget)
+            if isinstance(answer, FindAnswer) and isinstance(answer.rest, Rest):
+                spill.hand_over(answer.rest.spool.file)
+            return answer
+        except Fatal as error:
+            # Safety: the caller may tell it as the error of one statement, and the node would go on.
+            self._fail(error)
+            raise
+        except RaftdocError as error:
+            # The frames of the stages would keep what they hold until the answer is written.
+            clear_frames(error.__traceback__)
+            raise
+        finally:
+            reader.close()
+            if context.held:
+                self._let_go(context.held)
+            if spill.files:
+                self.close_files(spill.files)
+
+    @contextmanager
+    def spilling(self) -> Iterator[Spill]:
+        """Yield the temporary files of one request, which end with the block."""
+        spill = Spill(self.spill)
+        try:
+            yield spill
+        finally:
+            self.close_files(spill.files)
+
+    def close_files(self, files: list[SpillFile]) -> None:
+        """Close temporary files, and empty the list. A thread closes those on disk: the system frees every page."""
+        while files:
+            file = files.pop()
+            if not file.is_on_disk:
+                file.close()
+                continue
+            with suppress(RuntimeError):  # The node stops.
+                self._beside.query(file.close)
+
+    def _let_go(self, held: list[Any]) -> None:
+        """Free what a query has held, in a thread that others can interrupt. Nobody waits for that."""
+        with suppress(RuntimeError):  # The node stops.
+            self._beside.query(let_go, held)
+
+    async def checksums(self, request: Request, database: str) -> dict[str, str]:
+        """Return the checksum of the documents of each collection, as of one moment.
+
+        Raises:
+            DeadlineExceeded: there are too many documents for the request's deadline.
+        """
+        reader = await self._reads.pinned(request, database, DatabaseMachine.reader)
+        try:
+            with closing(reader.checksums()) as steps:
+                return await self.finish(steps, Budget(), request.deadline_ns)
+        finally:
+            reader.close()
+
+    async def with_pending(
+        self, draft: Draft, pending: bytes, command: bytes, numbers: Sequence[int] | None = None
+    ) -> DatabaseReader:
+        """Return the state as it is now with writes more that nobody else sees: `command` does them.
+
+        In a part of a database, `numbers` are the positions of its writes among those of all parts.
+
+        Raises:
+            RaftdocError: what refuses one of them, as it would refuse the transaction.
+        """
+        try:
+            if numbers is not None:
+                draft.create_collections(bulk_size(pending)[0])
+            outcome = await self.do_in_draft(draft, command)
+            if not outcome.is_ok and not _is_failed_trial(pending, outcome):
+                raise _refusal_of_pending(pending, outcome, numbers)
+            return draft.reader()
+        except BaseException:
+            draft.close()
+            raise
+
+    async def do_in_draft(self, draft: Draft, command: bytes) -> Outcome:
+        """Return the outcome that a command would have. A thread works it out, unless that is brief."""
+        outcome = draft.do_briefly(command)
+        return await self.aside(draft.do, command) if outcome is None else outcome
+
+    def aside(self, work: Callable[[*Ts], T], *args: *Ts) -> Awaitable[T]:
+        """Return the result of work that runs in a thread; no other code may use its objects until then."""
+        self._slices_beside.value += 1
+        return finished(self._beside.query(work, *args))
+
+    async def aside_if_large(self, byte_count: int, work: Callable[[*Ts], T], *args: *Ts, is_brief: bool = True) -> T:
+        """Run `work` and return its result. A thread runs it if `byte_count`, the size of its document, is large.
+
+        Work that is not brief, such as a user's expression, goes to the thread at any size.
+        """
+        return work(*args) if is_brief and byte_count <= LARGE_DOCUMENT_BYTES else await self.aside(work, *args)
+
+    async def finish(
+        self,
+        steps: Iterator[Answer | None],
+        budget: Budget,
+        deadline_ns: int,
+        group: GroupId | None = None,
+        cancellation: Cancellation | None = None,
+    ) -> Answer:
+        """Return what the steps come to: done at once where that is brief, else in slices.
+
+        `group`: whose documents they read, for its load. `cancellation`: of the write that needs this.
+
+        Raises:
+            DeadlineExceeded: the time is over.
+            QueryOverBudget: the node runs out of memory.
+            Cancelled: the write is to end.
+        """
+        try:
+            return await self._finish(steps, budget, deadline_ns, cancellation)
+        finally:
+            if group is not None:
+                self._reads.took(group, budget.spent_ns)
+
+    async def _finish(
+        self, steps: Iterator[Answer | None], budget: Budget, deadline_ns: int, cancellation: Cancellation | None
+    ) -> Answer:
+        answer = self._slice(steps, budget, deadline_ns) if budget.on_loop else None
+        while answer is None:
+            if cancellation is not None:
+                cancellation.check()
+            if not budget.on_loop:
+                self._slices_beside.value += 1
+                answer = await finished(self._beside.query(self._slice, steps, budget, deadline_ns))
+                continue
+            async with self._turns:
+                # Keep the turn until the loop has run once.
+                await asyncio.sleep(0)
+                answer = self._slice(steps, budget, deadline_ns)
+        return answer
+
+    def _slice(self, steps: Iterator[Answer | None], budget: Budget, deadline_ns: int) -> Answer | None:
+        """Run until there is an answer, the slice is over, or the next step takes too long for the loop.
+
+        Raises:
+            DeadlineExceeded: the time is over.
+            QueryOverBudget: the node runs out of memory.
+        """
+        begins_on_loop = budget.on_loop
+        started_ns = self._now_ns()
+        self._breaker.check(budget, started_ns)
+        stop_ns = started_ns + (SLICE_NS if begins_on_loop else THREAD_SLICE_NS)
+        try:
+            for step in steps:
+                if step is not None:
+                    return step
+                now_ns = self._now_ns()
+                if now_ns >= deadline_ns:
+                    raise DeadlineExceeded("the query took longer than its deadline allows")
+                if now_ns >= stop_ns or budget.on_loop is not begins_on_loop:
+                    return None
+        finally:
+            budget.spent_ns += self._now_ns() - started_ns
+        raise AssertionError("work ended without an answer")
+
+
+def let_go(held: list[Any]) -> None:
+    """Free what a query has held, one by one from the first on: a group before the documents in it."""
+    held.reverse()
+    while held:
+        held.pop()
+
+
+def _is_failed_trial(pending: bytes, outcome: Outcome) -> bool:
+    fields = Transaction(*msgpack.unpackb(pending))
+    if fields.answer != TRIAL or outcome.code != DuplicateKey.code:
+        return False
+    return bool(outcome.data["position"] == len(fields.writes) - 1)
+
+
+def refused_write(error: RaftdocError) -> int | None:
+    """Return the position of the pending write that an error refuses; None: the error is about something else."""
+    place = (error.pointer or "").removeprefix("/pending/").partition("/")[0]
+    return int(place) if place.isdecimal() else None
+
+
+def _refusal_of_pending(pending: bytes, outcome: Outcome, numbers: Sequence[int] | None) -> RaftdocError:
+    """Return the error of a read whose pending writes cannot be done."""
+    position = outcome.data.get("position") if isinstance(outcome.data, dict) else None
+    if position is None:
+        return error_of(outcome.code, {}, outcome.data)
+    fields = Transaction(*msgpack.unpackb(pending))
+    collection, step = fields.writes[position]
+    names = {"collection": fields.collections[collection], "document": id_text(check_id(decode_key(step[1])[0]))}
+    position = position if numbers is None else numbers[position]
+    error = refusal_at(outcome, "pending write", position, names)
+    error.pointer = f"/pending/{position}"
+    return error

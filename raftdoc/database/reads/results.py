@@ -1,0 +1,241 @@
+"""The results that this node has computed and keeps, until their readers have all pages.
+
+    answer = results.keep(request, answer)                  where it was computed: a bookmark replaces the rest
+    page = await results.page(request, bookmark, paging)    on any node
+    results.close(bookmark)
+
+A result is as of the state from which it was computed, and holds no snapshot. It is for one caller, with the rights
+that he had. It is not replicated: a find can go on from its last key without it, but a pipeline cannot.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from random import Random
+from typing import Final
+
+from raftdoc.access.caller import check_same_rights
+from raftdoc.database import rpcs as calls
+from raftdoc.database.reads.queries import Queries
+from raftdoc.errors import AccessDenied, InvalidCursor, OverBudget, RaftdocError
+from raftdoc.limits import MIB, NS_PER_MS, NS_PER_S
+from raftdoc.node.node import Node
+from raftdoc.query.context import Budget
+from raftdoc.query.reads.answers import FindAnswer, Stats
+from raftdoc.query.reads.paging import NO_LIMIT, Bookmark, Paging, Rest, read_page
+from raftdoc.routing.dispatcher import RpcDispatcher
+from raftdoc.routing.requests import Request
+from raftdoc.routing.rpc.attempts import goes_on
+
+RESULTS_MAX: Final = 20_000
+RENEW_S: Final = 30
+"""A reader that still has documents of an earlier page reads on after this long, so that the result stays."""
+IDLE_S_MAX: Final = 600 + RENEW_S
+LINGER_S: Final = 30
+"""How long a result stays after its last page, which a retry may ask for again."""
+UNUSED_S: Final = 10
+"""If room is short, the result of a find goes after this long without a read."""
+SWEEP_S: Final = 5
+CLOSE_S_MAX: Final = 5
+STREAMED: Final = Paging(NO_LIMIT, 4 * MIB)
+"""The pages of a result that is handed on as a whole."""
+
+
+@dataclass(slots=True)
+class _Kept:
+    rest: Rest
+    request: Request
+    """The caller, and the state that was read."""
+    index_name: str | None
+    kept_ns: int
+    read_ns: int
+    until_ns: int
+    is_read_through: bool = False
+    reader_count: int = 0
+    """Of the pages that are being read. A thread may have the file, so the last of them closes it."""
+
+
+class Results:
+    def __init__(self, node: Node, dispatcher: RpcDispatcher, queries: Queries, random: Random) -> None:
+        self._me = node.node
+        self._now_ns = node.clock.now_ns
+        self._dispatcher = dispatcher
+        self._queries = queries
+        self._random = random
+        self._kept: dict[int, _Kept] = {}
+        self._sweep: asyncio.TimerHandle | None = None
+        self._closing: set[asyncio.Future[None]] = set()
+        dispatcher.open(calls.RESULT_PAGE, self._page_here)
+        dispatcher.open(calls.CLOSE_RESULT, self._close_here)
+
+    def __len__(self) -> int:
+        return len(self._kept)
+
+    # The node that reads --------------------------------------------------------------------------
+
+    async def page(self, request: Request, bookmark: Bookmark, paging: Paging) -> FindAnswer:
+        """Return the page that begins at a bookmark. Its `rest` is the next bookmark, or None at the end.
+
+        Raises:
+            InvalidCursor: the result is lost.
+            AccessDenied: it is that of another caller, or of other rights.
+        """
+        node, result, offset = bookmark
+        try:
+            return await self._dispatcher.do_on(node, calls.RESULT_PAGE, request, result, offset, *paging[:2])
+        except RaftdocError as error:
+            if not goes_on(error):
+                raise
+            raise InvalidCursor(
+                f"node {node} has the result of the query, and is lost or cannot be reached: send the query again"
+            ) from error
+
+    async def page_of_find(self, request: Request, bookmark: Bookmark, paging: Paging) -> FindAnswer | None:
+        """Return the same page. None: the caller has to run the find again, from its last key."""
+        try:
+            return await self.page(request, bookmark, paging)
+        except (InvalidCursor, AccessDenied):
+            return None
+
+    async def pages(self, request: Request, first: FindAnswer) -> AsyncGenerator[list[bytes], None]:
+        """Yield the documents of a whole result in pages, and close it. Raises as `page` does."""
+        page = first
+        try:
+            yield page.documents
+            while isinstance(page.rest, Bookmark):
+                request.check_wanted()
+                page = await self.page(request.step(), page.rest, STREAMED)
+                yield page.documents
+        finally:
+            self.close(first.rest)
+
+    def close(self, bookmark: Rest | Bookmark | None) -> None:
+        """Give up the result that a bookmark is in, if there is one. Nobody waits for another node to hear of it."""
+        if not isinstance(bookmark, Bookmark):
+            return
+        if bookmark.node == self._me:
+            self._forget(bookmark.result)
+            return
+        task = asyncio.ensure_future(self._close_there(bookmark))
+        self._closing.add(task)
+        task.add_done_callback(self._closing.discard)
+
+    async def _close_there(self, bookmark: Bookmark) -> None:
+        request = self._dispatcher.own_request(self._now_ns() + CLOSE_S_MAX * NS_PER_S)
+        # If the node does not hear of it, the result expires.
+        with suppress(RaftdocError):
+            await self._dispatcher.do_on(bookmark.node, calls.CLOSE_RESULT, request, bookmark.result)
+
+    def take(self, bookmark: Bookmark) -> Rest | None:
+        """Return an unread result if this node has it. The caller has to close its file."""
+        kept = self._kept.pop(bookmark.result, None) if bookmark.node == self._me else None
+        return None if kept is None else kept.rest
+
+    # The node that keeps --------------------------------------------------------------------------
+
+    def keep(self, request: Request, answer: FindAnswer) -> FindAnswer:
+        """Keep the rest of an answer, whose file the caller hands over. Return the answer with a bookmark for it.
+
+        Raises:
+            OverBudget: the node has too many results, and this is that of a pipeline.
+        """
+        if not isinstance(answer.rest, Rest):
+            return answer
+        if len(self._kept) >= RESULTS_MAX and answer.after is not None:
+            # A find goes on from its last key.
+            self._queries.close_files([answer.rest.spool.file])
+            return answer._replace(rest=None)
+        return answer._replace(rest=self.add(request, answer.rest, answer.stats.index_name))
+
+    def add(self, request: Request, rest: Rest, index_name: str | None = None, until_ns: int | None = None) -> Bookmark:
+        """Keep rows for the caller of a request. They go at `until_ns` if nobody has read them.
+
+        Raises:
+            OverBudget: the node has too many results.
+        """
+        if len(self._kept) >= RESULTS_MAX:
+            self._queries.close_files([rest.spool.file])
+            raise OverBudget(f"this node is at its limit of {RESULTS_MAX} results that are read in pages")
+        state = Request(0, caller=request.caller, group=request.group, indexes=request.indexes, oldest=request.oldest)
+        state.staleness_ms = request.staleness_ms
+        # By chance, so that a bookmark from before a restart finds no other result.
+        result, now_ns = self._random.getrandbits(63), self._now_ns()
+        self._kept[result] = _Kept(rest, state, index_name, now_ns, now_ns, until_ns or now_ns + IDLE_S_MAX * NS_PER_S)
+        self._schedule()
+        return Bookmark(self._me, result, 0)
+
+    def make_room(self) -> None:
+        """If room is short, forget the results that nobody depends on. Call this before a query that may need much."""
+        if len(self._kept) < RESULTS_MAX and not (self._kept and self._queries.spill.is_short()):
+            return
+        unused_ns = self._now_ns() - UNUSED_S * NS_PER_S
+        for result, kept in list(self._kept.items()):
+            if kept.is_read_through or (kept.rest.epoch is not None and kept.read_ns < unused_ns):
+                self._forget(result)
+
+    def stop(self) -> None:
+        """Forget everything, because the node stops."""
+        for pending in (self._sweep, *self._closing):
+            if pending is not None:
+                pending.cancel()
+        while self._kept:
+            _, kept = self._kept.popitem()
+            if not kept.reader_count:
+                kept.rest.spool.file.close()
+
+    async def _page_here(self, request: Request, result: int, offset: int, limit: int, bytes_max: int) -> FindAnswer:
+        kept = self._kept.get(result)
+        if kept is None or offset >= len(kept.rest.spool):
+            raise InvalidCursor(
+                f"node {self._me} no longer has the result of the query: it was not read for {IDLE_S_MAX} s, was read "
+                "to its end, or the node has restarted. Send the query again"
+            )
+        check_same_rights(request.caller, kept.request.caller)
+        rest, budget = kept.rest, Budget(on_loop=not kept.rest.spool.file.is_on_disk)
+        kept.reader_count += 1
+        try:
+            with closing(read_page(rest, offset, Paging(limit, bytes_max))) as steps:
+                documents, after = await self._queries.finish(steps, budget, request.deadline_ns)
+        finally:
+            kept.reader_count -= 1
+            if result not in self._kept and not kept.reader_count:
+                self._queries.close_files([rest.spool.file])
+        offset += len(documents)
+        self._note_read(request, kept, is_last=offset == len(rest.spool))
+        stats = Stats(0, 0, kept.index_name)
+        if offset == len(rest.spool) and rest.is_end:
+            return FindAnswer(documents, None, stats)
+        return FindAnswer(documents, after, stats, Bookmark(self._me, result, offset))
+
+    def _note_read(self, request: Request, kept: _Kept, *, is_last: bool) -> None:
+        """Give a result more time, and tell the request which state its page is of."""
+        kept.read_ns, kept.is_read_through = self._now_ns(), is_last
+        kept.until_ns = kept.read_ns + (LINGER_S if is_last else IDLE_S_MAX) * NS_PER_S
+        state = kept.request
+        # Safety: a transaction checks for changes since this state. Where there were several, the oldest counts.
+        request.group, request.indexes = state.group, state.oldest or state.indexes
+        if state.staleness_ms is not None:
+            request.staleness_ms = state.staleness_ms + (kept.read_ns - kept.kept_ns) // NS_PER_MS
+
+    async def _close_here(self, _request: Request, result: int) -> None:
+        self._forget(result)
+
+    def _forget(self, result: int) -> None:
+        kept = self._kept.pop(result, None)
+        if kept is not None and not kept.reader_count:
+            self._queries.close_files([kept.rest.spool.file])
+
+    def _schedule(self) -> None:
+        if self._sweep is None and self._kept:
+            self._sweep = asyncio.get_running_loop().call_later(SWEEP_S, self._expire)
+
+    def _expire(self) -> None:
+        self._sweep, now_ns = None, self._now_ns()
+        for result in [result for result, kept in self._kept.items() if kept.until_ns <= now_ns]:
+            self._forget(result)
+        # Writes may have filled the disk meanwhile.
+        self.make_room()
+        self._schedule()

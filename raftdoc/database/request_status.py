@@ -1,0 +1,339 @@
+"""What became of a whole request, told from what is remembered of its commands. Any node tells it, after any failover.
+
+A request of one command has one record, under its key K. Of several commands the first has K, and the others have keys
+derived from it (`chunk_key`). Two kinds:
+
+    a change by filter    its commands follow each other; each records how far those before it came: the newest tells
+    a bulk                the first records how many commands there are; the others may be there or not, in any order
+
+A change of a file is one command. If another one comes before it, that is remembered as refused, and the next attempt
+has a key derived from K (`attempt_key`): the last attempt tells.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Final, NamedTuple
+
+from raftdoc.access.grants import Verb
+from raftdoc.auth.permissions import reads_all
+from raftdoc.database.reads.documents import Reads
+from raftdoc.database.updates.progress import missed, newest, resume_of
+from raftdoc.database.writes.bulk import chunk_key, rest_key
+from raftdoc.errors import NotFound
+from raftdoc.ids import GroupId, Index
+from raftdoc.routing.directory import Directory, database_machine
+from raftdoc.routing.fingerprints import is_of
+from raftdoc.routing.outcomes import NO_COLLECTION, error_of
+from raftdoc.routing.requests import OperationInfo, Request
+from raftdoc.routing.router import Router
+from raftdoc.statemachine.catalog_machine import CatalogMachine
+from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.statemachine.outcome import OK, Idempotency, Outcome, RequestRecord, Whole
+from raftdoc.statemachine.requests import PART_MARK, has_expired, is_chunk, uuid7_time_ms
+from raftdoc.statemachine.service import is_claim
+from raftdoc.statemachine.update_steps import MISSING, StepResult, decode_results
+
+UNFINISHED: Final = "outcome_unknown"
+"""The request was done in part. Sent again with its key, it continues."""
+_OPERATION: Final = re.compile(r"update-(\d{1,10})-([\x20-\x7e]{1,160})")
+OWN_ANSWER: Final = b" "
+"""Begins the answer of a transaction by which raftdoc does another kind of request. That of a client is stored without
+white space."""
+RECORDS_AT_ONCE: Final = 32
+"""Number of records that are read before the loop gets its turn."""
+
+
+class RequestStatus(NamedTuple):
+    """The outcome of a request."""
+
+    key: str
+    outcome: Outcome
+    """Of the whole: its code is UNFINISHED where commands are missing."""
+    expires_ms: int
+    refused: int = 0
+    """Documents that were refused, of an answer that names them one by one."""
+    done: int | None = None
+    """Documents that were changed, of a request that may mean many."""
+    total: int | None = None
+    """How many it means, about."""
+    groups: int | None = None
+    """How many groups do it, of a key that home remembers for them."""
+    entry: Index | None = None
+    """The log index of the write, if a revision tells it."""
+    fingerprint: bytes = b""
+    """Of the request. Empty if several groups do it, or the catalog."""
+
+    @property
+    def is_finished(self) -> bool:
+        return self.outcome.code != UNFINISHED
+
+
+def is_done(request_status: RequestStatus | None) -> bool:
+    """Return whether a group has done a write, or a share of it.
+
+    A group that did not have the collection has done nothing. It may remember that, or that nothing has matched yet.
+    """
+    if request_status is None or is_claim(request_status.outcome.data) or request_status.outcome.code == NO_COLLECTION:
+        return False
+    return request_status.is_finished or bool(request_status.done)
+
+
+def has_succeeded(request_status: RequestStatus | None) -> bool:
+    """Return whether a group has done a write, and did not refuse it."""
+    return request_status is not None and is_done(request_status) and request_status.outcome.is_ok
+
+
+class _Tally(NamedTuple):
+    """What the results of a bulk say."""
+
+    done: int
+    refused: int
+    first_refusal: str
+    codes: frozenset[str]
+
+
+class RequestStatuses:
+    def __init__(self, directory: Directory, reads: Reads, router: Router, time_ms: Callable[[], int]) -> None:
+        self._directory = directory
+        self._reads = reads
+        self._router = router
+        self._time_ms = time_ms
+
+    async def get(self, request: Request, database: str | None, key: str) -> RequestStatus:
+        """Return the outcome of the write with this idempotency key; without a database, of a write to the catalog.
+
+        It is told to who has sent the write, and to those who may know all that there is.
+
+        Raises:
+            NotFound: nothing was decided under it, or it is a caller's own key that is free again.
+            KeyExpired: it may have been, and is forgotten.
+        """
+        machine: CatalogMachine | DatabaseMachine
+        if database is None:
+            await self._router.catalog_barrier(request)
+            machine = self._directory.catalog
+        else:
+            replica = await self._reads.barrier(request, database)
+            machine = database_machine(replica)
+        record = _told(request, database, machine.request_outcome(key))
+        if record is None:
+            if (uuid7_time_ms(key) or machine.request_horizon_ms + 1) <= machine.request_horizon_ms:
+                raise error_of("key_expired", {})
+            raise NotFound("request", key)
+        if has_expired(record, self._time_ms()):
+            # An idle group forgets it only with its next entry, and that may be of another request with this key.
+            raise NotFound("request", key)
+        if is_claim(record.outcome.data):
+            # The groups that do the write tell more.
+            total, groups = (None, None) if record.whole is None else (record.whole.documents, record.whole.commands)
+            return RequestStatus(record.key, record.outcome, record.expires_ms, total=total, groups=groups)
+        if not isinstance(machine, DatabaseMachine):
+            return status_of_one(_last_attempt(machine, record))
+        if is_chunk(record.outcome):
+            request_status = status_of_chunks(record, newest(machine, key) or record)
+        elif (record.whole is not None and record.whole.commands > 1) or _has_rest(record):
+            others = await _others(machine, record)
+            self._reads.check_here(replica)
+            request_status = status_of_bulk(record, others)
+        else:
+            request_status = status_of_one(_last_attempt(machine, record))
+        request_status, revision = (
+            request_status._replace(fingerprint=record.fingerprint),
+            request_status.outcome.revision,
+        )
+        return (
+            request_status._replace(entry=machine.entry_of(revision))
+            if revision
+            else _with_found_revision(request_status)
+        )
+
+    async def operation(self, request: Request, id: str) -> OperationInfo:
+        """Return the progress of a change by filter.
+
+        Raises:
+            NotFound: no change has this key, or the key is forgotten.
+        """
+        match = _OPERATION.fullmatch(id)
+        database = None if match is None else self._directory.database_of(GroupId(int(match[1])))
+        if match is None or database is None:
+            raise NotFound("operation", id)
+        machine = database_machine(await self._reads.barrier(request, database))
+        record = _told(request, database, machine.request_outcome(match[2]))
+        if record is None or not is_chunk(record.outcome):
+            raise NotFound("operation", id)
+        return progress_of_change(id, status_of_chunks(record, newest(machine, match[2]) or record))
+
+
+def _told(request: Request, database: str | None, record: RequestRecord | None) -> RequestRecord | None:
+    """Return a record if the caller of a request may know it."""
+    caller = request.caller
+    if record is None or caller is None or is_of(record.fingerprint, caller):
+        return record
+    knows_all = caller.rights.may(Verb.MONITOR) if database is None else reads_all(request, database, "")
+    return record if knows_all else None
+
+
+def _with_found_revision(request_status: RequestStatus) -> RequestStatus:
+    """Return the outcome of a change that home has decided for a part with the revision of its document."""
+    data = request_status.outcome.data
+    if not isinstance(data, dict) or not data.get("answer", b"").startswith(OWN_ANSWER) or not data["results"]:
+        return request_status
+    return request_status._replace(
+        outcome=request_status.outcome._replace(revision=decode_results(data["results"])[-1].revision)
+    )
+
+
+def attempt_key(key: str, number: int) -> str:
+    """Return the key of an attempt at a request, from 0 on, by the key of the first."""
+    return f"{key}{PART_MARK}{number}" if number else key
+
+
+def _last_attempt(machine: CatalogMachine | DatabaseMachine, record: RequestRecord) -> RequestRecord:
+    """Return what is remembered of the last attempt at a request, by what is remembered of the first."""
+    last, number = record, 1
+    while not last.outcome.is_ok:
+        later = machine.request_outcome(attempt_key(record.key, number))
+        # What is older is left over from an earlier use of the key.
+        if later is None or later.outcome.time_ms < last.outcome.time_ms:
+            break
+        last, number = later, number + 1
+    return last
+
+
+async def _others(machine: DatabaseMachine, record: RequestRecord) -> list[RequestRecord]:
+    """Return the stored outcomes of the commands of a bulk after the first."""
+    name = Idempotency(record.key, record.fingerprint)
+    found = _rest(machine, name, 0, record)
+    for number in range(1, 1 if record.whole is None else record.whole.commands):
+        derived = chunk_key(name, number)
+        assert derived is not None
+        other = machine.request_outcome(derived.key)
+        if other is not None:
+            found += [other, *_rest(machine, name, number, other)]
+        if number % RECORDS_AT_ONCE == 0:
+            await asyncio.sleep(0)
+    return found
+
+
+def _rest(machine: DatabaseMachine, name: Idempotency, position: int, record: RequestRecord) -> list[RequestRecord]:
+    """Return what is remembered of the commands that did what the first of a chunk had left."""
+    found: list[RequestRecord] = []
+    last: RequestRecord | None = record
+    while last is not None and _has_rest(last):
+        derived = rest_key(name, position, len(found) + 1)
+        assert derived is not None
+        last = machine.request_outcome(derived.key)
+        found += [] if last is None else [last]
+    return found
+
+
+def _has_rest(record: RequestRecord) -> bool:
+    return any(result.is_deferred for result in _results(record.outcome.data))
+
+
+def progress_of_change(id: str, request_status: RequestStatus) -> OperationInfo:
+    """Return the progress of a change by filter."""
+    return OperationInfo(
+        id=id,
+        kind="update",
+        state="done" if request_status.is_finished else "running",
+        detail=(
+            f"{request_status.done or 0} documents changed so far. If the operation has stopped, send the same request "
+            "with the same key: it continues from here"
+        ),
+        done=request_status.done or 0,
+        total=request_status.total or 0,
+    )
+
+
+def status_of_one(record: RequestRecord) -> RequestStatus:
+    """Return the outcome of a request with one command."""
+    data = record.outcome.data
+    if not isinstance(data, tuple) and not (isinstance(data, dict) and "results" in data):
+        return RequestStatus(record.key, record.outcome, record.expires_ms)
+    tally = _tally([record])
+    return _status_of_many(record, record.outcome, tally, tally.done + tally.refused)
+
+
+def status_of_bulk(record: RequestRecord, others: list[RequestRecord]) -> RequestStatus:
+    """Return what became of a bulk in several commands; `record` is of the first."""
+    records = [record, *others]
+    tally = _tally(records)
+    whole = record.whole or Whole(1, tally.done + tally.refused, is_ordered=False)
+    outcome = record.outcome._replace(time_ms=max(each.outcome.time_ms for each in records))
+    passed = {OK, MISSING} if whole.goes_past_missing else {OK}
+    has_stopped = whole.is_ordered and not tally.codes <= passed
+    if len(records) < whole.commands + sum(map(_has_rest, records)) and not has_stopped:
+        outcome = outcome._replace(code=UNFINISHED)
+    return _status_of_many(record, outcome, tally, whole.documents)
+
+
+def status_of_chunks(record: RequestRecord, last: RequestRecord) -> RequestStatus:
+    """Return what became of a change by filter, by the first and the newest of its commands."""
+    if not last.outcome.is_ok:
+        return RequestStatus(record.key, last.outcome, record.expires_ms)
+    resume, results = resume_of(last.outcome), decode_results(last.outcome.data["results"])
+    left = missed(resume, results) if resume.keys else []
+    modified = resume.modified + sum(bool(result.flags) for result in results)
+    refusals = [] if left else [result.code for result in results if result.code != OK]
+    refused = (resume.refused or 0) + len(refusals)
+    is_making = resume.upserts and not resume.matched and not results
+    outcome = last.outcome
+    if not resume.is_last or left or is_making:
+        total = max(modified, resume.total)
+        return RequestStatus(record.key, outcome._replace(code=UNFINISHED), record.expires_ms, refused, modified, total)
+    if refused and not modified:
+        code = resume.refusal[1] if resume.refusal else refusals[0]
+        return RequestStatus(record.key, outcome._replace(code=code), record.expires_ms, 0, 0, refused)
+    return RequestStatus(record.key, outcome, record.expires_ms, refused, modified, modified + refused)
+
+
+def status_of_shards(claim: RequestStatus, statuses: Sequence[RequestStatus]) -> RequestStatus:
+    """Return what became of a request that several groups do. `claim` is what home remembers of it."""
+    assert claim.groups is not None, claim
+    done, refused = (
+        sum(counts)
+        for counts in zip(
+            *((request_status.done or 0, request_status.refused) for request_status in statuses), strict=True
+        )
+    )
+    # For a change by filter, only the groups know how many documents there are.
+    total = max(claim.total or 0, sum(request_status.total or 0 for request_status in statuses))
+    first = next((request_status for request_status in statuses if not request_status.outcome.is_ok), statuses[0])
+    outcome = first.outcome._replace(time_ms=max(request_status.outcome.time_ms for request_status in statuses))
+    are_all = len(statuses) >= claim.groups and done + refused >= (claim.total or 0)
+    if not are_all or not all(request_status.is_finished for request_status in statuses):
+        outcome = outcome._replace(code=UNFINISHED)
+    elif done:
+        outcome = outcome._replace(code=OK)
+        # If all documents of a part have refused an update, that part tells it as one refusal of the whole.
+        refused += sum(
+            request_status.total or 0
+            for request_status in statuses
+            if not request_status.outcome.is_ok and not request_status.refused
+        )
+    return RequestStatus(
+        first.key, outcome, min(request_status.expires_ms for request_status in statuses), refused, done, total
+    )
+
+
+def _status_of_many(record: RequestRecord, outcome: Outcome, tally: _Tally, total: int) -> RequestStatus:
+    if outcome.is_ok and tally.refused and not tally.done:
+        outcome = outcome._replace(code=tally.first_refusal)
+    return RequestStatus(record.key, outcome, record.expires_ms, tally.refused, tally.done, total)
+
+
+def _tally(records: Iterable[RequestRecord]) -> _Tally:
+    codes = [result.code for record in records for result in _results(record.outcome.data) if not result.is_deferred]
+    refusals = [code for code in codes if code != OK]
+    return _Tally(len(codes) - len(refusals), len(refusals), refusals[0] if refusals else "", frozenset(codes))
+
+
+def _results(data: Any) -> list[StepResult]:
+    """Return the result of each document in an outcome."""
+    if isinstance(data, tuple):
+        return [StepResult(result[0]) for result in data]
+    return decode_results(data.get("results", ())) if isinstance(data, dict) else []

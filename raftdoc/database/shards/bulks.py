@@ -1,0 +1,208 @@
+"""Many documents in one request to a database with parts: each group gets those that it has, all at the same time.
+
+If they belong together (all or nothing, or one after the other), `transactions` does them.
+
+Every group does its piece as the group of a database with one part does a whole bulk, and remembers it under the
+request's key. Home remembers how many documents the request has, so that `requests/{key}` can tell whether all is done.
+
+A bulk that may take several commands can reach a new collection of its name, where a retry is divided in another way.
+So home first ties its key, also a fresh one, to the collection by which it was divided, and refuses it for any other.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Protocol, TypeVar
+
+from raftdoc.database.shards.primary import PrimaryShard
+from raftdoc.database.writes.bulk import Bulk, Items, error_of_all, failed_outcome
+from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult, BulkWrites, failed_results, permitted_items
+from raftdoc.document import DocumentId
+from raftdoc.errors import Moved, RaftdocError
+from raftdoc.limits import DOCUMENT_BYTES_MAX
+from raftdoc.routing.outcomes import not_applied
+from raftdoc.routing.placement import Placements
+from raftdoc.routing.requests import Request
+from raftdoc.statemachine.outcome import OK, Outcome, Whole
+from raftdoc.statemachine.update_steps import Mode, StepResult, creates_document, insert
+
+T = TypeVar("T")
+
+
+class _Divided(Exception):
+    """Documents that are written together are in several groups."""
+
+
+class Joined(Protocol):
+    """See `database.transactions.bulks`, which stands above this."""
+
+    async def write(
+        self,
+        request: Request,
+        database: str,
+        collection: str,
+        items: Sequence[BulkItem],
+        *,
+        mode: Mode,
+        bytes_max: int,
+    ) -> BulkResult: ...
+
+
+class ShardedBulks:
+    """The bulks of all databases: those of one part go on to `Bulk` and `BulkWrites` as they are."""
+
+    def __init__(
+        self, places: Placements, home: PrimaryShard, bulk: Bulk, bulk_writes: BulkWrites, joined: Joined
+    ) -> None:
+        self._placements = places
+        self._home = home
+        self._bulk = bulk
+        self._bulk_writes = bulk_writes
+        self._joined = joined
+
+    async def create(
+        self, request: Request, database: str, collection: str, items: Items, *, atomic: bool
+    ) -> list[Outcome]:
+        """Create documents: see `Bulk.create`."""
+        if not await self._placements.has_shards(database, request.deadline_ns):
+            return await self._bulk.create(request, database, collection, items, atomic=atomic)
+
+        async def create(asked: Request, positions: Sequence[int]) -> list[Outcome]:
+            piece = [items[position] for position in positions]
+            return await self._bulk.create(asked, database, collection, piece, atomic=atomic)
+
+        ids = [id for id, _ in items]
+        await self._home.prepare_bulk(request, database, collection, ids, creates=True)
+        try:
+            answers = await self._do(
+                request, database, collection, ids, create, Mode.ATOMIC if atomic else Mode.UNORDERED
+            )
+        except _Divided:
+            steps = [BulkItem(id, insert(id, document), None, len(document)) for id, document in items]
+            done = await self._joined.write(
+                request, database, collection, steps, mode=Mode.ATOMIC, bytes_max=DOCUMENT_BYTES_MAX
+            )
+            return [Outcome(OK, one.revision, True, done.replayed, None, done.time_ms) for one in done.results]
+        outcomes = [Outcome("")] * len(items)
+        for positions, answer in answers:
+            pieces = [failed_outcome(answer)] * len(positions) if isinstance(answer, RaftdocError) else answer
+            for position, outcome in zip(positions, pieces, strict=True):
+                outcomes[position] = outcome
+        return outcomes
+
+    async def write(
+        self,
+        request: Request,
+        database: str,
+        collection: str,
+        items: Sequence[BulkItem],
+        *,
+        mode: Mode,
+        bytes_max: int,
+    ) -> BulkResult:
+        """Do the operations, and return the result of each: see `BulkWrites.write`."""
+        items = permitted_items(request, database, collection, items)
+        if not await self._placements.has_shards(database, request.deadline_ns):
+            return await self._bulk_writes.write(request, database, collection, items, mode=mode, bytes_max=bytes_max)
+
+        async def write(asked: Request, positions: Sequence[int]) -> BulkResult:
+            piece = [items[position] for position in positions]
+            return await self._bulk_writes.write(asked, database, collection, piece, mode=mode, bytes_max=bytes_max)
+
+        creates = any(creates_document(item.step) for item in items)
+        ids = [item.id for item in items]
+        await self._home.prepare_bulk(request, database, collection, ids, creates=creates)
+        try:
+            answers = await self._do(request, database, collection, ids, write, mode)
+        except _Divided:
+            return await self._joined.write(request, database, collection, items, mode=mode, bytes_max=bytes_max)
+        if len(answers) == 1:
+            # It may have fewer results than items.
+            ((_, answer),) = answers
+            assert isinstance(answer, BulkResult), answer
+            return answer
+        results: dict[int, StepResult] = {}
+        done = [answer for _, answer in answers if isinstance(answer, BulkResult)]
+        for positions, answer in answers:
+            pieces = failed_results(answer, len(positions)) if isinstance(answer, RaftdocError) else answer.results
+            results.update(zip(positions, pieces, strict=True))
+        is_replayed = len(done) == len(answers) and all(answer.replayed for answer in done)
+        in_order = [results[position] for position in range(len(items))]
+        return BulkResult(in_order, is_replayed, min(answer.time_ms for answer in done))
+
+    async def _do(
+        self,
+        request: Request,
+        database: str,
+        collection: str,
+        ids: Sequence[DocumentId],
+        act: Callable[[Request, Sequence[int]], Awaitable[T]],
+        mode: Mode,
+    ) -> list[tuple[Sequence[int], T | RaftdocError]]:
+        """Do what concerns each group there. Return the positions of its documents, and its answer.
+
+        Raises:
+            _Divided: the bulk is atomic or ordered, and its documents are in several groups. Nothing was done.
+            RaftdocError: what stopped every group.
+        """
+
+        async def act_settled(part: Request, positions: Sequence[int]) -> T:
+            try:
+                return await act(part, positions)
+            except Moved as moved:
+                if moved.is_missing or moved.is_whole or moved.near is not None or moved.outcome == "unknown":
+                    raise
+                record = await self._placements.record(database, deadline_ns=request.deadline_ns)
+                if part.part not in record.parts:
+                    raise
+            # A part that still lacks a `near` collection takes it for an ordinary one, and would mislead this node.
+            with not_applied():
+                await self._home.settle(record, request.deadline_ns)
+            return await act(part, positions)
+
+        async def do(part: Request, positions: Sequence[int]) -> T:
+            try:
+                return await act_settled(part, positions)
+            except Moved as moved:
+                if not moved.is_missing:
+                    raise
+                # The other parts may have the collection, and have done their share.
+                again = partial(act, part, positions)
+                return await self._home.follow(request, database, collection, again, moved, ids=ids)
+
+        async def in_groups() -> list[tuple[Sequence[int], T | RaftdocError]]:
+            spread = self._placements.spread(database, collection)
+            pieces = await self._placements.divide(database, collection, ids)
+            if mode != Mode.UNORDERED and len(pieces) > 1:
+                # Perhaps only since the last attempt: the collection may have been made anew.
+                raise _Divided
+            whole = Whole(len(pieces), len(ids), is_ordered=False) if len(pieces) > 1 else None
+            claiming = request
+            if len(ids) > 1 and mode != Mode.ATOMIC and not spread.is_whole:
+                # Safety: only apply knows whether one command is enough.
+                claiming = replace(request, is_key_fresh=False)
+            await self._home.claim(claiming, database, collection, whole, spread)
+            asked = [request.in_part(group) for group in pieces]
+            acts = [do(part, positions) for part, positions in zip(asked, pieces.values(), strict=True)]
+            answers = await asyncio.gather(*acts, return_exceptions=True)
+            for part in asked:
+                request.take_in(part)
+            return list(zip(pieces.values(), _settled(answers), strict=True))
+
+        return await self._home.follow(request, database, collection, in_groups, ids=ids)
+
+
+def _settled(answers: Sequence[T | BaseException]) -> list[T | RaftdocError]:
+    """Return the answers and errors of all groups; where no group has an answer, raise what stopped them."""
+    settled: list[T | RaftdocError] = []
+    for answer in answers:
+        if isinstance(answer, BaseException) and not isinstance(answer, RaftdocError):
+            raise answer
+        settled.append(answer)
+    errors = [answer for answer in settled if isinstance(answer, RaftdocError)]
+    if len(errors) == len(settled):
+        raise error_of_all(errors)
+    return settled

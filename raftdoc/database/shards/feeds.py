@@ -1,0 +1,272 @@
+"""Feeds over a database with parts: the node that has the reader follows home and every part, and joins what they tell.
+
+Nothing is kept between two batches: the token says how far the feed is in each group. So any node goes on from there,
+wherever the groups are by then.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final
+
+from raftdoc.database import rpcs as calls
+from raftdoc.database.changes.batches import Batch, Event, FeedBatch
+from raftdoc.database.changes.feeds import Since, has_ended
+from raftdoc.database.changes.joining import join, put_off
+from raftdoc.database.changes.scope import Scope
+from raftdoc.database.changes.token import (
+    BEGINNING,
+    REPLACED,
+    Reached,
+    decode_joint,
+    epoch_of,
+    is_in_epoch,
+    joint_epoch_of,
+)
+from raftdoc.database.consistent_snapshots.coordinator import SnapshotCoordinator
+from raftdoc.database.shards.primary import PrimaryShard
+from raftdoc.document.shard_hash import spans
+from raftdoc.errors import DatabaseReplaced, InvalidRequest, OverBudget, RaftdocError
+from raftdoc.ids import GroupId, Index
+from raftdoc.limits import NS_PER_MS, NS_PER_S
+from raftdoc.routing.dispatcher import RpcDispatcher
+from raftdoc.routing.fan_out import fan_out
+from raftdoc.routing.placement import Placements
+from raftdoc.routing.requests import Request
+from raftdoc.routing.rpc.attempts import ELSEWHERE
+from raftdoc.statemachine.change_log import end_of
+
+PAUSE_S: Final = 0.02
+"""Before all groups are asked again, if none of them will wake the feed: a part has to follow home first."""
+MISSING_PAUSE_S: Final = 0.2
+"""The same while a group has no leader."""
+QUESTIONS_AT_ONCE_MAX: Final = 256
+"""Feeds over the same number of groups begin this many questions in one turn of the loop."""
+
+
+class ShardedFeeds:
+    def __init__(
+        self,
+        places: Placements,
+        dispatcher: RpcDispatcher,
+        home: PrimaryShard,
+        cuts: SnapshotCoordinator,
+        now_ns: Callable[[], int],
+    ) -> None:
+        self._placements = places
+        self._dispatcher = dispatcher
+        self._home = home
+        self._cuts = cuts
+        self._now_ns = now_ns
+        self._turns: dict[int, asyncio.Semaphore] = {}
+        """By the number of groups that a feed asks."""
+        dispatcher.open(calls.IS_SETTLED, self._is_settled_here)
+        dispatcher.open_over_shards(calls.FOLLOW, self.follow)
+
+    async def follow(self, request: Request, database: str, scope: Scope, since: Since, wait_ms: int) -> FeedBatch:
+        """Return what comes next in a feed: nothing, if nothing does within the time. See `Feeds.follow`.
+
+        A group without a leader holds up only what has to come after its changes. But a feed that begins, or that is to
+        end with a certain state, needs all groups.
+        """
+        until_ns = min(self._now_ns() + wait_ms * NS_PER_MS, request.deadline_ns)
+        record = await self._placements.record(database, deadline_ns=request.deadline_ns)
+        _check_end(scope, (record.group, *record.parts))
+        groups, of_part = (record.group, *record.parts), Scope(scope.subject._replace(shard_count=len(record.parts)))
+        first: Sequence[FeedBatch] | None = None
+        epoch: bytes | None = None
+        if isinstance(since, bytes):
+            epoch, reached = decode_joint(
+                since, epoch_of(record.group, record.created_ms), scope.name, len(record.parts)
+            )
+        elif since == "start":
+            first = await self._ask(request, database, of_part, groups, [since] * len(groups))
+            reached = tuple(map(_start_of, first))
+        else:
+            reached = await self._begin(request, database, of_part, groups, has_documents=since == "documents")
+        places = None, *[span.lo for span in spans(len(record.parts))]
+        while True:
+            needs_all = epoch is None or bool(scope.subject.until)
+            told = first or await self._ask(request, database, of_part, groups, reached, needs_all=needs_all)
+            missing = tuple([group for each in told for group in each.missing])
+            if epoch is None:
+                epoch = joint_epoch_of(record.group, record.created_ms, [each.epoch for each in told])
+            elif others := [number for number, each in enumerate(told) if not is_in_epoch(epoch, number, each.epoch)]:
+                # A replica may be behind, and not know yet that the end of its log was lost.
+                doubted = [groups[number] for number in others]
+                now = await self._ask(request, database, of_part, doubted, ["now"] * len(doubted))
+                if not all(is_in_epoch(epoch, number, each.epoch) for number, each in zip(others, now, strict=True)):
+                    raise DatabaseReplaced(REPLACED)
+            joined = join(places, reached, told)
+            if scope.subject.until and not joined.is_waiting and _has_ended(scope, groups, joined.reached):
+                events, last = joined.batch
+                return FeedBatch(epoch, Batch((*events, Event("end", last)), last))
+            left_ns = until_ns - self._now_ns()
+            if joined.batch.events or left_ns <= 0:
+                return FeedBatch(epoch, joined.batch, missing=missing, ends=tuple([each.ends[0] for each in told]))
+            reached, first = joined.reached, None
+            heard: dict[int, FeedBatch] = {}
+            if not missing and not joined.is_waiting:
+                heard = await self._wait(request, database, of_part, groups, reached, left_ns // NS_PER_MS)
+                reached = _passed_over(reached, heard, epoch)
+            if not any(each.batch.events for each in heard.values()):
+                await asyncio.sleep(min(MISSING_PAUSE_S if missing else PAUSE_S, left_ns / NS_PER_S))
+                if len(heard) == len(groups) and self._now_ns() >= until_ns:
+                    # Every group has just said that it has nothing.
+                    first = [heard[number] for number in range(len(groups))]
+
+    # Where it begins --------------------------------------------------------------------------------
+
+    async def _begin(
+        self, request: Request, database: str, scope: Scope, groups: Sequence[GroupId], *, has_documents: bool
+    ) -> tuple[Reached, ...]:
+        """Return a moment from which on all changes are kept, and at which every part has the collections of home."""
+        await self._ask(request, database, scope, groups, ["now"] * len(groups))
+        watermark = BEGINNING if has_documents else None
+
+        async def settled(as_of: Request) -> tuple[Reached, ...] | None:
+            assert as_of.cut is not None
+            home = as_of.cut.places[0]
+            if not await self._dispatcher.do_at(home.node, home.group, calls.IS_SETTLED, as_of, database):
+                return None
+            return tuple([Reached(end_of(Index(place.index)), watermark) for place in as_of.cut.places])
+
+        while (reached := await self._cuts.read(request, database, settled)) is None:
+            record = await self._placements.record(database, deadline_ns=request.deadline_ns)
+            await self._home.settle(record, request.deadline_ns)
+            # That may have switched the log of a part off.
+            await self._ask(request, database, scope, groups, ["now"] * len(groups))
+        return reached
+
+    async def _is_settled_here(self, request: Request, database: str) -> bool:
+        """Return whether every part has the collections of home, which is the request's group, as of a cut."""
+        assert request.part is not None, database
+        with self._cuts.pins.reading(request, request.part) as reader:
+            return reader.is_settled
+
+    # What comes next --------------------------------------------------------------------------------
+
+    async def _ask(
+        self,
+        request: Request,
+        database: str,
+        scope: Scope,
+        groups: Sequence[GroupId],
+        since: Sequence[Since],
+        *,
+        needs_all: bool = True,
+    ) -> list[FeedBatch]:
+        """Return what each group has now. Without `needs_all`, those that have no leader tell nothing."""
+        await self._wait_for_turn(len(groups))
+        waiting = put_off([each for each in since if isinstance(each, Reached)])
+        scopes = [scope] * len(groups)
+        if waiting:
+            later = Scope(scope.subject._replace(is_put_off=True))
+            scopes = [later if number in waiting else scope for number in range(len(groups))]
+        request.asks_once = not needs_all
+        refusals: list[RaftdocError] = []
+
+        async def ask(group: GroupId, its_scope: Scope, each: Since) -> FeedBatch:
+            try:
+                return await self._dispatcher.do_in(group, calls.FOLLOW, request, database, its_scope, each, 0)
+            except ELSEWHERE as error:
+                if needs_all:
+                    raise
+                assert isinstance(each, Reached), each
+                refusals.append(error)
+                return FeedBatch(b"", Batch((), each), missing=(group,))
+
+        try:
+            told = await fan_out(map(ask, groups, scopes, since))
+        except OverBudget:
+            # Batches that are too long together would be so each time. Nodes take any one alone.
+            refusals.clear()
+            told = [await work for work in map(ask, groups, scopes, since)]
+        if len(refusals) == len(groups):
+            # It is this node that hears of nobody: another one may know more.
+            raise refusals[0]
+        return told
+
+    async def _wait_for_turn(self, group_count: int) -> None:
+        """Let only a few feeds go on in each turn of the loop.
+
+        One change can wake thousands. Together they would make turns of seconds, and every other request needs several.
+        """
+        if group_count not in self._turns:
+            self._turns[group_count] = asyncio.Semaphore(max(1, QUESTIONS_AT_ONCE_MAX // group_count))
+        async with self._turns[group_count]:
+            await asyncio.sleep(0)
+
+    async def _wait(
+        self,
+        request: Request,
+        database: str,
+        scope: Scope,
+        groups: Sequence[GroupId],
+        reached: Sequence[Reached],
+        wait_ms: int,
+    ) -> dict[int, FeedBatch]:
+        """Wait until some group has something to tell, or has no leader, or until the time is over.
+
+        Return the answers that have come by then, by the number of the group.
+        """
+        left_out = put_off(reached)
+        follow = self._dispatcher.do_in
+        waiting: dict[asyncio.Future[FeedBatch], int] = {
+            asyncio.ensure_future(follow(group, calls.FOLLOW, request, database, scope, each, wait_ms)): number
+            for number, (group, each) in enumerate(zip(groups, reached, strict=True))
+            if number not in left_out
+        }
+        heard: dict[int, FeedBatch] = {}
+        try:
+            left = set(waiting)
+            while left:
+                done, left = await asyncio.wait(left, return_when=asyncio.FIRST_COMPLETED)
+                if request.asks_once and any(isinstance(told.exception(), ELSEWHERE) for told in done):
+                    break
+                heard |= {waiting[told]: told.result() for told in done}
+                if any(told.result().batch.events for told in done):
+                    break
+            return heard
+        finally:
+            for told in waiting:
+                told.cancel()
+            await asyncio.gather(*waiting, return_exceptions=True)
+
+
+def _check_end(scope: Scope, groups: Sequence[GroupId]) -> None:
+    """Check that the state with which a feed ends is one of all groups.
+
+    Raises:
+        InvalidRequest: it is not.
+    """
+    if scope.subject.until and any(scope.end(group) is None for group in groups):
+        detail = "until must be the Raftdoc-Index of an answer as of one moment: Raftdoc-Consistency: snapshot"
+        raise InvalidRequest(detail, pointer="/until")
+
+
+def _has_ended(scope: Scope, groups: Sequence[GroupId], reached: Sequence[Reached]) -> bool:
+    ends = [scope.end(group) for group in groups]
+    return all(end is not None and has_ended(each, end) for end, each in zip(ends, reached, strict=True))
+
+
+def _passed_over(reached: Sequence[Reached], heard: Mapping[int, FeedBatch], epoch: bytes) -> tuple[Reached, ...]:
+    """Return how far a feed is behind what the groups have looked at during a wait, and have nothing to tell of."""
+    further = list(reached)
+    for number, told in heard.items():
+        if not is_in_epoch(epoch, number, told.epoch):
+            continue
+        if not told.batch.events:
+            assert isinstance(told.batch.reached, Reached)
+            further[number] = told.batch.reached
+        elif reached[number].watermark is None:
+            further[number] = _start_of(told)
+    return tuple(further)
+
+
+def _start_of(told: FeedBatch) -> Reached:
+    """Return where a group's feed has begun, from what it has told first."""
+    batch: Batch = told.batch
+    start = batch.events[0].reached.position - 1 if batch.events else batch.reached.position
+    return Reached(start)

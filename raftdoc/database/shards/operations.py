@@ -1,0 +1,419 @@
+"""Operations in databases with parts: which groups do them, and what their results make together."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final, TypeVar
+
+from raftdoc.auth.permissions import sees
+from raftdoc.database import rpcs as calls
+from raftdoc.database.consistent_snapshots.coordinator import SnapshotCoordinator
+from raftdoc.database.indexes.indexes import IndexStatus, created_index, progress_of
+from raftdoc.database.reads.documents import Reads
+from raftdoc.database.request_status import RequestStatus, has_succeeded, is_done, progress_of_change, status_of_shards
+from raftdoc.database.rpcs import Kind
+from raftdoc.database.shards.primary import PrimaryShard
+from raftdoc.database.shards.updates import together_changed
+from raftdoc.database.updates.plan import UpdateSpec
+from raftdoc.database.updates.progress import operation_id
+from raftdoc.database.updates.task import Changed
+from raftdoc.document import DocumentId, is_same_json
+from raftdoc.errors import NOT_NOW, KeyExpired, Moved, NotFound, OnePartOnly, RaftdocError
+from raftdoc.ids import GroupId
+from raftdoc.limits import NS_PER_S
+from raftdoc.query.filters.named import named_id
+from raftdoc.routing.dispatcher import RpcDispatcher
+from raftdoc.routing.fan_out import fan_out
+from raftdoc.routing.outcomes import applied
+from raftdoc.routing.placement import Placements
+from raftdoc.routing.requests import OperationInfo, Request, ShardInfo
+from raftdoc.statemachine.collection import documents_digest
+from raftdoc.statemachine.outcome import ChangesInfo, CollectionInfo, Outcome, StoredDocument, Whole
+from raftdoc.statemachine.service import is_claim
+
+T = TypeVar("T")
+
+PATIENCE_NS: Final = NS_PER_S
+"""For a part that has no leader: what else is known of the database is told all the same."""
+
+
+class ShardedOperations:
+    """What nodes do themselves, and have done in one group or in several."""
+
+    def __init__(
+        self,
+        places: Placements,
+        dispatcher: RpcDispatcher,
+        home: PrimaryShard,
+        cuts: SnapshotCoordinator,
+        reads: Reads,
+        now_ns: Callable[[], int],
+    ) -> None:
+        self._placements = places
+        self._dispatcher = dispatcher
+        self._home = home
+        self._cuts = cuts
+        self._reads = reads
+        self._now_ns = now_ns
+        dispatcher.open(calls.COLLECTIONS, self._collections_here)
+        dispatcher.open_over_shards(calls.GET, self.get)
+        dispatcher.open_over_shards(calls.CHANGE, self.change)
+        dispatcher.open_over_shards(calls.COLLECTIONS, self.collections)
+        dispatcher.open_over_shards(calls.COLLECTION, self.collection)
+        dispatcher.open_over_shards(calls.CREATE_COLLECTION, partial(self._set_collection, calls.CREATE_COLLECTION))
+        dispatcher.open_over_shards(calls.SET_COLLECTION, partial(self._set_collection, calls.SET_COLLECTION))
+        dispatcher.open_over_shards(calls.INDEXES, self.indexes)
+        dispatcher.open_over_shards(calls.CREATE_INDEX, self.create_index)
+        dispatcher.open_over_shards(calls.OPERATION, self.operation)
+        dispatcher.open_over_shards(calls.REQUEST, self.request)
+        dispatcher.open_over_shards(calls.CHANGES, self.changes)
+
+    # Documents ------------------------------------------------------------------------------------
+
+    async def get(self, request: Request, database: str, collection: str, id: DocumentId) -> StoredDocument | None:
+        return await self._in_group_of(id, calls.GET, request, database, collection, id)
+
+    async def change(self, request: Request, database: str, collection: str, wanted: UpdateSpec) -> Changed:
+        """Change documents in the one group that has them; many, in all groups that have some.
+
+        Raises:
+            OnePartOnly: several groups may have the one document, or are to change all documents or none.
+        """
+        id = named_id(wanted.filter)
+        if id is not None:
+            return await self._in_group_of(id, calls.CHANGE, request, database, collection, wanted)
+        if wanted.multi and not wanted.atomic and not wanted.upsert:
+            return await self._home.follow(
+                request,
+                database,
+                collection,
+                lambda: self._change_many(request, database, collection, wanted),
+            )
+        return await self._change_on_primary(request, database, collection, wanted)
+
+    async def _change_many(self, request: Request, database: str, collection: str, wanted: UpdateSpec) -> Changed:
+        """Have every part change its own documents. With a key, each of them remembers how far it came."""
+        deadline_ns = request.deadline_ns
+        groups = self._groups_of(database, collection)
+        if len(groups) == 1:
+            try:
+                return await self._dispatcher.do_in(groups[0], calls.CHANGE, request, database, collection, wanted)
+            except KeyExpired:
+                # The collection may not be whole. Home does not say `moved` if it has claimed the key for the parts.
+                await self._home.learn(request, database, collection, creates=False)
+                groups = self._groups_of(database, collection)
+                if len(groups) == 1:
+                    raise
+        await self._home.claim(request, database, collection, Whole(len(groups), 0, is_ordered=False), must_exist=True)
+        # Safety: after the change, the name may be gone. That error would say that nothing was done.
+        record = await self._placements.record(database, deadline_ns=deadline_ns)
+        share = replace(wanted, is_share=True)
+        request.now_ms = self._reads.wall_ms()
+
+        async def change(group: GroupId) -> Changed:
+            act = partial(self._dispatcher.do_in, group, calls.CHANGE, request, database, collection, share)
+            try:
+                return await act()
+            except (Moved, NotFound) as refusal:
+                if refusal.changed_before:
+                    raise
+                info = await self._home.learn(request, database, collection, creates=False)
+                if info is None or groups != self._groups_of(database, collection):
+                    raise
+            # Only this part does not have the collection as home has it yet. The others may have done their share.
+            await self._home.settle(record, deadline_ns)
+            return await act()
+
+        changed = together_changed(
+            await asyncio.gather(*map(change, groups), return_exceptions=True), request.idempotency
+        )
+        if request.idempotency is not None:
+            changed.operation = operation_id(record.group, request.idempotency.key)
+        return changed
+
+    def _groups_of(self, database: str, collection: str) -> list[GroupId]:
+        return [place.group for place in self._placements.all(database, collection)]
+
+    async def _in_group_of(
+        self, id: DocumentId, kind: Kind[T], request: Request, database: str, collection: str, *arguments: Any
+    ) -> T:
+        """Do an operation in the group that has a document."""
+
+        async def act() -> T:
+            place = await self._placements.find(database, collection, id, deadline_ns=request.deadline_ns)
+            return await self._dispatcher.do_in(place.group, kind, request, database, collection, *arguments)
+
+        if kind.is_write:
+            return await self._home.write(request, database, collection, id, act)
+        return await self._home.follow(request, database, collection, act)
+
+    async def _change_on_primary(self, request: Request, database: str, collection: str, wanted: UpdateSpec) -> Changed:
+        """Change documents of a collection that has to be whole."""
+        home, _ = await self._groups(request, database)
+        try:
+            return await self._dispatcher.do_in(home, calls.CHANGE, request, database, collection, wanted)
+        except Moved as moved:
+            self._placements.learn(database, collection, moved)
+            options = " and ".join(["atomic"] * wanted.atomic + ["upsert"] * wanted.upsert)
+            advice = f"leave out {options}, use a transaction, or " if wanted.multi else ""
+            raise OnePartOnly(
+                f"the documents of {collection} are in several groups, and this does not work over several yet: "
+                f"{advice}name one document by its _id"
+            ) from None
+
+    # Collections ----------------------------------------------------------------------------------
+
+    async def collections(self, request: Request, database: str, only: str | None = None) -> list[CollectionInfo]:
+        """Return the collections with the sizes and digests of all parts together; `only` names a single one.
+
+        With the consistency `snapshot` they are of one moment: the indexes of the answer name it.
+        """
+        on_primary, *in_shards = await self._cuts.read_each(calls.COLLECTIONS, request, database, only)
+        if request.consistency != "stale" and _has_outdated(on_primary, in_shards):
+            # Safety: a caller that sees its drop or its schema here does not send it again.
+            record = await self._placements.record(database, deadline_ns=request.deadline_ns)
+            # Users need the list to export from a full cluster. If only followers are full, a write just waits.
+            now_ns = self._now_ns()
+            with suppress(*NOT_NOW):
+                await self._home.settle(record, now_ns + min(PATIENCE_NS, (request.deadline_ns - now_ns) // 2))
+        found = {info.name: [info] for info in on_primary}
+        for infos in in_shards:
+            for info in infos:
+                if info.name in found:
+                    found[info.name].append(info)
+        return [_together(infos) for infos in found.values()]
+
+    async def _collections_here(self, request: Request, database: str, only: str | None = None) -> list[CollectionInfo]:
+        """Return what one group has of the collections, or of the one that `only` names."""
+        if request.cut is not None:
+            assert request.part is not None, database
+            with self._cuts.pins.reading(request, request.part) as reader:
+                return [info for info in reader.collections() if only in (None, info.name)]
+        if only is None:
+            return await self._reads.collections(request, database)
+        try:
+            return [await self._reads.collection(request, database, only)]
+        except NotFound as error:
+            if error.what != "collection":
+                raise
+            return []
+
+    async def collection(self, request: Request, database: str, name: str) -> CollectionInfo:
+        for info in await self.collections(request, database, name):
+            return info
+        raise NotFound("collection", name)
+
+    async def _set_collection(
+        self,
+        kind: Kind[tuple[Outcome, CollectionInfo]],
+        request: Request,
+        database: str,
+        name: str,
+        options: dict[str, object],
+    ) -> tuple[Outcome, CollectionInfo]:
+        record = await self._placements.record(database, deadline_ns=request.deadline_ns)
+        outcome, _ = await self._dispatcher.do_in(record.group, kind, request, database, name, options)
+        with applied():
+            await self._home.settle(record, request.deadline_ns)
+            return outcome, await self.collection(request, database, name)
+
+    # Indexes --------------------------------------------------------------------------------------
+
+    async def indexes(self, request: Request, database: str, collection: str) -> list[IndexStatus]:
+        """Return the indexes of a collection. One is ready when it is ready in every group."""
+        record = await self._placements.record(database, deadline_ns=request.deadline_ns)
+        home, parts = record.group, record.parts
+        # This comes first: it waits for a replica of home that lacks the collection.
+        info = await self.collection(request, database, collection)
+        on_primary = await self._dispatcher.do_in(home, calls.INDEXES, request, database, collection)
+        if info.options.get("whole"):
+            return on_primary
+        in_shards = await fan_out(self._indexes_in(part, request, database, collection) for part in parts)
+        expiring = [each for found in in_shards for each in found if each.info.definition.expire_after_s is not None]
+        if request.consistency != "stale" and any(_same(each, on_primary) is None for each in expiring):
+            # Safety: a caller that misses an index here does not drop it again, and writes what a part would delete.
+            await self._home.finish_drop(record, request.deadline_ns)
+        return [_built(status, [_same(status, statuses) for statuses in in_shards]) for status in on_primary]
+
+    async def _indexes_in(self, part: GroupId, request: Request, database: str, collection: str) -> list[IndexStatus]:
+        """Return the indexes that a part has: none, if it does not have the collection yet."""
+        try:
+            return await self._dispatcher.do_in(part, calls.INDEXES, request, database, collection)
+        except NotFound as error:
+            if error.what != "collection":
+                raise
+            return []
+
+    async def create_index(
+        self, request: Request, database: str, collection: str, specification: dict[str, object]
+    ) -> tuple[Outcome, IndexStatus]:
+        record = await self._placements.record(database, deadline_ns=request.deadline_ns)
+        outcome, made = await self._dispatcher.do_in(
+            record.group, calls.CREATE_INDEX, request, database, collection, specification
+        )
+        with applied():
+            await self._home.settle(record, request.deadline_ns)
+            statuses = await self.indexes(request, database, collection)
+            return outcome, created_index(statuses, made.info.definition)
+
+    async def operation(self, request: Request, database: str, id: str) -> OperationInfo:
+        """Return the progress of the build of an index, or of a change by filter.
+
+        Raises:
+            NotFound: there is no such operation, or not any more.
+        """
+        kind, group, number = id.split("-", 2)
+        home, _ = await self._groups(request, database)
+        if kind != "index" and int(group) == home:
+            return progress_of_change(id, await self.request(request, database, number))
+        if kind != "index":
+            return await self._dispatcher.do_in(GroupId(int(group)), calls.OPERATION, request, database, id)
+        for collection in await self.collections(request, database):
+            if number.partition("-")[0] == str(collection.id) and sees(request, database, collection.name):
+                for status in await self.indexes(request, database, collection.name):
+                    if status.operation == id:
+                        return progress_of(id, database, collection, status.info)
+        raise NotFound("operation", id)
+
+    # Requests -------------------------------------------------------------------------------------
+
+    async def request(self, request: Request, database: str, key: str) -> RequestStatus:
+        """Return what became of the write with an idempotency key, from the groups that have done it.
+
+        Raises:
+            KeyExpired: a part remembers what may be its share, and home may have forgotten the whole.
+            RaftdocError: a group does not answer, and the others do not show that the whole write was done.
+        """
+        home, parts = await self._groups(request, database)
+        missing: RaftdocError = NotFound("request", key)
+        silence: RaftdocError | None = None
+        asked = [self._dispatcher.do_in(group, calls.REQUEST, request, database, key) for group in (home, *parts)]
+        answers = await asyncio.gather(*asked, return_exceptions=True)
+        statuses = []
+        for answer in answers:
+            if isinstance(answer, RequestStatus):
+                statuses.append(answer)
+            elif not isinstance(answer, RaftdocError):
+                raise answer
+            elif isinstance(answer, KeyExpired):
+                missing = answer
+            elif not isinstance(answer, NotFound) or answer.what != "request":
+                # Safety: a group whose database has lost the name says nothing about the key.
+                silence = answer
+        done = [request_status for request_status in statuses if not is_claim(request_status.outcome.data)]
+        if not done:
+            raise silence or missing
+        # After a drop, a first step or a retry may have come to another group than the one that did the write.
+        found = max(done, key=lambda request_status: (has_succeeded(request_status), is_done(request_status)))
+        on_primary = answers[0]
+        if not isinstance(on_primary, RequestStatus) and found.done is not None:
+            # Only home knows whether this is one share of several. It may have answered before the request began.
+            try:
+                on_primary = await self._dispatcher.do_in(home, calls.REQUEST, request, database, key)
+            except NotFound as error:
+                if error.what != "request":
+                    raise
+        if isinstance(on_primary, RequestStatus) and on_primary.groups is not None:
+            found = status_of_shards(on_primary, done)
+        if silence is not None and not has_succeeded(found):
+            raise silence
+        return found
+
+    async def changes(self, request: Request, database: str) -> ChangesInfo:
+        """Return the settings of the change logs, and the size of all. New settings count when every group has them."""
+        home, parts = await self._groups(request, database)
+        infos = await self._dispatcher.do_in_each((home, *parts), calls.CHANGES, request, database)
+        on_primary = infos[0]
+        # Safety: a caller that sees its settings here relies on them, but a part may not have followed yet.
+        behind = [
+            info
+            for info in infos
+            if info.always != on_primary.always or (info.always and info.keep_ms != on_primary.keep_ms)
+        ]
+        shown = behind[0] if behind else on_primary
+        old = shown.old and all(info.old for info in infos if info.always)
+        return shown._replace(old=old, byte_count=sum(info.byte_count for info in infos))
+
+    async def sizes(self, request: Request, database: str, parts: Sequence[ShardInfo]) -> tuple[ShardInfo, ...]:
+        """Return the parts with their sizes, of those that answer now. A `snapshot` needs all of them."""
+        if parts and request.consistency == "snapshot":
+            return await self._sizes_at_cut(replace(request), database, parts)
+        # What the answer says of the state that it is of is the catalog's.
+        reading = replace(request, deadline_ns=min(request.deadline_ns, self._now_ns() + PATIENCE_NS))
+        asked = [self._dispatcher.do_in(part.group, calls.COLLECTIONS, reading, database) for part in parts]
+        found = []
+        for part, infos in zip(parts, await asyncio.gather(*asked, return_exceptions=True), strict=True):
+            if isinstance(infos, BaseException):
+                if not isinstance(infos, NOT_NOW):
+                    raise infos
+                found.append(part)
+                continue
+            found.append(_with_sizes(part, infos))
+        request.take_in_age(reading)
+        return tuple(found)
+
+    async def _sizes_at_cut(self, request: Request, database: str, parts: Sequence[ShardInfo]) -> tuple[ShardInfo, ...]:
+        _, *in_shards = await self._cuts.read_each(calls.COLLECTIONS, request, database)
+        if parts[0].group not in dict(request.indexes):
+            # The cut is of another database, which has got the name. The description begins again there.
+            raise NotFound("database", database)
+        return tuple(map(_with_sizes, parts, in_shards))
+
+    async def _groups(self, request: Request, database: str) -> tuple[GroupId, tuple[GroupId, ...]]:
+        """Return the home group of a database, and those of its parts."""
+        record = await self._placements.record(database, deadline_ns=request.deadline_ns)
+        return record.group, record.parts
+
+
+def _with_sizes(part: ShardInfo, infos: Sequence[CollectionInfo]) -> ShardInfo:
+    document_count = sum(info.document_count for info in infos)
+    document_bytes = sum(info.document_bytes for info in infos)
+    return part._replace(document_count=document_count, document_bytes=document_bytes)
+
+
+def _has_outdated(on_primary: Sequence[CollectionInfo], in_shards: Sequence[Sequence[CollectionInfo]]) -> bool:
+    """Return whether a part has a collection that home lacks, or has with other options."""
+    options = {info.id: info.options for info in on_primary}
+    return any(not is_same_json(info.options, options.get(info.id)) for infos in in_shards for info in infos)
+
+
+def _together(infos: Sequence[CollectionInfo]) -> CollectionInfo:
+    """Return what home and the parts say of a collection as one; home comes first."""
+    document_count = sum(info.document_count for info in infos)
+    document_bytes = sum(info.document_bytes for info in infos)
+    digest = sum(int(info.digest.partition("/")[0], 16) for info in infos)
+    return infos[0]._replace(
+        document_count=document_count,
+        document_bytes=document_bytes,
+        digest=documents_digest(digest, document_count, document_bytes),
+    )
+
+
+def _same(status: IndexStatus, statuses: Sequence[IndexStatus]) -> IndexStatus | None:
+    """Return an index as another group has it. None: that group has none of this name, or a different one."""
+    wanted = status.info.definition
+    named = [other for other in statuses if other.info.definition.name == wanted.name]
+    return next((other for other in named if other.info.definition.is_same_index(wanted)), None)
+
+
+def _built(on_primary: IndexStatus, in_shards: Sequence[IndexStatus | None]) -> IndexStatus:
+    """Return what the parts say of an index as one. None: a part does not have it yet."""
+    there = [status for status in in_shards if status is not None]
+    states = {status.info.definition.state for status in there}
+    definition = on_primary.info.definition
+    if "failed" in states:
+        definition = definition._replace(state="failed")
+    elif len(there) < len(in_shards) or "building" in states:
+        definition = definition._replace(state="building")
+    multikey = [any(paths) for paths in zip(*(status.info.definition.multikey_paths for status in there), strict=True)]
+    info = on_primary.info._replace(
+        definition=definition._replace(multikey_paths=tuple(multikey) or definition.multikey_paths),
+        entry_count=sum(status.info.entry_count for status in there),
+        documents_done=sum(status.info.documents_done for status in there),
+        failure=next((status.info.failure for status in there if status.info.failure), ""),
+    )
+    return on_primary._replace(info=info, documents_total=sum(status.documents_total for status in there))

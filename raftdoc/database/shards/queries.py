@@ -1,0 +1,527 @@
+"""Queries over a database with parts: each part does its share, and the node that has the request merges the answers.
+
+`query.sharded` says what the parts do, and how their answers are merged. Here they are asked, with one call for all the
+groups that a node has. Each part answers as of one moment, after a read barrier of its own; for a request with the
+consistency `snapshot`, all of them answer as of one cut.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import aclosing, closing
+from dataclasses import dataclass, replace
+from functools import partial
+from traceback import clear_frames
+from typing import Any, Final, TypeVar
+
+from raftdoc.auth.permissions import permitted, row_filter_of
+from raftdoc.database import rpcs as calls
+from raftdoc.database.consistent_snapshots.coordinator import SnapshotCoordinator
+from raftdoc.database.reads.documents import Reads
+from raftdoc.database.reads.memory_breaker import can_hold_much
+from raftdoc.database.reads.queries import Queries
+from raftdoc.database.reads.results import Results
+from raftdoc.database.rpcs import ShareOfShard
+from raftdoc.database.shards.pending import PendingShare, PendingWrites, ask_all, divide_pending
+from raftdoc.database.shards.primary import PrimaryShard
+from raftdoc.document.shard_hash import hash_of, shard_of
+from raftdoc.document.value import JsonValue
+from raftdoc.errors import (
+    InvalidCursor,
+    InvalidQuery,
+    InvalidRequest,
+    Moved,
+    NoLeader,
+    NotFound,
+    OnePartOnly,
+    QueryOverBudget,
+    RaftdocError,
+)
+from raftdoc.ids import GroupId, Index, NodeId
+from raftdoc.limits import KIB, NS_PER_MS
+from raftdoc.query.context import Budget, Context, Gathered
+from raftdoc.query.plans.inline_cost import is_brief
+from raftdoc.query.reads.answers import FindAnswer
+from raftdoc.query.reads.paging import KEPT_SINCE, Bookmark, Pager, Paging, Rest
+from raftdoc.query.reads.prepared import PreparedRead
+from raftdoc.query.sharded.rows import chunk_pager
+from raftdoc.query.sharded.share import Again, Needed, Shards, ShareAnswer, ShareContext, Terms
+from raftdoc.query.sharded.share import ShardedQuery as Plan
+from raftdoc.query.sharded.split import Shared, share, share_of_join, split
+from raftdoc.query.spill import Spill
+from raftdoc.routing.directory import Directory, database_machine
+from raftdoc.routing.dispatcher import RpcDispatcher
+from raftdoc.routing.fan_out import fan_out
+from raftdoc.routing.placement import Placement, Placements
+from raftdoc.routing.requests import ConsistentSnapshot, Request
+from raftdoc.routing.router import Router
+from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.statemachine.reader import DatabaseReader
+from raftdoc.statemachine.service import Distribution
+
+T = TypeVar("T")
+
+CHUNK_ON_LOOP_BYTES_MAX: Final = 128 * KIB
+"""A longer chunk of a part has a large row, so a thread merges the answers."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Reading:
+    """A query over one collection, and where its documents are as far as this node knows."""
+
+    database: str
+    collection: str
+    shared: Shared
+    spill: Spill
+    """The temporary files of the whole request."""
+    pending: PendingWrites | None
+    places: Sequence[Placement]
+    spread: Distribution
+
+    @property
+    def parts(self) -> Shards:
+        return numbered(self.places, self.spread)
+
+
+class ShardedQueries:
+    def __init__(
+        self,
+        directory: Directory,
+        router: Router,
+        places: Placements,
+        dispatcher: RpcDispatcher,
+        home: PrimaryShard,
+        cuts: SnapshotCoordinator,
+        reads: Reads,
+        queries: Queries,
+        results: Results,
+    ) -> None:
+        self._results = results
+        self._directory = directory
+        self._router = router
+        self._placements = places
+        self._dispatcher = dispatcher
+        self._home = home
+        self._cuts = cuts
+        self._reads = reads
+        self._queries = queries
+        dispatcher.open(calls.SHARES, self._answer_here)
+        dispatcher.open_over_shards(calls.QUERY, self.run)
+
+    # The node that has the request ----------------------------------------------------------------
+
+    async def run(
+        self, request: Request, database: str, collection: str, work: PreparedRead[Any], max_time_ms: int | None
+    ) -> Any:
+        """Return the answer to a read request, merged from those of the parts.
+
+        Raises:
+            OnePartOnly: it has pending writes, and is to be as of one moment.
+            RaftdocError: whatever a part or the merge raises.
+        """
+        value = work.value
+        if value.pending is not None and request.consistency == "snapshot":
+            raise OnePartOnly(f"{database} has several parts, and a read with pending writes is not as of one moment")
+        started_ns = self._reads.now_ns()
+        asked = request
+        if max_time_ms is not None:
+            asked = replace(request, deadline_ns=min(request.deadline_ns, started_ns + max_time_ms * NS_PER_MS))
+        moment = ShareContext({"$date": {"$numberLong": str(request.now_ms or self._reads.wall_ms())}}, started_ns)
+        if work.paging is not None:
+            self._results.make_room()
+        shared = share(value.kind, work.query, value.body, moment)
+        try:
+            with self._queries.spilling() as spill:
+                run = partial(self._run, asked, database, collection, shared, work.paging, spill)
+                if value.pending is not None:
+                    answer = await self._run_with_pending(asked, database, collection, run, value.pending)
+                else:
+                    answer = await self._home.follow(asked, database, collection, run)
+                if isinstance(answer, FindAnswer) and isinstance(answer.rest, Rest):
+                    spill.hand_over(answer.rest.spool.file)
+                    return self._results.keep(asked, answer)
+                return answer
+        except NotFound as error:
+            if error.what == "database":
+                # Safety: the answer is not of the states that were read, and their database may get its name back.
+                asked.indexes = asked.oldest = ()
+            raise
+        except QueryOverBudget as error:
+            # The frames would keep the answers of the parts until the collector finds the error.
+            clear_frames(error.__traceback__)
+            raise
+        finally:
+            if asked is not request:
+                request.take_in(asked)
+
+    async def _run_with_pending(
+        self,
+        request: Request,
+        database: str,
+        collection: str,
+        run: Callable[[PendingWrites], Awaitable[Any]],
+        pending: bytes,
+    ) -> Any:
+        attempt = 0
+        while True:
+            writes = await divide_pending(self._placements, self._queries, database, pending)
+            try:
+                return await run(writes)
+            except Moved as moved:
+                # It does not say which of the collections is spread in another way.
+                for name in {collection, *writes.collections}:
+                    await self._home.learn(request, database, name, creates=False)
+                if attempt:
+                    await self._router.back_off(attempt, request.deadline_ns, moved)
+                attempt += 1
+
+    async def _run(
+        self,
+        request: Request,
+        database: str,
+        collection: str,
+        shared: Shared,
+        paging: Paging | None,
+        spill: Spill,
+        pending: PendingWrites | None = None,
+    ) -> Any:
+        reading = self._reading(database, collection, shared, spill, pending)
+        plan = split(shared, reading.parts, paging, self._directory.level)
+        # Without a join, one part is one moment.
+        if request.consistency != "snapshot" or (len(plan.first) < 2 and shared.value.kind != "aggregate"):
+            return await self._merged(request, reading, plan)
+
+        async def merged(asked: Request) -> Any:
+            # The cut may be of another database, which has got the name since then.
+            reading = self._reading(database, collection, shared, spill, pending)
+            return await self._merged(asked, reading, split(shared, reading.parts, paging, self._directory.level))
+
+        return await self._cuts.read(request, database, merged)
+
+    def _reading(
+        self, database: str, collection: str, shared: Shared, spill: Spill, pending: PendingWrites | None
+    ) -> _Reading:
+        places, spread = self._placements.all(database, collection), self._placements.spread(database, collection)
+        return _Reading(database, collection, shared, spill, pending, places, spread)
+
+    async def _merged(self, request: Request, reading: _Reading, plan: Plan[Any]) -> Any:
+        """Ask the parts, more than once if needed, and return their merged answer."""
+        moment = reading.shared.value.moment
+        terms, answers = plan.first, dict[int, ShareAnswer]()
+        try:
+            while True:
+                answers |= await self._ask(request, reading, terms)
+                is_small = all(
+                    each.more is None and all(len(chunk) <= CHUNK_ON_LOOP_BYTES_MAX for chunk in each.chunks)
+                    for each in answers.values()
+                )
+                budget = _budget(
+                    reading.shared, reading.spill, is_on_loop=is_small and is_brief(reading.shared.value.body)
+                )
+                context = Context(now=moment.now, seed=moment.seed, budget=budget)
+                with closing(plan.merge(answers, context)) as steps:
+                    go_on = partial(self._queries.finish, steps, budget, request.deadline_ns)
+                    while isinstance(merged := await go_on(None, request.cancellation), Needed):
+                        await self._supply(request, reading, merged)
+                if not isinstance(merged, Again):
+                    return merged
+                terms = merged.terms
+        except InvalidRequest:
+            # The first refusal ends the other parts. A transaction would take a part without a state for changed.
+            self._note_unasked(request, reading, [reading.collection])
+            raise
+        finally:
+            self._note_unasked(request, reading, plan.joined)
+
+    def _has_its_name(self, reading: _Reading) -> bool:
+        """Return whether the database in which a query began still has the name. Another one may have taken it."""
+        record = self._directory.database(reading.database)
+        return record is not None and reading.places[0].group in (record.group, *record.parts)
+
+    def _note_unasked(self, request: Request, reading: _Reading, collections: Iterable[str]) -> None:
+        """Have the request know a state of each group that may have documents of these collections.
+
+        What checks later that nothing has changed there has to know since when. A group that was not asked has nothing
+        that the answer depends on, so its state as this node knows it will do.
+        """
+        if not self._has_its_name(reading):
+            return
+        database, known = reading.database, {group for group, _ in request.indexes}
+        kept = {each.group: Index(each.index) for each in (() if request.cut is None else request.cut.places)}
+        for group in {place.group for name in collections for place in self._placements.all(database, name)} - known:
+            index = kept.get(group) or self._router.reached(group)
+            if index:
+                state = request.in_part(group)
+                state.indexes = ((group, index),)
+                request.take_in(state)
+
+    async def _supply(self, request: Request, reading: _Reading, needed: Needed) -> None:
+        """Give the merge the documents that a join may read."""
+
+        async def supply(stages: list[JsonValue]) -> None:
+            others = share_of_join(stages, reading.shared.value.moment)
+            needed.take(await self._documents(request, reading, needed.collection, others))
+
+        try:
+            await supply(needed.stages)
+        except QueryOverBudget:
+            raise
+        except InvalidQuery as fault:
+            # The filter may have failed at a document that the join never reads. The merge applies it anyway.
+            try:
+                await supply([{"$match": {}}])
+            except QueryOverBudget as error:
+                clear_frames(error.__traceback__)
+                # Its pointer leads into the pipeline that the parts ran, which the client has not written.
+                fault.pointer = "/pipeline"
+                fault.detail += f", in the $match of a join with {needed.collection}"
+                raise fault from None
+
+    async def _documents(
+        self, request: Request, outer: _Reading, collection: str, shared: Shared
+    ) -> Sequence[ShareAnswer]:
+        """Return the documents of a collection for a join. One that does not exist is empty."""
+        database = outer.database
+
+        async def act() -> Sequence[ShareAnswer]:
+            if not self._has_its_name(outer):
+                # The road begins the whole query again if another database has the name.
+                raise NotFound("database", database)
+            reading = self._reading(database, collection, shared, outer.spill, outer.pending)
+            answers = await self._ask(request, reading, split(shared, reading.parts).first)
+            return list(answers.values())
+
+        try:
+            return await self._home.follow(request, database, collection, act)
+        except NotFound as error:
+            if error.what != "collection":
+                raise
+            return []
+
+    async def _ask(self, request: Request, reading: _Reading, terms: Mapping[int, Terms]) -> dict[int, ShareAnswer]:
+        """Return the answers of some parts. If there is no such collection, the request knows it of each of them.
+
+        Raises:
+            NotFound: the collection does not exist.
+        """
+        attempt = 0
+        while True:
+            try:
+                return await self._ask_each(request, reading, terms)
+            except NotFound as missing:
+                groups = [reading.places[part].group for part in terms]
+                if missing.what != "collection":
+                    raise
+                if request.cut is not None:
+                    # Safety: one part may lack a collection that has documents in the others.
+                    await self._cuts.check_settled(request, reading.database)
+                    # A transaction checks later that it is still missing in every part.
+                    self._note_unasked(request, reading, [reading.collection])
+                    raise
+                if await self._is_missing(request, reading.database, reading.collection, groups):
+                    raise
+                # A part may lack it for long: one whose last state is read, or that cannot follow home now.
+                if attempt:
+                    await self._router.back_off(attempt, request.deadline_ns, missing)
+                attempt += 1
+
+    async def _is_missing(self, request: Request, database: str, collection: str, groups: Sequence[GroupId]) -> bool:
+        """Return whether no group has a collection. The first that said so was enough to refuse the query; but what
+        checks later that there is still none has to know since when, in each of them."""
+
+        async def is_missing(group: GroupId) -> bool:
+            try:
+                await self._dispatcher.do_in(group, calls.COLLECTION, request, database, collection)
+            except NotFound as error:
+                if error.what != "collection":
+                    raise
+                return True
+            return False
+
+        return len(groups) == 1 or all(await fan_out(map(is_missing, groups)))
+
+    async def _ask_each(
+        self, request: Request, reading: _Reading, terms: Mapping[int, Terms]
+    ) -> dict[int, ShareAnswer]:
+        places, pending = reading.places, reading.pending
+        # All nodes do a long request at the same time. For a short one, it takes less to read the replicas here.
+        is_shared_out = request.consistency == "linearizable" and self._is_long(reading)
+
+        async def ask(parts: Sequence[int]) -> Sequence[ShareAnswer | None]:
+            groups = [places[part].group for part in parts]
+            writes = [None if pending is None else pending.of(group) for group in groups]
+            wanted = [*zip(groups, parts, map(terms.__getitem__, parts), writes, strict=True)]
+            group = groups[0]
+            arguments = request, reading.database, reading.collection, reading.shared, reading.spread, wanted
+            if request.cut is not None:
+                return await self._dispatcher.do_at(request.cut.node_of(group), group, calls.SHARES, *arguments)
+            do = self._dispatcher.do_at_leader if is_shared_out else self._dispatcher.do_in
+            return await do(group, calls.SHARES, *arguments)
+
+        batches = self._by_node(places, terms, request.cut, is_shared_out=is_shared_out)
+        found: dict[int, ShareAnswer | None] = {}
+        for parts, answers in zip(batches, await ask_all(ask, batches), strict=True):
+            found |= zip(parts, answers, strict=True)
+        # A group that its node did not have is found by the road alone.
+        missed = [[part] for part, answer in found.items() if answer is None]
+        for (part,), (answer,) in zip(missed, await ask_all(ask, missed), strict=True):
+            found[part] = answer
+        return await self._gathered(request, reading.spill, {part: each for part, each in found.items() if each})
+
+    async def _gathered(
+        self, request: Request, spill: Spill, answers: dict[int, ShareAnswer]
+    ) -> dict[int, ShareAnswer]:
+        """Return answers with all their rows on this node: in memory up to a budget, and else in temporary files."""
+        bookmarks = [answer.more for answer in answers.values()]
+        bytes_left = spill.after_bytes
+        try:
+            for part, answer in answers.items():
+                bytes_left -= sum(map(len, answer.chunks))
+                if isinstance(answer.more, Bookmark) and (rest := self._results.take(answer.more)) is not None:
+                    spill.files.append(rest.spool.file)
+                    answers[part] = answer._replace(more=rest)
+                elif answer.more is not None or (bytes_left < 0 and self._directory.level >= KEPT_SINCE):
+                    answers[part] = await self._fetched(request, spill, answer)
+        except BaseException:
+            for bookmark in bookmarks:
+                self._results.close(bookmark)
+            raise
+        return answers
+
+    async def _fetched(self, request: Request, spill: Spill, answer: ShareAnswer) -> ShareAnswer:
+        """Return an answer with all its chunks in a temporary file.
+
+        Raises:
+            NoLeader: the node that has them is lost. Another replica can compute them again.
+        """
+        pager = chunk_pager(Budget(spill=spill))
+        first = FindAnswer(answer.chunks, None, answer.stats, answer.more)
+        try:
+            async with aclosing(self._results.pages(request, first)) as pages:
+                async for chunks in pages:
+                    await self._queries.aside(_add_all, pager, chunks)
+        except InvalidCursor as error:
+            raise NoLeader(error.detail) from error
+        return answer._replace(chunks=[], more=await self._queries.aside(pager.rest))
+
+    def _is_long(self, reading: _Reading) -> bool:
+        """Return whether the parts have much to read. One that is here tells it of all."""
+        if not reading.shared.may_read_all:
+            return False
+        replicas = [self._directory.replica_of(place.group) for place in reading.places]
+        replica = next((replica for replica in replicas if replica is not None), None)
+        if replica is None:
+            return True
+        reader = database_machine(replica).reader()
+        try:
+            return reading.shared.reads_much(reader.collection(reading.collection))
+        except RaftdocError:
+            # The state here may be old. Whatever is wrong, the parts will say it.
+            return False
+        finally:
+            reader.close()
+
+    def _by_node(
+        self, places: Sequence[Placement], parts: Iterable[int], cut: ConsistentSnapshot | None, *, is_shared_out: bool
+    ) -> list[list[int]]:
+        """Return the parts in lists, each for one node: the one that keeps their states of a cut; else the leader, or
+        this one if it has a replica."""
+        batches: dict[NodeId | GroupId | None, list[int]] = {}
+        for part in parts:
+            group = places[part].group
+            if cut is not None:
+                batches.setdefault(cut.node_of(group), []).append(part)
+                continue
+            is_here = self._directory.replica_of(group) is not None and not is_shared_out
+            node = None if is_here else self._router.seen(group)[0] or group
+            batches.setdefault(node, []).append(part)
+        return list(batches.values())
+
+    # The nodes that have the parts ----------------------------------------------------------------
+
+    async def _answer_here(
+        self,
+        request: Request,
+        database: str,
+        collection: str,
+        shared: Shared,
+        spread: Distribution,
+        wanted: Sequence[ShareOfShard],
+    ) -> list[ShareAnswer | None]:
+        """Return the shares of some groups. None: the group is not here."""
+
+        async def answer(group: GroupId, part: int, terms: Terms, pending: Sequence[Any] | None) -> ShareAnswer | None:
+            if group != request.part and self._directory.replica_of(group) is None:
+                return None
+            own = Request(request.deadline_ns, request.consistency, request.max_staleness_ms, request.min_index)
+            own.part, own.cut, own.barriers = group, request.cut, request.barriers
+            request.check_bound(database, group)
+            if own.cut is not None:
+                with self._cuts.pins.reading(own, group) as pinned:
+                    states.append(own)
+                    return await work(group, pinned, part, terms)
+            states.append(own)
+            if pending is None:
+                reader = await self._reads.pinned(own, database, DatabaseMachine.reader)
+            else:
+                writes, numbers = PendingShare(*pending)
+                command = permitted(request, database, writes)
+                draft = await self._reads.pinned(own, database, DatabaseMachine.draft)
+                reader = await self._queries.with_pending(draft, writes, command, numbers)
+            with closing(reader):
+                return await work(group, reader, part, terms)
+
+        async def work(group: GroupId, reader: DatabaseReader, part: int, terms: Terms) -> ShareAnswer:
+            with self._queries.spilling() as spill:
+                context = Context(budget=_budget(shared, spill, is_on_loop=is_on_loop), gathered=gathered)
+                documents = reader.collection(collection, row_filter, taken_for=spread)
+                # One part at a time: together they are no faster, and other requests would wait for a slice of each.
+                async with turn:
+                    with closing(shared.work(part, terms)(documents, context)) as steps:
+                        share = await self._queries.finish(
+                            steps, context.budget, request.deadline_ns, group, request.cancellation
+                        )
+                self._queries.index_uses.note(group, documents, context.budget)
+                if not isinstance(share.more, Rest):
+                    return share
+                spill.hand_over(share.more.spool.file)
+                kept.append(self._results.add(request, share.more, until_ns=request.deadline_ns))
+                return share._replace(more=kept[-1])
+
+        self._results.make_room()
+        row_filter = None if request.caller is None else row_filter_of(request, database, collection)
+        is_on_loop = is_brief(shared.value.body)
+        gathered, turn = Gathered(is_streamed=self._directory.level >= KEPT_SINCE), asyncio.Lock()
+        kept: list[Bookmark] = []
+        states: list[Request] = []
+        try:
+            if all(pending is None for *_, pending in wanted) and all(map(self._is_led_here, wanted)):
+                # Nearly always, there is nothing to wait for.
+                return [await answer(*each) for each in wanted]
+            return await ask_all(lambda each: answer(*each), wanted)
+        except BaseException:
+            for bookmark in kept:
+                self._results.close(bookmark)
+            raise
+        finally:
+            request.take_in_all(states)
+
+    def _is_led_here(self, wanted: ShareOfShard) -> bool:
+        replica = self._directory.replica_of(wanted[0])
+        return replica is not None and replica.is_leader
+
+
+def _budget(shared: Shared, spill: Spill, *, is_on_loop: bool) -> Budget:
+    return Budget(on_loop=is_on_loop, can_hold_much=can_hold_much(shared.value.kind, shared.value.body), spill=spill)
+
+
+def _add_all(pager: Pager, chunks: list[bytes]) -> None:
+    for chunk in chunks:
+        pager.add(chunk)
+
+
+def numbered(places: Sequence[Placement], spread: Distribution) -> Shards:
+    """Return the places of a collection as queries know them."""
+    count = len(places)
+    return Shards(count, lambda id_key: shard_of(hash_of(id_key, spread.near), count))

@@ -1,0 +1,38 @@
+"""Estimates the size of the documents of a collection, also on a node that has no part of its database."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from raftdoc.database import rpcs as calls
+from raftdoc.document import DocumentId
+from raftdoc.errors import NOT_NOW, NotFound
+from raftdoc.limits import NS_PER_S
+from raftdoc.routing.dispatcher import RpcDispatcher
+from raftdoc.routing.placement import Placements
+from raftdoc.routing.requests import Request
+
+WAIT_NS_MAX: Final = NS_PER_S
+
+
+class DocumentSizes:
+    def __init__(self, places: Placements, dispatcher: RpcDispatcher, now_ns: Callable[[], int]) -> None:
+        self._placements = places
+        self._dispatcher = dispatcher
+        self._now_ns = now_ns
+
+    async def mean_bytes(self, request: Request, database: str, collection: str, id: DocumentId) -> int:
+        """Return the mean size on this node, or else in the part of an id. Return 0 if it is not known."""
+        if here := self._placements.mean_document_bytes(database, collection):
+            return here
+        asked, now_ns = self._dispatcher.own_step(request), self._now_ns()
+        asked.deadline_ns = now_ns + min(WAIT_NS_MAX, (request.deadline_ns - now_ns) // 2)
+        asked.consistency, asked.asks_once = "stale", True
+        try:
+            group = self._placements.of_document(database, collection, id).group
+            infos = await self._dispatcher.do_in(group, calls.COLLECTIONS, asked, database, collection)
+        except (*NOT_NOW, NotFound):
+            # Safety: only the write can tell what such an error means for its earlier attempts.
+            return 0
+        return next((info.document_bytes // max(1, info.document_count) for info in infos), 0)

@@ -1,0 +1,353 @@
+"""Transactions in databases with parts: each group gets the checks and writes of its documents.
+
+If one group has them all, it is one command there, as in a database with one part. Otherwise the coordinator has each
+group prepare its part, and the home group decide. A key that a caller chose is always decided in the home group: the
+same program may write elsewhere when it runs again.
+
+A key that was made for one request is known only to the group that has decided. After the drop of a collection, a retry
+may be divided in another way, and be decided elsewhere. But the documents of its other collections are still where they
+were. So a part that has all its documents of a written collection takes part in every attempt, and knows the key: it
+has decided, or it was told that home does. A transaction that needs a missing collection looks for an earlier attempt
+in all groups before it is refused, and before it creates the collection.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Collection, Container, Mapping, Sequence
+from functools import partial
+from random import Random
+from typing import Any, Final, NamedTuple
+
+import orjson
+
+from raftdoc.auth.permissions import as_told, guarded
+from raftdoc.database.reads.queries import Queries
+from raftdoc.database.shards.primary import PrimaryShard
+from raftdoc.database.shards.queries import numbered
+from raftdoc.database.transactions.coordinator import Ask, Coordinator, Decided, Work, step_count
+from raftdoc.database.transactions.keeper import TransactionJanitor
+from raftdoc.database.transactions.spec import ON_LOOP_STEPS_MAX, TransactionCheck, TransactionWrite
+from raftdoc.database.writes.bulk_writes import encode_items
+from raftdoc.document import DocumentId
+from raftdoc.errors import KeyExpired, Moved, PreconditionFailed, RaftdocError
+from raftdoc.ids import GroupId
+from raftdoc.node.node import Node
+from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.sharded.targets import choices_of_shards
+from raftdoc.query.spec_size import SHORT
+from raftdoc.routing.outcomes import CLAIMED_EARLIER, error_of, refuse_claim
+from raftdoc.routing.placement import Placement, Placements
+from raftdoc.routing.requests import Request
+from raftdoc.routing.router import Router
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.checks import Check, CheckKind, placed
+from raftdoc.statemachine.commands import Part
+from raftdoc.statemachine.outcome import Outcome
+from raftdoc.statemachine.service import Distribution, is_claim
+from raftdoc.statemachine.update_steps import StepResult, creates_document, encode_results, reason_of
+
+KEPT: Final = "kept"
+"""The code for a transaction that was not tried, because a part may have done it under the same key."""
+
+
+class CrossShardTransactions:
+    def __init__(
+        self,
+        node: Node,
+        router: Router,
+        places: Placements,
+        home: PrimaryShard,
+        keeper: TransactionJanitor,
+        queries: Queries,
+        random: Random,
+    ) -> None:
+        self._router = router
+        self._placements = places
+        self._home = home
+        self._queries = queries
+        self._coordinator = Coordinator(keeper.ask, keeper.begin, node.clock.now_ns, node.time_ms, random)
+
+    async def commit(
+        self,
+        request: Request,
+        database: str,
+        checks: Sequence[TransactionCheck],
+        writes: Sequence[TransactionWrite],
+        *,
+        bytes_max: int,
+        answer: bytes | None,
+        undecided: Collection[str] = (),
+        last_refused: StepResult | None = None,
+        skips_missing: bool = False,
+    ) -> Outcome:
+        """Return the outcome of a transaction, which may be a refusal with positions in the request.
+
+        `undecided` are codes of refusals that decide nothing, because the documents were found by a filter: the key
+        remains free for another search.
+
+        `last_refused` is the result of the last write, if that was refused before. It is not done, and the key
+        remembers this result with the others. `skips_missing`: see `Part`.
+
+        Raises:
+            TooLarge: the share of a group is too large for a command.
+            KeyExpired: the key belongs to a write of another kind.
+            RaftdocError: a group does not answer. `outcome` says whether the transaction may still be committed.
+        """
+        collections = dict.fromkeys([check.collection for check in checks] + [write.collection for write in writes])
+        attempt = 0
+        while True:
+            record = await self._placements.record(database, deadline_ns=request.deadline_ns)
+            parts = await self._divide(database, checks, writes if last_refused is None else writes[:-1])
+            if skips_missing:
+                parts = {group: part._replace(skips_missing=True) for group, part in parts.items()}
+            results: list[Any] = [None] * len(writes)
+            if last_refused is not None:
+                results[-1] = encode_results([last_refused])[0]
+            outcome, answers = await self._commit(
+                request, database, record.group, parts, results, bytes_max, answer, undecided
+            )
+            if outcome.code != Moved.code:
+                for group, told in answers.items():
+                    request.take_in_entry(group, told)
+                    self._router.note_violations(request, as_told(request, database, "", told))
+                refuse_claim(outcome)
+                if outcome.is_ok and not isinstance(outcome.data, dict):
+                    # Home did the write as that of one group: the collection was created again since then.
+                    raise KeyExpired(CLAIMED_EARLIER)
+                if writes and answers and not outcome.is_ok:
+                    decider = next(iter(answers))
+                    await self._check_refusal(request, database, record.group, collections, decider, outcome)
+                return outcome
+            await self._learn(request, database, record.group, collections, writes)
+            if undecided:
+                # What was found may have to be looked for elsewhere.
+                return Outcome(PreconditionFailed.code)
+            if attempt:
+                moved = error_of(Moved.code, {}, outcome.data)
+                await self._router.back_off(attempt, request.deadline_ns, moved)
+            attempt += 1
+
+    async def refuse(self, request: Request, database: str, error: RaftdocError) -> Outcome:
+        """Return the outcome of an earlier attempt at a request that is refused now.
+
+        Raises:
+            RaftdocError: `error`, if there is none. The key remembers it, so an attempt that comes late does nothing.
+        """
+        key = request.idempotency
+        if key is None:
+            raise error
+        home = (await self._placements.record(database, deadline_ns=request.deadline_ns)).group
+        command = commands.refuse(error.code, reason_of(error), idempotency=key)
+        outcome = await self._send(request, database, home, command, request.deadline_ns)
+        request.take_in_entry(home, outcome)
+        if not outcome.replayed and outcome.code == error.code:
+            raise error
+        refuse_claim(outcome)
+        return outcome
+
+    async def on_primary(self, request: Request, database: str) -> Request:
+        """Return a request for the home group, which has the records of ordered bulks."""
+        return request.in_part((await self._placements.record(database, deadline_ns=request.deadline_ns)).group)
+
+    async def _check_refusal(
+        self,
+        request: Request,
+        database: str,
+        home: GroupId,
+        collections: Collection[str],
+        group: GroupId,
+        refusal: Outcome,
+    ) -> None:
+        """Make sure that the refusal of a group does not deny an earlier attempt.
+
+        Raises:
+            KeyExpired: another group has done the transaction.
+        """
+        if refusal.replayed and (request.is_key_fresh or group != home):
+            # It may be the refusal of a retry, from a time when a collection was missing.
+            await self._home.refuse_if_done_elsewhere(request, database, group)
+        else:
+            await self._home.refuse_if_done(request, database, collections, group)
+
+    async def _send(self, request: Request, database: str, group: GroupId, command: bytes, deadline_ns: int) -> Outcome:
+        """Return the outcome of a command in the name of a request's sender. It may be applied twice."""
+        command = guarded(request, database, command)
+        return await self._router.write(group, command, deadline_ns, has_key=True, request=request, waits=False)
+
+    async def _commit(
+        self,
+        request: Request,
+        database: str,
+        home: GroupId,
+        parts: dict[GroupId, Part],
+        results: Sequence[Any],
+        bytes_max: int,
+        answer: bytes | None,
+        undecided: Collection[str],
+    ) -> Decided:
+        key, ask = request.idempotency, partial(self._send, request, database)
+        is_alone = len(parts) == 1 and home not in parts and not any(results)
+        claiming = None
+        if is_alone and (key is None or (request.is_key_fresh and not undecided)):
+            decided = await self._commit_in_shard(request, database, parts, bytes_max, answer)
+            if not is_claim(decided.outcome.data):
+                return decided
+            # Another attempt has told the part that home decides.
+        elif key is not None and not undecided and (told := list(parts) if is_alone else _could_decide(parts, home)):
+            # At the same time as the parts are prepared, so that nobody waits longer.
+            claiming = asyncio.ensure_future(self._home.claim_in(told, request, database))
+            ask, undecided = partial(_ask_beside, claiming, home, ask), (KEPT,)
+        own = parts.pop(home, Part())
+        decisive = key or self._router.own_key(home)
+        work = Work(home, own, parts, results, bytes_max, decisive, ask, answer, undecided, self._queries.aside)
+        decided = await self._coordinator.commit(work, request.deadline_ns)
+        if key is None:
+            # Safety: home may have got the decision twice. Callers would take a replay for the work of another request.
+            return decided._replace(outcome=decided.outcome._replace(replayed=False))
+        if claiming is None or decided.outcome.code != KEPT:
+            return decided
+        group, outcome = next(iter(claiming.result().items()))
+        return Decided(outcome, {group: outcome})
+
+    async def _commit_in_shard(
+        self, request: Request, database: str, parts: Mapping[GroupId, Part], bytes_max: int, answer: bytes | None
+    ) -> Decided:
+        """Do a transaction whose documents are all in one part: it is one command there."""
+        ((group, part),) = parts.items()
+        key = request.idempotency
+        encode = partial(
+            commands.transaction,
+            part.checks,
+            part.writes,
+            part.changes,
+            bytes_max=bytes_max,
+            answer=answer,
+            skips_missing=part.skips_missing,
+            idempotency=key,
+        )
+        command = await self._queries.aside_if_large(0, encode, is_brief=step_count(part) <= ON_LOOP_STEPS_MAX)
+        command = guarded(request, database, command)
+        has_key = key is not None
+        outcome = await self._router.write(group, command, request.deadline_ns, has_key=has_key, request=request)
+        return Decided(outcome, {group: outcome})
+
+    async def _divide(
+        self, database: str, checks: Sequence[TransactionCheck], writes: Sequence[TransactionWrite]
+    ) -> dict[GroupId, Part]:
+        """Return what each group has to check and to write."""
+        # Safety: nothing waits before this, so that all checks and writes go by the places of one moment.
+        places = self._placements
+        layouts = {
+            name: _Layout(places.all(database, name), places.spread(database, name), places.locator(database, name))
+            for name in {each.collection for each in checks} | {each.collection for each in writes}
+        }
+        byte_count = sum([len(check[1] or b"") for _, id, check in checks if id is None])
+        is_brief = len(checks) + len(writes) <= ON_LOOP_STEPS_MAX
+        return await self._queries.aside_if_large(byte_count, _divide, layouts, checks, writes, is_brief=is_brief)
+
+    async def _learn(
+        self,
+        request: Request,
+        database: str,
+        home: GroupId,
+        collections: Collection[str],
+        writes: Sequence[TransactionWrite],
+    ) -> None:
+        """Learn how all collections are spread, and create those that documents are created in.
+
+        Raises:
+            KeyExpired: one of these is missing, and a part has done the transaction before it was dropped.
+        """
+        created = dict.fromkeys([write.collection for write in writes if creates_document(write.item.step)])
+        await self._home.prepare_transaction(request, database, created, home)
+        ids: dict[str, list[DocumentId]] = {name: [] for name in collections}
+        for write in writes:
+            ids[write.collection].append(write.item.id)
+        await self._home.learn_all(request, database, ids, created)
+
+
+class _Layout(NamedTuple):
+    """Where the documents of a collection are."""
+
+    places: Sequence[Placement]
+    spread: Distribution
+    group_of: Callable[[DocumentId], GroupId]
+
+
+def _divide(
+    layouts: Mapping[str, _Layout], checks: Sequence[TransactionCheck], writes: Sequence[TransactionWrite]
+) -> dict[GroupId, Part]:
+    checked: dict[GroupId, dict[int, tuple[str, Check]]] = {}
+    written: dict[GroupId, list[int]] = {}
+    for position, (collection, id, check) in enumerate(checks):
+        layout = layouts[collection]
+        for group, sent in _divide_read(layout, check) if id is None else [(layout.group_of(id), check)]:
+            checked.setdefault(group, {})[position] = collection, sent
+    for position, (collection, item) in enumerate(writes):
+        written.setdefault(layouts[collection].group_of(item.id), []).append(position)
+    return {
+        group: _part(checked.get(group, {}), writes, written.get(group, ())) for group in sorted({*checked, *written})
+    }
+
+
+def _divide_read(layout: _Layout, check: Check) -> list[tuple[GroupId, Check]]:
+    """Return the groups that have to check a query, with the checks that they get."""
+    kind, condition, since = check
+    assert kind == CheckKind.SINCE, kind
+    # A group judges only by its own index. With all, the bytes would grow with the square of the parts.
+    own = {group: ((group, index),) for group, index in since}
+    return [
+        (place.group, placed((kind, condition, own.get(place.group, ())), layout.spread.near))
+        for place in _asked(layout.places, layout.spread, condition, own)
+    ]
+
+
+def _asked(
+    places: Sequence[Placement], spread: Distribution, condition: bytes | None, token: Container[GroupId]
+) -> Sequence[Placement]:
+    """Return the places that a query with this filter has asked: its token names no others."""
+    if condition is None or len(places) < 2:
+        return places
+    parts = numbered(places, spread)
+    # The filter of a grant stands in front here. It may name ids too, but the query has not gone by them.
+    choices = [*choices_of_shards(parse_filter(orjson.loads(condition), "/filter", limits=SHORT), parts)]
+    asked = next((each for each in choices if all(places[part].group in token for part in each)), choices[0])
+    return [places[part] for part in asked]
+
+
+def _could_decide(parts: Mapping[GroupId, Part], home: GroupId) -> list[GroupId]:
+    """Return the parts that could do a transaction alone if its other collections were spread in another way.
+
+    These have all its documents of a collection in which it writes. The check of a query does not count: the sender's
+    grant narrows its filter, and may leave only one part for another attempt.
+    """
+    groups: Counter[str] = Counter()
+    for part in parts.values():
+        checked = {name for name, check in part.checks if check[0] != CheckKind.SINCE}
+        groups.update(checked | {name for name, _ in part.writes})
+    return [
+        group for group, part in parts.items() if group != home and any(groups[name] == 1 for name, _ in part.writes)
+    ]
+
+
+async def _ask_beside(
+    claiming: Awaitable[object], home: GroupId, ask: Ask, group: GroupId, command: bytes, deadline_ns: int
+) -> Outcome:
+    """Return the vote of a part; KEPT, if some part has decided about the key."""
+    if group == home:
+        return await ask(group, command, deadline_ns)
+    vote, kept = await asyncio.gather(ask(group, command, deadline_ns), claiming)
+    return Outcome(KEPT, time_ms=vote.time_ms) if kept else vote
+
+
+def _part(checks: Mapping[int, tuple[str, Check]], writes: Sequence[TransactionWrite], written: Sequence[int]) -> Part:
+    """Return these checks, which are given by their positions, and the writes at the positions `written`."""
+    steps, changes = encode_items([writes[position].item for position in written])
+    return Part(
+        list(checks.values()),
+        [(writes[position].collection, step) for position, step in zip(written, steps, strict=True)],
+        changes,
+        (list(checks), written),
+    )

@@ -1,0 +1,112 @@
+"""The commands that a node is working on, and those that took long: see `cluster.diagnostics`."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+from raftdoc.cluster.diagnostics.activity import WHOLE, InFlightRequest
+from raftdoc.cluster.diagnostics.slow import QUERY_BYTES_MAX, SlowLog
+from raftdoc.errors import Conflict, InvalidRequest
+from raftdoc.gateway.command import Command, CommandResult, Session
+from raftdoc.gateway.connection import Connection
+from raftdoc.gateway.framing import Body
+from raftdoc.gateway.hints import in_order
+from raftdoc.gateway.values import json_of
+from raftdoc.routing.cancellation import told_if_cancelled
+
+QUERY: Final = ("filter", "pipeline")
+OPTIONS: Final = ("sort", "projection", "limit", "skip")
+"""They have the same names in a query by HTTP, which has none that is empty or 0."""
+DRIVER_OPTIONS: Final = ("collation", "let")
+"""HTTP does not have them, but a filter means something else without them."""
+STATEMENTS: Final = ("updates", "deletes")
+EXPLAINING: Final = "explain"
+"""Somebody is looking already at why it is slow."""
+STATUSES: Final[Mapping[int, int]] = {50: 504, 11601: 409}
+"""What an HTTP client gets instead of these codes."""
+
+
+class InFlight:
+    """A `Door` of `activity`. A client sends one command after the other, so a connection has at most one."""
+
+    def __init__(self, connections: Collection[Connection], slow: SlowLog) -> None:
+        self._connections = connections
+        self._slow = slow
+
+    async def settled(self, session: Session, answer: CommandResult) -> Body:
+        """Return the answer to the command of a connection.
+
+        Raises:
+            Cancelled: somebody has cancelled it.
+        """
+        if isinstance(answer, dict):
+            return answer
+        return await told_if_cancelled(
+            answer, lambda: session.command is not None and session.command.request.is_cancelled
+        )
+
+    def doing(self) -> Iterator[tuple[InFlightRequest, bool]]:
+        for connection in self._connections:
+            command = connection.session.command
+            if command is not None:
+                yield _doing_of(command), connection.work is not None or command.request.cancellation is not None
+
+    def cancel(self, started_ns: int) -> bool:
+        for connection in self._connections:
+            command = connection.session.command
+            if command is not None and command.started_ns == started_ns:
+                if connection.work is None and command.request.cancellation is None:
+                    raise Conflict(WHOLE)
+                command.request.cancel()
+                if connection.work is not None:
+                    connection.work.cancel()
+                return True
+        return False
+
+    def end(self, session: Session, message_id: int, answer: Body, now_ns: int) -> None:
+        """Take note that the command of a connection is answered. One that waits for changes is not slow."""
+        command, session.command = session.command, None
+        if command is None or command.is_feed or command.name == EXPLAINING:
+            return
+        took_ns = now_ns - command.started_ns
+        if took_ns >= self._slow.after_ns:
+            status = 200 if answer.get("ok") else STATUSES.get(answer["code"], 400)
+            # Clients know their connection and their request by these numbers.
+            request_id = f"{session.id}-{message_id}"
+            self._slow.note(_doing_of(command), took_ns, status=status, request_id=request_id, query=_query_of(command))
+
+
+def _doing_of(command: Command) -> InFlightRequest:
+    body = command.body
+    named = body.get("collection") if command.name == "getMore" else body[command.name]
+    return InFlightRequest(
+        operation=command.name,
+        address=command.session.address,
+        database=command.database,
+        collection=named if isinstance(named, str) else None,
+        started_ns=command.started_ns,
+        request=command.request,
+    )
+
+
+def _query_of(command: Command) -> dict[str, Any] | None:
+    """Return what a command asks for, in the words of HTTP; None: it is no query, or too long to be kept."""
+    if command.size > QUERY_BYTES_MAX:
+        return None
+    body = command.body
+    asked: dict[str, Any] = {name: body[name] for name in QUERY if name in body}
+    asked |= {name: body[name] for name in OPTIONS + DRIVER_OPTIONS if body.get(name)}
+    if "query" in body:
+        asked["filter"] = body["query"]
+    for name in STATEMENTS:
+        statements = body.get(name)
+        if isinstance(statements, list) and len(statements) == 1 and isinstance(statements[0], dict):
+            asked["filter"] = statements[0].get("q")
+            asked |= {option: value for option in ("sort", "collation") if (value := statements[0].get(option))}
+    if "sort" in asked:
+        asked["sort"] = in_order(asked["sort"])
+    with suppress(InvalidRequest):
+        return json_of(asked) or None
+    return None

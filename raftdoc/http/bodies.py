@@ -1,0 +1,256 @@
+"""The body of an HTTP/1.1 message while it arrives: where it ends, and who waits for it. Source: RFC 9112, 6 and 7."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Final, Protocol
+
+from raftdoc.errors import HeadersTooLarge, MalformedHttp
+from raftdoc.http.fields import Header
+from raftdoc.limits import HTTP_HEADER_BYTES_MAX
+
+if TYPE_CHECKING:
+    from asyncio import Future
+
+_CHUNK_SIZE: Final = re.compile(rb"(0?[0-9A-Fa-f]{1,15})(?:[ \t]*+;[\t\x20-\x7e\x80-\xff]*)?")
+_CHUNK_SIZE_BEGUN: Final = re.compile(rb"0?[0-9A-Fa-f]{0,15}[ \t]*+(?:;[\t\x20-\x7e\x80-\xff]*)?\r?")
+
+
+class Flow(Protocol):
+    """The connection that a body comes on."""
+
+    def pause_reading(self) -> None:
+        """Let no more arrive for now: more is here than was taken."""
+
+    def resume_reading(self) -> None: ...
+
+    def create_future(self) -> Future[None]:
+        """Return what a reader waits for."""
+
+
+class Body:
+    """One side feeds it what arrives; the other takes what is there, or waits for it."""
+
+    __slots__ = ("_bytes_max", "_flow", "_is_full", "_pieces", "_size", "_waiter", "fault", "is_whole")
+
+    def __init__(self, flow: Flow | None, bytes_max: int, whole: bytes | None = None) -> None:
+        """`bytes_max`: above that, no more is read from the connection until some is taken.
+
+        `whole`: all of the body, which needs no connection then.
+        """
+        self._flow = flow
+        self._bytes_max = bytes_max
+        self._pieces = [whole] if whole else []
+        self._size = 0
+        self._is_full = False
+        self._waiter: Future[None] | None = None
+        self.is_whole = whole is not None
+        """Whether the end has arrived."""
+        self.fault: Exception | None = None
+        """Why the rest will never arrive."""
+
+    @property
+    def is_read(self) -> bool:
+        """Whether the end has arrived, and everything before it was taken."""
+        return self.is_whole and not self._pieces
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether a reader has to wait: there is neither a piece, nor the end, nor a fault."""
+        return not self._pieces and not self.is_whole and self.fault is None
+
+    def take(self) -> bytes:
+        """Return what is here.
+
+        Raises:
+            Exception: the fault that ended the body early.
+        """
+        if self.fault is not None:
+            raise _anew(self.fault)
+        pieces = self._pieces
+        if not pieces:
+            return b""
+        taken = pieces[0] if len(pieces) == 1 else b"".join(pieces)
+        self._pieces = []
+        self._size = 0
+        if self._is_full:
+            self._let_more_come()
+        return taken
+
+    async def next_piece(self) -> bytes:
+        """Return what arrives next: nothing at the end. Raises as `take` does."""
+        if self.is_awaited:
+            await self.wait()
+        return self.take()
+
+    async def wait(self) -> None:
+        """Wait for a piece, the end or a fault, and take nothing."""
+        while self.is_awaited:
+            assert self._flow is not None, "a body without an end needs a connection"
+            assert self._waiter is None, "somebody else reads this body"
+            self._waiter = self._flow.create_future()
+            try:
+                await self._waiter
+            finally:
+                self._waiter = None
+
+    # What the parser calls --------------------------------------------------------------------------
+
+    def feed(self, piece: bytes) -> None:
+        self._pieces.append(piece)
+        self._size += len(piece)
+        self._wake()
+        if self._size > self._bytes_max and not self._is_full and self._flow is not None:
+            self._is_full = True
+            self._flow.pause_reading()
+
+    def end(self) -> None:
+        self.is_whole = True
+        if self._is_full:
+            # What comes now is the next message: it does not have to wait until this one is read.
+            self._let_more_come()
+        self._wake()
+
+    def fail(self, fault: Exception) -> None:
+        """End the body early: the reader gets the fault, now or with its next call."""
+        self.fault = fault.with_traceback(None)
+        self._wake()
+
+    def _let_more_come(self) -> None:
+        assert self._flow is not None, "it was paused"
+        self._is_full = False
+        self._flow.resume_reading()
+
+    def _wake(self) -> None:
+        if self._waiter is not None and not self._waiter.done():
+            self._waiter.set_result(None)
+
+
+def _anew(fault: Exception) -> Exception:
+    """Return the same error once more.
+
+    One that was raised has the frames that it went through, and these have the body. If the body had this error too,
+    only the collector would free them.
+    """
+    same = type(fault).__new__(type(fault), *fault.args)
+    vars(same).update(vars(fault))
+    return same
+
+
+NO_BODY: Final = Body(None, 0, b"")
+
+
+class Framing(Protocol):
+    """Tells where a body ends in the bytes of its connection."""
+
+    def take(self, data: bytes, start: int, body: Body) -> int | None:
+        """Feed a body with what data has of it from start on; return where it ends, or None if it goes on.
+
+        Raises:
+            MalformedHttp: nothing that follows can be trusted.
+        """
+
+
+class Sized:
+    """A body of known length."""
+
+    __slots__ = ("_left",)
+
+    def __init__(self, length: int) -> None:
+        self._left = length
+
+    def take(self, data: bytes, start: int, body: Body) -> int | None:
+        piece = data[start : start + self._left]
+        self._left -= len(piece)
+        if piece:
+            body.feed(piece)
+        return None if self._left else start + len(piece)
+
+
+class Endless:
+    """A body that ends with its connection."""
+
+    __slots__ = ()
+
+    def take(self, data: bytes, start: int, body: Body) -> int | None:
+        if start < len(data):
+            body.feed(data[start:])
+        return None
+
+
+class Chunked:
+    """A body in chunks. What is said beside them, in extensions and trailers, is passed over."""
+
+    __slots__ = ("_is_in_trailers", "_left", "_line", "_must_end")
+
+    def __init__(self) -> None:
+        self._left = 0
+        """Of the chunk that arrives."""
+        self._must_end = False
+        """The chunk is here, and the end of its line is not."""
+        self._is_in_trailers = False
+        self._line = b""
+        """The beginning of a line whose end has not arrived."""
+
+    def take(self, data: bytes, start: int, body: Body) -> int | None:
+        position = start
+        while position < len(data):
+            if self._left:
+                piece = data[position : position + self._left]
+                self._left -= len(piece)
+                position += len(piece)
+                body.feed(piece)
+                continue
+            stop = data.find(b"\n", position) + 1
+            self._line += data[position : stop or len(data)]
+            if len(self._line) > HTTP_HEADER_BYTES_MAX:
+                raise HeadersTooLarge("a line between chunks", limit=HTTP_HEADER_BYTES_MAX)
+            if not stop:
+                self._check_begun()
+                return None
+            position = stop
+            line, self._line = self._line, b""
+            if self._read_line(line):
+                return position
+        return None
+
+    def _check_begun(self) -> None:
+        """Refuse a line that can become nothing valid, although its end is not here."""
+        if self._must_end:
+            if self._line != b"\r":
+                raise MalformedHttp("a chunk must end with its line")
+        elif not self._is_in_trailers and _CHUNK_SIZE_BEGUN.fullmatch(self._line) is None:
+            raise _no_size(self._line)
+
+    def _read_line(self, line: bytes) -> bool:
+        """Read what stands between chunks; return whether the body is over."""
+        text = line[:-2]
+        if not line.endswith(b"\r\n"):
+            raise MalformedHttp("the lines between chunks must end in CRLF")
+        if self._is_in_trailers:
+            if text and b":" not in text:
+                raise MalformedHttp("a trailer must be a header field")
+            return not text
+        if self._must_end:
+            if text:
+                raise MalformedHttp("a chunk must end with its line")
+            self._must_end = False
+            return False
+        match = _CHUNK_SIZE.fullmatch(text)
+        if match is None:
+            raise _no_size(text)
+        self._left = int(match[1], 16)
+        self._must_end = bool(self._left)
+        self._is_in_trailers = not self._left
+        return False
+
+
+def _no_size(line: bytes) -> MalformedHttp:
+    return MalformedHttp(f"a chunk must begin with its size, not {line[:30].decode('latin-1')!r}")
+
+
+def framing_of(header: Header) -> Framing | None:
+    """Return what tells where the body of a message ends; None: its header does not say."""
+    if header.codings:
+        return Chunked()
+    return None if header.length is None else Sized(header.length)

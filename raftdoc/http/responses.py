@@ -1,0 +1,133 @@
+"""Reads the answers on an HTTP/1.1 connection: one for each request, one after the other. Source: RFC 9112."""
+
+from __future__ import annotations
+
+import re
+from typing import Final, NamedTuple
+
+from raftdoc.errors import HeadersTooLarge, MalformedHttp
+from raftdoc.http.bodies import NO_BODY, Body, Endless, Flow, Framing, framing_of
+from raftdoc.http.fields import Header, read_header
+
+HEAD_BYTES_MAX: Final = 64 * 1024
+WITHOUT_BODY: Final = frozenset({204, 304})
+
+_STATUS_LINE: Final = re.compile(rb"HTTP/1\.([01]) ([1-5]\d\d)(?: [\t\x20-\x7e\x80-\xff]*)?\r\n")
+_BEGINNING: Final = b"HTTP/1."
+_END: Final = b"\r\n\r\n"
+
+
+class AnswerHead(NamedTuple):
+    """An answer without its body."""
+
+    status: int
+    header: Header
+    is_last: bool
+    """The connection ends with it."""
+
+
+class AnswerParser:
+    """Its connection calls `expect` with each request, and feeds it what arrives.
+
+    After an error, nothing that follows on the connection can be trusted.
+    """
+
+    __slots__ = ("_begun", "_body", "_body_bytes_max", "_flow", "_framing", "_has_body", "_is_expected", "has_more")
+
+    def __init__(self, flow: Flow, body_bytes_max: int) -> None:
+        """`body_bytes_max`: above that, no more is read until somebody takes it."""
+        self._flow = flow
+        self._body_bytes_max = body_bytes_max
+        self._begun = bytearray()
+        """An answer whose header has not ended."""
+        self._is_expected = False
+        self._has_body = True
+        self._body = NO_BODY
+        self._framing: Framing | None = None
+        """Of a body that is arriving."""
+        self.has_more = False
+        """There were bytes behind an answer: nobody had asked for them."""
+
+    def expect(self, *, has_body: bool) -> None:
+        """Wait for the next answer. `has_body` is False for one to HEAD."""
+        self._is_expected = True
+        self._has_body = has_body
+
+    def feed(self, data: bytes) -> tuple[AnswerHead, Body] | None:
+        """Return the answer whose header ends in data, and its body, which may still be arriving.
+
+        Raises:
+            MalformedHttp, HeadersTooLarge: this is no answer.
+        """
+        if self._framing is not None:
+            self._read_body(self._framing, data, 0)
+            return None
+        if not self._is_expected:
+            self.has_more = True
+            return None
+        searched = max(0, len(self._begun) - len(_END) + 1)
+        if self._begun or _END not in data:
+            self._begun += data
+            if self._begun.find(_END, searched) < 0:
+                self._check_begun()
+                return None
+            data, self._begun = bytes(self._begun), bytearray()
+        start = 0
+        while (stop := data.find(_END, max(start, searched)) + len(_END)) >= len(_END):
+            line = _STATUS_LINE.match(data, start)
+            if line is None:
+                raise _no_answer(data[start:])
+            status = int(line[2])
+            if status >= 200:
+                return self._answer(status, line[1] == b"0", read_header(data[line.end() : stop - 2]), data, stop)
+            # It says that there is more to come. Another protocol was not asked for.
+            start = stop
+        self._begun += data[start:]
+        self._check_begun()
+        return None
+
+    def end(self) -> None:
+        """Take note that the connection has ended.
+
+        Raises:
+            MalformedHttp: a body is not complete.
+        """
+        if isinstance(self._framing, Endless):
+            self._framing = None
+            self._body.end()
+        elif self._framing is not None:
+            raise MalformedHttp("it ended in the middle of its body")
+
+    def _answer(self, status: int, is_old: bool, header: Header, data: bytes, start: int) -> tuple[AnswerHead, Body]:
+        """Return an answer whose body begins at a position."""
+        self._is_expected = False
+        is_last = b"close" in header.options or (is_old and b"keep-alive" not in header.options)
+        if not self._has_body or status in WITHOUT_BODY or header.length == 0:
+            self._body = NO_BODY
+            self.has_more = start < len(data)
+        elif header.length == len(data) - start:
+            self._body = Body(None, 0, data[start:])
+        else:
+            framing = framing_of(header) or Endless()
+            is_last = is_last or isinstance(framing, Endless)
+            self._framing = framing
+            self._body = Body(self._flow, self._body_bytes_max)
+            self._read_body(framing, data, start)
+        return AnswerHead(status, header, is_last), self._body
+
+    def _read_body(self, framing: Framing, data: bytes, start: int) -> None:
+        stop = framing.take(data, start, self._body)
+        if stop is not None:
+            self._framing = None
+            self.has_more = stop < len(data)
+            self._body.end()
+
+    def _check_begun(self) -> None:
+        if not self._begun.startswith(_BEGINNING[: len(self._begun)]):
+            raise _no_answer(bytes(self._begun[:60]))
+        if len(self._begun) > HEAD_BYTES_MAX:
+            raise HeadersTooLarge("the header of an answer", limit=HEAD_BYTES_MAX)
+
+
+def _no_answer(data: bytes) -> MalformedHttp:
+    return MalformedHttp(f"an answer must begin like HTTP/1.1 200 OK, not {data[:60].decode('latin-1')!r}")

@@ -1,0 +1,111 @@
+"""A read request as a value of plain types, so that any node that has the documents can answer it.
+
+    asked = Asked.of(request, find_work)        where the request was parsed: it runs as its work does
+    again = prepare_read(asked.value)             on another node: the same work, made again from the value
+
+The body was checked before it became a value, so parsing it again finds no new fault.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from types import MappingProxyType
+from typing import Any, Final, Generic, NamedTuple
+
+from raftdoc.query.context import Context
+from raftdoc.query.plans.position_token import decode_position
+from raftdoc.query.reader import DocumentReader
+from raftdoc.query.reads import answers, requests
+from raftdoc.query.reads.answers import Answer, Steps, Work
+from raftdoc.query.reads.find import FindQuery
+from raftdoc.query.reads.long_finds import long_find_work
+from raftdoc.query.reads.paging import KEPT_SINCE, Paging
+from raftdoc.query.reads.requests import Query, ReadRequest, ViolationsQuery
+
+
+class Page(NamedTuple):
+    """The wanted page of a query, if it differs from that in the body."""
+
+    after: bytes | None
+    """The position after which it begins, encoded."""
+    limit: int
+    bytes_max: int
+
+
+class ReadSpec(NamedTuple):
+    kind: str
+    """One of `KINDS`."""
+    body: dict[str, Any]
+    """The body of the request, as JSON values."""
+    page: Page | None
+    pending: bytes | None = None
+    """See `ReadRequest`."""
+
+
+@dataclass(frozen=True, slots=True)
+class PreparedRead(Generic[Answer]):
+    """The work of a read request, together with its description."""
+
+    work: Work[Answer]
+    value: ReadSpec
+    query: Any
+    """The parsed query of the request."""
+    paging: Paging | None = None
+
+    @classmethod
+    def of(cls, request: ReadRequest[Query], work: Callable[[Query], Work[Answer]]) -> PreparedRead[Answer]:
+        """Return the work of a request with its description. Its query may be for a later page than the body."""
+        page, query = None, request.query
+        if request.kind == "find":
+            assert isinstance(query, FindQuery), query
+            after = None if query.after is None else query.after.encode()
+            page = Page(after, query.limit, query.bytes_max)
+        elif isinstance(query, ViolationsQuery):
+            page = Page(None if query.after is None else query.after.encode(), query.limit, 0)
+        return cls(work(query), ReadSpec(request.kind, request.body, page, request.pending), query)
+
+    def paged(self, paging: Paging, level: int = KEPT_SINCE) -> PreparedRead[Any]:
+        """Return the same find or pipeline for a caller who can read a kept result, if the cluster's level has them."""
+        if level < KEPT_SINCE:
+            return self
+        make = long_find_work if self.value.kind == "find" else answers.aggregate_work
+        return PreparedRead(make(self.query, paging), self.value, self.query, paging)
+
+    def __call__(self, reader: DocumentReader, context: Context) -> Steps[Answer]:
+        return self.work(reader, context)
+
+
+def prepare_read(value: Sequence[Any]) -> PreparedRead[Any]:
+    """Return the work for an ReadSpec, or for the list that msgpack made from one.
+
+    Raises:
+        RaftdocError: this version refuses the body. A newer version may accept more.
+    """
+    kind, body, page, pending = value
+    parse, make = KINDS[kind]
+    query = parse(body).query
+    if page is not None:
+        after, limit, bytes_max = page
+        position = None if after is None else decode_position(after)
+        if isinstance(query, ViolationsQuery):
+            query = ViolationsQuery(limit, position)
+            return PreparedRead(make(query), ReadSpec(kind, body, Page(*page)), query)
+        query = replace(query, after=position, limit=limit, bytes_max=bytes_max)
+    return PreparedRead(make(query), ReadSpec(kind, body, None if page is None else Page(*page), pending), query)
+
+
+Parse = Callable[[dict[str, Any]], ReadRequest[Any]]
+
+KINDS: Final[Mapping[str, tuple[Parse, Callable[[Any], Work[Any]]]]] = MappingProxyType(
+    {
+        "find": (requests.parse_find, answers.find_work),
+        "count": (requests.parse_count, answers.count_work),
+        "violations": (requests.parse_violations, answers.violations_work),
+        "distinct": (requests.parse_distinct, answers.distinct_work),
+        "aggregate": (requests.parse_aggregate, answers.aggregate_work),
+        "explain": (requests.parse_explain, answers.explain_work),
+        "get_many": (requests.parse_get_many, answers.get_many_work),
+    }
+)
+"""The functions that parse the body of a request, and make its work."""

@@ -1,0 +1,220 @@
+"""Pages of the documents that match a filter.
+
+A part answers about its share of the rows (see `portions`). If it has to be asked again, its new answer replaces the
+first one, so everything that a page has of a part is of one moment.
+
+**Documents that are skipped** are not sent. A part passes over nearly its share of them, and answers how many they
+were, and the place of the last one. If this is beyond the beginning of the page, the part is asked again for all.
+
+**A part that has to sort** does that once: if the caller reads further pages, it sends the rows for all of them. Then
+the other parts are asked for as many, and the merge keeps what follows the first page.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from typing import NamedTuple
+
+from raftdoc.query.context import Context
+from raftdoc.query.plans.counters import Counters
+from raftdoc.query.plans.execute import Row as Found
+from raftdoc.query.plans.execute import Skip
+from raftdoc.query.plans.position_token import Position, decode_position
+from raftdoc.query.reader import DocumentReader
+from raftdoc.query.reads.answers import FindAnswer, Stats, Steps
+from raftdoc.query.reads.find import FindQuery, may_go_on, ordered_rows, projected
+from raftdoc.query.reads.long_finds import sorted_answer
+from raftdoc.query.reads.paging import NO_LIMIT, Pager, Paging
+from raftdoc.query.reads.selection import seen
+from raftdoc.query.sharded.plans import ShardPlans
+from raftdoc.query.sharded.portions import least, most, most_bytes, rows_and_gap
+from raftdoc.query.sharded.rows import Packer, merged
+from raftdoc.query.sharded.share import (
+    Again,
+    Answers,
+    ShardedQuery,
+    Shards,
+    ShareAnswer,
+    ShareWork,
+    Terms,
+    check_examined,
+    total,
+)
+from raftdoc.query.sharded.targets import shards_for
+
+
+def split_find(query: FindQuery, parts: Shards, paging: Paging | None = None) -> ShardedQuery[FindAnswer]:
+    """Return a page over many parts."""
+    return split_page(query, shards_for(query.filter, parts), paging)
+
+
+def split_page(query: FindQuery, targets: list[int], paging: Paging | None = None) -> ShardedQuery[FindAnswer]:
+    """Return a page over some parts, which have all documents that match."""
+    passed = least(_skip(query), len(targets))
+    limit = most(_skip(query) + query.limit, len(targets)) - passed
+    terms = _terms(query, passed, limit, most(_skip(query), len(targets)), len(targets))
+    if paging is not None and (paging.row_count > query.limit or query.after is not None):
+        terms = *terms, paging.row_count + _skip(query)
+    told = {"parts_send": "documents", "order": "ids" if query.sort is None else "sort"}
+    return ShardedQuery(dict.fromkeys(targets, terms), partial(_merge, query, paging), told=told)
+
+
+def _skip(query: FindQuery) -> int:
+    return query.skip if query.after is None else 0
+
+
+def _terms(query: FindQuery, passed: int, limit: int, skipped: int, shard_count: int = 1) -> Terms:
+    """`skipped`: how many of the part's documents may be skipped. These do not count for the size of a page.
+    `shard_count`: how many parts share the bytes of the page."""
+    after = None if query.after is None else query.after.encode()
+    return after, passed, limit, query.bytes_max, skipped - passed, shard_count
+
+
+class Sent(NamedTuple):
+    """What a part tells of its rows."""
+
+    row_count: int
+    examined: int
+    """The number of documents examined up to the last row."""
+    passed: int
+    """The number of documents before the first row that were passed over."""
+    last_passed: bytes
+    """The place of the last of them."""
+    epoch: int
+    """See `DocumentReader`."""
+    is_long: bool = False
+    """Whether the rows are those of all pages. It is sent only if so, because nodes of level 2 do not take it."""
+
+
+def find_share(
+    query: FindQuery,
+    after: bytes | None,
+    passed: int,
+    limit: int,
+    bytes_max: int,
+    uncounted: int,
+    shard_count: int,
+    long_count: int = 0,
+    is_long: bool = False,
+) -> ShareWork:
+    """Return the work of one part: `limit` rows after a position and `passed` documents, or less if they are more than
+    its share of `bytes_max`. The size of the first `uncounted` ones does not count.
+
+    If the part has to sort, or if the merge says `is_long`, it goes through `long_count` documents instead. 0: never.
+
+    A row is its place (the sort key and the id key), the length of the sort key, and the document.
+    """
+    position = None if after is None else decode_position(after)
+    query = replace(query, after=position, skip=passed, limit=limit, bytes_max=bytes_max // shard_count)
+    plans = ShardPlans()
+
+    def work(reader: DocumentReader, context: Context) -> Steps[ShareAnswer]:
+        counters = Counters(documents_max=query.documents_max, budget=context.budget)
+        selected = seen(query, reader)
+        skip, chosen = Skip(passed), plans.choose(selected, reader, None, context)
+        sends_all = is_long or (long_count > 0 and chosen.chosen.sort == "memory")
+        if sends_all:
+            selected = replace(selected, limit=long_count - passed)
+        run, rows = ordered_rows(chosen, selected, reader, context, counters, skip)
+        gathered = context.gathered if context.gathered.is_streamed else None
+        packer = Packer("/skip" if uncounted else "/limit", gathered, context.budget)
+        row_count = byte_count = largest = share_bytes = 0
+        is_full = False
+        for row in rows:
+            if row is None:
+                yield None
+                continue
+            sort_key, id_key = _place(row, query)
+            document = projected(row, query, context)
+            packer.add((sort_key + id_key, len(sort_key), document))
+            row_count += 1
+            byte_count += len(document) if row_count > uncounted else 0
+            if len(document) > largest:
+                largest = len(document)
+                share_bytes = most_bytes(bytes_max, largest, shard_count)
+            if query.projection is not None and context.budget.rest():
+                yield None
+            is_full = row_count >= selected.limit or (byte_count >= share_bytes and not sends_all)
+            if is_full:
+                break
+        passed_to = b"" if skip.last_id_key is None else _place_of_id(skip.last_id_key, query, reader)
+        sent = Sent(row_count, counters.documents_examined, passed - skip.left, passed_to, reader.epoch, sends_all)
+        # Documents that are examined from here on do not count for the query.
+        counters.documents_max = None
+        is_end = not is_full or not may_go_on(rows)
+        yield ShareAnswer(
+            packer.chunks(), Stats.of(run.plan, counters), is_end, sent if sends_all else sent[:-1], more=packer.more()
+        )
+
+    return work
+
+
+def _place(row: Found, query: FindQuery) -> tuple[bytes, bytes]:
+    """Return the sort key and the id key of a row, whichever plan found it."""
+    position = row.position
+    if query.sort is None:
+        return b"", position.id_key
+    return position.first if position.kind == "s" else query.sort.key(row.decoded()), position.id_key
+
+
+def _place_of_id(id_key: bytes, query: FindQuery, reader: DocumentReader) -> bytes:
+    """Return the place of a document that was skipped, and perhaps not fetched."""
+    return b"".join(_place(Found(Position("p", 0, b"", id_key), reader.get(id_key), None), query))
+
+
+def _merge(query: FindQuery, paging: Paging | None, answers: Answers, context: Context) -> Steps[FindAnswer | Again]:
+    sent = {part: Sent(*answer.rest) for part, answer in answers.items()}
+    pager = Pager(Paging(query.limit, query.bytes_max), context.budget)
+    is_long = any(each.is_long for each in sent.values())
+    if is_long:
+        assert paging is not None
+        query = replace(query, limit=paging.row_count, bytes_max=NO_LIMIT)
+    to_skip = _skip(query) - sum(each.passed for each in sent.values())
+    lacking = {
+        part: each.passed for part, each in sent.items() if is_long and not each.is_long and not answers[part].is_end
+    }
+    """The parts that have to be asked again, and how many documents they may pass over."""
+    count = byte_count = used = 0
+    rows = merged(rows_and_gap(part, answer) for part, answer in answers.items())
+    for row in rows:
+        if is_long and lacking:
+            break
+        if row is None:
+            yield None
+            continue
+        place, document = row[0], row[-1]
+        if type(document) is int:
+            # Going on without this part shows which others may have sent too few as well.
+            lacking[document] = sent[document].passed
+            continue
+        used += 1
+        if to_skip:
+            to_skip -= 1
+            continue
+        if not count:
+            lacking |= {part: 0 for part, each in sent.items() if each.last_passed > place}
+        count += 1
+        byte_count += len(document)
+        if pager.add(document, place[: row[1]], place[row[1] :]):
+            yield None
+        if count >= query.limit or byte_count >= query.bytes_max:
+            break
+    if lacking:
+        yield Again({part: _terms_for_all(query, passed, is_long=is_long) for part, passed in lacking.items()})
+        return
+    unused = sum(each.row_count for each in sent.values()) - used
+    check_examined(sum(each.examined for each in sent.values()) - unused, query.documents_max)
+    is_end = all(row is None for row in rows)
+    epoch, stats = next(iter(sent.values())).epoch, total(answers.values())
+    if query.sort is not None:
+        yield sorted_answer(pager, epoch, stats, is_end=is_end)
+    else:
+        yield FindAnswer(pager.documents, None if is_end else Position("p", epoch, *pager.last_keys), stats)
+
+
+def _terms_for_all(query: FindQuery, passed: int, *, is_long: bool) -> Terms:
+    """Return the terms of a part that may have all wanted documents."""
+    wanted = _skip(query) + query.limit
+    terms = _terms(query, passed, wanted - passed, _skip(query))
+    return (*terms, wanted, True) if is_long else terms

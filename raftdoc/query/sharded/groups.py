@@ -1,0 +1,193 @@
+"""`$group`, `$sortByCount` and `$bucket` in two halves.
+
+A part folds its documents into groups, and sends each group with the partial states of its accumulators. Groups come in
+the order of their first documents, so a group has the place of that document. Where a state depends on which document
+came first or last (`$first`, `$last`, `$top`, and `$min` for 1 and 1.0), it has a place too. A part whose groups exceed
+the budget of memory sends them and begins anew, so the merge may get several states of a group from one part.
+
+Accumulators that keep many values, such as `$push`, need them in the order of all documents. Then a part sends the
+values of each document, and the merge folds them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+from operator import itemgetter
+from typing import Any, Final, TypeAlias
+
+from raftdoc.document.path import MISSING
+from raftdoc.query.accumulators.accumulator import Accumulator, Room, Value
+from raftdoc.query.accumulators.ends import Extreme, First, Last, Ranked
+from raftdoc.query.context import Context
+from raftdoc.query.expressions.parsed import Expression
+from raftdoc.query.expressions.scope import VARIES, Frame
+from raftdoc.query.sharded.provenance import Passing
+from raftdoc.query.sharded.rows import PAUSE_ROWS, Row
+from raftdoc.query.stages.accumulators import Field
+from raftdoc.query.stages.folder import Folder, Group
+from raftdoc.query.stages.group import Bucket, GroupStage
+from raftdoc.query.stages.stage import Items, Meter, frame_of
+from raftdoc.query.values.extent import size_in_memory
+
+Grouping: TypeAlias = GroupStage | Bucket
+GROUPING: Final = (GroupStage, Bucket)
+
+
+def keeps_many(stage: Grouping) -> bool:
+    """Return whether an accumulator keeps values whose order matters."""
+    return any(field.grows and not field.holds_numbers for field in stage.fields)
+
+
+# Groups -------------------------------------------------------------------------------------------
+
+
+class _ByPlace:
+    """An accumulator that is merged in the order of the documents that its values are of."""
+
+    __slots__ = ("_found", "_passing", "_place", "_room", "_state")
+
+    def __init__(self, state: Accumulator, passing: Passing, room: Room) -> None:
+        self._state = state
+        self._room = room
+        self._passing = passing
+        self._place: bytes | None = None
+        self._found: list[tuple[bytes, Value]] = []
+
+    def add(self, value: Value) -> None:
+        before = self._state.partial()
+        self._state.add(value)
+        if self._place is None or self._state.partial() is not before:
+            self._place = self._passing.place
+
+    def partial(self) -> Value:
+        return [self._place, self._state.partial()]
+
+    def merge(self, partial: Value) -> None:
+        self._room.hold_bytes(size_in_memory(partial[1]))
+        self._found.append(partial)
+
+    def result(self) -> Value:
+        self._found.sort(key=itemgetter(0))
+        for _, partial in self._found:
+            self._room.hold_bytes(-size_in_memory(partial))
+            self._state.merge(partial)
+        return self._state.result()
+
+
+class _ShardFolder(Folder):
+    """The groups of one part."""
+
+    def __init__(self, stage: Grouping, passing: Passing, context: Context) -> None:
+        super().__init__(stage.fields, stage.pointer, context, stage.key)
+        self._passing = passing
+        self._places: list[bytes] = []
+
+    def new_group(self, id: Value) -> Group:
+        self._places.append(self._passing.place)
+        return super().new_group(id)
+
+    def rows(self) -> Iterator[Row]:
+        """Yield the groups in the order of their first documents."""
+        for place, partial in zip(self._places, self.partials(), strict=True):
+            yield [place, *partial]
+
+
+def _placed(stage: Grouping, passing: Passing, context: Context) -> Grouping:
+    """Return the stage with accumulators that know places, where these matter."""
+    return replace(stage, fields=tuple([_placed_field(field, passing, context) for field in stage.fields]))
+
+
+def _placed_field(field: Field, passing: Passing, context: Context) -> Field:
+    state = field.make(None, context, Meter(""))
+    if isinstance(state, Extreme | First | Last):
+        make = field.make
+        return field._replace(make=lambda id, context, room: _ByPlace(make(id, context, room), passing, room))
+    if isinstance(state, Ranked):
+        run = field.expression.run
+
+        def ranked(frame: Frame) -> Value:
+            key, output = run(frame)
+            return key + passing.place, output
+
+        return field._replace(expression=field.expression._replace(run=ranked))
+    return field
+
+
+def groups_of_shard(stage: Grouping, documents: Items, passing: Passing, context: Context) -> Iterator[Row | None]:
+    """Yield one row for each group: its place, its id and its states. None is a pause."""
+    stage = _placed(stage, passing, context)
+    left = iter(documents)
+    while True:
+        folder = _ShardFolder(stage, passing, context)
+        yield from stage.fold(_until_full(left, folder), folder)
+        for count, row in enumerate(folder.rows(), 1):
+            yield row
+            if not count % PAUSE_ROWS:
+                yield None
+        if not folder.is_full:
+            return
+
+
+def _until_full(documents: Items, folder: Folder) -> Items:
+    for document in documents:
+        yield document
+        if folder.is_full:
+            return
+
+
+def merged_groups(stage: Grouping, rows: Iterable[Row | None], context: Context) -> Items:
+    """Return the output of the stage for the groups of all parts."""
+    stage = _placed(stage, Passing(), context)
+    folder = stage.folder(context)
+    for row in rows:
+        if row is None:
+            yield None
+        elif folder.merge([row[1:]]):
+            yield from folder.settle()
+    yield from stage.results(folder, context)
+
+
+# Values -------------------------------------------------------------------------------------------
+
+
+def values_of_part(stage: Grouping, documents: Items, passing: Passing, context: Context) -> Iterator[Row | None]:
+    """Yield one row for each document: its place, and the values that the stage needs of it. None is a pause."""
+    expressions = [stage.key, *(field.expression for field in stage.fields)]
+    runs = [expression.run for expression in expressions]
+    frame = frame_of(context, *expressions)
+    for document in documents:
+        if document is None:
+            yield None
+            continue
+        frame[0] = document
+        yield [passing.place, *(_sent(run(frame)) for run in runs)]
+
+
+def _sent(value: Value) -> list[Any]:
+    """Return a value as it travels: [] for none, [value], or [key] and [key, value] if it has the key of an order."""
+    if value is MISSING:
+        return []
+    if type(value) is tuple:
+        key, output = value
+        return [key] if output is MISSING else [key, output]
+    return [value]
+
+
+def _received(sent: list[Any]) -> Value:
+    if not sent:
+        return MISSING
+    if type(sent[0]) is bytes:
+        return sent[0], sent[1] if len(sent) > 1 else MISSING
+    return sent[0]
+
+
+def merged_values(stage: Grouping, rows: Iterable[Any], context: Context) -> Items:
+    """Return the output of the stage for the documents whose values these are."""
+    fields = [field._replace(expression=_column(place)) for place, field in enumerate(stage.fields, 2)]
+    return replace(stage, key=_column(1), fields=tuple(fields)).run(rows, context)
+
+
+def _column(place: int) -> Expression:
+    """Return the expression for one value of a row."""
+    return Expression(lambda frame: _received(frame[0][place]), VARIES, [])

@@ -1,0 +1,238 @@
+"""Joins over many parts: the stages after the merge read other collections through the parts that have them.
+
+A stage that needs documents leaves a request here and pauses. The pause reaches the merge, which hands the request on
+as a `Needed`, and goes on when the parts have answered. So a join reads as it does in one group: batch by batch, or for
+each document with its variables filled in.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterator, Sequence
+from typing import Any, Final
+
+import orjson
+
+from raftdoc.document.path import MISSING, Path
+from raftdoc.document.value import JsonValue
+from raftdoc.errors import InvalidQuery
+from raftdoc.limits import INTEGER_MAX, KIB, MIB
+from raftdoc.query.context import Context, Equality
+from raftdoc.query.expressions.expression import evaluate, parse_expression
+from raftdoc.query.expressions.scope import Reading
+from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.reads.head import head_of
+from raftdoc.query.sharded.rows import check_memory, merged, rows_of
+from raftdoc.query.sharded.share import Needed, ShareAnswer, total
+from raftdoc.query.sort import SORT_FIELDS_MAX
+from raftdoc.query.spec_size import SHORT, fits
+from raftdoc.query.stages.facet import Facet
+from raftdoc.query.stages.join_source import TABLE_BYTES_MAX
+from raftdoc.query.stages.join_table import with_any
+from raftdoc.query.stages.joins import Lookup, UnionWith
+from raftdoc.query.stages.plain import Match
+from raftdoc.query.stages.stage import Items, Runnable, Stage, paced
+from raftdoc.query.values.extent import encode_result
+from raftdoc.query.values.regex import PATTERN
+
+VALUES_MAX: Final = 2000
+"""Of a batch: nodes of every level take a list of this length."""
+FILTER_BYTES_MAX: Final = 4 * MIB
+"""Of the values or variables that are sent to the parts."""
+COST_OF_REQUEST: Final = 100
+"""One request to the parts takes as long as they need to send this many documents."""
+REQUESTS_BEFORE_WHOLE: Final = 16
+SMALL_COLLECTION: Final = 1000
+"""After REQUESTS_BEFORE_WHOLE requests, a collection of up to this many documents is read once for all later ones."""
+SMALL_COLLECTION_BYTES: Final = 4 * MIB
+"""Its size at most, as the documents that were sent so far suggest."""
+DOCUMENT_BYTES_GUESS: Final = KIB
+
+_ALL: Final[JsonValue] = {"$match": {}}
+_COUNT: Final[JsonValue] = {"$count": "n"}
+_SORT_AND_LIMIT: Final[JsonValue] = [{} for _ in range(SORT_FIELDS_MAX + 4)]
+"""As large as the stages that may follow the `$match` of a request."""
+_BINDING: Final = frozenset({"$let", "$map", "$filter", "$reduce"})
+"""Operators that may give the name of a variable another value."""
+
+
+class Joins:
+    """The other collections, for the stages of one merge. See `context.CollectionReader`."""
+
+    def __init__(self) -> None:
+        self._requests: list[Needed] = []
+        self._finders: dict[str, _InShards] = {}
+
+    def requests(self) -> Iterator[Needed]:
+        """Yield what the stages wait for. Call it at each of their pauses."""
+        while self._requests:
+            yield self._requests.pop()
+
+    def documents(self, collection: str) -> Items:
+        return self.finder(collection).documents([_ALL])
+
+    def finder(self, collection: str) -> _InShards:
+        if collection not in self._finders:
+            self._finders[collection] = _InShards(collection, self._requests)
+        return self._finders[collection]
+
+
+class _InShards:
+    """One collection. See `context.Finder`. What the parts send may be more than was asked for."""
+
+    values_max: Final = VALUES_MAX
+
+    def __init__(self, collection: str, requests: list[Needed]) -> None:
+        self._collection = collection
+        self._requests = requests
+        self._request_count = self._scan_count = 0
+        self._last: tuple[bytes, Sequence[ShareAnswer]] = b"", ()
+        """The last request, and its answers."""
+        self._whole: Sequence[ShareAnswer] | None = None
+        self._document_count: int | None = None
+        """It is asked for when the parts have scanned twice."""
+        self._sent_count, self._sent_bytes = 1, DOCUMENT_BYTES_GUESS
+
+    @property
+    def prefers_whole(self) -> bool:
+        # The parts would send all of a large collection before the table is seen to overflow.
+        count = self._document_count
+        return self._whole is not None or (count is not None and count < self._count_in(TABLE_BYTES_MAX))
+
+    def cost_of_run(self, path: Path) -> int | None:
+        return None if self._scan_count else COST_OF_REQUEST
+
+    def run(self, pipeline: Runnable, context: Context, equality: Equality | None = None) -> Items:
+        head = head_of(pipeline.stages)
+        specs = [each.spec for each in pipeline.stages[: head.filter_count] if isinstance(each, Match)]
+        stages, is_whole = _request([*_specs_of(equality), *[_bound(spec, context) for spec in specs]])
+        if is_whole and head.limit is not None:
+            if head.sort is not None:
+                # The sort is stable, so it leaves what the parts have sorted as it is.
+                stages.append({"$sort": {".".join(path): -1 if is_down else 1 for path, is_down in head.sort.fields}})
+            stages.append({"$limit": min(head.skip + head.limit, INTEGER_MAX)})
+        documents = self._counted(self.documents(stages), context)
+        return pipeline.run(documents if equality is None else with_any(documents, *equality), context)
+
+    def equal(
+        self, equality: Equality, context: Context, pipeline: Runnable | None = None, count_max: int | None = None
+    ) -> Items:
+        first = None if pipeline is None else next(iter(pipeline.stages), None)
+        # The equality is first, because an expression may fail at a document that is not joined.
+        stages, _ = _request([*_specs_of(equality), first.spec if isinstance(first, Match) else {}])
+        limit: list[JsonValue] = [] if count_max is None else [{"$limit": count_max + 1}]
+        return self._counted(self.documents([*stages, *limit]), context)
+
+    def documents(self, stages: list[JsonValue]) -> Items:
+        """Yield what the parts make of their documents by some stages, or else all documents."""
+        self._request_count += 1
+        if self._request_count == REQUESTS_BEFORE_WHOLE:
+            count_max = min(SMALL_COLLECTION, self._count_in(SMALL_COLLECTION_BYTES))
+            # For a count behind a limit, the parts send rows without content.
+            first = yield from self._answers([_ALL, {"$limit": count_max}, _COUNT])
+            if sum([each.rest[0] for each in first]) < count_max:
+                self._whole = yield from self._answers([_ALL])
+        answers = self._whole if self._whole is not None else (yield from self._answers(stages))
+        if self._scan_count > 1 and self._document_count is None:
+            counts = yield from self._answers([_ALL, _COUNT])
+            self._document_count = sum([row[1] for each in counts for row in rows_of(each)])
+        for row in merged(map(rows_of, answers)):
+            if row is not None:
+                self._sent_count, self._sent_bytes = self._sent_count + 1, self._sent_bytes + len(row[1])
+            yield None if row is None else orjson.loads(row[1])
+
+    def _count_in(self, byte_count: int) -> int:
+        """Return about how many documents have a size together, and at least one."""
+        return 1 + byte_count * self._sent_count // self._sent_bytes
+
+    def _answers(self, stages: list[JsonValue]) -> Generator[None, None, Sequence[ShareAnswer]]:
+        asked = encode_result(stages)
+        if asked != self._last[0]:
+            taken: list[Sequence[ShareAnswer]] = []
+
+            def take(answers: Sequence[ShareAnswer]) -> None:
+                check_memory(answers, "/pipeline")
+                taken.append(answers)
+
+            self._requests.append(Needed(self._collection, stages, take))
+            while not taken:
+                yield
+            (answers,) = taken
+            sent = sum([each.rest[0] for each in answers])
+            self._scan_count += total(answers).documents_examined > 2 * sent + SMALL_COLLECTION
+            self._last = asked, answers
+        return self._last[1]
+
+    @staticmethod
+    def _counted(documents: Items, context: Context) -> Items:
+        for document in paced(documents, context):
+            context.budget.joined_count += document is not None
+            yield document
+
+
+def _specs_of(equality: Equality | None) -> list[JsonValue]:
+    """Return the filter for an equality, if there is one. None among them: no filter can say it."""
+    if equality is None:
+        return []
+    path, values = equality
+    # What a stage has computed may look like a pattern, which means something else in a filter.
+    is_plain = not any(isinstance(value, dict) and PATTERN in value for value in values)
+    return [{".".join(path): {"$in": values}} if is_plain else None]
+
+
+def _request(specs: list[JsonValue]) -> tuple[list[JsonValue], bool]:
+    """Return a `$match` of as many filters as the parts can take, and whether these are all."""
+    taken: list[JsonValue] = []
+    is_whole = True
+    for spec in specs:
+        if spec != {} and _is_valid(spec) and fits([{"$match": {"$and": [*taken, spec]}}, _SORT_AND_LIMIT], SHORT):
+            taken.append(spec)
+        else:
+            is_whole &= spec == {}
+    return [{"$match": {"$and": taken} if len(taken) > 1 else next(iter(taken), {})}], is_whole
+
+
+def _is_valid(filter: JsonValue) -> bool:
+    """Return whether a filter is one by itself, and does not draw: the merge applies it a second time."""
+    reading = Reading()
+    try:
+        parse_filter(filter, reading=reading).checked()
+    except InvalidQuery:
+        return False
+    return not reading.draw_count and len(encode_result(filter)) <= FILTER_BYTES_MAX
+
+
+def _bound(filter: Any, context: Context) -> Any:
+    """Return a filter with the values of the variables in its expressions."""
+    bound = dict(filter)
+    for name in filter.keys() & {"$and", "$or", "$nor"}:
+        bound[name] = [_bound(each, context) for each in filter[name]]
+    if "$expr" in filter:
+        bound["$expr"] = _with_values(filter["$expr"], context)
+    return bound
+
+
+def _with_values(spec: Any, context: Context) -> Any:
+    if isinstance(spec, list):
+        return [_with_values(each, context) for each in spec]
+    if isinstance(spec, dict) and "$literal" not in spec and _BINDING.isdisjoint(spec):
+        return {name: _with_values(member, context) for name, member in spec.items()}
+    if isinstance(spec, str) and spec.startswith("$$") and spec[2:].partition(".")[0] in context.variables:
+        value = evaluate(parse_expression(spec, "", variables=context.variables), {}, context)
+        return "$$REMOVE" if value is MISSING else {"$literal": value}
+    return spec
+
+
+def joined_by(stages: Sequence[Stage]) -> tuple[str, ...]:
+    """Return the other collections that stages may read, also in pipelines inside them."""
+    names: list[str | None] = []
+    left = list(stages)
+    for stage in left:
+        pipelines: Sequence[Runnable | None] = ()
+        if isinstance(stage, Lookup | UnionWith):
+            join = stage.join if isinstance(stage, Lookup) else stage
+            names.append(join.collection)
+            pipelines = [join.pipeline]
+        elif isinstance(stage, Facet):
+            pipelines = [pipeline for _, pipeline in stage.pipelines]
+        left += [inner for pipeline in pipelines if pipeline is not None for inner in pipeline.stages]
+    return tuple(dict.fromkeys([name for name in names if name is not None]))

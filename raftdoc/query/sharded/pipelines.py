@@ -1,0 +1,488 @@
+"""Pipelines in two halves.
+
+The node with the request rewrites the stages, and tells the parts their order. The first stages work on one document
+at a time, so each part does them for its own documents. The next stage, the *turn*, needs the documents of all parts.
+Often a part can do some of its work:
+
+    form      what a part sends                         the turn
+    all       all documents                             the end of the pipeline; or a join, a facet, ...
+    first     its first documents                       `$limit`, also after `$skip`
+    sorted    its documents in order, or the first      `$sort`, alone or with a `$limit` after it
+    page      about its share of a page: see `finds`    a long `$skip` and a short `$limit`, also after `$sort`
+    sample    some, each with a random place            `$sample`
+    count     their number                              `$count`
+    groups    its groups                                `$group`, `$sortByCount`, `$bucket`
+    values    a few values of each document             the same, if they keep many values: see `groups`
+    nothing   nothing                                   `$documents`
+
+The merge puts the rows in order, finishes the turn and does the other stages.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from math import expm1, log
+from typing import Final, NamedTuple
+
+import orjson
+
+from raftdoc.levels import LEVEL_MAX
+from raftdoc.query.aggregate import Pipeline
+from raftdoc.query.context import Context
+from raftdoc.query.external_sort import ExternalSorter
+from raftdoc.query.plans.execute import Rows
+from raftdoc.query.plans.execute import Skip as SkippedRows
+from raftdoc.query.reader import DocumentReader
+from raftdoc.query.reads.answers import FindAnswer, Stats, Steps, check_result_size, pipeline_answer
+from raftdoc.query.reads.find import FindQuery, may_go_on
+from raftdoc.query.reads.head import Head, HeadRun, head_of, only_counts
+from raftdoc.query.reads.paging import NO_LIMIT, Paging
+from raftdoc.query.reads.requests import AggregateQuery
+from raftdoc.query.sharded.finds import find_share, split_page
+from raftdoc.query.sharded.groups import (
+    GROUPING,
+    groups_of_shard,
+    keeps_many,
+    merged_groups,
+    merged_values,
+    values_of_part,
+)
+from raftdoc.query.sharded.joined import Joins, joined_by
+from raftdoc.query.sharded.portions import most, rows_and_gap
+from raftdoc.query.sharded.provenance import Passing
+from raftdoc.query.sharded.rows import Packer, Row, check_memory, merged, rows_of
+from raftdoc.query.sharded.share import (
+    Again,
+    Answers,
+    Needed,
+    ShardedQuery,
+    Shards,
+    ShareAnswer,
+    ShareWork,
+    Terms,
+    check_examined,
+    total,
+)
+from raftdoc.query.sharded.targets import shards_for
+from raftdoc.query.sort import Sort
+from raftdoc.query.stages.fields import Replace, Set
+from raftdoc.query.stages.plain import Count, Limit, Match, Project, Sample, Skip
+from raftdoc.query.stages.redact import Redact
+from raftdoc.query.stages.rewrite import best_order, fused, in_order, needed
+from raftdoc.query.stages.sort import SortStage
+from raftdoc.query.stages.stage import Items, Stage, paced
+from raftdoc.query.stages.unwind import Unwind
+from raftdoc.query.values.extent import encode_result
+
+OF_ONE_DOCUMENT: Final = (Match, Project, Set, Replace, Unwind, Redact)
+"""Stages whose output for a document depends on no other."""
+PAGE_SKIP_MIN: Final = 100
+PAGE_LIMIT_MAX: Final = 200
+"""The merge holds a whole page in memory."""
+PLACES: Final = 1 << 64
+"""Of the documents in a sample."""
+REWRITES_SINCE: Final = 3
+"""The level from which on all parts can be told an order of the stages."""
+
+
+class SplitPoint(NamedTuple):
+    """Where a pipeline is cut."""
+
+    place: int
+    """The number of stages before the turn."""
+    form: str
+
+
+def cut_of(pipeline: Pipeline) -> SplitPoint:
+    """Return where a pipeline is cut."""
+    if pipeline.is_source:
+        return SplitPoint(0, "nothing")
+    stages = pipeline.stages
+    place = 0
+    while place < len(stages) and isinstance(stages[place], OF_ONE_DOCUMENT):
+        place += 1
+    return SplitPoint(place, _form_of(stages[place:]))
+
+
+def _form_of(rest: tuple[Stage, ...]) -> str:
+    turn = rest[0] if rest else None
+    if isinstance(turn, Limit | Skip):
+        return "all" if needed(rest) is None else "first"
+    if isinstance(turn, GROUPING):
+        return "values" if keeps_many(turn) else "groups"
+    forms = {SortStage: "sorted", Sample: "sample", Count: "count"}
+    return forms.get(type(turn), "all")
+
+
+def _rows_needed(rest: tuple[Stage, ...], form: str) -> int | None:
+    """Return how many of the first rows of all parts the merge needs. None: all."""
+    return needed(_after(rest)) if form in ("first", "sorted", "sample") else None
+
+
+def split_aggregate(
+    query: AggregateQuery, parts: Shards, paging: Paging | None = None, level: int = LEVEL_MAX
+) -> ShardedQuery[FindAnswer]:
+    """Return a pipeline over many parts."""
+    written = query.pipeline.stages
+    skips_many = any(isinstance(stage, Skip) and stage.count >= PAGE_SKIP_MIN for stage in written)
+    # A projection makes what the parts send smaller. That is given up only for an index that can sort or skip.
+    projects_first = not skips_many and not any(isinstance(stage, SortStage) for stage in written)
+    order = best_order(written, projects_first=projects_first) if level >= REWRITES_SINCE else []
+    if order == sorted(order):
+        order = []
+    stages = in_order(written, order) if order else written
+    cut = cut_of(Pipeline(stages))
+    # Safety: a transaction checks the parts that the written filter names.
+    targets = [0] if cut.form == "nothing" else shards_for(query.selection.filter, parts)
+    rest = stages[cut.place :]
+    count = _rows_needed(rest, cut.form)
+
+    if skips_many and level >= REWRITES_SINCE:
+        head = head_of(stages)
+        if head.skip and head.limit is not None and head.limit <= PAGE_LIMIT_MAX:
+            return _split_page(head, split_page(_page_of(head, query), targets), order, paging)
+
+    def terms(row_count: int | None) -> Terms:
+        return (*cut, row_count, order) if order else (*cut, row_count)
+
+    first = dict.fromkeys(targets, terms(None if count is None else most(count, len(targets))))
+    told = {"parts_send": cut.form, "stages_before": cut.place, "stages_after": len(_after(rest))}
+    merge = partial(_merge, query, cut, rest, terms(count), paging)
+    return ShardedQuery(first, merge, told=told, joined=joined_by(rest))
+
+
+def _page_of(head: Head, query: AggregateQuery) -> FindQuery:
+    assert head.limit is not None, head
+    selection = query.selection
+    return FindQuery(
+        filter=head.filter,
+        hint=selection.hint,
+        require_index=selection.require_index and not selection.filter.is_everything,
+        documents_max=selection.documents_max,
+        sort=head.sort,
+        limit=head.limit,
+        skip=head.skip,
+        bytes_max=NO_LIMIT,
+    )
+
+
+def _split_page(
+    head: Head, page: ShardedQuery[FindAnswer], order: list[int], paging: Paging | None
+) -> ShardedQuery[FindAnswer]:
+    """Return a pipeline whose head is a page, so that the parts do not send what is skipped."""
+
+    def of_pipeline(terms: Mapping[int, Terms]) -> dict[int, Terms]:
+        return {part: (0, "page", None, order, each) for part, each in terms.items()}
+
+    def merge(answers: Answers, context: Context) -> Steps[FindAnswer | Again | Needed]:
+        for step in page.merge(answers, context):
+            if isinstance(step, FindAnswer):
+                documents = paced(map(orjson.loads, step.documents), context)
+                yield from _answer(head.rest.stages, documents, step.stats, paging, context)
+            else:
+                yield Again(of_pipeline(step.terms)) if isinstance(step, Again) else step
+
+    told = {"parts_send": "page", "stages_before": head.filter_count, "stages_after": len(head.rest.stages)}
+    return ShardedQuery(of_pipeline(page.first), merge, told=told, joined=joined_by(head.rest.stages))
+
+
+def split_join(query: AggregateQuery, parts: Shards) -> ShardedQuery[FindAnswer]:
+    """Return the request of a join, which asks each part once, and so for all rows that it may need."""
+    cut = cut_of(query.pipeline)
+    terms = *cut, _rows_needed(query.pipeline.stages[cut.place :], cut.form)
+    spread = split_aggregate(query, parts)
+    return replace(spread, first=dict.fromkeys(spread.first, terms))
+
+
+# The half of a part -------------------------------------------------------------------------------
+
+
+def aggregate_share(
+    query: AggregateQuery,
+    place: int,
+    form: str,
+    row_count: int | None,
+    order: Sequence[int] = (),
+    page: Terms = (),
+    *,
+    is_joined: bool = False,
+) -> ShareWork:
+    """Return the work of one part: `row_count` rows, or all. The row of a document has it as JSON.
+
+    `order`: that of the stages, if it is not the written one. `page`: the terms of that form. `is_joined`: the
+    documents go to a join, so the limit of an answer does not hold for them.
+    """
+    stages = in_order(query.pipeline.stages, order) if order else query.pipeline.stages
+    rest = stages[place:]
+    if form == "page":
+        return find_share(_page_of(head_of(stages), query), *page)
+
+    def work(reader: DocumentReader, context: Context) -> Steps[ShareAnswer]:
+        if form == "nothing":
+            yield ShareAnswer([], Stats(0, 0, None), rest=(0, 0))
+            return
+        head = head_of(stages)
+        if head.skip or head.limit is not None:
+            # The merge skips and limits. All that follows is its work.
+            following = Pipeline(rest if form in ("all", "first") else ())
+            head = replace(head, skip=0, limit=row_count, rest=following)
+        elif form in ("sorted", "groups", "values") and only_counts(head.rest.stages):
+            # The merge needs rows in their order, so the part cannot just count.
+            head = replace(head, rest=Pipeline(()))
+        run = HeadRun(head, query.selection, reader, context)
+        counters, between = run.counters, Pipeline(stages[head.filter_count : place])
+        sent = None if between.stages else _planned(run, head, form, rest, reader, context)
+        if sent is None:
+            passing = Passing()
+            sent = FORMS[form](rest, between.run(passing.documents(run.rows(SkippedRows())), context), passing, context)
+        if form in ("all", "first") and only_counts(rest):
+            sent = _without_content(sent)
+        packer, count, byte_count = Packer(_pointer(place, rest), context.gathered, context.budget), 0, 0
+        for row in sent:
+            if row is None:
+                yield None
+                continue
+            packer.add(row)
+            count += 1
+            if not rest and not is_joined and not context.gathered.is_streamed:
+                byte_count += len(row[1])
+                check_result_size(byte_count, count)
+            if count == row_count:
+                break
+        examined = counters.documents_examined
+        # Documents that are examined from here on do not count for the query.
+        counters.documents_max = None
+        is_end = count != row_count or not may_go_on(sent)
+        yield ShareAnswer(packer.chunks(), Stats.of(run.plan, counters), is_end, (count, examined), more=packer.more())
+
+    return work
+
+
+def _pointer(place: int, rest: tuple[Stage, ...]) -> str:
+    """Return the pointer of the stage for which the parts send their rows."""
+    return f"/pipeline/{place}" if rest else "/pipeline"
+
+
+def _planned(
+    run: HeadRun, head: Head, form: str, rest: tuple[Stage, ...], reader: DocumentReader, context: Context
+) -> Iterator[Row | None] | None:
+    """Return the rows of a part whose only stages before the turn are filters. None: the plan does not do the turn."""
+    turn = rest[0] if rest else None
+    if form in ("all", "first"):
+        return (None if row is None else [row.position.id_key, row.body] for row in run.rows(SkippedRows()))
+    if head.sort is not None:
+        return _in_sorted_order(run.rows(SkippedRows()), head.sort)
+    if isinstance(turn, Count):
+        return _number(run)
+    sample = run.sample(turn.size) if isinstance(turn, Sample) else None
+    return None if sample is None else _with_lowest_places(sample, reader.document_count, context)
+
+
+def _in_sorted_order(rows: Rows, sort: Sort) -> Iterator[Row | None]:
+    for row in rows:
+        yield None if row is None else [sort.key(row.decoded()) + row.position.id_key, row.body]
+
+
+def _number(run: HeadRun) -> Iterator[Row | None]:
+    yield [b"", (yield from run.count())]
+
+
+def _with_lowest_places(sample: Rows, document_count: int, context: Context) -> Iterator[Row | None]:
+    """Yield a sample with the places that the lowest ones of `_sampled` would have, among so many documents."""
+    log_above = 0.0
+    for row in sample:
+        if row is None:
+            yield None
+            continue
+        # The least of n even draws leaves the n-th root of one draw above it.
+        log_above += log((context.draw() + 1) / PLACES) / document_count
+        document_count -= 1
+        yield [min(int(-expm1(log_above) * PLACES), PLACES - 1).to_bytes(8, "big"), row.body]
+
+
+def _without_content(rows: Iterator[Row | None]) -> Iterator[Row | None]:
+    for row in rows:
+        yield None if row is None else [row[0], b"{}"]
+
+
+def _documents(_: tuple[Stage, ...], documents: Items, passing: Passing, __: Context) -> Iterator[Row | None]:
+    for document in documents:
+        yield None if document is None else [passing.place, encode_result(document)]
+
+
+def _sorted(rest: tuple[Stage, ...], documents: Items, passing: Passing, context: Context) -> Iterator[Row | None]:
+    """Yield the documents in their order, which is their place."""
+    stage = rest[0]
+    assert isinstance(stage, SortStage), stage
+    sorter, key_of = ExternalSorter(stage.limit, stage.pointer, context), stage.sort.key
+    for document in documents:
+        if document is None:
+            yield None
+            continue
+        key = key_of(document)
+        if sorter.takes(key):
+            body = encode_result(document)
+            if sorter.add(key, (passing.place, body), len(body)):
+                yield from sorter.settle()
+    yield from _in_order(sorter)
+
+
+def _sampled(rest: tuple[Stage, ...], documents: Items, _: Passing, context: Context) -> Iterator[Row | None]:
+    """Yield documents with random places. The lowest ones of all parts are a sample of all documents."""
+    stage = rest[0]
+    assert isinstance(stage, Sample), stage
+    sorter = ExternalSorter(stage.size, stage.pointer, context)
+    for document in documents:
+        if document is None:
+            yield None
+            continue
+        key = context.draw().to_bytes(8, "big")
+        if sorter.takes(key):
+            body = encode_result(document)
+            if sorter.add(key, (b"", body), len(body)):
+                yield from sorter.settle()
+    yield from _in_order(sorter)
+
+
+def _in_order(sorter: ExternalSorter) -> Iterator[Row | None]:
+    for entry in sorter.rows():
+        if entry is None:
+            yield None
+        else:
+            key, (place, body) = entry
+            yield [key + place, body]
+
+
+def _counted(_: tuple[Stage, ...], documents: Items, __: Passing, ___: Context) -> Iterator[Row | None]:
+    count = 0
+    for document in documents:
+        if document is None:
+            yield None
+        else:
+            count += 1
+    yield [b"", count]
+
+
+def _grouped(rest: tuple[Stage, ...], documents: Items, passing: Passing, context: Context) -> Iterator[Row | None]:
+    stage = rest[0]
+    assert isinstance(stage, GROUPING), stage
+    return groups_of_shard(stage, documents, passing, context)
+
+
+def _valued(rest: tuple[Stage, ...], documents: Items, passing: Passing, context: Context) -> Iterator[Row | None]:
+    stage = rest[0]
+    assert isinstance(stage, GROUPING), stage
+    return values_of_part(stage, documents, passing, context)
+
+
+FORMS: Final[Mapping[str, Callable[[tuple[Stage, ...], Items, Passing, Context], Iterator[Row | None]]]] = {
+    "all": _documents,
+    "first": _documents,
+    "sorted": _sorted,
+    "sample": _sampled,
+    "count": _counted,
+    "groups": _grouped,
+    "values": _valued,
+}
+"""The functions that make the rows of a part from what comes out of the stages before the turn."""
+
+OF_DOCUMENTS: Final = frozenset({"all", "first", "sorted", "sample", "nothing"})
+"""The forms whose rows have documents."""
+
+
+# The merge ----------------------------------------------------------------------------------------
+
+
+def _merge(
+    query: AggregateQuery,
+    cut: SplitPoint,
+    rest: tuple[Stage, ...],
+    terms_for_all: Terms,
+    paging: Paging | None,
+    answers: Answers,
+    context: Context,
+) -> Steps[FindAnswer | Again | Needed]:
+    check_memory(answers.values(), _pointer(cut.place, rest))
+    ahead = 0
+    count = _rows_needed(rest, cut.form)
+    if count is not None:
+        lacking = yield from _lacking(answers, count)
+        if lacking:
+            yield Again(dict.fromkeys(lacking, terms_for_all))
+            return
+        if cut.form == "first" or all(sent >= examined for sent, examined in (each.rest for each in answers.values())):
+            # A sort in memory examines the same documents, however many it sends.
+            ahead = max(0, sum(answer.rest[0] for answer in answers.values()) - count)
+    examined = sum(answer.rest[1] for answer in answers.values())
+    check_examined(examined - ahead, query.selection.documents_max)
+    yield from _finish(rest, cut.form, paging, answers, context)
+
+
+def _lacking(answers: Answers, count: int) -> Generator[None, None, list[int]]:
+    """Return the parts that may have more of the first rows of all. Yields pauses."""
+    lacking: list[int] = []
+    for row in merged(rows_and_gap(part, answer) for part, answer in answers.items()):
+        if row is None:
+            yield None
+        elif type(row[-1]) is int:
+            lacking.append(row[-1])
+        else:
+            count -= 1
+            if not count:
+                break
+    return lacking
+
+
+def _finish(
+    rest: tuple[Stage, ...], form: str, paging: Paging | None, answers: Answers, context: Context
+) -> Steps[FindAnswer | Needed]:
+    """Do the turn and the stages after it."""
+    stats, rows = total(answers.values()), merged(map(rows_of, answers.values()))
+    left = _after(rest)
+    if form in OF_DOCUMENTS:
+        written = (None if row is None else row[1] for row in rows)
+        if Pipeline(left).is_short and all(isinstance(stage, Limit | Skip) for stage in left):
+            # Nothing looks into the documents any more.
+            yield from pipeline_answer(
+                Pipeline(left).run(written, context), lambda: stats, paging, context.budget, bytes
+            )
+            return
+        documents: Items = (None if document is None else orjson.loads(document) for document in written)
+    else:
+        documents = _turned(form, rest[0], rows, context)
+    yield from _answer(left, documents, stats, paging, context)
+
+
+def _answer(
+    stages: tuple[Stage, ...], documents: Items, stats: Stats, paging: Paging | None, context: Context
+) -> Steps[FindAnswer | Needed]:
+    """Do the last stages, which may join other collections."""
+    context.reader = joins = Joins()
+    output = Pipeline(fused(stages)).run(documents, context)
+    for step in pipeline_answer(output, lambda: stats, paging, context.budget):
+        yield from joins.requests()
+        yield step
+
+
+def _after(rest: tuple[Stage, ...]) -> tuple[Stage, ...]:
+    """Return the stages that are left when the rows of the parts are in order."""
+    turn = rest[0] if rest else None
+    if isinstance(turn, Sample):
+        return Limit(turn.size), *rest[1:]
+    return rest[1:] if isinstance(turn, (SortStage, Count, *GROUPING)) else rest
+
+
+def _turned(form: str, turn: Stage, rows: Iterator[Row | None], context: Context) -> Items:
+    """Return the output of the turn for what the parts have worked out."""
+    if isinstance(turn, Count):
+        return _sum(turn.name, rows)
+    assert isinstance(turn, GROUPING), turn
+    return merged_groups(turn, rows, context) if form == "groups" else merged_values(turn, rows, context)
+
+
+def _sum(name: str, rows: Iterator[Row | None]) -> Items:
+    count = sum(row[1] for row in rows if row is not None)
+    if count:
+        yield {name: count}

@@ -1,0 +1,53 @@
+"""The plans of one request for several parts.
+
+To choose a plan takes as long as to read some ten documents. Parts on one node are usually alike: they have the same
+indexes, and about as many documents. Then a plan for one of them is right for the others, and nearly the cheapest.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from raftdoc.document.path import Path
+from raftdoc.query.context import Context
+from raftdoc.query.filters.filter import Filter
+from raftdoc.query.indexes.definition import IndexDefinition
+from raftdoc.query.reader import DocumentReader
+from raftdoc.query.reads.find import choose
+from raftdoc.query.reads.selection import Plans, Selection
+
+SIZE_RATIO_MAX: Final = 2
+"""Parts are alike up to this ratio of their numbers of documents."""
+
+
+class _Known(NamedTuple):
+    plans: Plans
+    indexes: tuple[IndexDefinition, ...]
+    row_filter: Filter | None
+    document_count: int
+
+    def is_for(self, reader: DocumentReader) -> bool:
+        """Return whether a part is like the one for which the plans were chosen."""
+        least, most = sorted((self.document_count, reader.document_count))
+        return (
+            most <= SIZE_RATIO_MAX * least and self.row_filter is reader.row_filter and self.indexes == reader.indexes
+        )
+
+
+class ShardPlans:
+    """Chooses the plans of one query, for one part after the other, or for several at once in threads."""
+
+    __slots__ = ("_known",)
+
+    def __init__(self) -> None:
+        self._known: _Known | None = None
+
+    def choose(
+        self, query: Selection, reader: DocumentReader, paths: tuple[Path, ...] | None, context: Context
+    ) -> Plans:
+        """Return the plans for a part. Raises as `find.choose` does."""
+        known = self._known
+        if known is None or not known.is_for(reader):
+            plans = choose(query, reader, paths, context)
+            known = self._known = _Known(plans, reader.indexes, reader.row_filter, reader.document_count)
+        return known.plans

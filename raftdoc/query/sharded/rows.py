@@ -1,0 +1,124 @@
+"""Rows on their way from the parts to the merge.
+
+A row is an array. First comes its *place*: bytes in whose order the rows are merged, and in which a part answers them.
+Rows are packed in chunks, each of which takes less than a millisecond, so that long answers are packed and unpacked in
+steps. What exceeds a node's budget of memory goes to a temporary file, from which the merge fetches it.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain
+from operator import itemgetter
+from typing import Any, Final, TypeAlias
+
+import msgpack
+
+from raftdoc.errors import QueryOverBudget
+from raftdoc.errors.mongo_codes import NO_DISK_USE_ALLOWED
+from raftdoc.limits import PIPELINE_BYTES_MAX
+from raftdoc.query.context import Budget, Gathered
+from raftdoc.query.reads.paging import Bookmark, Pager, Paging, Rest
+from raftdoc.query.sharded.share import ShareAnswer
+
+Row: TypeAlias = list[Any]
+
+CHUNK_BYTES: Final = 64 * 1024
+PAUSE_ROWS: Final = 64
+SENT_SHARE: Final = 4
+"""The answers of a node's parts have one part in this many of what a sort may hold."""
+_PLACE: Final = itemgetter(0)
+
+
+class Packer:
+    """Packs the rows of one part."""
+
+    def __init__(self, pointer: str, gathered: Gathered | None = None, budget: Budget | None = None) -> None:
+        """`pointer` is that of what needs the rows. Packers with the same `gathered` share one limit.
+
+        With a `budget`, the answer may have `more`.
+        """
+        self._pointer = pointer
+        self._packer = msgpack.Packer(autoreset=False)
+        self._chunks: list[bytes] = []
+        self._gathered = gathered or Gathered()
+        self._more: Pager | None = None
+        self._bytes_max = PIPELINE_BYTES_MAX
+        if budget is not None and budget.spill is not None and self._gathered.is_streamed:
+            self._more, self._bytes_max = chunk_pager(budget), budget.spill.after_bytes // SENT_SHARE
+
+    def add(self, row: Sequence[Any]) -> None:
+        """Add a row.
+
+        Raises:
+            QueryOverBudget: the rows are larger than PIPELINE_BYTES_MAX, or than the room for temporary files.
+        """
+        self._packer.pack(row)
+        if self._packer.getbuffer().nbytes >= CHUNK_BYTES:
+            self._close_chunk()
+            if self._more is None and self._gathered.byte_count > self._bytes_max:
+                raise _over_memory(self._pointer)
+
+    def chunks(self) -> list[bytes]:
+        """Return the rows that are in memory."""
+        self._close_chunk()
+        return self._chunks
+
+    def more(self) -> Rest | None:
+        """Return the others."""
+        self._close_chunk()
+        return None if self._more is None else self._more.rest()
+
+    def _close_chunk(self) -> None:
+        chunk = self._packer.bytes()
+        self._packer.reset()
+        if not chunk:
+            return
+        self._gathered.byte_count += len(chunk)
+        if self._more is not None and self._gathered.byte_count > self._bytes_max:
+            self._more.add(chunk)
+        else:
+            self._chunks.append(chunk)
+
+
+def chunk_pager(budget: Budget) -> Pager:
+    """Return what writes chunks to a temporary file, for `ShareAnswer.more`."""
+    return Pager(Paging(0, 0), budget)
+
+
+def check_memory(answers: Iterable[ShareAnswer], pointer: str) -> None:
+    """Check the size of the rows in memory.
+
+    Raises:
+        QueryOverBudget: they are larger than PIPELINE_BYTES_MAX.
+    """
+    if sum(len(chunk) for answer in answers for chunk in answer.chunks) > PIPELINE_BYTES_MAX:
+        raise _over_memory(pointer)
+
+
+def _over_memory(pointer: str) -> QueryOverBudget:
+    return QueryOverBudget(
+        f"the parts of the database would send more than {PIPELINE_BYTES_MAX} bytes to the node that merges them: "
+        "select fewer documents or fields before this, for example with $match or $project",
+        pointer=pointer,
+        mongo_code=NO_DISK_USE_ALLOWED,
+    )
+
+
+def rows_of(answer: ShareAnswer) -> Iterator[Row]:
+    """Iterate over the rows of one part."""
+    assert not isinstance(answer.more, Bookmark), answer.more
+    more = () if answer.more is None else map(_PLACE, answer.more.spool.rows())
+    for chunk in chain(answer.chunks, more):
+        unpacker = msgpack.Unpacker(strict_map_key=False, max_buffer_size=len(chunk))
+        unpacker.feed(chunk)
+        yield from unpacker
+
+
+def merged(parts: Iterable[Iterator[Row]]) -> Iterator[Row | None]:
+    """Iterate over the rows of many parts in the order of their places, with None as pauses."""
+    for count, row in enumerate(heapq.merge(*parts, key=_PLACE), 1):
+        yield row
+        if not count % PAUSE_ROWS:
+            yield None

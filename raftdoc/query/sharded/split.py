@@ -1,0 +1,213 @@
+"""From a read request to a Spread, and to the work of its parts."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from types import MappingProxyType
+from typing import Any, Final, NamedTuple
+
+from raftdoc.document.value import JsonValue
+from raftdoc.levels import LEVEL_MAX
+from raftdoc.query.context import Context
+from raftdoc.query.plans.inline_cost import is_brief
+from raftdoc.query.plans.planner import candidates
+from raftdoc.query.reader import DocumentReader
+from raftdoc.query.reads import requests
+from raftdoc.query.reads.advice import Advice, advice_for_all, advise
+from raftdoc.query.reads.answers import COUNTED, Stats, Steps, ValuesAnswer, explained_plans
+from raftdoc.query.reads.find import FindQuery, wanted_of
+from raftdoc.query.reads.paging import Paging
+from raftdoc.query.reads.requests import AggregateQuery, ReadRequest
+from raftdoc.query.reads.selection import Selection
+from raftdoc.query.sharded import finds, lists, pipelines, totals
+from raftdoc.query.sharded.share import (
+    Again,
+    Answers,
+    Body,
+    Needed,
+    ShardedQuery,
+    Shards,
+    ShareAnswer,
+    ShareContext,
+    SharedValue,
+    ShareWork,
+    Terms,
+)
+
+
+class Way(NamedTuple):
+    """How one kind of request is spread."""
+
+    parse: Callable[[Body], ReadRequest[Any]]
+    split: Callable[[Any, Shards], ShardedQuery[Any]]
+    share: Callable[..., ShareWork]
+    """Returns the work of a part for a query and the terms of the part."""
+
+
+WAYS: Final[Mapping[str, Way]] = MappingProxyType(
+    {
+        "find": Way(requests.parse_find, finds.split_find, finds.find_share),
+        "count": Way(requests.parse_count, totals.split_count, totals.count_share),
+        "distinct": Way(requests.parse_distinct, totals.split_distinct, totals.distinct_share),
+        "aggregate": Way(requests.parse_aggregate, pipelines.split_aggregate, pipelines.aggregate_share),
+        "join": Way(requests.parse_aggregate, pipelines.split_join, partial(pipelines.aggregate_share, is_joined=True)),
+        "get_many": Way(requests.parse_get_many, lists.split_get_many, lists.get_many_share),
+        "violations": Way(requests.parse_violations, lists.split_violations, lists.violations_share),
+    }
+)
+
+
+ADVICE: Final = "advice"
+COST_OF_MUCH: Final = 1000
+"""The cost of a plan (see `planner`) that takes as long as some ten calls between nodes."""
+
+
+@dataclass(frozen=True, slots=True)
+class Shared:
+    """What all parts are asked, parsed: it makes the work of each."""
+
+    value: SharedValue
+    query: Any
+    _works: list[tuple[Terms, ShareWork]] = field(default_factory=list)
+
+    def work(self, part: int, terms: Terms) -> ShareWork:
+        """Return the work of one part."""
+        work = self._work(terms)
+        now, seed = self.value.moment
+
+        def at_the_moment(reader: DocumentReader, context: Context) -> Steps[ShareAnswer]:
+            # Each part draws other numbers than the others, and than the merge.
+            context.now, context.seed = now, seed + 1 + part
+            return work(reader, context)
+
+        return at_the_moment
+
+    @property
+    def may_read_all(self) -> bool:
+        """Whether a part may have to read all of its documents. If not, it reads a page."""
+        kind = self.value.kind
+        return kind in ("aggregate", "join", "distinct") or (
+            kind == "count" and not self._selection.filter.is_everything
+        )
+
+    def reads_much(self, reader: DocumentReader) -> bool:
+        """Return whether a part may read so much for its share that nodes should not do the shares of others."""
+        if not self.may_read_all:
+            return False
+        # This runs on the loop, which cannot wait for the ranges of a long `$or`.
+        is_short = is_brief(self.value.body)
+        wanted = wanted_of(self._selection)._replace(uses_branches=is_short)
+        if is_short and isinstance(self.query, AggregateQuery):
+            return explained_plans(self.query, reader, Context())[0].chosen.cost > COST_OF_MUCH
+        return candidates(wanted, reader)[0].cost > COST_OF_MUCH
+
+    @property
+    def _selection(self) -> Selection:
+        selection: Selection = self.query if isinstance(self.query, Selection) else self.query.selection
+        return selection
+
+    def _work(self, terms: Terms) -> ShareWork:
+        """Return the work for these terms. Most parts have the same, and share what it has found out."""
+        if self._works and self._works[-1][0] == terms:
+            return self._works[-1][1]
+        work = WAYS[self.value.kind].share(self.query, *terms)
+        if self.value.explains:
+            work = _with_plans(self.query, work)
+        self._works[:] = [(terms, work)]
+        return work
+
+
+def share(kind: str, query: Any, body: Body, moment: ShareContext) -> Shared:
+    """Return what the parts are asked for a read request. Its kind is one of `asked.KINDS`."""
+    explains = kind == "explain"
+    if explains:
+        kind = "find" if isinstance(query, FindQuery) else "aggregate"
+    return Shared(SharedValue(kind, body, moment, explains), query)
+
+
+def share_of_join(stages: list[JsonValue], moment: ShareContext) -> Shared:
+    """Return what the parts are asked for the documents of a collection that is joined."""
+    body: Body = {"pipeline": stages}
+    return Shared(SharedValue("join", body, moment, False), requests.parse_aggregate(body).query)
+
+
+def read_shared(value: Sequence[Any]) -> Shared:
+    """Return what `share` made the value of, also from the list that msgpack made of it.
+
+    Raises:
+        RaftdocError: this version refuses the body. A newer version may accept more.
+    """
+    kind, body, moment, explains = value
+    return Shared(SharedValue(kind, body, ShareContext(*moment), explains), WAYS[kind].parse(body).query)
+
+
+def split(shared: Shared, parts: Shards, paging: Paging | None = None, level: int = LEVEL_MAX) -> ShardedQuery[Any]:
+    """Return how a request is answered by these parts. `paging` is for a find or a pipeline; `level` is the
+    cluster's."""
+    kind = shared.value.kind
+    if kind == "aggregate":
+        spread = pipelines.split_aggregate(shared.query, parts, COUNTED if shared.value.explains else paging, level)
+    elif kind == "find":
+        spread = finds.split_find(shared.query, parts, paging)
+    else:
+        spread = WAYS[kind].split(shared.query, parts)
+    if not shared.value.explains:
+        return spread
+    return ShardedQuery(spread.first, partial(_merge_explained, spread))
+
+
+# Explanations -------------------------------------------------------------------------------------
+
+
+def _with_plans(query: FindQuery | AggregateQuery, work: ShareWork) -> ShareWork:
+    def explained(reader: DocumentReader, context: Context) -> Steps[ShareAnswer]:
+        plans, wanted = explained_plans(query, reader, context)
+        told = {"plan": plans.chosen.describe(), "rejected": [plan.describe() for plan in plans.rejected]}
+        for answer in work(reader, context):
+            if answer is None:
+                yield None
+                continue
+            # To read the sample takes longer than the loop can wait.
+            context.budget.on_loop = False
+            yield None
+            advice = yield from advise(wanted, reader, answer.stats.documents_examined)
+            yield answer._replace(plans={**told, ADVICE: advice})
+
+    return explained
+
+
+def _told(stats: Stats) -> dict[str, Any]:
+    return {
+        "docs_examined": stats.documents_examined,
+        "keys_examined": stats.keys_examined,
+        "index": stats.index_name,
+    }
+
+
+def _merge_explained(
+    spread: ShardedQuery[Any], answers: Answers, context: Context
+) -> Steps[ValuesAnswer | Again | Needed]:
+    for step in spread.merge(answers, context):
+        if step is None or isinstance(step, Again | Needed):
+            yield step
+            continue
+        of_parts = []
+        advices = []
+        for part, answer in sorted(answers.items()):
+            plans = dict(answer.plans or {})
+            advice = plans.pop(ADVICE, None)
+            advices.append(None if advice is None else Advice(*advice))
+            of_parts.append({"part": part + 1, **plans, "stats": _told(answer.stats)})
+        # Members that every explanation has are those of the first part.
+        first = {name: of_parts[0][name] for name in ("plan", "rejected")}
+        advice = advice_for_all(advices, step.stats.documents_examined)
+        members = {
+            **first,
+            "returned": len(step.documents),
+            "advice": None if advice is None else advice.describe(),
+            "parts": of_parts,
+            "merge": dict(spread.told),
+        }
+        yield ValuesAnswer(members, step.stats)

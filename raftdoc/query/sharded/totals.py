@@ -1,0 +1,77 @@
+"""Counts, and the different values at a path."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from raftdoc.query.context import Context
+from raftdoc.query.reader import DocumentReader
+from raftdoc.query.reads.answers import Stats, Steps, ValuesAnswer
+from raftdoc.query.reads.count import count
+from raftdoc.query.reads.distinct import DistinctValues, distinct
+from raftdoc.query.reads.requests import DistinctQuery
+from raftdoc.query.reads.selection import Selection, seen
+from raftdoc.query.sharded.plans import ShardPlans
+from raftdoc.query.sharded.rows import PAUSE_ROWS, Packer, merged, rows_of
+from raftdoc.query.sharded.share import Answers, ShardedQuery, Shards, ShareAnswer, ShareWork, check_examined, total
+from raftdoc.query.sharded.targets import shards_for
+
+
+def split_count(query: Selection, parts: Shards) -> ShardedQuery[ValuesAnswer]:
+    """Return a count: the sum of those of the parts."""
+    return ShardedQuery(dict.fromkeys(shards_for(query.filter, parts), ()), partial(_merge_count, query))
+
+
+def count_share(query: Selection) -> ShareWork:
+    """Return the work of one part."""
+    plans = ShardPlans()
+
+    def work(reader: DocumentReader, context: Context) -> Steps[ShareAnswer]:
+        for step in count(seen(query, reader), reader, context, plans.choose):
+            yield None if step is None else ShareAnswer([], Stats.of(step[1], step[2]), rest=step[0])
+
+    return work
+
+
+def _merge_count(query: Selection, answers: Answers, context: Context) -> Steps[ValuesAnswer]:
+    stats = total(answers.values())
+    check_examined(stats.documents_examined, query.documents_max)
+    yield ValuesAnswer({"count": sum(answer.rest for answer in answers.values())}, stats)
+
+
+def split_distinct(query: DistinctQuery, parts: Shards) -> ShardedQuery[ValuesAnswer]:
+    """Return different values: those of all parts, each once."""
+    targets = shards_for(query.selection.filter, parts)
+    return ShardedQuery(dict.fromkeys(targets, ()), partial(_merge_distinct, query.selection))
+
+
+def distinct_share(query: DistinctQuery) -> ShareWork:
+    """Return the work of one part. A row has one value, and no place: the merge puts them in order."""
+
+    def work(reader: DocumentReader, context: Context) -> Steps[ShareAnswer]:
+        for step in distinct(seen(query.selection, reader), query.path, reader, context):
+            if step is None:
+                yield None
+                continue
+            values, plan, counters = step
+            packer = Packer("/field")
+            for place, value in enumerate(values, 1):
+                packer.add((b"", value))
+                if not place % PAUSE_ROWS:
+                    yield None
+            yield ShareAnswer(packer.chunks(), Stats.of(plan, counters))
+
+    return work
+
+
+def _merge_distinct(query: Selection, answers: Answers, context: Context) -> Steps[ValuesAnswer]:
+    stats = total(answers.values())
+    check_examined(stats.documents_examined, query.documents_max)
+    values = DistinctValues()
+    for row in merged(map(rows_of, answers.values())):
+        if row is None:
+            yield None
+            continue
+        values.add_all([row[1]])
+    for found in values.in_order():
+        yield None if found is None else ValuesAnswer({"values": found}, stats)

@@ -1,0 +1,105 @@
+"""One application of an update to a document: its inputs, and its remaining limits."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Final
+
+from raftdoc.document.path import Path
+from raftdoc.document.value import JsonValue
+from raftdoc.errors import QueryOverBudget, TooLarge, UpdateRefused
+from raftdoc.errors.mongo_codes import BAD_VALUE
+from raftdoc.limits import UPDATE_TESTS_MAX
+from raftdoc.query.context import Context
+from raftdoc.query.filters.filter import Filter
+from raftdoc.query.filters.matcher import Predicate
+from raftdoc.query.filters.position import Places, place_at
+
+PADDING_MAX: Final = 100_000
+"""The maximal number of nulls that one update may insert before elements far after the end of an array."""
+
+
+@dataclass(slots=True)
+class UpdateContext:
+    """The inputs of one application of an update, besides the current value."""
+
+    root: dict[str, JsonValue]
+    is_insert: bool
+    context: Context
+    """The context with the time. Conditions with expressions are evaluated in it."""
+    filter: Filter | None
+    """The filter that the root matches. A new document matches none."""
+    bytes_max: int
+    """The maximal size of the document."""
+    level: int
+    """The level of the cluster at which the update is done."""
+    bytes_made: int = 0
+    """The size of new elements, as JSON."""
+    padding_left: int = PADDING_MAX
+    tests_left: int = UPDATE_TESTS_MAX
+    bound: dict[int, Predicate] = field(default_factory=dict)
+    """Conditions with expressions, by identity, bound to the context."""
+    places: Places | None = None
+    """The positions of the elements by which the filter matched, after they were needed once."""
+
+    def charge(self, tests: int, leaf_pointer: str) -> None:
+        """Count tests and changes of elements of arrays.
+
+        Raises:
+            UpdateRefused: there are too many.
+        """
+        self.tests_left -= tests
+        if self.tests_left < 0:
+            raise _too_many(leaf_pointer)
+
+    def position(self, path: Path, leaf_pointer: str) -> int | None:
+        """Return the position in the array at path of the element by which the filter matched.
+
+        Raises:
+            UpdateRefused: this needs too many tests.
+        """
+        if self.filter is None:
+            return None
+        if self.places is None:
+            try:
+                self.places = self.filter.places(self.root, lambda tests: self.charge(tests, leaf_pointer))
+            except QueryOverBudget:
+                raise _too_many(leaf_pointer) from None
+        return place_at(self.places, path)
+
+    def _bound(self, condition: Filter) -> Predicate:
+        predicate = self.bound.get(id(condition))
+        if predicate is None:
+            predicate = self.bound[id(condition)] = condition.bind(self.context)
+        return predicate
+
+    def hold(self, bytes_made: int) -> None:
+        """Note the size of all new elements so far.
+
+        Raises:
+            TooLarge: they are larger than a document may be.
+        """
+        self.bytes_made = bytes_made
+        if bytes_made > self.bytes_max:
+            raise TooLarge("the document", limit=self.bytes_max)
+
+    def meets(self, subject: dict[str, JsonValue], condition: Filter, leaf_pointer: str) -> bool:
+        """Return whether a condition of the update holds, and count its tests in the subject.
+
+        Raises:
+            UpdateRefused: there are too many.
+        """
+        if condition.uses_expressions:
+            return self._bound(condition)(subject)
+        try:
+            is_met, tests = condition.judge(subject)
+        except QueryOverBudget as error:
+            raise UpdateRefused(error.detail, pointer=leaf_pointer, mongo_code=BAD_VALUE) from None
+        if tests:
+            self.charge(tests, leaf_pointer)
+        return is_met
+
+
+def _too_many(pointer: str) -> UpdateRefused:
+    detail = f"an update makes at most {UPDATE_TESTS_MAX} tests and changes of elements in one document"
+    return UpdateRefused(detail, pointer=pointer, mongo_code=BAD_VALUE)

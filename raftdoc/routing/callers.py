@@ -1,0 +1,107 @@
+"""What somebody may do whose credential was accepted, by the newest change of access that this node knows."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final
+from weakref import WeakValueDictionary
+
+from raftdoc.access.caller import Caller, Identity
+from raftdoc.access.rights import Rights
+from raftdoc.access.roles import BUILT_IN, grants_of
+from raftdoc.errors import LoginRequired, NoLeader, Unavailable
+from raftdoc.routing.directory import Directory
+from raftdoc.routing.requests import Request
+from raftdoc.statemachine.access_records import AccessState, read_grants
+
+CLUSTER_USER: Final = "the cluster's secret"
+"""The name of a caller who proves to have the secret, and of nodes. No user can have this name."""
+NOT_VALID: Final = "the token is not valid, or has expired"
+
+
+class Callers:
+    def __init__(self, directory: Directory, wall_ms: Callable[[], int]) -> None:
+        self._directory = directory
+        self._wall_ms = wall_ms
+        self._in_use = WeakValueDictionary[object, Rights]()
+        """The rights that callers hold, by all that they were made of."""
+
+    def of(self, identity: Identity, number: int = 0) -> Caller:
+        """Return what an identity may do now; `number` is that of the newest change of access that the caller knows.
+
+        Raises:
+            LoginRequired: the credential is no longer valid.
+            NoLeader: this node does not know that change yet.
+        """
+        access = self._directory.catalog.access
+        if access.number < number:
+            raise NoLeader("this node does not know the newest change of access yet", retry_after_ms=100)
+        if identity.expires_ms is not None and self._wall_ms() >= identity.expires_ms:
+            raise LoginRequired(f"the {identity.credential} has expired")
+        if identity.credential == "secret":
+            return Caller(identity, Rights(identity.user, BUILT_IN["root"]), access.number)
+        user = access.users.get(identity.user)
+        if user is None:
+            if identity.credential == "certificate":
+                # Its holder learns only of the name that a CA has given it.
+                raise LoginRequired(f"the certificate names {identity.user!r}, but there is no such user")
+            raise LoginRequired("the user or the password is wrong")
+        rights = self._rights(access, user.name, user.roles, user.grants_json)
+        if identity.credential == "token":
+            token = access.tokens.get(identity.token)
+            if token is None or token.hash != identity.epoch:
+                raise LoginRequired(NOT_VALID)
+            if token.roles is not None:
+                narrow = self._rights(access, user.name, token.roles, b"[]", within=rights)
+                return Caller(identity, narrow, access.number, is_narrowed=True)
+        elif identity.credential != "certificate" and user.epoch != identity.epoch:
+            raise LoginRequired("the password was changed: log in again")
+        return Caller(identity, rights, access.number)
+
+    def _rights(
+        self, access: AccessState, user: str, roles: Sequence[str], grants_json: bytes, within: Rights | None = None
+    ) -> Rights:
+        """Read grants, unless a caller holds the same rights: after any change of access, all feeds ask at once."""
+        of_roles = [access.roles[name].grants_json for name in roles if name in access.roles]
+        source = user, tuple(roles), grants_json, within, *of_roles
+        rights = self._in_use.get(source)
+        if rights is None:
+            grants = grants_of(roles, read_grants(grants_json), access.grants_of_roles)
+            rights = self._in_use[source] = Rights(user, grants, within)
+        return rights
+
+    def own(self) -> Caller:
+        """Return the node itself as a caller. Others take its requests in a locked cluster too."""
+        return self.of(Identity(CLUSTER_USER, "secret"))
+
+    def renewed(self, caller: Caller | None) -> Caller | None:
+        """Return a caller whose request goes on for long with the rights that he has now.
+
+        Raises:
+            LoginRequired: he would not get in any more.
+        """
+        if caller is None:
+            if not self._directory.is_open and self._directory.catalog.access.users:
+                raise LoginRequired("the cluster was locked since this began: send it again with a user or a token")
+            return None
+        return caller if self.is_current(caller) else self.of(caller.identity, caller.number)
+
+    def is_current(self, caller: Caller) -> bool:
+        """Return whether access has not changed since a caller was told apart, and his credential has not expired."""
+        end_ms = caller.identity.expires_ms
+        return caller.number == self._directory.access_number and (end_ms is None or self._wall_ms() < end_ms)
+
+    def check(self, request: Request) -> None:
+        """Refuse a write that was let in by rights that its sender does not have any more.
+
+        Raises:
+            LoginRequired: he would not get in now.
+            Unavailable: he would, with other rights.
+        """
+        before = request.caller
+        now = self.renewed(before)
+        if now is before or now is None or before is None:
+            return
+        if not now.rights.are_those_of(before.rights):
+            raise Unavailable(f"the rights of {now.name} have changed since this came in", retry_after_ms=100)
+        request.caller = now

@@ -1,0 +1,339 @@
+"""Brings an operation to the data: `places` says which group has them, and `dispatcher` finds the node that does the
+operation.
+
+A replica on this node answers itself. Else the operation is sent to a node that has one, the leader if it is known.
+This loop repeats what certainly did not happen, as that of `router` does for commands; there is no third.
+
+    await road.do(QUERY, request, "shop", ...)                  in the database's group, or see `open_over_shards`
+    await road.do_in(group, QUERY, request, "shop", ...)        in one group of a database with parts
+    await road.do_in_each(groups, QUERY, request, "shop", ...)  in several of them, at the same time
+    await road.do_on_primary(REQUEST, request, "shop", ...)        in its home group
+    await road.do_at_leader(group, QUERY, request, "shop", ...) in one group, by the node that leads it
+    await road.do_on(node, DIAGNOSE, request, ...)              by one node, about itself
+    await road.do_at(node, group, QUERY, request, "shop", ...)  in one group, by this node or none
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
+from random import Random
+from typing import Any
+
+from raftdoc.database.rpcs import Call, Kind, Result, decode_answer, encode_call
+from raftdoc.errors import NoLeader, NotFound, NotHosted, NotLeader, OnePartOnly, RaftdocError
+from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
+from raftdoc.levels import CALLS_SINCE
+from raftdoc.limits import QUERY_PARSED_AT_ONCE_BYTES_MAX
+from raftdoc.node.node import Node
+from raftdoc.node.replica import Replica
+from raftdoc.routing.callers import Callers
+from raftdoc.routing.directory import Directory
+from raftdoc.routing.fan_out import fan_out
+from raftdoc.routing.leaders import Leaders
+from raftdoc.routing.placement import Placement, Placements
+from raftdoc.routing.requests import Request
+from raftdoc.routing.router import Router
+from raftdoc.routing.rpc.attempts import Attempts, goes_on
+from raftdoc.routing.rpc.client import RpcClient
+from raftdoc.routing.rpc.server import RpcServer
+from raftdoc.threads import finished
+
+Act = Callable[..., Any]
+"""`act(request, database, *arguments)`: does an operation on this node's own replica, at once or later."""
+
+
+class RpcDispatcher:
+    def __init__(
+        self,
+        node: Node,
+        directory: Directory,
+        router: Router,
+        places: Placements,
+        leaders: Leaders,
+        random: Random,
+        callers: Callers,
+    ) -> None:
+        self._directory = directory
+        self._router = router
+        self._placements = places
+        self._leaders = leaders
+        self._is_up = node.answers
+        self._callers = callers
+        self._me = node.node
+        self._beside = node.beside
+        self._acts: dict[str, Act] = {}
+        self._answers: dict[str, Act] = {}
+        self._lacks: dict[str, Callable[[Replica], str]] = {}
+        self._over_shards: dict[str, Act] = {}
+        self._caller = RpcClient(node, random.getrandbits(62))
+        self._answerer = RpcServer(node, self._perform)
+
+    def open(
+        self, kind: Kind[Any], act: Act, *, answer: Act | None = None, lack_of: Callable[[Replica], str] | None = None
+    ) -> None:
+        """Register the code that does an operation here. For other nodes, `answer` does it, if there is a faster
+        way. If `lack_of` finds fault with the replica here, the other replicas are asked first."""
+        if lack_of is not None:
+            self._lacks[kind.name] = lack_of
+        self._acts[kind.name] = self._bound(kind, act)
+        self._answers[kind.name] = self._bound(kind, answer or act)
+
+    def open_over_shards(self, kind: Kind[Any], act: Act) -> None:
+        """Register the code that does an operation in a database with parts, by means of `do_in`. It runs on the node
+        that has the request."""
+        self._over_shards[kind.name] = self._bound(kind, act)
+
+    def _bound(self, kind: Kind[Any], act: Act) -> Act:
+        """Keep all steps of a write in one database, also those that read its answer."""
+        return self._placements.bound(act) if kind.is_write else act
+
+    def own_request(self, deadline_ns: int) -> Request:
+        """Return a request for what no user has asked for, and the node itself needs to know."""
+        return Request(deadline_ns, caller=self._callers.own())
+
+    def own_step(self, request: Request) -> Request:
+        """Return a request of the node itself on behalf of another one. It stays in the database of that one."""
+        return Request(request.deadline_ns, caller=self._callers.own(), bound_to=request.bound_to)
+
+    async def do(self, kind: Kind[Result], request: Request, database: str, *arguments: Any) -> Result:
+        """Return the result of an operation, done by a node that has the data.
+
+        Raises:
+            OnePartOnly: the database has parts, and the operation is not possible there.
+            OutcomeUnknown: a write was sent, and its answer is lost: it is not sent again.
+            RaftdocError: whatever the operation raises, wherever it was done.
+        """
+        act = partial(self._do_in_database, kind, request, database, arguments)
+        return await self._placements.in_newest(request, database, act)
+
+    async def _do_in_database(
+        self, kind: Kind[Result], request: Request, database: str, arguments: tuple[Any, ...]
+    ) -> Result:
+        done: Result
+        is_whole = request.part is None and not request.is_sent_on
+        if is_whole and self._directory.replica(database) is None:
+            record = await self._placements.record(database, deadline_ns=request.deadline_ns)
+            if record.parts:
+                act = self._over_shards.get(kind.name)
+                if act is None:
+                    raise OnePartOnly(f"{database} has {len(record.parts)} parts, and this does not work there yet")
+                done = await act(request, database, *arguments)
+                return done
+        elif is_whole and not kind.is_write and kind.name not in self._lacks:
+            # Nearly every read ends here, so it does not prepare a search for another node.
+            try:
+                done = await self._acts[kind.name](request, database, *arguments)
+            except RaftdocError as error:
+                if not goes_on(error):
+                    raise
+            else:
+                return done
+        return await self._do(kind, request, database, arguments)
+
+    async def do_in(
+        self, group: GroupId, kind: Kind[Result], request: Request, database: str, *arguments: Any
+    ) -> Result:
+        """Return the result of an operation in one group of a database with parts. Raises as `do` does."""
+        asked = request.in_part(group)
+        try:
+            return await self._do(kind, asked, database, arguments)
+        finally:
+            request.take_in(asked)
+
+    async def do_on_primary(self, kind: Kind[Result], request: Request, database: str, *arguments: Any) -> Result:
+        """Return the result of an operation in the home group, or in the only group. Raises as `do` does."""
+
+        async def act() -> Result:
+            record = await self._placements.record(database, deadline_ns=request.deadline_ns)
+            if record.parts:
+                return await self.do_in(record.group, kind, request, database, *arguments)
+            return await self._do(kind, request, database, arguments)
+
+        return await self._placements.in_newest(request, database, act)
+
+    async def do_at_leader(
+        self, group: GroupId, kind: Kind[Result], request: Request, database: str, *arguments: Any
+    ) -> Result:
+        """Return the result of a read in one group, from its leader, even if there is a replica here.
+
+        So the nodes share the work of reads over many groups. Raises as `do` does.
+        """
+        leader = self._leaders.of(group)
+        if leader is not None and leader != self._me and self._is_up(leader):
+            asked = request.in_part(group)
+            try:
+                return await self._ask(asked, kind, database, arguments, leader, group)
+            except RaftdocError as error:
+                if isinstance(error, NotLeader) and error.leader is not None:
+                    self._leaders.learn(group, error.leader)
+                if not goes_on(error):
+                    raise
+            finally:
+                request.take_in(asked)
+        return await self.do_in(group, kind, request, database, *arguments)
+
+    async def do_at(
+        self, node: NodeId, group: GroupId, kind: Kind[Result], request: Request, database: str, *arguments: Any
+    ) -> Result:
+        """Return the result of a read in one group, from a node that has something that others do not have.
+
+        Raises:
+            NoLeader: it cannot be reached.
+            RaftdocError: whatever the operation raises there.
+        """
+        asked = request.in_part(group)
+        try:
+            if node == self._me:
+                result: Result = await self._acts[kind.name](asked, database, *arguments)
+                return result
+            if not self._is_up(node):
+                raise NoLeader(f"{node} cannot be reached now")
+            return await self._ask(asked, kind, database, arguments, node, group)
+        finally:
+            request.take_in(asked)
+
+    async def do_in_each(
+        self, groups: Iterable[GroupId], kind: Kind[Result], request: Request, database: str, *arguments: Any
+    ) -> list[Result]:
+        """Return the results of an operation in several groups, in their order.
+
+        The first error is raised, and reads in other groups end with it.
+        """
+        return await fan_out(self.do_in(group, kind, request, database, *arguments) for group in groups)
+
+    async def do_on(self, node: NodeId, kind: Kind[Result], request: Request, *arguments: Any) -> Result:
+        """Return the result of an operation that a node does about itself.
+
+        Raises:
+            NoLeader: the node cannot be reached.
+            DeadlineExceeded: it does not answer in time.
+            RaftdocError: whatever the operation raises.
+        """
+        if node == self._me:
+            result: Result = await self._acts[kind.name](request, *arguments)
+            return result
+        if self._directory.level < CALLS_SINCE or not self._is_up(node):
+            raise NoLeader(f"node {node} cannot be asked now")
+        operation = encode_call(kind, "", arguments, request)
+        answer = await self._caller.ask(node, CATALOG_GROUP, operation, request.deadline_ns, is_write=kind.is_write)
+        return decode_answer(kind, answer, request)
+
+    async def _do(self, kind: Kind[Result], request: Request, database: str, arguments: tuple[Any, ...]) -> Result:
+        attempts, pause_count = Attempts(), 0
+        last: RaftdocError | None = None
+        while True:
+            peer: NodeId | None = None
+            try:
+                replica = None if request.is_sent_on else self._replica(request, database)
+                if replica is not None and (peer := self._stand_in(kind, replica, attempts)) is not None:
+                    return await self._ask(request, kind, database, arguments, peer, replica.group)
+                if request.is_sent_on or replica is not None:
+                    result: Result = await self._acts[kind.name](request, database, *arguments)
+                    return result
+                place = await self._place(request, database, is_doubted=last is not None)
+                if self._me in place.hosts:
+                    await self._router.hosted(place.group, request.deadline_ns)
+                    if self._replica(request, database) is not None:
+                        continue
+                peer = attempts.choose(place.hosts, self._leaders.of(place.group), self._is_up)
+                if peer is not None:
+                    return await self._ask(request, kind, database, arguments, peer, place.group)
+                last = last or NoLeader("none of the nodes that have this database can be reached")
+            except RaftdocError as error:
+                if request.is_sent_on or self._directory.level < CALLS_SINCE or not goes_on(error):
+                    raise
+                last = error
+            if peer is None:
+                if request.asks_once:
+                    raise last
+                await self._router.back_off(pause_count, request.deadline_ns, last)
+                attempts.begin_again()
+                pause_count += 1
+
+    def _stand_in(self, kind: Kind[Any], replica: Replica, attempts: Attempts) -> NodeId | None:
+        """Return the peer to ask in place of the replica here; None if that is fit, or if no peer is left."""
+        lack_of = self._lacks.get(kind.name)
+        if lack_of is None or self._directory.level < CALLS_SINCE or not lack_of(replica):
+            return None
+        others = [host for host in self._placements.of(replica.group).hosts if host != self._me]
+        return attempts.choose(others, self._leaders.of(replica.group), self._is_up)
+
+    def _replica(self, request: Request, database: str) -> Replica | None:
+        """Return the replica on this node that serves a request."""
+        if request.part is None:
+            return self._directory.replica(database)
+        return self._directory.replica_of(request.part)
+
+    async def _place(self, request: Request, database: str, *, is_doubted: bool) -> Placement:
+        """Return where a request is served."""
+        record = await self._placements.record(database, deadline_ns=request.deadline_ns, is_doubted=is_doubted)
+        if request.part is None and not record.parts:
+            return self._placements.of(record.group)
+        if request.part is None or request.part not in (record.group, *record.parts):
+            # It is of an earlier database of this name.
+            raise NotFound("database", database)
+        return self._placements.of(request.part)
+
+    async def _ask(
+        self,
+        request: Request,
+        kind: Kind[Result],
+        database: str,
+        arguments: tuple[Any, ...],
+        peer: NodeId,
+        group: GroupId,
+    ) -> Result:
+        if self._directory.level < CALLS_SINCE:
+            raise self._not_hosted(group)
+        request.check_wanted()
+        request.check_bound(database, group)
+        operation = encode_call(kind, database, arguments, request)
+        answer = await self._caller.ask(
+            peer,
+            group,
+            operation,
+            request.deadline_ns,
+            is_write=kind.is_write,
+            is_patient=kind.is_patient,
+            cancellation=request.cancellation,
+        )
+        try:
+            return decode_answer(kind, answer, request)
+        finally:
+            if request.leader is not None:
+                self._leaders.learn(group, request.leader)
+
+    def _perform(self, group: GroupId, call: Call) -> Awaitable[Any] | Any:
+        """Do an operation for another node, on the replica here.
+
+        Raises:
+            NotHosted: this node has no replica of the database, or the name belongs to another group: one of the nodes
+                is behind.
+        """
+        if call.kind.is_of_node:
+            self._know_sender(call)
+            return self._answers[call.kind.name](call.request, *call.kind.decode_arguments(call.arguments))
+        owner = self._directory.owner_of(group)
+        is_served = owner is not None and owner.name == call.database and owner.state == "open"
+        if not is_served or self._directory.replica_of(group) is None:
+            raise self._not_hosted(group)
+        call.request.part = group
+        self._know_sender(call)
+        if call.byte_count > QUERY_PARSED_AT_ONCE_BYTES_MAX:
+            return self._perform_large(call)
+        arguments = call.kind.decode_arguments(call.arguments)
+        return self._answers[call.kind.name](call.request, call.database, *arguments)
+
+    def _know_sender(self, call: Call) -> None:
+        # A node that still takes the cluster for open sends nobody.
+        call.request.caller = self._callers.renewed(None) if call.sender is None else self._callers.of(*call.sender)
+
+    async def _perform_large(self, call: Call) -> Any:
+        """Do an operation whose arguments would take the loop long to read."""
+        arguments = await finished(self._beside.query(call.kind.decode_arguments, call.arguments))
+        return await self._acts[call.kind.name](call.request, call.database, *arguments)
+
+    def _not_hosted(self, group: GroupId) -> NotHosted:
+        record = self._directory.group_record(group)
+        return NotHosted(group, () if record is None else record.replicas)

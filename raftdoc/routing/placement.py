@@ -1,0 +1,255 @@
+"""Where a document is: (database, collection, id) -> group, and the nodes that have a replica of it.
+
+Reads, queries and writes of every kind ask here, and nowhere else.
+
+A database with one part is one group. With parts, the place of a document (`document.shard_hash`) says which group has it,
+and that depends on the options of its collection. This node learns them when a group refuses a document that it does
+not have (`Moved`); a collection of which it has learned nothing is an ordinary one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Concatenate, Final, NamedTuple, ParamSpec, TypeVar
+
+from raftdoc.document import DocumentId, id_key
+from raftdoc.document.shard_hash import hash_of, shard_of
+from raftdoc.errors import Moved, NotFound, OnePartOnly
+from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
+from raftdoc.node.replica import Replica
+from raftdoc.routing.directory import Directory, database_machine
+from raftdoc.routing.pacing import paced
+from raftdoc.routing.requests import Request
+from raftdoc.routing.router import Router
+from raftdoc.statemachine.catalog_machine import DatabaseRecord
+from raftdoc.statemachine.service import PLAIN, Distribution
+
+LEARNED_MAX: Final = 10_000
+SAMPLE_DOCUMENTS: Final = 100
+"""The mean size of this many documents is good enough, so further parts are left out."""
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class Placement(NamedTuple):
+    group: GroupId
+    hosts: tuple[NodeId, ...]
+    """The nodes that have a replica, as far as this node knows."""
+
+
+class Placements:
+    def __init__(self, directory: Directory, router: Router) -> None:
+        self._directory = directory
+        self._router = router
+        self._spreads: dict[tuple[GroupId, str], Distribution] = {}
+        """By home group and name: the collections that are not spread in the ordinary way."""
+
+    def known(self, database: str, collection: str = "", id: DocumentId = "") -> Placement | None:
+        """Return the place of a document as this node knows it, or None if it does not know the database.
+
+        Raises:
+            OnePartOnly: without an id, if several groups have the documents.
+        """
+        record = self._directory.database(database)
+        return None if record is None else self.of(self._group(record, self._spread(record, collection), id))
+
+    def of_document(self, database: str, collection: str, id: DocumentId) -> Placement:
+        """Return the place of a document in a database that this node has known.
+
+        Raises:
+            NotFound: the database was dropped since then.
+        """
+        place = self.known(database, collection, id)
+        if place is None:
+            raise NotFound("database", database)
+        return place
+
+    async def divide(self, database: str, collection: str, ids: Sequence[DocumentId]) -> dict[GroupId, list[int]]:
+        """Return the positions of the documents that each group has. Raises NotFound as `of_document` does."""
+        record = self._directory.database(database)
+        if record is None:
+            raise NotFound("database", database)
+        # Safety: both names can get another meaning in a pause, and a retry has to find the same pieces.
+        spread = self._spread(record, collection)
+        pieces: dict[GroupId, list[int]] = {}
+        async for position, id in paced(enumerate(ids)):
+            pieces.setdefault(self._group(record, spread, id), []).append(position)
+        return pieces
+
+    def locator(self, database: str, collection: str) -> Callable[[DocumentId], GroupId]:
+        """Return a function that tells the group of a document as this node knows it now. A thread may call it.
+
+        Raises NotFound as `of_document` does.
+        """
+        record = self._directory.database(database)
+        if record is None:
+            raise NotFound("database", database)
+        return partial(self._group, record, self._spread(record, collection))
+
+    def replica(self, request: Request, database: str, collection: str, id: DocumentId) -> Replica | None:
+        """Return this node's replica of the group that has a document, in a database with parts.
+
+        None: it is elsewhere, this node does not know the database, or the request is bound to another one.
+        """
+        if request.part is not None:
+            return self._directory.replica_of(request.part)
+        record = self._directory.database(database)
+        if record is None or not record.parts or (request.bound_to or record).group != record.group:
+            return None
+        return self._directory.replica_of(self._group(record, self._spread(record, collection), id))
+
+    def all(self, database: str, collection: str) -> tuple[Placement, ...]:
+        """Return the places of all documents of a collection, in a database that this node has known.
+
+        Raises:
+            NotFound: the database was dropped since then.
+        """
+        record = self._directory.database(database)
+        if record is None:
+            raise NotFound("database", database)
+        is_one = not record.parts or self._spread(record, collection).is_whole
+        return tuple(map(self.of, (record.group,) if is_one else record.parts))
+
+    def mean_document_bytes(self, database: str, collection: str) -> int:
+        """Estimate the size of a document by the parts on this node. Return 0 if they have no documents."""
+        record = self._directory.database(database)
+        byte_count = count = 0
+        for group in () if record is None else record.parts:
+            if (replica := self._directory.replica_of(group)) is not None:
+                with suppress(NotFound):
+                    info = database_machine(replica).collection(collection)
+                    byte_count, count = byte_count + info.document_bytes, count + info.document_count
+            if count >= SAMPLE_DOCUMENTS:
+                break
+        return byte_count // max(1, count)
+
+    def spread(self, database: str, collection: str) -> Distribution:
+        """Return how a collection is spread, as this node knows it."""
+        record = self._directory.database(database)
+        return PLAIN if record is None else self._spread(record, collection)
+
+    def of(self, group: GroupId) -> Placement:
+        """Return the place of a group."""
+        record = self._directory.group_record(group)
+        return Placement(group, () if record is None else record.replicas)
+
+    def home(self, database: str) -> Placement | None:
+        """Return the place of the group that decides about collections; None: this node does not know the database."""
+        record = self._directory.database(database)
+        return None if record is None else self.of(record.group)
+
+    def owner(self, group: GroupId) -> str | None:
+        """Return the database that a group serves; None: there is none, or not any more, as far as this node knows."""
+        return self._directory.database_of(group)
+
+    async def find(self, database: str, collection: str = "", id: DocumentId = "", *, deadline_ns: int) -> Placement:
+        """Return the place of a document. If this node does not know the database, it asks the catalog.
+
+        Raises:
+            NotFound: there is no such database.
+            OnePartOnly: without an id, if several groups have the documents.
+        """
+        await self.record(database, deadline_ns=deadline_ns)
+        return self.of_document(database, collection, id)
+
+    async def record(self, database: str, *, deadline_ns: int, is_doubted: bool = False) -> DatabaseRecord:
+        """Return what the catalog has of an open database. Raises NotFound as `find` does.
+
+        `is_doubted`: ask the catalog even if this node knows the name.
+        """
+        record = None if is_doubted else self._directory.database(database)
+        if record is None:
+            await self._router.read_barrier(CATALOG_GROUP, deadline_ns)
+            record = self._directory.database(database)
+        if record is None:
+            raise NotFound("database", database)
+        return record
+
+    async def in_newest(self, request: Request, database: str, act: Callable[[], Awaitable[T]]) -> T:
+        """Do an operation. Do it again if its database is gone, and another one has the name.
+
+        This node may have been away while the database was deleted and created again.
+        """
+        known = None if request.part is not None or request.is_sent_on else self._directory.database(database)
+        try:
+            return await act()
+        except NotFound as error:
+            if known is None or not await self.is_anew(request, database, known.group, error):
+                raise
+        return await act()
+
+    def newest(
+        self, operation: Callable[Concatenate[Request, str, P], Awaitable[T]]
+    ) -> Callable[Concatenate[Request, str, P], Coroutine[Any, Any, T]]:
+        """Return an operation that is done as `in_newest` does it."""
+
+        def do(request: Request, database: str, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, T]:
+            return self.in_newest(request, database, lambda: operation(request, database, *args, **kwargs))
+
+        return do
+
+    def bound(
+        self, operation: Callable[Concatenate[Request, str, P], Awaitable[T]]
+    ) -> Callable[Concatenate[Request, str, P], Coroutine[Any, Any, T]]:
+        """Return an operation whose commands all go to the database that has the name when it begins.
+
+        Safety: the next database of this name does not know the keys of the first commands.
+        """
+
+        async def do(request: Request, database: str, /, *args: P.args, **kwargs: P.kwargs) -> T:
+            before = request.bound_to
+            request.bound_to = before or await self.record(database, deadline_ns=request.deadline_ns)
+            try:
+                return await operation(request, database, *args, **kwargs)
+            finally:
+                request.bound_to = before
+
+        return do
+
+    def bound_to_newest(
+        self, operation: Callable[Concatenate[Request, str, P], Awaitable[T]]
+    ) -> Callable[Concatenate[Request, str, P], Coroutine[Any, Any, T]]:
+        """Return an operation that is done as `in_newest` does it. Each attempt is `bound` to its own database."""
+        return self.newest(self.bound(operation))
+
+    async def is_anew(self, request: Request, database: str, group: GroupId, error: NotFound) -> bool:
+        """Return whether a request did nothing because the database of a group is gone, and another one has the name.
+
+        Raises:
+            NotFound: none has it.
+        """
+        if error.what != "database" or error.outcome != "not_applied":
+            return False
+        newer = await self.record(database, deadline_ns=request.deadline_ns, is_doubted=True)
+        return group not in (newer.group, *newer.parts)
+
+    async def has_shards(self, database: str, deadline_ns: int) -> bool:
+        """Return whether a database has several groups. Raises NotFound as `find` does."""
+        if self._directory.replica(database) is not None:
+            return False
+        return bool((await self.record(database, deadline_ns=deadline_ns)).parts)
+
+    def learn(self, database: str, collection: str, moved: Moved) -> None:
+        """Take from a refusal how a collection is spread."""
+        record = self._directory.database(database)
+        if record is None:
+            return
+        spread = Distribution(moved.near, moved.is_whole)
+        self._spreads.pop((record.group, collection), None)
+        if spread != PLAIN:
+            self._spreads[record.group, collection] = spread
+            if len(self._spreads) > LEARNED_MAX:
+                del self._spreads[next(iter(self._spreads))]
+
+    def _group(self, record: DatabaseRecord, spread: Distribution, id: DocumentId) -> GroupId:
+        if not record.parts or spread.is_whole:
+            return record.group
+        if id == "":
+            raise OnePartOnly(f"{record.name} has {len(record.parts)} parts, and this does not work over several yet")
+        return record.parts[shard_of(hash_of(id_key(id), spread.near), len(record.parts))]
+
+    def _spread(self, record: DatabaseRecord, collection: str) -> Distribution:
+        return self._spreads.get((record.group, collection), PLAIN) if self._spreads else PLAIN

@@ -1,0 +1,356 @@
+"""Requests to the database and their results: plain values, shared with `api`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Final, Literal, NamedTuple
+
+from raftdoc.access.caller import Caller
+from raftdoc.errors import NoLeader, NotFound
+from raftdoc.ids import REVISION_ORDINAL_BITS, ClusterId, GroupId, Index, NodeId, StoreId, Term
+from raftdoc.levels import LEVEL_MIN
+from raftdoc.query.context import Budget
+from raftdoc.routing.cancellation import Cancellation
+from raftdoc.sharding import Load, NodeState
+from raftdoc.statemachine.catalog_machine import DatabaseRecord
+from raftdoc.statemachine.outcome import ChangesInfo, Idempotency, Outcome, StoredDocument
+
+Consistency = Literal["linearizable", "stale", "snapshot"]
+"""`snapshot`: linearizable, and in a database with parts all of the answer is as of one moment."""
+OperationState = Literal["running", "done", "failed"]
+UNKNOWN_AGE_MS: Final = 1 << 62
+"""The staleness of a state whose age is not known. It exceeds every other, so no fresh part of an answer hides it."""
+
+
+class Pin(NamedTuple):
+    """Names the state of a cut that is kept for one request: see `cuts`."""
+
+    cut: str
+    """Its name, which no other has."""
+    ticket: int
+    """Of the request, among those that share the cut."""
+
+
+class Pinned(NamedTuple):
+    """Where the state of a group is kept as of a cut."""
+
+    group: GroupId
+    node: NodeId
+    index: Index  # type: ignore[assignment]  # the field's word wins over tuple.index
+    """The last entry before the cut."""
+
+
+class ConsistentSnapshot(NamedTuple):
+    """One moment over all groups of a database: see `cuts`."""
+
+    pin: Pin
+    places: tuple[Pinned, ...] = ()
+    """Home first, then the parts in their order. Only the node that has the request needs them."""
+
+    def node_of(self, group: GroupId) -> NodeId:
+        """Return the node that keeps the state of a group.
+
+        Raises:
+            NoLeader: the cut is of another database, which has got the name since the group was found.
+        """
+        for place in self.places:
+            if place.group == group:
+                return place.node
+        raise NoLeader(f"the moment that was taken is not one of group {group}")
+
+
+@dataclass(slots=True)
+class Request:
+    """One caller's request, with the one deadline over all its hops.
+
+    The lower half is filled in by the database while it works, for the answer's headers.
+    """
+
+    deadline_ns: int
+    """On the node's monotonic clock (`Clock.now_ns`)."""
+    consistency: Consistency = "linearizable"
+    max_staleness_ms: int | None = None
+    min_index: tuple[tuple[GroupId, Index], ...] = ()
+    idempotency: Idempotency | None = None
+    is_key_fresh: bool = False
+    """The idempotency key was made for this one request: no other will ever have it."""
+    caller: Caller | None = None
+    """Who sends it; None: anybody, in a cluster that is open, or the node itself."""
+    is_sent_on: bool = False
+    """Another node has sent the request to this one, because the data are here: it cannot be sent on again."""
+    part: GroupId | None = None
+    """In a database with parts, the one group in which all of this is done; None: that is not decided yet."""
+    bound_to: DatabaseRecord | None = None
+    """The only database that it may write, and read under that name, even if another one gets the name. None: any."""
+    attempt: str | None = None
+    """The attempt at a restore that must have the database, or nothing is written: see `statemachine.fences`."""
+    lease: tuple[str, int] | None = None
+    """A collection, and the epoch that its lease must have to write documents: see `statemachine.output_leases`."""
+    cut: ConsistentSnapshot | None = None
+    """The moment as of which this is read. None: the state as it is now."""
+    asks_once: bool = False
+    """An answer that no node has now is not waited for: its absence is an error at once."""
+    cancellation: Cancellation | None = None
+    """Ends a write between its steps. None: it is done as a whole, or is a read that nobody has cancelled."""
+    now_ms: int | None = None
+    """The value of `$$NOW` in all its parts and stages. None: each step reads the clock."""
+    barriers: dict[GroupId, object] | None = None
+    """The replicas here that have passed a read barrier for one of its steps, and need none for the next ones. So these
+    steps may not see each other's writes. None: each step has its own barrier."""
+
+    group: GroupId | None = None
+    """The group that answered; None while none did, or when more than one did."""
+    indexes: tuple[tuple[GroupId, Index], ...] = ()
+    """Per group that answered: the applied index the answer includes."""
+    oldest: tuple[tuple[GroupId, Index], ...] = ()
+    """The same of the oldest state that was read, where a group was asked more than once: what was read may have
+    changed since. Empty: it is `indexes`."""
+    leader: NodeId | None = None
+    staleness_ms: int | None = None
+    work: Budget | None = None
+    """Of the newest query that runs on this node for the request, for those who look what it costs."""
+    violations: tuple[int, str] | None = None
+    """How many documents were written though they break a rule, and what the first one breaks."""
+
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether somebody has cancelled it; not, if only its client has gone."""
+        return self.cancellation is not None and self.cancellation.is_wanted
+
+    def cancel(self) -> None:
+        """Have it end before its next step."""
+        if self.cancellation is None:
+            self.cancellation = Cancellation()
+        self.cancellation.want()
+
+    def check_wanted(self) -> None:
+        """Raise Cancelled if somebody has cancelled this: nothing more is to be begun for it."""
+        if self.cancellation is not None:
+            self.cancellation.check()
+
+    def check_bound(self, database: str, group: GroupId) -> None:
+        """Raise NotFound if a name has led to a group of another database than the one that this is bound to."""
+        bound = self.bound_to
+        if bound is not None and bound.name == database and group != bound.group and group not in bound.parts:
+            raise NotFound("database", database)
+
+    def step(self) -> Request:
+        """Return the request for one of several steps of this one. It has no key, and reads linearizably."""
+        return Request(
+            self.deadline_ns,
+            caller=self.caller,
+            bound_to=self.bound_to,
+            cancellation=self.cancellation,
+            now_ms=self.now_ms,
+            barriers=self.barriers,
+        )
+
+    def in_part(self, group: GroupId) -> Request:
+        """Return the request as it is put to one group of a database with parts."""
+        return replace(
+            self, part=group, group=None, indexes=(), oldest=(), leader=None, staleness_ms=None, violations=None
+        )
+
+    def take_in(self, part: Request) -> None:
+        """Take in what one group of several has said of its state."""
+        is_first = not self.indexes
+        self.group, self.leader = (part.group, part.leader) if is_first else (None, None)
+        reached, oldest = dict(self.indexes), dict(self.oldest)
+        for group, index in part.indexes:
+            reached[group] = max(index, reached.get(group, index))
+        for group, index in part.oldest or part.indexes:
+            oldest[group] = min(index, oldest.get(group, index))
+        self.indexes, self.oldest = tuple(sorted(reached.items())), tuple(sorted(oldest.items()))
+        self.take_in_age(part)
+        if part.violations is not None:
+            self._add_violations(*part.violations)
+
+    def take_in_entry(self, group: GroupId, outcome: Outcome) -> None:
+        """Have the answer's token name the entry by which a group has taken part."""
+        seen = self.in_part(group)
+        index = outcome.entry_index or outcome.revision >> REVISION_ORDINAL_BITS
+        seen.group, seen.indexes = group, ((group, Index(index)),)
+        self.take_in(seen)
+
+    def take_in_age(self, part: Request) -> None:
+        """Take in only how old the state of a group may be."""
+        if part.staleness_ms is not None:
+            self.staleness_ms = max(part.staleness_ms, self.staleness_ms or 0)
+
+    def take_in_all(self, parts: Sequence[Request]) -> None:
+        """Do the same for several groups that have been read."""
+        if len(parts) > 1:
+            indexes = tuple([index for part in parts for index in part.indexes])
+            staleness = [part.staleness_ms for part in parts if part.staleness_ms is not None]
+            state = replace(
+                parts[0], indexes=indexes, group=None, leader=None, staleness_ms=max(staleness, default=None)
+            )
+            self.take_in(state)
+        elif parts:
+            self.take_in(parts[0])
+
+    def note_violations(self, outcome: Outcome) -> None:
+        """Take in those of one command of several."""
+        if outcome.violations is not None:
+            self._add_violations(*outcome.violations)
+
+    def _add_violations(self, more: int, text: str) -> None:
+        count, first = self.violations or (0, text)
+        self.violations = count + more, first
+
+
+class Page(NamedTuple):
+    documents: list[StoredDocument]
+    next_after: bytes | None
+    """The id key to continue after; None at the end."""
+
+
+class ShardInfo(NamedTuple):
+    """Where a part of a database is."""
+
+    group: GroupId
+    replicas: tuple[NodeId, ...]
+    leader: NodeId | None
+    """None: this node does not know it."""
+    document_count: int | None = None
+    """None: not asked for, or the part does not answer now. The same of `document_bytes`."""
+    document_bytes: int | None = None
+    load: Load | None = None
+    """None: this node has not heard of it yet."""
+
+
+class DatabaseInfo(NamedTuple):
+    name: str
+    group: GroupId
+    created_ms: int
+    options: dict[str, object]
+    replicas: tuple[NodeId, ...]
+    parts: tuple[ShardInfo, ...] = ()
+    """In the order of their places. None: the home group has everything."""
+    changes: ChangesInfo | None = None
+    """None: not asked for, or the database's own group does not answer now."""
+
+
+class ReplicaStatus(NamedTuple):
+    node: NodeId
+    role: str
+    applied_index: Index | None
+    """None if this node does not know it."""
+
+
+class GroupStatus(NamedTuple):
+    id: GroupId
+    database: str | None
+    """None for the catalog."""
+    leader: NodeId | None
+    term: Term
+    commit_index: Index
+    replicas: tuple[ReplicaStatus, ...]
+    part: int | None = None
+    """The number of the part that it serves, from 1 on. None: it serves none."""
+    document_bytes: int | None = None
+    """The size of all its documents. None: this node has no replica, and has not heard of it yet."""
+    load: Load | None = None
+    """None: this node has not heard of it yet."""
+
+
+class MemberStatus(NamedTuple):
+    id: NodeId
+    http: str
+    peer: str
+    host: str
+    alive: bool
+    state: NodeState
+    version: str | None
+    """The release of the node; None if this node does not know it."""
+    store_id: StoreId
+
+
+class MembershipInfo(NamedTuple):
+    """A node of the cluster, or a removed one."""
+
+    id: NodeId
+    http: str
+    peer: str
+    host: str
+    state: NodeState
+    alive: bool
+    """Whether the node that answered hears from it."""
+    groups: tuple[GroupId, ...]
+    """Of databases with a replica there."""
+    version: str | None
+    """The release of the node; None if the answering node does not know it."""
+
+
+class JoiningNode(NamedTuple):
+    """What a node says about itself when it asks to join."""
+
+    id: NodeId
+    store_id: StoreId
+    cluster_id: ClusterId
+    http: str
+    peer: str
+    host: str
+    level_max: int = LEVEL_MIN
+    """The highest level that it knows; the first release does not say."""
+
+
+class OperationInfo(NamedTuple):
+    """The progress of a change that takes long."""
+
+    id: str
+    kind: str
+    state: OperationState
+    detail: str
+    done: int
+    total: int
+    """Of documents, replicas, or whatever the operation goes through; `done` of them are done with."""
+
+
+class RebalancingStep(NamedTuple):
+    """A step that moves a replica or the leadership of a group."""
+
+    group: GroupId
+    database: str | None
+    """None: it has just been dropped."""
+    kind: Literal["replica", "leadership"]
+    source: NodeId | None
+    """None: a replica more."""
+    target: NodeId | None
+    """None: a replica less."""
+    why: str
+
+
+class RebalancingInfo(NamedTuple):
+    steps: tuple[RebalancingStep, ...]
+    """In the order in which they are done; those under way come first."""
+    operation: str | None
+    """None: nothing was begun."""
+
+
+class UpgradeInfo(NamedTuple):
+    level: int
+    """That the cluster is at."""
+    is_raised: bool
+    """It was lower before."""
+
+
+class UpgradeStatus(NamedTuple):
+    """An upgrade that can be finished, or could be finished except for some nodes."""
+
+    level: int
+    """That the cluster would come to."""
+    waits_for: tuple[str, ...]
+    """The obstacles, node by node; none: the upgrade can be finished."""
+
+
+class ClusterStatus(NamedTuple):
+    cluster_id: ClusterId
+    node: NodeId
+    members: tuple[MemberStatus, ...]
+    groups: tuple[GroupStatus, ...]
+    limits: dict[str, int]
+    level: int
+    upgrade: UpgradeStatus | None
+    """None: the cluster is at the highest level that this node knows."""

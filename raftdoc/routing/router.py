@@ -1,0 +1,437 @@
+"""Finds the leader of a group and sends it a command, with one deadline for all attempts.
+
+This is the retry loop of commands; `dispatcher` has that of everything else, and there is no third. It repeats what certainly
+did not happen (no leader, not the leader, draining, locked), and what is unknown only where an idempotency key makes
+that safe.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+from random import Random
+from typing import TypeAlias
+
+from raftdoc.errors import (
+    DeadlineExceeded,
+    Draining,
+    Locked,
+    Moved,
+    NoLeader,
+    NotFound,
+    NotHosted,
+    NotLeader,
+    OutcomeUnknown,
+    RaftdocError,
+)
+from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
+from raftdoc.limits import NS_PER_S
+from raftdoc.node.node import Node
+from raftdoc.node.proposals import Proposal, Waiter
+from raftdoc.node.replica import Replica
+from raftdoc.pauses import doubled
+from raftdoc.routing.callers import Callers
+from raftdoc.routing.directory import Directory
+from raftdoc.routing.fingerprints import node_key
+from raftdoc.routing.leaders import Leaders
+from raftdoc.routing.outcomes import DETAILS
+from raftdoc.routing.requests import Request
+from raftdoc.statemachine.commands import fenced, leased
+from raftdoc.statemachine.outcome import Idempotency, Outcome
+
+BACKOFF_S_MIN = 0.01
+BACKOFF_S_MAX = 0.2
+RETRIED = (NotLeader, NoLeader, Draining, Locked)
+READS_PER_TURN = 16
+"""A task that reads again waits for the next turn of the loop, if this turn has had this number of reads."""
+
+Gone: TypeAlias = Callable[[GroupId, NotFound], Awaitable[Outcome]]
+"""Finishes a write to a group whose database does not exist any more."""
+
+
+def is_repeatable(error: RaftdocError, *, has_key: bool) -> bool:
+    """Return whether a write is sent again after this error: it was certainly not done, or its key makes a
+    repetition safe."""
+    return isinstance(error, RETRIED) or (has_key and isinstance(error, OutcomeUnknown))
+
+
+class FirstAttempt:
+    """A Waiter that passes the outcome on, or lets the router try again."""
+
+    __slots__ = (
+        "_accept",
+        "_command",
+        "_database",
+        "_deadline_ns",
+        "_gone",
+        "_group",
+        "_has_key",
+        "_moved",
+        "_request",
+        "_router",
+        "future",
+    )
+
+    def __init__(
+        self,
+        router: Router,
+        group: GroupId,
+        command: bytes,
+        deadline_ns: int,
+        has_key: bool,
+        accept: Callable[[Outcome], Outcome],
+        moved: Callable[[Moved | NotFound], Awaitable[Outcome]] | None,
+        gone: Gone | None,
+        request: Request | None,
+        database: str | None,
+        future: asyncio.Future[Outcome],
+    ) -> None:
+        self._router = router
+        self._group = group
+        self._command = command
+        self._deadline_ns = deadline_ns
+        self._has_key = has_key
+        self._accept = accept
+        self._moved = moved
+        self._gone = gone
+        self._request = request
+        self._database = database
+        self.future = future
+
+    def done(self) -> bool:
+        return self.future.done()
+
+    def set_result(self, result: Outcome, /) -> None:
+        try:
+            self.future.set_result(self._accept(result))
+        except RaftdocError as error:
+            if self._moved is not None and (
+                isinstance(error, Moved) or (isinstance(error, NotFound) and error.what == "collection")
+            ):
+                self._leave_to(asyncio.ensure_future(self._moved(error)), self._finished)
+            elif isinstance(error, Locked):
+                self.set_exception(error)
+            else:
+                self._fail(error)
+
+    def set_exception(self, exception: BaseException, /) -> None:
+        if isinstance(exception, RaftdocError) and is_repeatable(exception, has_key=self._has_key):
+            retry = self._router.again(
+                self._group,
+                self._command,
+                self._deadline_ns,
+                has_key=self._has_key,
+                after=exception,
+                request=self._request,
+                database=self._database,
+            )
+            self._leave_to(retry, self.set_result)
+        else:
+            self._fail(exception)
+
+    def _fail(self, error: BaseException) -> None:
+        gone, self._gone = self._gone, None
+        if gone is not None and isinstance(error, NotFound) and error.what == "database":
+            self._leave_to(asyncio.ensure_future(gone(self._group, error)), self._finished)
+        else:
+            self.future.set_exception(error)
+
+    def _leave_to(self, retry: asyncio.Future[Outcome], take: Callable[[Outcome], None]) -> None:
+        """Let a task go on with the write; `take` gets its result."""
+        retry.add_done_callback(partial(self._retried, take))
+        # A caller that gives up the future also gives up the retries.
+        self.future.add_done_callback(lambda _: retry.cancel())
+
+    def _finished(self, outcome: Outcome) -> None:
+        self.future.set_result(outcome)
+
+    def _retried(self, take: Callable[[Outcome], None], retry: asyncio.Future[Outcome]) -> None:
+        if self.future.done():
+            return
+        if retry.cancelled():
+            self.future.cancel()
+        elif (error := retry.exception()) is not None:
+            self._fail(error)
+        else:
+            take(retry.result())
+
+
+class Router:
+    def __init__(self, node: Node, random: Random, directory: Directory, leaders: Leaders, callers: Callers) -> None:
+        self._node = node
+        self._random = random
+        self._directory = directory
+        self._leaders = leaders
+        self._callers = callers
+        self._loop = asyncio.get_running_loop()
+        self._reads_in_turn = 0
+        self._readers_in_turn = set[object]()
+
+    def start(
+        self,
+        group: GroupId,
+        command: bytes,
+        deadline_ns: int,
+        *,
+        has_key: bool,
+        accept: Callable[[Outcome], Outcome],
+        moved: Callable[[Moved | NotFound], Awaitable[Outcome]] | None = None,
+        gone: Gone | None = None,
+        request: Request | None = None,
+        database: str | None = None,
+    ) -> asyncio.Future[Outcome]:
+        """Begin a write as `write` does it; the future has what `accept` returns of its outcome, or raises.
+
+        If `accept` raises Moved, or finds no collection, `moved` finishes the write: it may belong elsewhere. If
+        the database is gone, `gone` does.
+
+        Nearly always the first attempt is the last: it is answered by the turn, without a task.
+        """
+        future = self._loop.create_future()
+        first = FirstAttempt(self, group, command, deadline_ns, has_key, accept, moved, gone, request, database, future)
+        try:
+            if database is not None:
+                self._directory.check_name(group, database)
+            self._attempt(group, command, deadline_ns, first, request)
+        except RaftdocError as error:
+            first.set_exception(error)
+        return first.future
+
+    def again(
+        self,
+        group: GroupId,
+        command: bytes,
+        deadline_ns: int,
+        *,
+        has_key: bool,
+        after: RaftdocError,
+        request: Request | None,
+        database: str | None,
+    ) -> asyncio.Task[Outcome]:
+        """Continue a write whose first attempt ended in `after`, in a task of the node's own loop."""
+        return self._loop.create_task(
+            self.write(group, command, deadline_ns, has_key=has_key, request=request, database=database, after=after)
+        )
+
+    async def write(
+        self,
+        group: GroupId,
+        command: bytes,
+        deadline_ns: int,
+        *,
+        has_key: bool,
+        request: Request | None = None,
+        database: str | None = None,
+        after: RaftdocError | None = None,
+        waits: bool = True,
+    ) -> Outcome:
+        """Return the outcome of a command, wherever the group's leader is.
+
+        Args:
+            request: whose sender must still be allowed to do this at each attempt. None: the node itself writes.
+            database: the name that has led the request to the group, if it may differ from the present one.
+            after: the error of a first attempt.
+            waits: until no transaction has locked its documents. Otherwise, `locked` is an outcome like any other.
+
+        Raises:
+            DeadlineExceeded: its `outcome` says whether the command may still take effect.
+            OutcomeUnknown: it was sent and lost sight of, and has no idempotency key.
+            Unavailable: no leader took it, and this node cannot follow the catalog because its disk is full.
+        """
+        attempt, is_unknown, last = 0, isinstance(after, OutcomeUnknown), after
+        if database is None and request is not None:
+            database = self._directory.database_of(group)
+        while True:
+            if last is not None:
+                self._learn(group, last)
+                await self.back_off(attempt, deadline_ns, last, is_unknown=is_unknown)
+                attempt += 1
+            try:
+                if request is not None and isinstance(last, NoLeader):
+                    self.check_room_for_catalog()
+                if database is not None:
+                    self._directory.check_name(group, database)
+                waiter: asyncio.Future[Outcome] = self._loop.create_future()
+                self._attempt(group, command, deadline_ns, waiter, request)
+                outcome = await waiter
+                if outcome.code != Locked.code or not waits:
+                    return outcome
+                last = Locked(DETAILS[Locked.code])
+            except RaftdocError as error:
+                if not is_repeatable(error, has_key=has_key):
+                    if is_unknown and error.outcome != "unknown":
+                        # This attempt was certainly not done, but that says nothing about earlier ones.
+                        raise OutcomeUnknown(
+                            "the outcome of an earlier attempt is unknown; the last attempt failed with: "
+                            f"{error.detail}"
+                        ) from error
+                    raise
+                last, is_unknown = error, is_unknown or isinstance(error, OutcomeUnknown)
+
+    def note_violations(self, request: Request, outcome: Outcome) -> None:
+        """Tell a request of the documents that a command has written against their rules, and count them."""
+        if outcome.violations is not None:
+            request.note_violations(outcome)
+            self._node.metrics.violations.value += outcome.violations[0]
+
+    def own_key(self, group: GroupId) -> Idempotency:
+        """Return a key for a command to a group whose request has none, so that `write` can send it again."""
+        replica = self._node.replicas.get(group)
+        # A wrong clock must not have the key refused: it is not ahead of the leader, and later than all forgotten ones.
+        time_ms = max(self._node.passed_time_ms(), 0 if replica is None else replica.machine.log_time_ms + 1)
+        return node_key(time_ms, self._random)
+
+    async def read_barrier(self, group: GroupId, deadline_ns: int) -> Replica:
+        """Return this node's replica once its state may answer a linearizable read that arrived before the call."""
+        attempt = 0
+        while True:
+            replica = self.local(group)
+            try:
+                await self._node.read_barrier(replica, deadline_ns)
+                if not self._admit_read():
+                    # A lease answers at once. A request with thousands of reads would hold up even the heartbeats.
+                    await asyncio.sleep(0)
+            except RETRIED as error:
+                self.check_room_for_catalog()
+                await self.back_off(attempt, deadline_ns, error, is_unknown=False)
+                attempt += 1
+            else:
+                # Safety: the replica may have left the node since the answer, and its state may already be removed.
+                if self._node.hosts(replica):
+                    return replica
+
+    def _admit_read(self) -> bool:
+        """Count a read whose barrier is open. Return whether it may go on in this turn of the loop."""
+        if not self._reads_in_turn:
+            self._loop.call_soon(self._forget_reads)
+        self._reads_in_turn += 1
+        task = asyncio.current_task(self._loop)
+        is_first = task not in self._readers_in_turn
+        self._readers_in_turn.add(task)
+        return is_first or self._reads_in_turn <= READS_PER_TURN
+
+    def _forget_reads(self) -> None:
+        self._reads_in_turn = 0
+        self._readers_in_turn.clear()
+
+    async def catalog_barrier(self, request: Request) -> None:
+        """Wait until this node's catalog may answer a linearizable read, and say in the request which state that is."""
+        replica = await self.read_barrier(CATALOG_GROUP, request.deadline_ns)
+        request.group = CATALOG_GROUP
+        request.leader = replica.core.leader
+        request.indexes = ((CATALOG_GROUP, replica.machine.applied_index),)
+
+    async def hosted(self, group: GroupId, deadline_ns: int) -> Replica:
+        """Return this node's replica of a group that the catalog places here, once it has been created."""
+        attempt = 0
+        while (replica := self._node.replicas.get(group)) is None:
+            if self._node.node not in self._hosts(group):
+                raise self._missing(group)
+            missing = NoLeader(f"this node has not created its replica of group {group} yet")
+            await self.back_off(attempt, deadline_ns, missing, is_unknown=False)
+            attempt += 1
+        return replica
+
+    def local(self, group: GroupId) -> Replica:
+        """Return this node's replica.
+
+        Raises:
+            NotFound: there is no such group.
+            NotHosted: its replicas are elsewhere.
+        """
+        replica = self._node.replicas.get(group)
+        if replica is None:
+            raise self._missing(group)
+        return replica
+
+    def seen(self, group: GroupId) -> tuple[NodeId | None, Index]:
+        """Return the leader of a group, if it is known here, and the index up to which this node has applied its
+        state."""
+        replica = self._node.replicas.get(group)
+        if replica is None:
+            return self._leaders.of(group), Index(0)
+        return replica.core.leader, replica.machine.applied_index
+
+    def reached(self, group: GroupId) -> Index:
+        """Return an index that is known to be applied in a group, by this node's replica or by what others tell of
+        theirs. It may be a little old. 0: nothing is known."""
+        replica = self._node.replicas.get(group)
+        if replica is not None:
+            return replica.machine.applied_index
+        told = [self._node.staleness.applied_index(host, group) for host in self._hosts(group)]
+        return max(filter(None, told), default=Index(0))
+
+    def _hosts(self, group: GroupId) -> tuple[NodeId, ...]:
+        record = self._directory.group_record(group)
+        return () if record is None else record.replicas
+
+    def _missing(self, group: GroupId) -> RaftdocError:
+        hosts = self._hosts(group)
+        return NotHosted(group, hosts) if hosts else self._directory.missing(group)
+
+    def check_room_for_catalog(self) -> None:
+        """Raise Unavailable if a full disk keeps this node's catalog behind.
+
+        This node may lack a drop, a rename or a change of access. Then no leader serves it until its disk has room.
+        """
+        if error := self._node.staleness.lack_of_room(self._node.replicas[CATALOG_GROUP]):
+            raise error
+
+    def _learn(self, group: GroupId, error: RaftdocError) -> None:
+        """Take from a failure who leads a group that has no replica here."""
+        if isinstance(error, Locked):
+            return
+        if isinstance(error, NotLeader) and error.leader is not None:
+            self._leaders.learn(group, error.leader)
+        else:
+            self._leaders.forget(group)
+
+    def _attempt(
+        self, group: GroupId, command: bytes, deadline_ns: int, waiter: Waiter, request: Request | None
+    ) -> None:
+        if request is not None:
+            self._callers.check(request)
+            if request.bound_to is not None:
+                request.check_bound(request.bound_to.name, group)
+            if request.attempt is not None and group != CATALOG_GROUP:
+                command = fenced(command, request.attempt)
+            elif request.lease is not None:
+                command = leased(command, *request.lease)
+        proposal = Proposal(command, waiter, deadline_ns)
+        replica = self._node.replicas.get(group)
+        if replica is None:
+            self._node.forward(self._guess(group), group, proposal)
+            return
+        if replica.is_leader:
+            self._node.propose(replica, proposal)
+            return
+        leader = replica.core.leader
+        if leader is None and not self._directory.serves(replica):
+            # No leader has contacted this copy yet, but other nodes may have reported one.
+            leader = self._leaders.of(group)
+        if leader is None:
+            raise NoLeader(f"group {group} has no leader now", retry_after_ms=500)
+        self._node.forward(leader, group, proposal)
+
+    def _guess(self, group: GroupId) -> NodeId:
+        """Return a node that may lead a group without a replica here. If it is wrong, it names the leader."""
+        hosts = self._hosts(group)
+        if not hosts:
+            raise self._directory.missing(group)
+        return self._leaders.of(group) or hosts[int(self._random.random() * len(hosts))]
+
+    async def back_off(self, attempt: int, deadline_ns: int, last: RaftdocError, *, is_unknown: bool = False) -> None:
+        """Wait a little, longer each time, with full jitter.
+
+        Raises:
+            DeadlineExceeded: the next attempt would come too late.
+        """
+        delay_s_max = doubled(BACKOFF_S_MIN, attempt, bound=BACKOFF_S_MAX)
+        delay_s = self._random.uniform(BACKOFF_S_MIN, delay_s_max)
+        if self._node.clock.now_ns() + int(delay_s * NS_PER_S) >= deadline_ns:
+            outcome = "unknown" if is_unknown else last.outcome
+            raise DeadlineExceeded(
+                f"the deadline passed; the last attempt failed with: {last.detail}", outcome=outcome
+            ) from last
+        await asyncio.sleep(delay_s)

@@ -1,0 +1,171 @@
+"""The answering side of calls between nodes: does what peers ask, and sends the answers as fast as the peers can
+take them."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from functools import partial
+from inspect import isawaitable
+from typing import Any, Final, TypeAlias
+
+from raftdoc.database.rpcs import Call, decode_call, encode_answer
+from raftdoc.errors import Draining, Fatal, OutcomeKind, OverBudget, RaftdocError
+from raftdoc.ids import GroupId, NodeId
+from raftdoc.limits import ANSWER_PIECE_BYTES, ANSWERS_BYTES_MAX, CALLS_MAX, MIB, NS_PER_MS, NS_PER_S, PATIENT_CALLS_MAX
+from raftdoc.node.node import Node
+from raftdoc.routing.rpc.pieces import Outgoing, Piece
+from raftdoc.wire.messages import AnswerPiece, AnswerTaken, CallCancelled, DatabaseCall
+
+log = logging.getLogger("raftdoc.database")
+
+Perform: TypeAlias = Callable[[GroupId, Call], Awaitable[Any] | Any]
+"""Does an operation on this node's own replica of a group, at once or later."""
+Name: TypeAlias = tuple[NodeId, int]
+"""Of a call: the peer and its request id."""
+TURN_BYTES: Final = 1 * MIB
+"""After this many bytes of answers to feeds, the loop does other work."""
+
+
+class RpcServer:
+    """Answers the calls of peers on a node."""
+
+    def __init__(self, node: Node, perform: Perform) -> None:
+        self._node = node
+        self._perform = perform
+        self._tasks: dict[Name, tuple[asyncio.Future[Any], Call]] = {}
+        self._patient_count = 0
+        self._ready: dict[Name, tuple[GroupId, Call, Any]] = {}
+        """The results of feeds that wait for their turn. One write can wake thousands, and each answer is a copy."""
+        self._turn: asyncio.Handle | None = None
+        self._outgoing: dict[NodeId, Outgoing] = {}
+        node.serve(DatabaseCall, self._serve)
+        node.serve(AnswerTaken, self._taken)
+        node.serve(CallCancelled, self._cancelled)
+        node.accompany(self)
+
+    @property
+    def is_owing(self) -> bool:
+        return bool(self._tasks or self._ready) or any(outgoing.byte_count for outgoing in self._outgoing.values())
+
+    def unreachable(self, peer: NodeId) -> None:
+        """Give up the reads of a peer whose link broke, and the answers that it has not received. Writes continue."""
+        self._outgoing.pop(peer, None)
+        self._ready = {name: ready for name, ready in self._ready.items() if name[0] != peer}
+        for name, (task, call) in list(self._tasks.items()):
+            if name[0] == peer and not call.kind.is_write:
+                task.cancel()
+
+    def silent(self, peer: NodeId) -> None:
+        """Do nothing: the peer still waits for its answers when it wakes up."""
+
+    def close(self) -> None:
+        self._ready.clear()
+        for task, _ in list(self._tasks.values()):
+            task.cancel()
+
+    def _serve(self, peer: NodeId, group: GroupId, message: DatabaseCall) -> None:
+        """Do what a peer asks: at once if possible, as for a read with a valid lease."""
+        call = decode_call(message.operation, self._node.clock.now_ns() + message.timeout_ms * NS_PER_MS)
+        name = peer, message.request_id
+        result: Any
+        try:
+            if self._node.is_draining:
+                raise Draining("this node is stopping")
+            feed_count = self._patient_count + len(self._ready)
+            if len(self._tasks) >= CALLS_MAX or (call.kind.is_patient and feed_count >= PATIENT_CALLS_MAX):
+                raise OverBudget("this node already does as much work for other nodes as it may")
+            result = self._perform(group, call)
+        except Exception as error:  # noqa: BLE001  # Edge: whatever one request stumbles over ends that request.
+            result = error
+        if not isawaitable(result):
+            self._answer(name, group, call, result)
+            return
+        task = asyncio.ensure_future(result)
+        self._tasks[name] = task, call
+        self._patient_count += call.kind.is_patient
+        task.add_done_callback(partial(self._done, name, group, call))
+
+    def _done(self, name: Name, group: GroupId, call: Call, task: asyncio.Future[Any]) -> None:
+        del self._tasks[name]
+        self._patient_count -= call.kind.is_patient
+        if task.cancelled():
+            return
+        if call.kind.is_patient and task.exception() is None:
+            self._ready[name] = group, call, task.result()
+            self._ask_for_turn()
+        else:
+            self._answer(name, group, call, task.exception() or task.result())
+
+    def _ask_for_turn(self) -> None:
+        if self._ready and self._turn is None:
+            self._turn = asyncio.get_running_loop().call_soon(self._answer_feeds)
+
+    def _answer_feeds(self) -> None:
+        self._turn, byte_count = None, 0
+        while self._ready and byte_count < TURN_BYTES:
+            name = next(iter(self._ready))
+            byte_count += self._answer(name, *self._ready.pop(name))
+        self._ask_for_turn()
+
+    def _answer(self, name: Name, group: GroupId, call: Call, result: Any) -> int:
+        """Begin to send an answer; return how many bytes were encoded for it."""
+        peer, request_id = name
+        if isinstance(result, BaseException):
+            result = self._fault(call, result)
+        answer = encode_answer(call.kind, call.request, result)
+        byte_count = len(answer)
+        outgoing = self._outgoing.get(peer)
+        if outgoing is None:
+            outgoing = self._outgoing[peer] = Outgoing()
+        # A short answer is sent at once, so it needs no room.
+        if len(answer) > ANSWER_PIECE_BYTES and not call.kind.is_write:
+            held_bytes = sum(each.byte_count for each in self._outgoing.values())
+            if held_bytes and held_bytes + len(answer) > ANSWERS_BYTES_MAX:
+                limit_mib = ANSWERS_BYTES_MAX // MIB
+                detail = f"more than {limit_mib} MiB of long answers would wait to be sent to other nodes"
+                answer = encode_answer(call.kind, call.request, OverBudget(detail))
+        if len(answer) > ANSWER_PIECE_BYTES:
+            # A caller that is gone without a message accepts nothing more, and never says so.
+            left_s = max(0, call.request.deadline_ns - self._node.clock.now_ns()) / NS_PER_S
+            asyncio.get_running_loop().call_later(left_s, self._drop, peer, group, request_id)
+        self._send(peer, group, outgoing.add(request_id, answer))
+        return byte_count
+
+    def _fault(self, call: Call, error: BaseException) -> RaftdocError:
+        """Return the error that is sent to the peer. An error that must stop this node stops it, but not the peer."""
+        if isinstance(error, RaftdocError) and not isinstance(error, Fatal):
+            return error
+        log.error("call failed kind=%s database=%s", call.kind.name, call.database, exc_info=error)
+        if isinstance(error, Fatal):
+            self._node.fail(error)
+        outcome: OutcomeKind = "unknown" if call.kind.is_write else "not_applied"
+        return RaftdocError(f"an internal error; the log of {self._node.node} has more", outcome=outcome)
+
+    def _taken(self, peer: NodeId, group: GroupId, message: AnswerTaken) -> None:
+        if not message.is_over:
+            outgoing = self._outgoing.get(peer)
+            if outgoing is not None:
+                self._send(peer, group, outgoing.taken(message.request_id, message.piece_count))
+            return
+        task, call = self._tasks.get((peer, message.request_id), (None, None))
+        if task is not None and call is not None and not call.kind.is_write:
+            task.cancel()
+        self._drop(peer, group, message.request_id)
+
+    def _cancelled(self, peer: NodeId, _group: GroupId, message: CallCancelled) -> None:
+        _, call = self._tasks.get((peer, message.request_id), (None, None))
+        if call is not None and call.request.cancellation is not None:
+            call.request.cancellation.want()
+
+    def _drop(self, peer: NodeId, group: GroupId, request_id: int) -> None:
+        """Drop an answer that nobody waits for any more."""
+        self._ready.pop((peer, request_id), None)
+        outgoing = self._outgoing.get(peer)
+        if outgoing is not None:
+            self._send(peer, group, outgoing.drop(request_id))
+
+    def _send(self, peer: NodeId, group: GroupId, pieces: list[Piece]) -> None:
+        for piece in pieces:
+            self._node.send(peer, group, AnswerPiece(*piece))

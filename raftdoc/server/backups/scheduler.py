@@ -1,0 +1,288 @@
+"""Has the scheduled backups written of the databases that this node leads, each by a process of its own.
+
+When another node becomes the leader, it goes on from the last backup that it finds. For a moment both may write: see
+`tools.backup.chains`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Callable, Iterable
+from functools import partial
+from typing import Any, Final
+
+import orjson
+
+from raftdoc.database.backups.options import Status, check_place, is_allowed
+from raftdoc.database.database import Database
+from raftdoc.errors import NOT_NOW, InvalidRequest, InvalidSettings, NotFound
+from raftdoc.ids import CATALOG_GROUP
+from raftdoc.limits import NS_PER_MS
+from raftdoc.node.background_tasks import BackgroundTasks
+from raftdoc.routing.directory import Directory
+from raftdoc.server.backups.access_records import RecordsLine
+from raftdoc.server.backups.process import write_backups
+from raftdoc.server.config import environment_for_backups
+from raftdoc.server.settings import Settings
+from raftdoc.statemachine.backup_schedules import NOTHING_YET, BackupSchedule
+from raftdoc.telemetry.metrics import Registry
+
+log = logging.getLogger("raftdoc.server")
+
+LOOK_S: Final = 0.5
+PAUSE_S: Final = 5.0
+"""Before a process that has ended is started again."""
+START_GAP_S: Final = 0.25
+"""Between the starts of two processes. Each start holds the loop. Many in a row would cost the node its leaderships,
+and then the next leader, which starts the same processes."""
+PROOF_MS: Final = 365 * 24 * 3600 * 1000
+"""How long a process gets in. Nobody else has the proof. After half of this time, a new process gets a new one."""
+NOTE_TIMEOUT_MS: Final = 5000
+NOTE_EVERY_MS: Final = 30_000
+"""How often the other nodes learn how far the backups have come, if that is the only news."""
+
+
+class ScheduledBackups:
+    def __init__(
+        self,
+        settings: Settings,
+        directory: Directory,
+        database: Database,
+        registry: Registry,
+        background_tasks: BackgroundTasks,
+    ) -> None:
+        self._settings = settings
+        self._directory = directory
+        self._database = database
+        self._background_tasks = background_tasks
+        # Without encryption, a reader of the files could guess passwords by their keys.
+        self._records = RecordsLine(has_keys=settings.backup_key_file is not None)
+        self._writers: dict[BackupSchedule, asyncio.Task[None]] = {}
+        """By schedule, without its status."""
+        self._start_turn = asyncio.Lock()
+        self._until = registry.gauge_family(
+            "raftdoc_backup_until_seconds",
+            "The last moment that the scheduled backups of a database have, in seconds since 1970.",
+            ("database",),
+        )
+        self._verified_until = registry.gauge_family(
+            "raftdoc_backup_verified_until_seconds",
+            "The last moment of those that were read and compared. Before the first: when the schedule began.",
+            ("database",),
+        )
+        self._measured: set[str] = set()
+        self._lacks: set[tuple[str, str]] = set()
+        """The databases and settings of which the log has warned."""
+
+    async def run(self) -> None:
+        """Start and end processes as leaders and schedules change; runs until cancelled."""
+        proved_ms = self._database.wall_ms()
+        try:
+            while True:
+                if self._database.wall_ms() - proved_ms >= PROOF_MS // 2:
+                    await self._end(list(self._writers.values()))
+                    self._writers, proved_ms = {}, self._database.wall_ms()
+                schedules = self._directory.catalog.backups.values()
+                with self._background_tasks.attempt("measuring backups", CATALOG_GROUP):
+                    self._measure(schedules)
+                    self._warn_of_lacks(schedules)
+                led = {each._replace(status_json=NOTHING_YET) for each in schedules if self._leads(each)}
+                await self._end([task for schedule, task in self._writers.items() if schedule not in led])
+                self._writers = {schedule: self._writer(schedule) for schedule in led}
+                await asyncio.sleep(LOOK_S)
+        finally:
+            await self._end(list(self._writers.values()))
+
+    def _leads(self, schedule: BackupSchedule) -> bool:
+        if not self._directory.is_current:
+            # Safety: `raftdoc cluster recover` may have ended the schedule, and the catalog has not applied that yet.
+            return False
+        record = self._directory.database(schedule.database)
+        replica = None if record is None else self._directory.replica_of(record.group)
+        return replica is not None and replica.is_leader
+
+    def _writer(self, schedule: BackupSchedule) -> asyncio.Task[None]:
+        """Return the task that has the backups written; one that has failed by a fault of its own begins anew."""
+        task = self._writers.get(schedule)
+        if task is not None and not task.done():
+            return task
+        if task is not None:
+            log.error("backups stopped database=%s", schedule.database, exc_info=task.exception())
+        return asyncio.create_task(self._write(schedule))
+
+    @staticmethod
+    async def _end(tasks: list[asyncio.Task[None]]) -> None:
+        for task in tasks:
+            task.cancel()
+        if tasks:
+            await asyncio.wait(tasks)
+
+    def _measure(self, schedules: Iterable[BackupSchedule]) -> None:
+        known = set()
+        for schedule in schedules:
+            status = _status_of(schedule)
+            self._until.bind(database=schedule.database).value = (status.until_ms or schedule.since_ms) / 1000
+            verified_ms = status.verified_until_ms or schedule.since_ms
+            self._verified_until.bind(database=schedule.database).value = verified_ms / 1000
+            known.add(schedule.database)
+        for database in self._measured - known:
+            self._until.drop(database=database)
+            self._verified_until.drop(database=database)
+        self._measured = known
+
+    def _warn_of_lacks(self, schedules: Iterable[BackupSchedule]) -> None:
+        """Warn as soon as this node has joined or a schedule is set, and not only when it leads the database."""
+        lacks = {(each.database, name) for each in schedules for name in lacking_settings(each, self._settings)}
+        for database, name in sorted(lacks - self._lacks):
+            log.warning("backups will fail while this node leads database=%s missing_setting=%s", database, name)
+        self._lacks = lacks
+
+    # One database -----------------------------------------------------------------------------------
+
+    async def _write(self, schedule: BackupSchedule) -> None:
+        """Have a process write the backups of a database, again and again if it ends."""
+        notes = _Notes(self._database, schedule, self._settings.node)
+        while True:
+            async with self._start_turn:
+                await asyncio.sleep(START_GAP_S)
+            with self._background_tasks.attempt(f"writing backups of {schedule.database}", CATALOG_GROUP):
+                await self._run_process(schedule, notes)
+            await asyncio.sleep(PAUSE_S)
+
+    async def _run_process(self, schedule: BackupSchedule, notes: _Notes) -> None:
+        settings = self._settings
+        try:
+            check_place(schedule.place, settings.backup_folder)
+            if settings.backup_key_file is None and self._known(schedule).is_encrypted:
+                # Safety: the files do not tell this to a node that has a folder of its own, or finds the place empty.
+                raise InvalidRequest(
+                    "the backups are encrypted, and this node has no key: set backup_key_file. For backups without "
+                    "encryption, schedule them to another place"
+                )
+            code, told = await self._attend(schedule, notes)
+            log.warning("the process that writes backups has ended database=%s code=%s", schedule.database, code)
+            if code == 0:
+                # The process has told why it gives up.
+                return
+            cause = f"signal {-code}" if code < 0 else f"exit code {code}"
+            fault = f"the process that writes the backups has ended with {cause}, and is started again"
+            if told is not None:
+                fault += f". Its last fault: {told}"
+        except (InvalidRequest, InvalidSettings) as error:
+            fault = error.detail
+        except OSError as error:
+            log.warning("no process can write backups database=%s reason=%s", schedule.database, error)
+            fault = f"no process can write the backups: {error}"
+        await notes.take(self._known(schedule)._replace(fault=f"node {settings.node}: {fault}"))
+
+    async def _attend(self, schedule: BackupSchedule, notes: _Notes) -> tuple[int, str | None]:
+        """Run one process; return its exit code, and the fault in its last status.
+
+        End it if it fails and there are other credentials by now.
+        """
+        read = partial(environment_for_backups, self._settings.backup_credentials, self._settings.data)
+        environment = read()
+        fault: str | None = None
+
+        async def tell(status: Status) -> None:
+            nonlocal fault
+            fault = status.fault
+            await notes.take(status)
+
+        def is_outdated() -> bool:
+            try:
+                # A process that works stays: the file may change more often than it can write all documents.
+                return fault is not None and read() != environment
+            except InvalidSettings:
+                # The file may be half written, and the process may still do a part of its work.
+                return False
+
+        code = await write_backups(self._task(schedule), environment, tell, partial(self._news, is_outdated))
+        return code, fault
+
+    def _task(self, schedule: BackupSchedule) -> dict[str, Any]:
+        settings = self._settings
+        others = [record.http for node, record in self._directory.nodes().items() if node != settings.node]
+        return {
+            "database": schedule.database,
+            "place": schedule.place,
+            "schedule": orjson.loads(schedule.settings_json),
+            "since_ms": schedule.since_ms,
+            "status": self._known(schedule)._asdict(),
+            "urls": [_own_url(settings), *others],
+            "token": self._database.access.prove(PROOF_MS),
+            "tls_ca": None if settings.tls_ca is None else str(settings.tls_ca),
+            "key_file": None if settings.backup_key_file is None else str(settings.backup_key_file),
+        }
+
+    async def _news(self, is_over: Callable[[], bool] = lambda: False) -> AsyncIterator[bytes]:
+        """Yield users, roles, tokens and schedules as they are now, and again when they have changed.
+
+        The end of the news ends the process that reads them.
+        """
+        known = b""
+        while not is_over():
+            catalog = self._directory.catalog
+            line = self._records.of(catalog.access, catalog.backups)
+            if line != known:
+                yield line
+            known = line
+            await asyncio.sleep(LOOK_S)
+
+    def _known(self, schedule: BackupSchedule) -> Status:
+        """Return how far the backups have come, as the catalog says now."""
+        known = self._directory.catalog.backups.get(schedule.database)
+        return Status() if known is None else _status_of(known)
+
+
+class _Notes:
+    """Lets all nodes know how far the backups of a database have come."""
+
+    def __init__(self, database: Database, schedule: BackupSchedule, node: str) -> None:
+        self._database = database
+        self._schedule = schedule
+        self._node = node
+        self._noted = Status()
+        self._noted_ms = 0
+
+    async def take(self, status: Status) -> None:
+        """Note a status, unless there is little new in it."""
+        now_ms = self._database.wall_ms()
+        is_news = status._replace(until_ms=0) != self._noted._replace(until_ms=0) or self._noted.until_ms is None
+        if not is_news and now_ms - self._noted_ms < NOTE_EVERY_MS:
+            return
+        if status.fault is not None and status.fault != self._noted.fault:
+            log.warning("backups fail database=%s reason=%s", self._schedule.database, status.fault)
+        deadline_ns = self._database.now_ns() + NOTE_TIMEOUT_MS * NS_PER_MS
+        try:
+            await self._database.backups.note(self._schedule, {"node": self._node, **status._asdict()}, deadline_ns)
+            self._noted, self._noted_ms = status, now_ms
+        except (*NOT_NOW, NotFound) as error:
+            # The next status says it as well.
+            log.debug("a status of backups was not noted database=%s reason=%s", self._schedule.database, error)
+
+
+def lacking_settings(schedule: BackupSchedule, settings: Settings) -> list[str]:
+    """Return the names of the settings that a node needs for a schedule, and does not have."""
+    lacking = []
+    if not is_allowed(schedule.place, settings.backup_folder):
+        lacking.append("backup_folder")
+    if schedule.is_encrypted and settings.backup_key_file is None:
+        lacking.append("backup_key_file")
+    return lacking
+
+
+def _own_url(settings: Settings) -> str:
+    """Return where a process of this machine reaches the node. What it advertises may be a port outside a container."""
+    # With TLS, the name has to fit the certificate.
+    if settings.tls_cert is not None:
+        return settings.http_advertise
+    if not settings.http.is_wildcard:
+        return f"http://{settings.http}"
+    return f"http://{'[::1]' if settings.http.host == '::' else '127.0.0.1'}:{settings.http.port}"
+
+
+def _status_of(schedule: BackupSchedule) -> Status:
+    told = orjson.loads(schedule.status_json)
+    return Status(**{name: told.get(name) for name in Status._fields})

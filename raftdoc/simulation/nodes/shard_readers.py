@@ -1,0 +1,177 @@
+"""Readers who follow a database with parts, from node to node. What each part has told is judged by its own log."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from random import Random
+from typing import Any, Final, Protocol
+
+from raftdoc.database.changes.batches import FeedBatch
+from raftdoc.database.changes.feeds import Since
+from raftdoc.database.changes.scope import Scope, Subject
+from raftdoc.database.changes.token import Joint, encode_token
+from raftdoc.document.shard_hash import shard_of
+from raftdoc.errors import DatabaseReplaced, NotFound, RaftdocError
+from raftdoc.ids import GroupId
+from raftdoc.limits import NS_PER_MS, NS_PER_S
+from raftdoc.raft.invariants import require
+from raftdoc.routing.requests import Request
+from raftdoc.simulation.checkers.feeds import FeedBatch as ToldEvent
+from raftdoc.simulation.checkers.feeds import Reading
+from raftdoc.simulation.nodes.clients import COLLECTION
+from raftdoc.simulation.nodes.gateway import Lost, Refused
+from raftdoc.simulation.nodes.ledger import Ledger
+from raftdoc.simulation.nodes.lists import LISTS
+from raftdoc.simulation.nodes.process import Process
+from raftdoc.simulation.nodes.readers import CUT_SHARE, DRAINED_WITHIN_NS, WAITS_MS, told_event
+from raftdoc.simulation.nodes.readers import Service as FeedService
+from raftdoc.simulation.nodes.shards import AT_HOME, WIDE
+from raftdoc.statemachine.change_log import end_of
+
+LASTING: Final = frozenset((COLLECTION, LISTS, AT_HOME))
+"""The collections that nobody drops."""
+SCOPE: Final = Scope(Subject())
+
+
+class Service(FeedService, Protocol):
+    """What these readers ask of their world."""
+
+    def shard_groups(self) -> tuple[GroupId, ...]: ...
+
+    def ledger_of(self, group: GroupId) -> Ledger: ...
+
+
+class ShardedFeedReader:
+    """Follows all collections of a database with parts, from its first answer to the end."""
+
+    def __init__(self, world: Service, number: int, random: Random) -> None:
+        self._world = world
+        self._name = f"w{number}"
+        self._random = random
+        self._since: Since = random.choice(("now", "documents"))
+        self._has_documents = self._since == "documents"
+        self._reached: Joint | None = None
+        self._told: dict[int, list[ToldEvent]] = defaultdict(list)
+        """By the number of the group: home is 0."""
+        self._least: list[int] = []
+        self._most: list[int] = []
+        self._epochs: dict[str, int] = {}
+        """The last value that was told of a collection that comes and goes."""
+        self._dropped: dict[str, int] = {}
+        """The same when it was dropped."""
+        self.is_stopped = False
+
+    async def run(self) -> None:
+        """Read on until it is told to stop."""
+        while not self.is_stopped:
+            await asyncio.sleep(self._world.plan.think_ns * self._random.random() / NS_PER_S)
+            await self._read(self._random.choice(WAITS_MS), is_cut=self._random.random() < CUT_SHARE)
+
+    async def drain(self) -> None:
+        """Read on until everything was told.
+
+        Raises:
+            InvariantBroken: it is not, although nothing is in the way.
+        """
+        stop_ns = self._world.loop.now_ns + DRAINED_WITHIN_NS
+        while self._world.shard_groups() and not self._is_through():
+            require(self._world.loop.now_ns < stop_ns, "I16: a reader is not told of the last changes", self._name)
+            await self._read(0, is_cut=False)
+
+    def _is_through(self) -> bool:
+        if self._reached is None or self._reached.watermark is not None:
+            return False
+        pairs = zip(self._reached.groups, self._ledgers(), strict=True)
+        return all(reached.position >= end_of(ledger.applied_index) for reached, ledger in pairs)
+
+    def readings(self) -> Iterator[tuple[Ledger, Reading]]:
+        """Yield what each group has told, with the ledger that has all its changes."""
+        if self._reached is None:
+            return
+        for number, ledger in enumerate(self._ledgers()):
+            least, most = self._least[number], self._most[number]
+            yield (
+                ledger,
+                Reading(
+                    f"{self._name}-{number}",
+                    self._told[number],
+                    has_documents=self._has_documents,
+                    is_through=True,
+                    least=least,
+                    most=most,
+                ),
+            )
+
+    def _ledgers(self) -> list[Ledger]:
+        return [self._world.ledger_of(group) for group in self._world.shard_groups()]
+
+    async def _read(self, wait_ms: int, *, is_cut: bool) -> None:
+        """Ask any node for what comes next."""
+        world = self._world
+        least = [
+            ledger.count(world.acknowledged.highest(group))
+            for group, ledger in zip(world.shard_groups(), self._ledgers(), strict=True)
+        ]
+        try:
+            async with asyncio.timeout((wait_ms * NS_PER_MS + world.plan.timeout_ns) / NS_PER_S):
+                told = await world.gateway.call(self._random.choice(world.addresses()), self._ask(wait_ms))
+        except NotFound:
+            # Nobody has created the database yet.
+            require(self._reached is None, "I13: a feed is told that its database does not exist", self._name)
+        except DatabaseReplaced:
+            require(False, "I13: a feed is told that its changes were lost, and none were", self._name)
+        except (RaftdocError, Refused, Lost, TimeoutError):
+            world.count("part_feeds_not_answered")
+            await asyncio.sleep(self._random.randrange(2, 100) * NS_PER_MS / NS_PER_S)
+        else:
+            self._take(told, least, is_cut=is_cut)
+
+    def _ask(self, wait_ms: int) -> Callable[[Process], Any]:
+        since, limit_ms = self._since, wait_ms + self._world.plan.deadline_ms
+
+        def ask(process: Process) -> Any:
+            request = Request(process.machine.clock.peek_ns() + limit_ms * NS_PER_MS)
+            return process.database.follow(request, WIDE, SCOPE, since, wait_ms=wait_ms)
+
+        return ask
+
+    def _take(self, told: FeedBatch, least: list[int], *, is_cut: bool) -> None:
+        """Deal with what was told: with the beginning of it, if the reader dies in the midst."""
+        events, reached = told.batch.events, told.batch.reached
+        if is_cut and events:
+            events = events[: self._random.randint(1, len(events))]
+            reached = events[-1].reached
+        assert isinstance(reached, Joint)
+        if self._reached is None:
+            ledgers = self._ledgers()
+            self._least = least or [0] * len(ledgers)
+            self._most = [len(ledger.changes) for ledger in ledgers]
+        else:
+            pairs = zip(self._reached.groups, reached.groups, strict=True)
+            is_on = all(before.position <= after.position for before, after in pairs)
+            require(is_on, "I13: a feed went back", self._name, self._reached, reached)
+        for event in events:
+            its = event.reached
+            assert isinstance(its, Joint)
+            number = 0 if its.place is None else 1 + shard_of(its.place, len(its.groups) - 1)
+            self._hear(number, told_event(event))
+        self._reached, self._since = reached, encode_token(told.epoch, SCOPE.name, reached)
+        self._world.count("part_feeds_answered")
+
+    def _hear(self, number: int, event: ToldEvent) -> None:
+        self._world.count("part_feeds_events")
+        if event.operation == "ready":
+            for group in range(len(self._world.shard_groups())):
+                self._told[group].append(event)
+        elif event.collection in LASTING:
+            self._told[number].append(event)
+        elif event.operation == "drop":
+            self._dropped[event.collection] = self._epochs.get(event.collection, 0)
+        elif event.document is not None:
+            # Each life of such a collection has a value of its own, higher than those before.
+            value = event.document["v"]
+            before = self._dropped.get(event.collection, 0)
+            require(value > before, "I13: a change was told behind the end of its collection", self._name, event)
+            self._epochs[event.collection] = max(value, self._epochs.get(event.collection, 0))

@@ -1,0 +1,126 @@
+"""Users, roles, tokens and schedules of a cluster, beside the backups of its databases.
+
+A file has all of them, and is written whenever they change. Passwords are in it only where files are encrypted.
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+from contextlib import suppress
+from typing import Any, Final
+
+from raftdoc.document import is_same_json
+from raftdoc.tools.backup.manifest import NAME as BACKUP_NAME
+from raftdoc.tools.backup.manifest import ArchiveFault, Damaged, encode_checked, parse_checked, shown_time
+from raftdoc.tools.backup.target import Target
+from raftdoc.tools.backup.writer import moment_name, time_in
+
+FOLDER: Final = "$access/"
+"""No database can have this name."""
+ENDING: Final = ".json"
+NAME: Final = re.compile(r"\d{8}T\d{9}Z.*\.json")
+
+
+def store_access(target: Target, state: dict[str, Any], now_ms: int) -> None:
+    """Write what there is, unless the newest file says the same.
+
+    Raises:
+        OSError: it cannot be written.
+    """
+    names = _copies(target)
+    if names and _same(target, names[-1], state):
+        return
+    if names:
+        # Safety: the last name is the newest copy, and the clock may have gone back.
+        now_ms = max(now_ms, _time_of(names[-1]) + 1)
+    data = encode_checked({"time_ms": now_ms, **state})
+    target.write(f"{FOLDER}{moment_name(now_ms)}-{secrets.token_hex(3)}{ENDING}", data)
+
+
+def prune_access(target: Target, since_ms: int) -> None:
+    """Delete the copies that no moment needs: none since a time, and none of a backup of any database in the place.
+
+    Raises:
+        OSError: a copy cannot be deleted.
+    """
+    try:
+        names = [name for name in _copies(target) if _time_of(name) <= since_ms]
+        if len(names) > 1:
+            first = min((found[0] for name in target.files("") if (found := BACKUP_NAME.search(name))), default="")
+            names = [name for name in names if name < FOLDER + first]
+        if len(names) > 1:
+            read_access(target, names[-1])
+    except (OSError, ArchiveFault):
+        # Safety: what cannot be listed may need them, and an older copy is better than a damaged one.
+        return
+    for name in names[:-1]:
+        target.delete(name)
+
+
+def _copies(target: Target) -> list[str]:
+    """Return the names of all copies, the oldest first. One whose writer was killed is none."""
+    return [name for name in target.files(FOLDER) if NAME.fullmatch(name.removeprefix(FOLDER))]
+
+
+def _same(target: Target, name: str, state: dict[str, Any]) -> bool:
+    try:
+        known = read_access(target, name)
+    except ArchiveFault:
+        return False
+    known.pop("time_ms", None)
+    return is_same_json(known, state)
+
+
+def access_at(target: Target, time_ms: int | None) -> tuple[dict[str, Any], str]:
+    """Return what there was at a moment; None: the newest. Second, say how to get what there was before.
+
+    Raises:
+        ArchiveFault: the archive has no copy of that time, or the copy is damaged.
+    """
+    copies = _copies(target)
+    if not copies:
+        raise ArchiveFault(f"there are no users in {target}: only scheduled backups have them")
+    names = [name for name in copies if time_ms is None or name <= FOLDER + moment_name(time_ms + 1)]
+    if not names:
+        oldest = shown_time(_time_of(copies[0]))
+        raise ArchiveFault(f"{target} has only users of a later time: for the oldest, use --at {oldest}")
+    before = f"for those of before, use --at {shown_time(_time_of(names[-2]))}" if len(names) > 1 else ""
+    try:
+        return read_access(target, names[-1]), before
+    except Damaged as fault:
+        raise Damaged(f"{fault}; {before}" if before else str(fault)) from None
+
+
+def later_schedules(target: Target, state: dict[str, Any]) -> dict[str, dict[str, Any]]:
+    """Return the schedules of a copy as later copies had them last in the same place, by database.
+
+    A copy that cannot be read is left out: it may be the reason why an earlier one is restored.
+    """
+    places = {each["database"]: each["to"] for each in state["schedules"]}
+    found: dict[str, dict[str, Any]] = {}
+    for name in reversed(_copies(target)):
+        if len(found) == len(places) or _time_of(name) <= state["time_ms"]:
+            break
+        with suppress(ArchiveFault):
+            for each in read_access(target, name)["schedules"]:
+                if places.get(each["database"]) == each["to"]:
+                    found.setdefault(each["database"], each)
+    return found
+
+
+def _time_of(name: str) -> int:
+    return time_in(name.removeprefix(FOLDER))
+
+
+def read_access(target: Target, name: str) -> dict[str, Any]:
+    """Return what a file has.
+
+    Raises:
+        ArchiveFault: it cannot be read, or see `parse_checked`.
+    """
+    try:
+        data = target.read(name)
+    except OSError as error:
+        raise ArchiveFault(f"{name} cannot be read: {error}") from None
+    return parse_checked(name, data)

@@ -1,0 +1,344 @@
+"""Keeps the backups of one database: writes what changes, proves what was written, and deletes what is too old."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, Final
+
+from raftdoc.client.client import AsyncClient
+from raftdoc.client.errors import RaftdocError
+from raftdoc.database.backups.options import Schedule, Status
+from raftdoc.tools.backup.access import store_access
+from raftdoc.tools.backup.archive import Archive, Listing
+from raftdoc.tools.backup.chains import Chain, newest
+from raftdoc.tools.backup.compaction import merge, mergeable, prune
+from raftdoc.tools.backup.manifest import MANIFEST, ArchiveFault, Manifest, Unread
+from raftdoc.tools.backup.new_database import NewDatabase, name_with
+from raftdoc.tools.backup.restore import restore
+from raftdoc.tools.backup.take import Taking
+from raftdoc.tools.backup.verify import verify
+from raftdoc.tools.backup.writer import time_in
+from raftdoc.tools.progress import Progress
+
+NEW_BASE: Final = frozenset({"compacted", "database_replaced", "invalid_cursor"})
+"""What follows the last backup cannot be had: all documents are read anew."""
+NEWS: Final = "backup"
+FULL: Final = "full backup"
+MERGING: Final = "merging of short backups"
+PROOF: Final = "verification"
+TRIAL: Final = "restore drill"
+LOOK_S: Final = 1.0
+AGAIN_S: Final = 60.0
+"""A backup that has failed is tried again so soon, also if the next one is due much later."""
+RETRY_MS: Final = 10 * 60 * 1000
+OFTEN_MS: Final = 60 * 1000
+"""A schedule that writes at least so often has too many files to list them before each backup."""
+DRILL: Final = ".drill"
+NOTHING_YET: Final = Status()
+
+
+class ContinuousBackup:
+    """Changes are written all the time, also while all documents are written again or verified."""
+
+    def __init__(
+        self,
+        client: AsyncClient,
+        archive: Archive,
+        schedule: Schedule,
+        status: Status = NOTHING_YET,
+        tell: Callable[[Status], None] = lambda _: None,
+        access: Callable[[], dict[str, Any] | None] = lambda: None,
+        *,
+        since_ms: int = 0,
+    ) -> None:
+        """`status` is how far it had come before; `tell` is called with each new one.
+
+        `access` returns the users, roles, tokens and schedules of the cluster, to be kept beside the backups.
+        `since_ms` is when the schedule began to write to this place.
+        """
+        self._client = client
+        self._archive = archive
+        self._schedule = schedule
+        self._spared_ms = since_ms if schedule.spares_earlier else 0
+        self._status = status._replace(fault=None)
+        self._owes_proof = f"{PROOF}: " in (status.fault or "")
+        """The last writer or a drill has found a fault, so the next verification must not wait for a whole period."""
+        self._tell = tell
+        self._access = access
+        self._stored_access: dict[str, Any] | None = None
+        """What the place has. None: look there, because a file can get lost while the users stay the same."""
+        self._faults: dict[str, str] = {}
+        """What failed the last time, by what was tried."""
+        self._tried_ms: dict[str, int] = {}
+        """When long work was begun last."""
+        self._chain: Chain | None = None
+        """To which the next backup belongs; None: the archive has to be read."""
+        self._is_in_doubt = False
+        """The place has lost something: the next backup has to follow one that can still be used."""
+        self._is_overtaken = False
+        """A backup that cannot be used may be later than the chain, so a restore refuses to take the end of the chain
+        for the last moment. The next backup settles that, and is written even if nothing has changed."""
+        self._withheld_ms: int | None = None
+        """Since when each attempt has lacked a manifest that the next backup may have to follow."""
+        self._damaged: str | None = None
+        """The base of the chain that could not be verified."""
+        self._first_damaged: str | None = None
+        """The first such base since a verification has succeeded."""
+        self._next: asyncio.Task[Manifest] | None = None
+        """Writes all documents again."""
+        self._read_s = 0.0
+        """When manifests or a record were read last."""
+        self._has_begun = asyncio.Event()
+        """There is something to prove."""
+
+    async def run(self) -> None:
+        """Go on until cancelled. What fails is told, and tried again."""
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(self._prove_on())
+                while True:
+                    started_s = time.monotonic()
+                    with self._told(NEWS):
+                        await self._write()
+                        self._has_begun.set()
+                    # The wait for a cluster or a place that does not answer is no work.
+                    worked_s = max(0.0, self._read_s - started_s)
+                    with self._told("backup of users"):
+                        await self._store_access()
+                    least_s, every_s = 0.0, self._schedule.every_ms / 1000
+                    if NEWS in self._faults:
+                        # All documents may have been read for nothing: that must not take more than half of the time.
+                        least_s, every_s = worked_s, min(every_s, AGAIN_S)
+                    await asyncio.sleep(max(least_s, every_s - (time.monotonic() - started_s)))
+        finally:
+            if self._next is not None:
+                self._next.cancel()
+                await asyncio.wait({self._next})
+
+    # Writing ----------------------------------------------------------------------------------------
+
+    async def _write(self) -> None:
+        """Write what has changed."""
+        listing, withheld_ms, self._withheld_ms = None, self._withheld_ms, None
+        try:
+            chain, self._chain = self._chain, None
+            if chain is None or self._is_in_doubt or not await asyncio.to_thread(self._archive.has, chain):
+                # A place that is gone, or empty, must not count as a backup, also while nothing changes.
+                self._is_in_doubt = False
+                chain, listing = await asyncio.to_thread(self._archive.to_go_on)
+                self._note_read()
+                # The news of a crash may have replaced the fault that the last writer had found.
+                self._owes_proof |= bool(listing.faults) and not self._has_begun.is_set()
+                if chain is None:
+                    await self._check_place(was_empty=not listing.files)
+                    self._check_withheld(listing, withheld_ms)
+                self._is_overtaken = chain is not None and listing.lost_behind(chain) is not None
+                verified = self._status.verified_name
+                # The last writer may have had a folder of its own. Without a chain there is nothing to verify yet.
+                if chain and verified and f"{self._archive.database}/{verified}/{MANIFEST}" not in listing.files:
+                    self._note(verified_until_ms=None, verified_ms=None, verified_name=None)
+            elif self._schedule.every_ms > OFTEN_MS:
+                # Otherwise the next backup would store again what manual ones have, which can be much.
+                chain = await asyncio.to_thread(self._archive.continued, chain)
+            self._chain = await self._go_on(chain)
+        except RaftdocError as error:
+            if error.code not in NEW_BASE:
+                raise
+            if listing is not None:
+                self._check_withheld(listing, withheld_ms)
+            self._chain = Chain((await self._take_all(),))
+            self._note(until_ms=self._chain.until_ms)
+
+    def _check_withheld(self, listing: Listing, since_ms: int | None) -> None:
+        """Raise Unread if the place has not handed out a manifest that may be the newest, for less than RETRY_MS.
+
+        Safety: a store that comes back may list its files before it can read them. If all documents were written
+        then, no backup would have the moments of the outage.
+        """
+        last = newest(listing.chains).end.name if listing.chains else ""
+        # A chain goes on while the next base is written, so that base has an earlier name than its end.
+        bases = {backup.base for backup in listing.loose if backup.name > last}
+        if name := max((name for name in listing.withheld if name > last or name in bases), default=""):
+            now_ms = _now_ms()
+            self._withheld_ms = now_ms if since_ms is None else since_ms
+            if abs(now_ms - self._withheld_ms) < RETRY_MS:
+                raise Unread(listing.unusable[name])
+
+    async def _check_place(self, *, was_empty: bool = False) -> None:
+        """Raise ArchiveFault if backups were written, and the place has none of their files, or had none just now.
+
+        Safety: a share that is not mounted looks like that. New backups would go to the disk of this machine. If the
+        share came back while all documents are read, no backup would have the moments since the last one.
+        """
+        target, database = self._archive.target, self._archive.database
+        if self._status.until_ms is None:
+            return
+        if was_empty or not await asyncio.to_thread(target.files, f"{database}/"):
+            raise ArchiveFault(
+                f"the backups of {database} are gone from {target}, so no new ones are written. If that is a share, "
+                f"mount it again. To begin anew, run `raftdoc backup schedule {database} --off` and set the schedule "
+                "again, or restart `raftdoc backup keep`"
+            )
+
+    async def _store_access(self) -> None:
+        # Both at once: the users may change while the place is slow.
+        access, now_ms = self._access(), _now_ms()
+        if access is not None and access is not self._stored_access:
+            await self._check_place()
+            await asyncio.to_thread(store_access, self._archive.target, access, now_ms)
+            self._stored_access = access
+
+    async def _go_on(self, chain: Chain | None) -> Chain:
+        if chain is None:
+            chain = Chain((await self._take_all(),))
+            # What was verified before is gone.
+            self._note(until_ms=chain.until_ms, verified_until_ms=None, verified_ms=None, verified_name=None)
+            return chain
+        is_written = self._next is not None and self._next.done()
+        if is_written and chain.backups[0].name == self._damaged:
+            chain, is_written, self._is_overtaken = self._renewed(chain), False, True
+        now_ms = _now_ms()
+        base_ms = self._schedule.base_ms
+        if chain.backups[0].name == self._damaged:
+            # What is added to it brings nothing back. But a place that damages each base must not fill up with them.
+            base_ms = 0 if self._damaged == self._first_damaged else min(base_ms, self._schedule.verify_ms)
+        # The time of a database stays ahead after its clocks were. The name of a base is by the clock of its writer.
+        written_ms = chain.from_ms if chain.from_ms <= now_ms else time_in(chain.backups[0].name)
+        if self._next is None and self._is_due(FULL, written_ms, base_ms):
+            self._next = asyncio.create_task(self._take_all())
+        backup, until_ms = await self._take_news(chain)
+        if backup is not None:
+            chain = Chain((*chain.backups, backup))
+        if is_written:
+            # Not earlier: what changed before the new chain begins can only be brought back by the one before.
+            chain = self._renewed(chain)
+        self._note(until_ms=until_ms)
+        return await self._tidied(chain, now_ms)
+
+    def _renewed(self, chain: Chain) -> Chain:
+        """Return the chain that begins with the documents that were written again; the one before, if that failed."""
+        task, self._next, backups = self._next, None, chain.backups
+        assert task is not None
+        with self._told(FULL):
+            backups = (task.result(),)
+        return Chain(backups)
+
+    async def _take_news(self, chain: Chain) -> tuple[Manifest | None, int]:
+        """Return the next backup of a chain, if one is needed, and the last moment that is in the backups."""
+        taking = Taking(self._client, self._archive.database, self._note_read)
+        if not self._is_overtaken:
+            return await taking.take_news(self._archive.target, chain.backups[-1])
+        backup = await taking.take(self._archive.target, chain.backups[-1])
+        self._is_overtaken = False
+        return backup, backup.until_ms
+
+    async def _take_all(self) -> Manifest:
+        return await Taking(self._client, self._archive.database, self._note_read).take(self._archive.target, None)
+
+    def _note_read(self, _count: int = 0) -> None:
+        self._read_s = time.monotonic()
+
+    async def _tidied(self, chain: Chain, now_ms: int) -> Chain:
+        """Return a chain in which the short backups of each hour have become one, as far as they can be read."""
+        backups = list(chain.backups)
+        if self._is_due(MERGING, None, 0):
+            with self._told(MERGING):
+                for run in mergeable(chain, now_ms):
+                    start = backups.index(run[0])
+                    backups[start : start + len(run)] = [await asyncio.to_thread(merge, self._archive, run)]
+        return Chain(tuple(backups))
+
+    # Proving ----------------------------------------------------------------------------------------
+
+    async def _prove_on(self) -> None:
+        await self._has_begun.wait()
+        while True:
+            if self._is_due(PROOF, None if self._owes_proof else self._status.verified_ms, self._schedule.verify_ms):
+                self._owes_proof = False
+                with self._told(PROOF):
+                    await self._verify()
+            if self._schedule.drill_ms and self._is_due(TRIAL, self._status.drilled_ms, self._schedule.drill_ms):
+                with self._told(TRIAL):
+                    await self._drill()
+            await asyncio.sleep(LOOK_S)
+
+    def _is_due(self, what: str, last_ms: int | None, every_ms: int) -> bool:
+        """Return whether long work has to begin now. If it has just failed, it waits."""
+        now_ms = _now_ms()
+        pause_ms = RETRY_MS if what in self._faults else 0
+        # If the clock was ahead the last time, the work must not wait until it gets there again.
+        is_time = last_ms is None or abs(now_ms - last_ms) >= every_ms
+        if is_time and abs(now_ms - self._tried_ms.get(what, 0)) >= pause_ms:
+            self._tried_ms[what] = now_ms
+            return True
+        return False
+
+    async def _verify(self) -> None:
+        """Read and compare the newest chain, then delete what is too old."""
+        started_ms = _now_ms()
+        self._stored_access = None
+        listing = await asyncio.to_thread(self._archive.listing)
+        self._is_in_doubt |= bool(listing.faults)
+        # A store may fail for a moment: what it does not hand out counts as lost only in the next attempt.
+        is_first_attempt = PROOF not in self._faults
+        if is_first_attempt and listing.unread:
+            raise Unread(listing.unusable[min(listing.unread)])
+        if not listing.chains:
+            raise ArchiveFault(next(iter(listing.faults), f"there is no backup left in {self._archive.target}"))
+        chain = newest(listing.chains)
+        try:
+            await asyncio.to_thread(verify, self._archive, chain)
+        except ArchiveFault as fault:
+            if not (is_first_attempt and isinstance(fault, Unread)):
+                self._damaged = chain.backups[0].name
+                self._first_damaged = self._first_damaged or self._damaged
+            raise
+        self._first_damaged = None
+        # Safety: the writer may not have left another damaged chain yet. One more backup would make that the newest.
+        if chain.backups[0].name == self._damaged:
+            self._damaged = None
+        self._note(verified_until_ms=chain.until_ms, verified_ms=started_ms, verified_name=chain.backups[-1].name)
+        keep_ms = self._schedule.keep_ms
+        await asyncio.to_thread(prune, self._archive, listing, started_ms, keep_ms, spared_ms=self._spared_ms)
+        if listing.faults:
+            raise ArchiveFault(listing.faults[0])
+
+    async def _drill(self) -> None:
+        """Restore the newest backup to a database that is then deleted."""
+        started_ms = _now_ms()
+        new = NewDatabase(self._client, name_with(self._archive.database, DRILL))
+        try:
+            await restore(self._archive, None, new, Progress("records"), is_drill=True)
+        except ArchiveFault as fault:
+            # Only a verification makes the writer leave a damaged chain.
+            self._owes_proof |= not isinstance(fault, Unread)
+            raise
+        self._note(drilled_ms=started_ms)
+
+    # Telling ----------------------------------------------------------------------------------------
+
+    @contextmanager
+    def _told(self, what: str) -> Iterator[None]:
+        """Tell what fails inside; it is tried again later."""
+        try:
+            yield
+        except (RaftdocError, ArchiveFault, OSError) as error:
+            detail = f"{error.code}: {error.detail}" if isinstance(error, RaftdocError) else str(error)
+            self._faults[what] = f"{what}: {detail}"
+        else:
+            if what not in self._faults:
+                return
+            del self._faults[what]
+        # A verification names a lost file for weeks. That must not hide that no backup is written any more.
+        self._note(fault="; ".join(self._faults.values()) or None)
+
+    def _note(self, **changes: Any) -> None:
+        self._status = self._status._replace(**changes)
+        self._tell(self._status)
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000

@@ -1,0 +1,46 @@
+"""Opens the place that a command or a schedule names."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Final
+
+from raftdoc.database.backups.options import PLACES, STORES
+from raftdoc.errors import InvalidRequest
+from raftdoc.storage.folders import make_folder
+from raftdoc.tools.backup.target import Folder, Target
+
+URL: Final = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*://")
+
+
+def open_destination(place: str, key_file: Path | None = None, *, is_new: bool = False) -> Target:
+    """Return where files lie: a folder, or an object store. `is_new` creates a missing folder.
+
+    Raises:
+        OSError: there is no such folder, or the key cannot be read.
+        InvalidRequest: the store or the key cannot be used.
+    """
+    from raftdoc.tools.backup.stores import SCHEMES, ObjectStore
+
+    target: Target
+    if place.startswith(SCHEMES):
+        target = ObjectStore(place)
+    elif URL.match(place):
+        scheme = place.partition(":")[0]
+        raise InvalidRequest(f"the place must be {PLACES}, not {scheme}://")
+    elif is_new and (not place or place.startswith(tuple(f"{store}:" for store in STORES))):
+        # A script has an unset variable, or has taken the URL for a path, which loses a slash.
+        raise InvalidRequest(f"the place must be {PLACES}, not {place!r}")
+    else:
+        folder = Path(place)
+        if is_new:
+            make_folder(folder)
+        elif not folder.is_dir():
+            raise NotADirectoryError(f"there is no folder {folder}")
+        target = Folder(folder)
+    if key_file is None:
+        return target
+    from raftdoc.tools.backup.encryption import Sealed, read_key
+
+    return Sealed(target, read_key(key_file))

@@ -1,0 +1,80 @@
+"""What documents are at the end of records that are read backwards: what was said last of each one.
+
+So each document is restored once, as it is to be, into a database that does not have it yet. What is remembered is what
+has changed, not what is there: documents that a feed found have only removals before them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import groupby
+from operator import attrgetter
+from types import TracebackType
+from typing import Final, Self
+
+from raftdoc.document import check_id, id_key
+from raftdoc.tools.backup.contents import room_told, temporary_store
+from raftdoc.tools.backup.records import REMOVING, Record
+
+BY_KIND: Final = attrgetter("collection", "is_of_snapshot")
+
+
+class Latest:
+    def __init__(self) -> None:
+        self._store = temporary_store("changed (collection TEXT, id BLOB, PRIMARY KEY (collection, id))")
+        self._changed: set[str] = set()
+        """The collections that have something in the table, by their names at the end."""
+        self._names: dict[str, str | None] = {}
+        """What a collection is called at the end, by its name at the place that was reached, if these differ. None: it
+        was dropped, so nothing counts that was said before."""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._store.close()
+
+    def of(self, records: Sequence[Record]) -> list[Record]:
+        """Return the records with documents that are there at the end. These come in the reverse of their order.
+
+        Raises:
+            OSError: there is no room for the temporary file.
+        """
+        found: list[Record] = []
+        with room_told():
+            for (name, is_of_snapshot), run in groupby(records, key=BY_KIND):
+                if not is_of_snapshot:
+                    found += [named for record in run if (named := self._last(record)) is not None]
+                elif (last_name := self._names.get(name, name)) is not None:
+                    found += self._unchanged(last_name, [record._replace(collection=last_name) for record in run])
+        return found
+
+    def _unchanged(self, name: str, records: list[Record]) -> list[Record]:
+        if name not in self._changed:
+            return records
+        keys = [id_key(check_id(record.id)) for record in records]
+        rows = self._store.execute(
+            "SELECT id FROM changed WHERE collection = ? AND id BETWEEN ? AND ?", (name, min(keys), max(keys))
+        )
+        later = {id for (id,) in rows}
+        return [record for key, record in zip(keys, records, strict=True) if key not in later]
+
+    def _last(self, record: Record) -> Record | None:
+        """Return a change that says what its document is at the end, with the collection as it is called there."""
+        name = self._names.get(record.collection, record.collection)
+        if record.operation == "rename":
+            # What had the new name before was dropped.
+            self._names[record.collection], self._names[record.to] = self._names.get(record.to, record.to), None
+            return None
+        if record.operation == "drop":
+            self._names[record.collection] = None
+            return None
+        if name is None:
+            return None
+        self._changed.add(name)
+        row = name, id_key(check_id(record.id))
+        is_first = self._store.execute("INSERT OR IGNORE INTO changed VALUES (?, ?)", row).rowcount > 0
+        is_there = is_first and record.operation not in REMOVING and record.document is not None
+        return record._replace(collection=name) if is_there else None

@@ -1,0 +1,256 @@
+"""What a backup says of itself: its files with their checksums, and what the database had at its end."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Iterable, Mapping
+from datetime import UTC, datetime
+from typing import Any, Final, NamedTuple
+
+import orjson
+
+from raftdoc.document.json_writer import encode_json, encode_to_keep, is_same_json
+from raftdoc.tools.backup.renames import Rename
+
+FORMAT: Final = 1
+MANIFEST: Final = "manifest.json"
+NAME: Final = re.compile(r"\d{8}T\d{9}Z-[0-9a-f]{6}-(base|more)")
+"""Of the folder of a backup."""
+HOME: Final = "home"
+WHOLE: Final = "0"
+"""The place of a database without parts."""
+
+
+class ArchiveFault(Exception):
+    """A file of a backup is missing, damaged, or of a later release; the message says which and what helps."""
+
+
+class Damaged(ArchiveFault):
+    """What a file holds is not what was written. No key and no other release can read it."""
+
+
+class Unread(ArchiveFault):
+    """The place has not handed a file out, and does not say that it is missing. The file may be whole."""
+
+
+class Unopened(Unread):
+    """The key does not open it. It may be whole, but another attempt does not help."""
+
+
+class Locked(ArchiveFault):
+    """It is encrypted, and no key was given."""
+
+
+class Undecrypted(OSError):
+    """The place has handed a file out, but the key does not open it."""
+
+
+class StoredFile(NamedTuple):
+    name: str
+    byte_count: int
+    sha256: str
+
+
+class StoredCollection(NamedTuple):
+    name: str
+    id: int
+    options: dict[str, Any]
+    indexes: list[dict[str, Any]]
+    document_count: int
+    document_bytes: int
+    digest: str
+    expiring_since_ms: dict[str, int] | None = None
+    """When each index with `expire_after_s` was created, by its name. None: it has none, or the times are not known."""
+    created_ms: int = 0
+    """0: not known."""
+
+
+def have_same_forms(these: Iterable[StoredCollection], those: Iterable[StoredCollection]) -> bool:
+    """Return whether collections are the same in all but their documents."""
+    one, other = (
+        [[each.name, each.id, each.options, each.indexes, each.expiring_since_ms] for each in some]
+        for some in (these, those)
+    )
+    return is_same_json(one, other)
+
+
+class SharedCollections:
+    """Lets manifests share the memory of what has not changed. A schedule writes thousands of them a day, and each has
+    the options and indexes of all collections. Several threads may use it at once."""
+
+    def __init__(self, known: Iterable[StoredCollection] = ()) -> None:
+        self._last: dict[bytes, StoredCollection] = {}
+        """By the JSON of all but the documents: `==` takes true for 1, and ignores the order of an index's fields."""
+        self.share(known)
+
+    def share(self, collections: Iterable[StoredCollection]) -> tuple[StoredCollection, ...]:
+        """Return the same collections, made of known objects as far as possible."""
+        return tuple(map(self._shared, collections))
+
+    def _shared(self, new: StoredCollection) -> StoredCollection:
+        form = encode_to_keep([new.name, new.id, new.options, new.indexes, new.expiring_since_ms])
+        known = self._last.setdefault(form, new)
+        if known != new:
+            known = self._last[form] = new._replace(name=known.name, options=known.options, indexes=known.indexes)
+        return known
+
+
+class ConsistentSnapshot(NamedTuple):
+    """One moment over all parts of a database."""
+
+    time_ms: int
+    positions: dict[str, int]
+    """By part: see `Record.place`."""
+
+
+class Manifest(NamedTuple):
+    """What a backup is. Times are milliseconds since 1970, by the cluster's clock."""
+
+    name: str
+    """Of its folder."""
+    database: str
+    cluster: str
+    release: str
+    base: str | None
+    """Name of the backup of all documents that it belongs to; None: it is one."""
+    after: int
+    """It has what changed behind this position."""
+    from_ms: int
+    """The first moment that it can bring back."""
+    until_ms: int
+    position: int
+    """The last one in it."""
+    revision: int
+    """The highest that a document had."""
+    token: str
+    """With it the feed goes on."""
+    collections: tuple[StoredCollection, ...]
+    files: tuple[StoredFile, ...]
+    cuts: tuple[ConsistentSnapshot, ...] = ()
+    """Of a database with parts: the moments that it can bring back; the last one is its end. `position` is then that of
+    home."""
+    behind: dict[str, int] | None = None
+    """Of a database with parts: what `after` is in each. None: it has all documents."""
+    renames: tuple[Rename, ...] = ()
+    """Of collections, in their order. `collections` has the names at the end."""
+    changes: dict[str, Any] | None = None
+    """The settings of a change log that stays on: `{"keep": "7d", "old": true}`. None: it follows its readers."""
+    origin: str = ""
+    """Tells the database from others that had its name: its group, and when it was created."""
+    rank_ms: int = 0
+    """Its history counts as ending no earlier than this, whatever the clocks say. See `chains.rank_of_base`."""
+    is_manual: bool = False
+    """A user has asked for it. Its end comes back exactly, also when other backups take its place: see `chains`."""
+
+    @property
+    def history(self) -> tuple[str, str, int]:
+        """The same in all backups whose positions can be compared: of one database, which has lost nothing between."""
+        # Without an origin, another chain may be of another database.
+        return self.cluster, self.origin or self.base_name, self.rank_ms
+
+    @property
+    def ranked_until_ms(self) -> int:
+        """The time by which it is compared with backups of other histories."""
+        return max(self.until_ms, self.rank_ms)
+
+    @property
+    def progress(self) -> int:
+        """Grows with every change in one history."""
+        return sum(self.positions.values())
+
+    @property
+    def positions(self) -> dict[str, int]:
+        """The last position in each part."""
+        return self.cuts[-1].positions if self.cuts else {WHOLE: self.position}
+
+    @property
+    def start(self) -> dict[str, int]:
+        """The position in each part behind which it has what changed."""
+        return self.behind or {HOME if self.cuts else WHOLE: self.after}
+
+    @property
+    def base_name(self) -> str:
+        return self.base or self.name
+
+    @property
+    def byte_count(self) -> int:
+        return sum(file.byte_count for file in self.files)
+
+    def reaches(self, positions: Mapping[str, int]) -> bool:
+        """Return whether it ends at or behind a position in each part."""
+        return all(self.positions[part] >= position for part, position in positions.items())
+
+    def is_further_than(self, other: Manifest) -> bool:
+        """Return whether it is certain that this one ends later, whatever the clocks said."""
+        if self.history == other.history:
+            return self.progress > other.progress
+        return self.rank_ms > other.ranked_until_ms
+
+    def encode(self) -> bytes:
+        """Return the manifest as JSON that people can read, with a checksum of itself."""
+        members = self._asdict()
+        members["collections"] = [collection._asdict() for collection in self.collections]
+        members["files"] = [file._asdict() for file in self.files]
+        members["cuts"] = [cut._asdict() for cut in self.cuts]
+        members["renames"] = [rename._asdict() for rename in self.renames]
+        return encode_checked(members)
+
+
+def encode_checked(members: dict[str, Any]) -> bytes:
+    """Return members as a file of JSON that has its format, and a checksum of itself."""
+    members = {"format": FORMAT, **members}
+    return orjson.dumps({**members, "checksum": _checksum_of(members)}, option=orjson.OPT_INDENT_2)
+
+
+def _checksum_of(members: dict[str, Any]) -> str:
+    # orjson only sorts here. Its versions write some numbers differently, and another one may read the file.
+    ordered = orjson.loads(orjson.dumps(members, option=orjson.OPT_SORT_KEYS))
+    return hashlib.sha256(encode_json(ordered)).hexdigest()
+
+
+SEALED: Final = b"raftdoc sealed"
+
+
+def parse_checked(name: str, data: bytes) -> dict[str, Any]:
+    """Return the members of a file that `encode_checked` made.
+
+    Raises:
+        ArchiveFault: it is damaged or encrypted, or a later release has written it.
+    """
+    if data.startswith(SEALED):
+        raise Locked(f"{name} is encrypted: give its key with --key-file, or to a node with backup_key_file")
+    try:
+        members: dict[str, Any] = orjson.loads(data)
+        checksum, form = members.pop("checksum"), members["format"]
+        if form > FORMAT:
+            raise ArchiveFault(f"{name} has format {form}: use the release of raftdoc that wrote it, or a later one")
+        if checksum != _checksum_of(members):
+            raise Damaged(f"{name} is damaged: its checksum does not fit")
+    except (ValueError, KeyError, TypeError, AttributeError) as error:
+        raise Damaged(f"{name} is damaged: {error!r}") from None
+    del members["format"]
+    return members
+
+
+def parse_manifest(name: str, data: bytes) -> Manifest:
+    """Return a manifest.
+
+    Raises:
+        ArchiveFault: see `parse_checked`.
+    """
+    members = parse_checked(name, data)
+    try:
+        members["collections"] = tuple([StoredCollection(**each) for each in members["collections"]])
+        members["files"] = tuple([StoredFile(**each) for each in members["files"]])
+        members["cuts"] = tuple([ConsistentSnapshot(**each) for each in members.get("cuts", ())])
+        members["renames"] = tuple([Rename(**each) for each in members.get("renames", ())])
+        return Manifest(**members)
+    except (ValueError, KeyError, TypeError) as error:
+        raise ArchiveFault(f"{name} is damaged: {error!r}") from None
+
+
+def shown_time(time_ms: int) -> str:
+    """Return a moment as it can be given back: 2026-12-19T22:40:00.123Z."""
+    moment = datetime.fromtimestamp(time_ms // 1000, UTC)
+    return f"{moment:%Y-%m-%dT%H:%M:%S}.{time_ms % 1000:03}Z"

@@ -1,0 +1,669 @@
+"""A database that is being filled with the documents of an earlier one, or of one elsewhere.
+
+It has its name only when it holds all that it has to. Until then it is called NAME.restoring, nobody else uses it,
+and nothing expires in it. The cluster has a note of how far it has come, so that another attempt goes on there.
+The note also names the attempt that fills it: the cluster refuses the writes of any other one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import secrets
+import time
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from http import HTTPStatus
+from itertools import groupby
+from operator import attrgetter
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, Self
+
+import orjson
+
+from raftdoc.cli.commands import complain, first_fault
+from raftdoc.client.options import CallOptions
+from raftdoc.document import check_id, id_key, is_same_json
+from raftdoc.errors import DuplicateKey, TooLarge
+from raftdoc.limits import NAME_LENGTH_MAX
+from raftdoc.query.validation.rules import SPREADING, needs_whole
+from raftdoc.statemachine.catalog_records import ATTEMPT, NO_ATTEMPT, RESTORING_SUFFIX, attempt_of
+from raftdoc.statemachine.checksum import Checksum
+from raftdoc.tools.backup.manifest import ArchiveFault, StoredCollection
+from raftdoc.tools.backup.records import REMOVING, Record
+from raftdoc.tools.backup.take import RESTORING, definition_of, read_checksums
+from raftdoc.tools.progress import Progress
+
+if TYPE_CHECKING:
+    from raftdoc.client.call import Answer
+    from raftdoc.client.client import AsyncClient
+
+JSON: Final = "application/json"
+NDJSON: Final = "application/x-ndjson"
+CALL_TIMEOUT_S: Final = 120.0
+BATCHES_IN_FLIGHT: Final = 4
+CREATED_AT_ONCE: Final = 1000
+PAUSE_S: Final = 0.5
+VIOLATION: Final = "schema_violation"
+PASSING: Final = frozenset({HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT})
+"""Of a line of a bulk that has met a change of the leader, or a busy node: nothing is wrong with its document."""
+ONE_PART_ONLY: Final = "one_part_only"
+NO_DATABASE: Final = "database_not_found"
+
+
+class CannotFollow(ArchiveFault):
+    """A feed tells something that the new database cannot do."""
+
+
+class Rule(NamedTuple):
+    collection: str
+    index_name: str | None
+    """None: the schema."""
+
+
+class Refused(ArchiveFault):
+    """Documents do not fit into the new database; all else that was to be done is done."""
+
+    def __init__(self, records: Sequence[Record], error: Mapping[str, Any]) -> None:
+        first = records[0]
+        super().__init__(f"document {first.id!r} of {first.collection}: {error.get('detail', error['title'])}")
+        self.records = records
+        self.rule = (
+            Rule(first.collection, error.get("index")) if error.get("index") or error["code"] == VIOLATION else None
+        )
+        """What has refused the first document; None: neither an index nor a schema."""
+
+
+def name_with(name: str, ending: str) -> str:
+    """Return the name of a database with an ending. Of a long one, a hash takes the place of what is too much."""
+    if len(name) + len(ending) <= NAME_LENGTH_MAX:
+        return name + ending
+    rest = f"-{hashlib.sha256(name.encode()).hexdigest()[:8]}{ending}"
+    return name[: NAME_LENGTH_MAX - len(rest)] + rest
+
+
+class NewDatabase:
+    """Use it in `async with`: then nothing is still being sent when an attempt fails."""
+
+    def __init__(self, client: AsyncClient, name: str) -> None:
+        self._client = client
+        self._options = CallOptions(timeout_s=CALL_TIMEOUT_S)
+        self.name = name
+        self.stored_name = name_with(name, RESTORING_SUFFIX)
+        """What it is called now: it gets its name at the end."""
+        self._path = f"/v1/dbs/{self.stored_name}"
+        self._created_ms: int | None = None
+        """Known when it was created, or found."""
+        self._has_shards = False
+        self._attempt = secrets.token_hex(8)
+        self._holder: str | None = None
+        """The attempt that had the database when this one last heard of it. Each write names it. None: not known."""
+        self._last_note: Mapping[str, Any] | None = None
+        """What `left` has found, or what this attempt has noted since."""
+        self._under_way: set[asyncio.Task[None]] = set()
+        """Documents that are being created."""
+        self.options_of: Callable[[str], Awaitable[Mapping[str, Any]]] | None = None
+        """Returns the options of a collection in the database that is copied. None: `create` is given all collections.
+        """
+        self._made: set[str] = set()
+        """The collections that are known to be there."""
+        self._not_spread: set[str] = set()
+        """The collections that are `whole` only here, for their unique indexes."""
+        self._may_have_name = False
+        """The rename was sent."""
+        self.has_lifted = False
+        """A schema or an index was taken away since the last `align`."""
+
+    async def __aenter__(self) -> Self:
+        if self._last_note is not None and self._holder != self._attempt:
+            # The attempt that wrote this note may still run: this ends it.
+            await self.note(self._last_note)
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        left, self._under_way = self._under_way, set()
+        for task in left:
+            task.cancel()
+        # One may still fail. Its error is taken, or asyncio would print it.
+        await asyncio.gather(*left, return_exceptions=True)
+
+    async def left(self) -> dict[str, Any] | None:
+        """Return the note of an attempt that was broken off; None: there is none.
+
+        Raises:
+            Conflict: there is a database of this name, or one of somebody else's in the place of the new one.
+        """
+        from raftdoc.client.errors import Conflict, NotFound
+
+        with suppress(NotFound), self._naming_roles():
+            await self._client.call("GET", f"/v1/dbs/{self.name}", self._options)
+            raise Conflict(f"there is a database {self.name}: choose another name for the new one")
+        self._holder = NO_ATTEMPT
+        with suppress(NotFound), self._naming_roles():
+            answer = await self._client.call("GET", self._path, self._options)
+            info = answer.object()
+            self._created_ms = info.get("created_ms")
+            self._has_shards = info["options"].get("parts", 1) > 1
+            note: dict[str, Any] | None = info["options"].get("restoring")
+            if note is None and await self._collections():
+                # Only an empty one can be what an attempt has left that was broken off at once.
+                detail = f"there is a database {self.stored_name} with documents, which would be deleted: rename it"
+                raise Conflict(detail, code="conflict")
+            if note is not None:
+                self._holder = attempt_of(note)
+                note.pop(ATTEMPT, None)
+            self._last_note = note
+            return note
+        return None
+
+    @contextmanager
+    def _naming_roles(self) -> Iterator[None]:
+        """Add to a refusal which roles are needed: the user has not chosen the name that it complains about."""
+        from raftdoc.client.errors import AccessDenied
+
+        try:
+            yield
+        except AccessDenied as error:
+            error.detail += (
+                f". The new database is called {self.stored_name} until it is complete, so this command needs "
+                f"the roles owner@{self.name} and owner@{self.stored_name}"
+            )
+            error.args = (error.detail,)
+            raise
+
+    @contextmanager
+    def advising(self) -> Iterator[None]:
+        """Add to an error that may pass how the user goes on, if the database was begun."""
+        from raftdoc.client.errors import RaftdocError
+
+        try:
+            yield
+        except RaftdocError as error:
+            if self._last_note is not None and (error.retryable or error.outcome != "not_applied"):
+                error.detail += ". When the cluster works, run the same command again"
+                if self._may_have_name:
+                    error.detail += f". If {self.name} is there by then, it is complete"
+                error.args = (error.detail,)
+            raise
+
+    def refuse_to_replace(self, reason: str) -> NoReturn:
+        """Raise ArchiveFault in the place of `create`: a copy with all documents is there, and cannot go on.
+
+        It may be all that is left of its database, and a supervisor starts a command again without asking anybody.
+        """
+        raise ArchiveFault(
+            f"{self.stored_name} is a copy with all documents, and may be the only one that is left. It stays as it "
+            f"is, because {reason}. To use it, send POST {self._path}/rename with "
+            f'{{"to": "{self.name}"}} and the header {": ".join(RESTORING)}. To begin anew, delete it'
+        )
+
+    async def create(
+        self, index: int, note: Mapping[str, Any], collections: Collection[StoredCollection], parts: int
+    ) -> None:
+        """Create the database, empty, in the place of what an earlier attempt left.
+
+        The log of the database whose documents it gets went up to `index`; it has `collections`.
+        """
+        from raftdoc.client.errors import NotFound
+
+        with suppress(NotFound), self._naming_roles():
+            await self._send_call("DELETE", "")
+        # Safety: what this command has sent to the deleted database is of another attempt too.
+        self._attempt, self._holder = secrets.token_hex(8), None
+        created_ms = orjson.loads(await self._send_call("PUT", "", orjson.dumps({"parts": parts})))["created_ms"]
+        self._holder = NO_ATTEMPT
+        # No attempt goes on from an empty note: its documents would create the missing collections without options.
+        await self._send_note({}, above=str(index + 1))
+        self._created_ms, self._has_shards = created_ms, parts > 1
+        self._made.clear()
+        self._not_spread.clear()
+        for collection in collections:
+            await self._make_like(collection)
+        await self._send_note(note)
+
+    async def _make_like(self, collection: StoredCollection) -> None:
+        """Create a collection, if it is not there. With parts, only a `whole` one can have a unique index."""
+        is_whole = self._has_shards and needs_whole(collection.indexes)
+        if is_whole and not collection.options.get("whole"):
+            self._not_spread.add(collection.name)
+        await self._make(collection.name, {"whole": True} if is_whole else collection.options)
+
+    async def _make(self, collection: str, options: Mapping[str, Any]) -> None:
+        """Create a collection, if it is not there, with what says how its documents are spread."""
+        from raftdoc.client.errors import Conflict
+
+        spreading = {name: value for name, value in options.items() if name in SPREADING}
+        try:
+            await self._send_call("PUT", f"/collections/{collection}", orjson.dumps(spreading))
+        except Conflict as error:
+            # It may be there, and have more options already.
+            if error.code != "conflict":
+                raise
+        self._made.add(collection)
+
+    async def _make_before_documents(self, collection: str) -> None:
+        """Create a collection that is new in the database that is copied.
+
+        Its first document would create it without options, and nobody can say later how it is spread.
+        """
+        if self.options_of is not None and collection not in self._made:
+            await self._make(collection, await self.options_of(collection))
+
+    async def note(self, note: Mapping[str, Any]) -> None:
+        """Have the next attempt go on here: everything that was sent is stored first."""
+        await self.settle()
+        await self._send_note(note)
+
+    async def _send_note(self, note: Mapping[str, Any], **more: str) -> None:
+        await self._send_call("PUT", "/restore", orjson.dumps({"note": {**note, ATTEMPT: self._attempt}, **more}))
+        self._holder, self._last_note = self._attempt, note
+
+    async def _shut_out_late_writes(self) -> None:
+        """Go on as another attempt: a write that was sent twice may still wait on a node."""
+        await self.settle()
+        if self._last_note is not None:
+            self._attempt = secrets.token_hex(8)
+            await self._send_note(self._last_note)
+
+    async def _explain(self, code: str) -> None:
+        """Raise ArchiveFault if a write was refused with this code because another attempt has the database."""
+        if code == NO_DATABASE and self._holder is not None:
+            options = (await self._client.call("GET", self._path, self._options)).member("options", dict)
+            if attempt_of(options.get("restoring")) != self._holder:
+                self._give_way()
+
+    def _give_way(self) -> NoReturn:
+        raise ArchiveFault(f"somebody else restores or copies a database as {self.name}: this command ends")
+
+    async def publish(self) -> None:
+        """Give the database its name.
+
+        Raises:
+            ArchiveFault: another restore or copy of this name has begun anew: what is there now is not whole.
+        """
+        from raftdoc.client.errors import NotFound
+
+        with suppress(NotFound):
+            # Safety: a late drop, schema or index would undo what the users of the database do next.
+            await self._shut_out_late_writes()
+            self._may_have_name = True
+            await self._send_call("POST", "/rename", orjson.dumps({"to": self.name}))
+        # If an answer was lost, it has its name already; if somebody has deleted it, this says so.
+        named = await self._client.call("GET", f"/v1/dbs/{self.name}", self._options)
+        if self._created_ms is not None and named.member("created_ms", int) != self._created_ms:
+            self._give_way()
+        self.stored_name = self.name
+        self._path = f"/v1/dbs/{self.name}"
+        if self._not_spread:
+            complain(
+                f"not spread over the parts of {self.name}, but in one group, because of a unique index: "
+                f"{', '.join(sorted(self._not_spread))}"
+            )
+
+    async def give_up(self) -> None:
+        """Delete the database, which nobody has seen."""
+        from raftdoc.client.errors import NotFound
+
+        with suppress(NotFound):
+            await self._send_call("DELETE", "")
+
+    # Documents --------------------------------------------------------------------------------------
+
+    async def add(self, records: Sequence[Record]) -> None:
+        """Store documents that were not there before, except by an earlier attempt. Others may be sent meanwhile."""
+        # If a program wrote to its collections in turns, each document would need a request of its own.
+        records = sorted(records, key=attrgetter("collection"))
+        for start in range(0, len(records), CREATED_AT_ONCE):
+            for collection, chosen in groupby(records[start : start + CREATED_AT_ONCE], key=attrgetter("collection")):
+                await self._make_before_documents(collection)
+                await self.settle(BATCHES_IN_FLIGHT - 1)
+                self._under_way.add(asyncio.create_task(self._create(collection, list(chosen))))
+
+    async def _create(self, collection: str, records: list[Record]) -> None:
+        body = b"".join([record.document + b"\n" for record in records if record.document is not None])
+        with naming_too_large(collection, records):
+            answer = await self._send_call("POST", f"/collections/{collection}/docs", body, media=NDJSON)
+        there = []
+        for record, text in zip(records, answer.splitlines(), strict=True):
+            if b'"error":' not in text or "error" not in (line := orjson.loads(text)):
+                continue
+            if line["error"]["code"] != DuplicateKey.code and line["status"] not in PASSING:
+                await self._explain(line["error"]["code"])
+                raise Refused([record], line["error"])
+            there.append(record)
+        if there:
+            _check(await self._write(collection, there))
+
+    async def settle(self, left: int = 0) -> None:
+        """Wait until all documents are stored, or until no more than `left` requests are under way."""
+        while len(self._under_way) > left:
+            done, self._under_way = await asyncio.wait(self._under_way, return_when=asyncio.FIRST_COMPLETED)
+            # It takes the errors of all, and raises the first.
+            await asyncio.gather(*done)
+
+    async def take(self, records: Sequence[Record]) -> None:
+        """Do what a feed tells, in its order."""
+        for is_of_snapshot, run in groupby(records, key=attrgetter("is_of_snapshot")):
+            store = self.add if is_of_snapshot else self._send_lifting
+            await store(list(run))
+
+    async def _send_lifting(self, batch: Sequence[Record]) -> None:
+        """Do what records say, and take away the rules that refuse them."""
+        lifted: set[Rule] = set()
+        while True:
+            try:
+                return await self.send(batch)
+            except Refused as refusal:
+                if refusal.rule is None or refusal.rule in lifted:
+                    raise
+                # The database took them, so it did not have this rule then. Its rules of now must wait for the feed:
+                # they may refuse the documents too, or belong to another collection that has got the name.
+                await self._lift(refusal.rule)
+                lifted.add(refusal.rule)
+                batch = refusal.records
+
+    async def send(self, batch: Sequence[Record]) -> None:
+        """Do what records say: for each document only the last one, so their order no longer matters.
+
+        Raises:
+            Refused: some documents do not fit into the database as it is.
+        """
+        await self.settle()
+        newest: dict[str, dict[bytes, Record]] = {}
+        for record in batch:
+            if record.operation == "drop":
+                newest.pop(record.collection, None)
+                await self._drop(record.collection)
+            elif record.operation == "rename":
+                # Of each document only the last state is sent: to the collection as it is called at the end.
+                if record.collection in newest:
+                    newest[record.to] = newest.pop(record.collection)
+                await self._rename(record.collection, record.to)
+            else:
+                newest.setdefault(record.collection, {})[id_key(record.id)] = record
+        for collection in newest:
+            await self._make_before_documents(collection)
+        writes = []
+        for collection, records in newest.items():
+            chosen = list(records.values())
+            step = -(-len(chosen) // BATCHES_IN_FLIGHT)
+            writes += [self._write(collection, chosen[start : start + step]) for start in range(0, len(chosen), step)]
+        refused = [each for found in await asyncio.gather(*writes) for each in found]
+        # A unique value has gone from one document to another, which came first.
+        rivals = [record for record, error in refused if error["code"] == DuplicateKey.code]
+        if rivals:
+            refused = [each for each in refused if each[1]["code"] != DuplicateKey.code]
+            for collection, run in groupby(rivals, key=attrgetter("collection")):
+                again = list(run)
+                await self._write(collection, [record._replace(operation="delete") for record in again])
+            for collection, run in groupby(rivals, key=attrgetter("collection")):
+                refused += await self._write(collection, list(run))
+        _check(refused)
+
+    async def _write(self, collection: str, records: list[Record]) -> list[tuple[Record, dict[str, Any]]]:
+        """Store documents as they were, or delete them: to do it twice changes nothing. Return what is refused, and
+        why.
+
+        The client repeats a request that fails as a whole. Lines that fail by themselves are sent again here.
+        """
+        deadline_s = time.monotonic() + CALL_TIMEOUT_S
+        refused = []
+        while True:
+            failed = await self._write_once(collection, records)
+            has_time = time.monotonic() < deadline_s
+            records = []
+            for record, line in failed:
+                if has_time and line["status"] in PASSING:
+                    records.append(record)
+                else:
+                    await self._explain(line["error"]["code"])
+                    refused.append((record._replace(collection=collection), line["error"]))
+            if not records:
+                return refused
+            await asyncio.sleep(PAUSE_S)
+
+    async def _write_once(self, collection: str, records: list[Record]) -> list[tuple[Record, dict[str, Any]]]:
+        """Send one bulk; return the records that have failed, with their lines of the answer."""
+        body = b"".join([bulk_line(record) for record in records])
+        path = f"/collections/{collection}/bulk?ordered=false"
+        with naming_too_large(collection, records):
+            answer = await self._send_call("POST", path, body, media=NDJSON)
+        return [
+            (record, line)
+            for record, line in zip(records, map(orjson.loads, answer.splitlines()), strict=True)
+            if line["status"] >= HTTPStatus.BAD_REQUEST and line["error"]["code"] != "document_not_found"
+        ]
+
+    async def _collections(self) -> list[str]:
+        """Return the names of all that are there."""
+        found = await self._read(f"{self._path}/collections")
+        return [info["name"] for info in found.member("collections", list)]
+
+    async def cut_back(self, collection: str, id: Any) -> None:
+        """Delete what is behind a document, in the order of collections and ids."""
+        names = await self._collections()
+        for name in names:
+            if name > collection:
+                await self._drop(name)
+        key = id_key(check_id(id))
+        deletion = Record(
+            "delete", collection, id, time_ms=0, place="", position=0, revision=0, document=None, line=b""
+        )
+        is_more = collection in names
+        while is_more:
+            body = orjson.dumps({"sort": {"_id": -1}, "projection": {"_id": 1}, "limit": CREATED_AT_ONCE})
+            path = f"{self._path}/collections/{collection}/query"
+            answer = await self._client.call(
+                "POST", path, self._options, body=body, database=self.stored_name, conditions=[RESTORING]
+            )
+            last = [document["_id"] for document in answer.member("documents", list)]
+            behind = [deletion._replace(id=each) for each in last if id_key(check_id(each)) > key]
+            if behind:
+                _check(await self._write(collection, behind))
+            is_more = len(behind) == CREATED_AT_ONCE
+
+    async def drop_others(self, names: Collection[str]) -> None:
+        """Drop all collections but these."""
+        for name in await self._collections():
+            if name not in names:
+                await self._drop(name)
+
+    async def _drop(self, collection: str) -> None:
+        self._made.discard(collection)
+        await self._delete(f"/collections/{collection}")
+
+    async def _delete(self, path: str) -> None:
+        from raftdoc.client.errors import NotFound
+
+        with suppress(NotFound):
+            await self._send_call("DELETE", path)
+
+    async def _rename(self, collection: str, to: str) -> None:
+        """Rename a collection. A second time it is not there: nothing else is done in between.
+
+        Raises:
+            CannotFollow: this database has parts, and the one that is copied has none.
+        """
+        from raftdoc.client.errors import Conflict, NotFound
+
+        self._made.discard(collection)
+        body = orjson.dumps({"to": to, "drop_target": True})
+        try:
+            with suppress(NotFound):
+                await self._send_call("POST", f"/collections/{collection}/rename", body)
+        except Conflict as error:
+            if error.code != ONE_PART_ONLY:
+                raise
+            detail = f"{collection} was renamed to {to}, which a copy with several parts cannot follow"
+            raise CannotFollow(detail) from None
+
+    # The end ----------------------------------------------------------------------------------------
+
+    async def check(self, wanted: Mapping[str, str]) -> None:
+        """Compare the documents that are there with checksums by collection.
+
+        Raises:
+            ArchiveFault: names the collections that differ.
+        """
+        # Safety: no write may come after the comparison.
+        await self._shut_out_late_writes()
+        found = (await read_checksums(self._client, self.stored_name)).member("checksums", dict)
+        empty = str(Checksum())
+        names = found.keys() | wanted.keys()
+        differing = sorted(name for name in names if found.get(name, empty) != wanted.get(name, empty))
+        if differing:
+            raise ArchiveFault(
+                f"{self.stored_name} does not hold what it has to: {', '.join(differing)} differ. Delete it and begin "
+                "again"
+            )
+
+    async def complete(self, collections: Collection[StoredCollection], progress: Progress) -> None:
+        """Give the collections their options and indexes, now that all documents are there.
+
+        An index that cannot be built is told, and keeps nobody from the documents: they may be of a moment before the
+        index was there, with values that it does not take, or it failed in the earlier database too.
+        """
+        for name in await self.align(collections):
+            complain(
+                f"{name} has other options near and whole than in the database that is copied: it was renamed or "
+                "replaced meanwhile. They cannot be set later: if you need them, copy the database again"
+            )
+        for name in [collection.name for collection in collections if collection.indexes]:
+            while building := [index["name"] for index in await self._indexes(name) if index["state"] == "building"]:
+                progress.say(f"building the index {building[0]} of {name}")
+                await asyncio.sleep(PAUSE_S)
+            for index in await self._indexes(name):
+                if index["state"] == "failed":
+                    complain(f"the index {index['name']} of {name} cannot be built: {index['failure']}")
+
+    async def align(self, collections: Iterable[StoredCollection]) -> list[str]:
+        """Give collections these options and these indexes, and no others; return those that are spread in another way.
+
+        Raises:
+            CannotFollow: this database has parts, and cannot have a unique index.
+        """
+        from raftdoc.client.errors import Conflict
+
+        differing = []
+        for collection in collections:
+            await self._make_like(collection)
+            path = f"/collections/{collection.name}"
+            found = await self._read(self._path + path)
+            there = found.member("options", dict)
+            # One may be whole for its unique index: see `_make_like`.
+            if not there.get("whole") and (
+                collection.options.get("whole") or collection.options.get("near") != there.get("near")
+            ):
+                differing.append(collection.name)
+            ruling, known = (
+                {name: value for name, value in options.items() if name not in SPREADING}
+                for options in (collection.options, there)
+            )
+            if not is_same_json(ruling, known):
+                await self._send_call("PATCH", path, orjson.dumps({"schema": None} | ruling))
+            left = {
+                # One that could not be built may be possible now.
+                index["name"]: None if index["state"] == "failed" else definition_of(index)
+                for index in await self._indexes(collection.name)
+            }
+            missing = [index for index in collection.indexes if not is_same_json(left.get(index["name"]), index)]
+            kept = {index["name"] for index in collection.indexes if index not in missing}
+            if outdated := [name for name in left if name not in kept]:
+                for name in outdated:
+                    await self._delete(f"{path}/indexes/{name}")
+                # Safety: a late deletion would take the next index of this name away.
+                await self._shut_out_late_writes()
+            try:
+                for index in missing:
+                    await self._send_call("POST", f"{path}/indexes", orjson.dumps(index))
+            except Conflict as error:
+                if error.code != ONE_PART_ONLY:
+                    raise
+                detail = f"{collection.name} has got a unique index, which a copy with several parts cannot have"
+                raise CannotFollow(detail) from None
+        self.has_lifted = False
+        return differing
+
+    async def _lift(self, rule: Rule) -> None:
+        """Take a schema or an index away, until `align` brings it back."""
+        self.has_lifted = True
+        if rule.index_name is None:
+            await self._send_call("PATCH", f"/collections/{rule.collection}", b'{"schema":null}')
+        else:
+            await self._delete(f"/collections/{rule.collection}/indexes/{rule.index_name}")
+
+    async def keep_changes(self, settings: Mapping[str, Any] | None) -> None:
+        """Have the change log stay on with these settings; None: it goes on and off with its readers."""
+        if settings is not None:
+            await self._send_call("PATCH", "", orjson.dumps({"changes": settings}))
+
+    async def _indexes(self, collection: str) -> list[dict[str, Any]]:
+        path = f"{self._path}/collections/{collection}/indexes"
+        answer = await self._read(path)
+        return answer.member("indexes", list)
+
+    async def _read(self, path: str) -> Answer:
+        """Ask the leader of the database first: a node that does not reach it keeps a read until its deadline."""
+        return await self._client.call("GET", path, self._options, database=self.stored_name, conditions=[RESTORING])
+
+    async def _send_call(self, method: str, path: str, body: bytes = b"", *, media: str = JSON) -> bytes:
+        """Send a write that may be done twice: its idempotency key could count as an old one here.
+
+        If the outcome of an attempt is unknown, the refusal of a later one is raised as it is: the callers know what it
+        means that something is gone.
+        """
+        from raftdoc.client.errors import NotFound, OutcomeUnknown, error_of_problem
+
+        # Safety: the name may stand for the database of another attempt by now, which has compared its documents.
+        fence = RESTORING if self._holder is None else (RESTORING[0], self._holder)
+        terms: dict[str, Any] = {"is_write": True, "key": None, "is_repeatable": True, "conditions": [fence]}
+        terms["database"] = self.stored_name
+        try:
+            answer = await self._client.call(method, self._path + path, self._options, body=body, media=media, **terms)
+        except NotFound as error:
+            await self._explain(error.code)
+            raise
+        except OutcomeUnknown as error:
+            if error.status is None or error.problem is None or error.problem.get("outcome") != "not_applied":
+                raise
+            refusal = error_of_problem(error.status, error.problem)
+            await self._explain(refusal.code)
+            raise refusal from None
+        return answer.body
+
+
+def _check(refused: Sequence[tuple[Record, Mapping[str, Any]]]) -> None:
+    """Raise Refused if there is anything."""
+    if refused:
+        raise Refused([record for record, _ in refused], refused[0][1])
+
+
+@contextmanager
+def naming_too_large(collection: str, records: Sequence[Record]) -> Iterator[None]:
+    """Name the document and the setting, if a node refuses a line as too large. The request has a line for each record.
+
+    Raises:
+        ArchiveFault: the document was stored under a higher `document_bytes_max`.
+    """
+    from raftdoc.client.errors import InvalidRequest
+
+    try:
+        yield
+    except InvalidRequest as error:
+        place = first_fault(error.problem)
+        if error.code != TooLarge.code or "line" not in place:
+            raise
+        raise ArchiveFault(
+            f"document {records[place['line'] - 1].id!r} of {collection}: {place['detail']}. "
+            "Raise document_bytes_max on every node, then run the command again"
+        ) from None
+
+
+def bulk_line(record: Record) -> bytes:
+    """Return the line of a bulk that does what a record says."""
+    id = orjson.dumps(record.id)
+    if record.operation in REMOVING or record.document is None:
+        return b'{"delete":{"_id":%b}}\n' % id
+    return b'{"replace":{"_id":%b,"document":%b,"upsert":true}}\n' % (id, record.document)

@@ -1,0 +1,56 @@
+"""What `raftdoc backup keep` tells: lines on its output, and metrics in a file for Prometheus' node exporter."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from raftdoc.cli.commands import complain, tell
+from raftdoc.database.backups.options import Status
+from raftdoc.tools.backup.manifest import shown_time
+from raftdoc.tools.transfer.files.bad_file import BadFile
+from raftdoc.tools.transfer.files.names import output_name
+from raftdoc.tools.transfer.files.outputs import open_output
+
+METRICS: Final = (
+    ("raftdoc_backup_until_seconds", "The last moment that a backup has, in seconds since 1970."),
+    ("raftdoc_backup_verified_until_seconds", "The last moment of a backup that was verified."),
+)
+
+
+class KeepingReport:
+    def __init__(self, database: str, metrics: Path | None) -> None:
+        self._database = database
+        self._metrics = metrics
+        self._told = Status()
+
+    def __call__(self, status: Status) -> None:
+        """Tell what is new. The disk of the log or of the metrics may be full: that must not end the backups."""
+        told, self._told = self._told, status
+        faults = [status.fault] if status.fault is not None and status.fault != told.fault else []
+        if self._metrics is not None:
+            try:
+                _write_metrics(self._metrics, self._database, status)
+            except (BadFile, OSError) as error:
+                faults.append(f"the metrics cannot be written: {error}")
+        with suppress(OSError):
+            complain(*faults)
+        for what, before, now in (
+            ("up to", told.until_ms, status.until_ms),
+            ("verified up to", told.verified_until_ms, status.verified_until_ms),
+            ("restored to try it, at", told.drilled_ms, status.drilled_ms),
+        ):
+            if now is not None and now != before:
+                tell(f"{self._database}: {what} {shown_time(now)}")
+
+
+def _write_metrics(file: Path, database: str, status: Status) -> None:
+    moments = status.until_ms, status.verified_until_ms
+    lines = [
+        f'# HELP {name} {text}\n# TYPE {name} gauge\n{name}{{database="{database}"}} {(time_ms or 0) // 1000}\n'
+        for (name, text), time_ms in zip(METRICS, moments, strict=True)
+    ]
+    # Whole or not at all, and never in the place of a device.
+    with open_output(output_name(str(file))) as output:
+        output.write("".join(lines).encode())

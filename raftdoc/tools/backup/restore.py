@@ -1,0 +1,303 @@
+"""Brings documents back from a backup: a whole database as a new one, or single ones into the living database."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import orjson
+
+from raftdoc.cli.commands import complain, counted
+from raftdoc.client.options import CallOptions
+from raftdoc.document import check_id, id_key, is_same_json
+from raftdoc.errors import InvalidId
+from raftdoc.ids import REVISION_ORDINAL_BITS
+from raftdoc.statemachine.checksum import Checksum
+from raftdoc.statemachine.collection import document_share
+from raftdoc.tools.backup.archive import Archive, Listing
+from raftdoc.tools.backup.chains import RestorePoint, rivals
+from raftdoc.tools.backup.contents import Totals, difference
+from raftdoc.tools.backup.latest import Latest
+from raftdoc.tools.backup.manifest import ArchiveFault, Manifest, StoredCollection, shown_time
+from raftdoc.tools.backup.new_database import CALL_TIMEOUT_S, NDJSON, NewDatabase, bulk_line, naming_too_large
+from raftdoc.tools.backup.records import REMOVING, Record, in_batches
+from raftdoc.tools.progress import Progress
+
+if TYPE_CHECKING:
+    from raftdoc.client.client import AsyncClient
+
+END: Final = (1 << 63) - 1
+"""Behind every position."""
+NOTE_S: Final = 5.0
+"""How long one has to wait at least between two notes of how far a restore has come."""
+
+
+class Goal(NamedTuple):
+    """What a restore brings back, and how far it has come: its note in the cluster."""
+
+    database: str
+    parts: int | None
+    """How many were asked for."""
+    base: str
+    """Name of the backup of all documents."""
+    positions: dict[str, int]
+    """The last one that counts, in each part."""
+    at_ms: int | None
+    """The moment that was asked for; None: the last one."""
+    time_ms: int
+    """The moment that comes back."""
+    changes: dict[str, int]
+    """All that changed in a part from this position on is restored."""
+    files: int = 0
+    """Of the base: so many of its files are restored, from the last one on."""
+
+
+class Restored(NamedTuple):
+    document_count: int
+    time_ms: int
+    """The moment that came back."""
+
+
+class _Digests:
+    """Compares the documents of a moment with the state digests of the cluster, if a backup ends at that moment."""
+
+    def __init__(self, moment: RestorePoint) -> None:
+        self._end = end = moment.covered_by
+        self._is_end = moment.positions == end.positions and (
+            moment.until_ms is None or moment.until_ms >= end.until_ms
+        )
+        self._ids = {collection.name: collection.id for collection in end.collections}
+        self._totals = defaultdict[str, Totals](Totals)
+
+    def add(self, record: Record, document: bytes) -> None:
+        if self._is_end:
+            key = id_key(check_id(record.id))
+            share = document_share(self._ids.get(record.collection, 0), key, record.revision, record.time_ms, document)
+            self._totals[record.collection].count_in(share, document)
+
+    def difference(self) -> str | None:
+        return difference(self._end, self._totals) if self._is_end else None
+
+
+async def restore(
+    archive: Archive,
+    at_ms: int | None,
+    new: NewDatabase,
+    progress: Progress,
+    *,
+    parts: int | None = None,
+    is_drill: bool = False,
+) -> Restored:
+    """Fill a new database with what a backup has of a moment; None: the last one.
+
+    An attempt that was broken off goes on, with the moment that it had. The new database gets `parts`; None: as many as
+    the earlier one had.
+
+    `is_drill`: it is deleted when it was found to be right. It goes on only with the newest chain.
+
+    Raises:
+        ArchiveFault: a file is damaged, or the new database does not hold what the backup does. A drill also fails
+            if the documents are not what the cluster had.
+        RaftdocError: of the cluster; `conflict`: there is a database of this name.
+    """
+    note = await new.left()
+    # Only the note of a copy says this.
+    if note is not None and note.get("has_all"):
+        new.refuse_to_replace("it may be newer than the backup")
+    listing = archive.listing()
+    goal, moment = _goal_left(archive.database, listing, at_ms, parts, note)
+    if is_drill and goal is not None and goal.base != archive.moment_at(None, listing).chain.backups[0].name:
+        # That chain may be damaged: each drill would fail at it, until it is too old to be kept.
+        goal = moment = None
+    moment = moment or archive.moment_at(at_ms, listing)
+    collections = archive.collections_at(moment)
+    if goal is None:
+        base = moment.chain.backups[0]
+        positions = dict(moment.positions)
+        goal = Goal(archive.database, parts, base.name, positions, at_ms, moment.time_ms, dict.fromkeys(positions, END))
+        before = listing.fuller_before(moment.chain)
+        if at_ms is None and before is not None and not is_drill:
+            # A new cluster may have written its own empty database there already.
+            complain(
+                f"the last backups of {archive.database} have {counted(moment.chain.document_count, 'document')}, and "
+                f"earlier ones {before.document_count}: to restore those, use --at {shown_time(before.until_ms)}"
+            )
+        tell_of_doubts(listing, moment, at_ms)
+        backups = (*listing.backups, *moment.chain.backups)
+        highest = max(max(backup.revision, *backup.positions.values()) for backup in backups)
+        count = max(1, len(positions) - 1) if parts is None else parts
+        await new.create(highest >> REVISION_ORDINAL_BITS, goal._asdict(), collections, count)
+    elif at_ms is not None:
+        # The backup that gave the first attempt its options and indexes may be lost by now.
+        tell_of_doubts(listing, moment, at_ms)
+    elif not is_drill:
+        # That attempt may be long ago, and who asks for the last moment does not expect an earlier one.
+        complain(
+            f"the restore that was broken off goes on, with {archive.database} as it was at "
+            f"{shown_time(goal.time_ms)}: to begin anew, delete {new.stored_name}"
+        )
+    async with new:
+        totals = await _fill(archive, moment, goal, new, progress, is_drill=is_drill)
+    progress.say("comparing")
+    await new.check({name: str(total) for name, total in totals.items()})
+    for name in sorted(totals.keys() - {each.name for each in collections}):
+        complain(
+            f"{name} comes back without options, schema and indexes: it was created and dropped between two backups, "
+            "so they have only its documents. If it had any, set them again"
+        )
+    await new.complete([_without_later_expiry(each, moment) for each in collections], progress)
+    await new.keep_changes(moment.covered_by.changes)
+    await (new.give_up() if is_drill else new.publish())
+    return Restored(sum(total.count for total in totals.values()), goal.time_ms)
+
+
+def tell_of_doubts(listing: Listing, moment: RestorePoint, at_ms: int | None) -> None:
+    """Say why a moment may not be the one that the user means: a backup is lost, or several clusters write there."""
+    if at_ms is not None and (lost := listing.lost_near(moment, at_ms)):
+        complain(f"{lost}. Other backups are used: if you meant this one, check the moment, options and indexes")
+    if at_ms is None and (unfinished := listing.unfinished):
+        complain(unfinished)
+    whose = f"This is what {moment.chain.cluster} had, by the base {moment.chain.backups[0].name}"
+    complain(*[f"{fault}. {whose}" for fault in rivals(listing.chains)])
+
+
+def _without_later_expiry(collection: StoredCollection, moment: RestorePoint) -> StoredCollection:
+    """Return a collection without the indexes that delete documents and that a moment may not have had; tell of them.
+
+    The indexes are known only at the ends of backups. One is certain if the ends before and behind the moment have it,
+    and it was not created anew between them. Any other may delete what is to come back.
+    """
+    *earlier, last = moment.chain.backups
+    if not earlier or moment.until_ms is None or moment.until_ms >= last.until_ms:
+        return collection
+    ends = earlier[-1], moment.covered_by
+    expiring = [index for index in collection.indexes if "expire_after_s" in index]
+    later = [index for index in expiring if not all(_has_index(backup, collection, index) for backup in ends)]
+    for index in later:
+        complain(
+            f"the index {index['name']} of {collection.name} is left out: it deletes documents, and may not have "
+            f"been there at this moment. If you want it, create it again: {orjson.dumps(index).decode()}"
+        )
+    return collection._replace(indexes=[index for index in collection.indexes if index not in later])
+
+
+def _has_index(backup: Manifest, collection: StoredCollection, index: dict[str, Any]) -> bool:
+    """Return whether the end of a backup has this very index with `expire_after_s`, and not only one like it."""
+    same = next((each for each in backup.collections if each.id == collection.id), None)
+    if same is None:
+        return False
+    one_ms, other_ms = ((each.expiring_since_ms or {}).get(index["name"]) for each in (same, collection))
+    return one_ms == other_ms and any(is_same_json(index, known) for known in same.indexes)
+
+
+def _goal_left(
+    database: str, listing: Listing, at_ms: int | None, parts: int | None, note: dict[str, Any] | None
+) -> tuple[Goal | None, RestorePoint | None]:
+    """Return what an earlier attempt was after, and where that is; None: this one begins anew."""
+    if note is None or note.keys() != set(Goal._fields) or note["database"] != database:
+        return None, None
+    goal = Goal(**note)
+    if (at_ms, parts) != (goal.at_ms, goal.parts):
+        return None, None
+    moment = listing.moment_again(goal.base, goal.positions, goal.time_ms, at_ms)
+    return None if moment is None else goal, moment
+
+
+async def _fill(
+    archive: Archive, moment: RestorePoint, goal: Goal, new: NewDatabase, progress: Progress, *, is_drill: bool = False
+) -> dict[str, Checksum]:
+    """Store all documents that an earlier attempt has not; return the checksum of all by collection.
+
+    What changed last is read first: see `latest`.
+    """
+    totals: dict[str, Checksum] = {}
+    byte_count, bytes_done, count = sum(backup.byte_count for backup in moment.chain.backups), 0, 0
+    noted_s = time.monotonic()
+    digests = _Digests(moment)
+    with Latest() as latest:
+        for backup, file, records in archive.newest_first(moment):
+            is_base, reached = backup.base is None, dict(goal.changes)
+            files = len(backup.files) - backup.files.index(file) if is_base else 0
+            for batch in in_batches(records):
+                documents = latest.of(batch)
+                for record in documents:
+                    assert record.document is not None, record
+                    totals.setdefault(record.collection, Checksum()).add(record.document)
+                    digests.add(record, record.document)
+                if not is_base:
+                    documents = [record for record in documents if record.position < goal.changes[record.place]]
+                if not is_base or files > goal.files:
+                    await new.add(documents)
+                count += len(batch)
+                if not is_base:
+                    # An earlier attempt may have come further.
+                    reached |= {each.place: min(reached[each.place], each.position) for each in batch}
+                progress.show(count, bytes_done / byte_count)
+            bytes_done += file.byte_count
+            goal = goal._replace(files=max(goal.files, files), changes=reached)
+            if time.monotonic() - noted_s >= NOTE_S:
+                await new.note(goal._asdict())
+                noted_s = time.monotonic()
+    # The next attempt must not send documents again: the rules that come now may refuse them.
+    await new.note(goal._asdict())
+    if detail := digests.difference():
+        fault = (
+            f"{archive.database}/{detail}. "
+            "Documents may be missing or outdated: `raftdoc backup verify` names the last moment that is whole"
+        )
+        if is_drill:
+            raise ArchiveFault(fault)
+        # A restore is not refused: these documents may be all that is left.
+        complain(fault)
+    return totals
+
+
+def newest_of(backups: Iterable[tuple[Manifest, Iterator[Record]]], names: Sequence[str]) -> dict[str, Record | None]:
+    """Return the last record of each document named `COLLECTION/ID`; None: it is not there.
+
+    An id is text, or the JSON of another one where no document has the text as its id.
+    """
+    places: dict[str, list[tuple[str, bytes]]] = {}
+    for name in names:
+        collection, _, id = name.partition("/")
+        places[name] = [(collection, id_key(id))]
+        with suppress(ValueError, InvalidId):
+            places[name].append((collection, id_key(check_id(orjson.loads(id)))))
+    wanted = {key for found in places.values() for _, key in found}
+    # In all collections, because another one may get the name later.
+    newest: dict[tuple[str, bytes], Record] = {}
+    for _, records in backups:
+        for record in records:
+            if record.operation in ("drop", "rename"):
+                gone = [place for place in newest if place[0] == record.collection]
+                moved = {(record.to, place[1]): newest.pop(place) for place in gone}
+                if record.operation == "rename":
+                    newest |= moved
+            elif (key := id_key(record.id)) not in wanted:
+                continue
+            elif record.operation in REMOVING:
+                newest.pop((record.collection, key), None)
+            else:
+                newest[record.collection, key] = record
+    return {
+        name: next((newest[place]._replace(collection=place[0]) for place in found if place in newest), None)
+        for name, found in places.items()
+    }
+
+
+async def put_back(client: AsyncClient, database: str, record: Record) -> None:
+    """Write a document as it was, over what is there."""
+    assert record.document is not None, record
+    options = CallOptions(timeout_s=CALL_TIMEOUT_S)
+    path = f"/v1/dbs/{database}/collections/{record.collection}/bulk"
+    with naming_too_large(record.collection, [record]):
+        answer = await client.call(
+            "POST", path, options, body=bulk_line(record), media=NDJSON, is_write=True, database=database
+        )
+    line = orjson.loads(answer.body)
+    if line["status"] >= HTTPStatus.BAD_REQUEST:
+        raise ArchiveFault(f"document {line['_id']} of {record.collection}: {line['error']['detail']}")

@@ -1,0 +1,612 @@
+"""Takes a backup: reads the feed of a database, and writes what it tells to files."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import aclosing
+from email.utils import parsedate_to_datetime
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import orjson
+
+import raftdoc
+from raftdoc.cli.commands import complain
+from raftdoc.client.options import CallOptions, indexes_of_documents
+from raftdoc.database.backups.options import SECOND_MS
+from raftdoc.document.shard_hash import spans
+from raftdoc.ids import REVISION_ORDINAL_BITS
+from raftdoc.query.validation.rules import SPREADING, needs_whole
+from raftdoc.tools.backup.archive import Archive, Listing
+from raftdoc.tools.backup.chains import digests_of, earliest_end_behind, manual_end, rank_of_base
+from raftdoc.tools.backup.manifest import (
+    HOME,
+    WHOLE,
+    ConsistentSnapshot,
+    Manifest,
+    SharedCollections,
+    StoredCollection,
+    have_same_forms,
+)
+from raftdoc.tools.backup.records import Record, parse_record, without_token
+from raftdoc.tools.backup.renames import Rename
+from raftdoc.tools.backup.target import Target
+from raftdoc.tools.backup.writer import BackupWriter, time_in
+
+if TYPE_CHECKING:
+    from raftdoc.client.call import Answer
+    from raftdoc.client.client import AsyncClient
+
+NDJSON: Final = "application/x-ndjson"
+CALL_TIMEOUT_S: Final = 60.0
+END_TIMEOUT_S: Final = 300.0
+"""One moment over all parts needs a quick answer of every leader. Busy ones may need many tries."""
+ENDS_MAX: Final = 10
+"""How many states are asked for at most, if collections are dropped all the time."""
+LATER_ENDS_MAX: Final = 3
+"""How often a later state is asked for at most, if indexes with expiry are created all the time."""
+YOUNG_COLLECTIONS: Final = 16
+"""The indexes of so many collections are read and checked before those of the older ones."""
+INFOS_MAX: Final = 10
+"""How often a database is asked for, if its group is too slow to tell the settings of its change log."""
+CHECK_TIMEOUT_S: Final = 600.0
+"""Every document is read: a million in some seconds."""
+BEHIND_MAX: Final = 1000
+"""Entries that a follower may lack. It tells them as soon as it has them."""
+RESTORING: Final = ("Raftdoc-Restore", "yes")
+"""Lets a request use a database that is being restored."""
+SIGNS: Final = frozenset({"ready", "end", "token"})
+"""What a feed says of itself. There is nothing to be done with it."""
+PAUSE_S: Final = 0.5
+LOST_S_MAX: Final = 60.0
+"""How long the feed is asked for again when a node or the leader is lost."""
+QUIET_MS: Final = 3600 * 1000
+"""While nothing changes, a backup says so once in this time."""
+
+
+class End(NamedTuple):
+    """Where a backup ends: the state that the database had then."""
+
+    state: str
+    """Its `Raftdoc-Index`."""
+    positions: dict[str, int]
+    """The last one in each part: see `Record.place`."""
+    time_ms: int
+    collections: tuple[StoredCollection, ...]
+    changes: dict[str, Any] | None = None
+    """See `Manifest.changes`."""
+
+    @property
+    def position(self) -> int:
+        """The one that tells it from others."""
+        return self.positions[HOME if HOME in self.positions else WHOLE]
+
+
+async def read_checksums(client: AsyncClient, database: str, *, is_live: bool = False) -> Answer:
+    """Return the answer with the checksums of a database, which may be one that is being restored.
+
+    `is_live`: it is written to, so those of all parts are of one moment.
+    """
+    options = CallOptions(timeout_s=CHECK_TIMEOUT_S, consistency="snapshot" if is_live else "linearizable")
+    return await client.call("GET", f"/v1/dbs/{database}/checksums", options, database=database, conditions=[RESTORING])
+
+
+def definition_of(index: dict[str, Any]) -> dict[str, Any]:
+    """Return what an index is made of, from what the cluster tells of it."""
+    told = ("state", "multikey", "entry_count", "created_ms", "operation", "failure")
+    return {name: value for name, value in index.items() if name not in told}
+
+
+def _stored_collection(info: dict[str, Any], indexes: list[dict[str, Any]]) -> StoredCollection:
+    """Return what a backup keeps of a collection, from what the cluster tells of it and of its indexes."""
+    # Safety: its build may succeed in a restore or a copy. It would then delete documents that the database has kept.
+    indexes = [index for index in indexes if "expire_after_s" not in index or index.get("state") != "failed"]
+    return StoredCollection(
+        info["name"],
+        info["id"],
+        info["options"],
+        list(map(definition_of, indexes)),
+        info["document_count"],
+        info["document_bytes"],
+        info["digest"],
+        {index["name"]: index["created_ms"] for index in indexes if "expire_after_s" in index} or None,
+        info["created_ms"],
+    )
+
+
+def follower_of(cluster: dict[str, Any], database: str) -> str | None:
+    """Return the follower of a database that is furthest, by what a node tells of the cluster; None: all are behind."""
+    # The last word of a node that hangs may still be the furthest.
+    down = {member["id"] for member in cluster.get("members", ()) if not member["alive"]}
+    for group in cluster["groups"]:
+        if group["database"] == database and group.get("part") is None:
+            indexes = {replica["node"]: replica["applied_index"] or 0 for replica in group["replicas"]}
+            followers = [replica["node"] for replica in group["replicas"] if replica["role"] == "follower"]
+            best = max((node for node in followers if node not in down), key=indexes.__getitem__, default=None)
+            if best is not None and indexes[best] >= max(indexes.values()) - BEHIND_MAX:
+                return str(best)
+    return None
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000
+
+
+def _date_of(answer: Answer) -> int:
+    return int(parsedate_to_datetime(answer.fields["Date"]).timestamp() * 1000)
+
+
+def _time_of(answer: Answer, asked_ms: int) -> int:
+    """Return the time of the state in an answer that has just come. `asked_ms` is by the clock of this machine.
+
+    The `Date` of the answer names only the second, and a busy node sets it late. It must not stand for the state: a
+    backup of all documents would lack what was deleted after its own time. So the clock of this machine counts if it
+    fits, and else the end of that second.
+
+    Safety: the state can be much older than the answer, which may have waited for a link between nodes. It is only
+    sure to have what was written before the question. Later records move the end of a backup by their own times.
+    """
+    date_ms = _date_of(answer)
+    fits = date_ms <= _now_ms() and asked_ms < date_ms + 2 * SECOND_MS
+    return asked_ms if fits else date_ms + SECOND_MS
+
+
+def _expiries(end: Manifest | End | None) -> set[tuple[int, str, int]]:
+    """Return the collection, the name and the time of creation of each index that deletes documents."""
+    collections = () if end is None else end.collections
+    return {(each.id, name, ms) for each in collections for name, ms in (each.expiring_since_ms or {}).items()}
+
+
+def _has_gone_back(end: End, backup: Manifest) -> bool:
+    """Return whether a state that was asked for after a backup cannot have come from the end of that backup."""
+    if end.positions == backup.positions:
+        return digests_of(end.collections) != digests_of(backup.collections)
+    return any(position < backup.positions.get(part, 0) for part, position in end.positions.items())
+
+
+class Taking:
+    """Reads what a database has, and what changes in it."""
+
+    def __init__(
+        self,
+        client: AsyncClient,
+        database: str,
+        on_record: Callable[[int], None] = lambda _: None,
+        *,
+        token: str = "",
+        manual_beside: Sequence[Manifest] | None = None,
+    ) -> None:
+        """`on_record` is told of the number of records so far. With `token`, the feed goes on behind that."""
+        self._client = client
+        self._options = CallOptions(timeout_s=CALL_TIMEOUT_S)
+        self._options_of_end = CallOptions(timeout_s=END_TIMEOUT_S, consistency="snapshot")
+        self._database = database
+        self._on_record = on_record
+        self._manual_beside = manual_beside
+        """Not None: it writes a manual backup, which gets a time that none of these backups has."""
+        self._path = f"/v1/dbs/{database}"
+        self._node: str | None = None
+        self._is_chosen = False
+        self.token = token
+        """The feed goes on behind it."""
+        self._places: dict[str, str] = {}
+        self._created_ms = 0
+        """When the database was created; known with its places."""
+        self._origin = ""
+        """See `Manifest.origin`; known with its places."""
+        self._changes: dict[str, Any] | None = None
+        """The settings of its change log; known with its places."""
+
+    async def take(self, target: Target, follows: Manifest | None) -> Manifest:
+        """Write what changed behind a backup, or all documents; return what was written.
+
+        Raises:
+            RaftdocError: of the cluster; `compacted`: what follows the backup is no longer kept.
+            OSError: a file cannot be written.
+        """
+        backup = await self._take(target, follows, None if follows is None else await self.end())
+        assert backup is not None
+        return backup
+
+    async def take_news(self, target: Target, follows: Manifest) -> tuple[Manifest | None, int]:
+        """Write what changed behind a backup, if anything did; return it with the last moment that is known to be in
+        the backups.
+
+        Raises:
+            RaftdocError, OSError: see `take`.
+        """
+        # A schedule shows no fault while it waits. It has read nothing yet, so it loses nothing if it asks again.
+        self._options_of_end = CallOptions(timeout_s=CALL_TIMEOUT_S, consistency="snapshot")
+        end = await self.end(follows)
+        # A database that was deleted and created again may by chance have come as far, and so may one that has lost the
+        # end of its log. The feed knows.
+        is_same = end.positions == follows.positions and end.collections == follows.collections
+        is_same = is_same and self._created_ms <= follows.until_ms
+        if is_same and end.time_ms - follows.until_ms < QUIET_MS:
+            return None, end.time_ms
+        backup = await self._take(target, follows, end, is_lazy=end.time_ms - follows.until_ms < QUIET_MS)
+        if backup is None:
+            return None, end.time_ms
+        # With parts, a restore to any time before the end of this backup gets the previous one.
+        # But a time in the future would hide that later backups are late.
+        return backup, max(end.time_ms, min(backup.until_ms, _now_ms()))
+
+    async def _take(
+        self, target: Target, follows: Manifest | None, end: End | None, *, is_lazy: bool = False
+    ) -> Manifest | None:
+        """`is_lazy`: nothing is written if no document has changed."""
+        from raftdoc.client.errors import InvalidRequest
+
+        # Safety: all disks may have been put back from images. The feed cannot tell that from every token.
+        if follows is not None and end is not None and _has_gone_back(end, follows):
+            detail = f"{self._database} was replaced, or has lost changes that its last backup has"
+            raise InvalidRequest(detail, code="database_replaced")
+        base = None if follows is None else follows.base_name
+        # Safety: if it gets damaged, only its name tells that it is later. The clock may have gone back.
+        begun_ms = _now_ms() if follows is None else max(_now_ms(), time_in(follows.name) + 1)
+        writer = BackupWriter(target, self._database, begun_ms, base=base)
+        # Before the documents are read: what others write meanwhile may be newer.
+        earlier = await asyncio.to_thread(Archive(target, self._database).listing) if follows is None else None
+        with writer.or_nothing():
+            terms = await self._read(writer, follows, end, earlier)
+        settings = terms["collections"], terms["changes"]
+        is_news = (
+            writer.record_count > 0
+            or follows is None
+            or settings != (follows.collections, follows.changes)
+            or not have_same_forms(terms["collections"], follows.collections)
+        )
+        if is_lazy and not is_news:
+            return None
+        # Who is cancelled here gives nothing up: the thread goes on, and its manifest needs all files.
+        return await asyncio.to_thread(writer.finish, is_manual=self._manual_beside is not None, **terms)
+
+    async def _read(
+        self, writer: BackupWriter, follows: Manifest | None, end: End | None, earlier: Listing | None
+    ) -> dict[str, Any]:
+        """Add the records up to an end, or all documents; return what the manifest says of them.
+
+        `earlier`: the backups that a backup of all documents is newer than.
+        """
+        self.token = "" if follows is None else follows.token
+        last_ms = 0 if follows is None else follows.until_ms
+        # The end of the one before is by the clock of the node that was asked. The leader's may have been behind that.
+        first_ms = last_ms
+        revision = 0 if follows is None else follows.revision
+        renames: list[Rename] = []
+        async for record in self.records_until(end):
+            if isinstance(record, End):
+                end = record
+                continue
+            writer.add(record.line)
+            if record.operation == "rename":
+                renames.append(Rename(record.position, record.time_ms, record.collection, record.to))
+            if writer.is_due:
+                await asyncio.to_thread(writer.write)
+            revision, last_ms = max(revision, record.revision), max(last_ms, record.time_ms)
+            first_ms = min(first_ms, record.time_ms or first_ms)
+            self._on_record(writer.record_count)
+        assert end is not None, "a feed ended"
+        until_ms = max(last_ms, end.time_ms, 0 if follows is None else earliest_end_behind(follows))
+        if self._manual_beside is not None:
+            until_ms = manual_end(until_ms, self._manual_beside)
+        cuts = (ConsistentSnapshot(until_ms, end.positions),) if HOME in end.positions else ()
+        cluster = await self.cluster_id()
+        if follows is None:
+            assert earlier is not None
+            origin, least_ms = self._origin, until_ms if earlier.unread else None
+            rank_ms = rank_of_base(earlier.backups, cluster, origin, end.positions, end.collections, least_ms)
+        else:
+            origin, rank_ms = follows.origin, follows.rank_ms
+        return {
+            "cluster": cluster,
+            "release": raftdoc.__version__,
+            "after": 0 if follows is None else follows.position,
+            # What was deleted before, no document tells: all of them are there as they were at the end, not earlier.
+            "from_ms": until_ms if follows is None else first_ms,
+            "until_ms": until_ms,
+            "position": end.position,
+            "revision": revision,
+            "token": self.token,
+            "collections": end.collections,
+            "cuts": cuts,
+            "behind": follows.positions if follows is not None and cuts else None,
+            "renames": tuple(renames),
+            "changes": end.changes,
+            "origin": origin,
+            "rank_ms": rank_ms,
+        }
+
+    async def records_until(
+        self, end: End | None, find_end: Callable[[], Awaitable[End]] | None = None
+    ) -> AsyncIterator[Record | End]:
+        """Yield what the feed tells up to an end.
+
+        Without one it tells all documents first. The end is found after them, and yielded there.
+        """
+        if end is None:
+            async with aclosing(self.records()) as records:
+                async for record in records:
+                    if record.operation == "ready":
+                        break
+                    if record.operation != "token":
+                        yield record
+            end = await (find_end or self.end)()
+            yield end
+        async with aclosing(self.records(until=end.state)) as records:
+            async for record in records:
+                if record.operation == "end":
+                    return
+                if record.operation != "token":
+                    yield record
+
+    async def records(self, *, until: str = "", patience_s: float = CALL_TIMEOUT_S) -> AsyncGenerator[Record, None]:
+        """Yield what the feed tells, up to the state with a `Raftdoc-Index`, or without an end.
+
+        A `token` says that nothing follows yet. It comes soon if the feed is asked anew after it was silent for
+        `patience_s`. What is read is behind the reader when he asks for the next: the token is of the one before.
+        """
+        from raftdoc.client.errors import RaftdocError, TimedOut
+
+        loop, node = asyncio.get_running_loop(), await self._chosen()
+        # When the first stream has failed since the last progress.
+        lost_s: float | None = None
+
+        def is_lost() -> bool:
+            nonlocal lost_s
+            lost_s = loop.time() if lost_s is None else lost_s
+            return loop.time() - lost_s >= LOST_S_MAX
+
+        while True:
+            # The first answer comes at once, but a busy machine may need its time for that.
+            silent_s, reached = CALL_TIMEOUT_S, None
+            async with aclosing(self._pieces(until, node)) as pieces:
+                while True:
+                    try:
+                        # Not line by line: to wait takes longer than to read a document.
+                        # The `wait_for` of Python 3.11 would lose a cancellation that comes together with a piece.
+                        async with asyncio.timeout(silent_s):
+                            lines = await anext(pieces)
+                    except StopAsyncIteration:
+                        break
+                    except TimeoutError:
+                        if is_lost():
+                            raise TimedOut(f"the feed of {self._database} does not answer") from None
+                        break
+                    except RaftdocError as error:
+                        # Another node has what follows, or will have a leader soon.
+                        if not error.retryable or is_lost():
+                            raise
+                        await asyncio.sleep(PAUSE_S)
+                        break
+                    if lines is None:
+                        continue
+                    silent_s = patience_s
+                    for line in lines:
+                        text, token = without_token(line)
+                        record = parse_record(text)
+                        # A feed without an end may have nothing new to tell.
+                        if not until or record.operation != "token" or token != self.token:
+                            lost_s = None
+                        if record.operation in SIGNS:
+                            self.token = token
+                        yield record
+                        self.token = token
+                    if until and node is not None and lines and self.token == reached:
+                        # The leader has the end. A follower that is cut off would need 20 seconds to give up.
+                        node, self._is_chosen = None, False
+                        break
+                    reached = self.token
+
+    async def _pieces(self, until: str, node: str | None) -> AsyncGenerator[list[bytes] | None, None]:
+        """Yield the lines of one stream as they come: what there is at once, or the word that there is nothing.
+
+        None: a part of a long line has come, so the stream is not silent.
+        """
+        from raftdoc.client.errors import error_of_problem
+
+        begin = f"since={self.token}" if self.token else "snapshot=true"
+        if until:
+            begin += f"&until={until}"
+        stream = self._client.stream(
+            "GET",
+            f"{self._path}/changes?{begin}",
+            self._options,
+            node=node,
+            database=self._database,
+            accept=NDJSON,
+            silence_s=CALL_TIMEOUT_S,
+        )
+        rest = b""
+        async with aclosing(stream):
+            async for piece in stream:
+                *lines, rest = (rest + piece).split(b"\n")
+                if not lines:
+                    yield None
+                    continue
+                if not lines[-1].startswith(b'{"$error"'):
+                    yield lines
+                    continue
+                # It is the last line of a stream.
+                yield lines[:-1]
+                problem = orjson.loads(lines[-1])["$error"]
+                raise error_of_problem(int(problem["status"]), problem)
+
+    async def _get(self, path: str, options: CallOptions) -> Answer:
+        """Ask the leader of the database first: a node that is behind keeps a read until its deadline."""
+        return await self._client.call("GET", path, options, database=self._database)
+
+    async def _chosen(self) -> str | None:
+        """Return the node that is read: one that does not lead the database, so that writes have the leader for
+        themselves. If it is lost, another one goes on."""
+        if not self._is_chosen:
+            cluster = await self._client.call("GET", "/v1/cluster", self._options)
+            self._node, self._is_chosen = follower_of(cluster.object(), self._database), True
+        return self._node
+
+    async def end(self, known: Manifest | End | None = None) -> End:
+        """Return the state that the database has now. What is known of the same moment is not asked again."""
+        end = await self._whole_end(known)
+        for _ in range(LATER_ENDS_MAX):
+            if all(created_ms <= end.time_ms for _, _, created_ms in _expiries(end) - _expiries(known)):
+                break
+            # Safety: indexes are read after the state. In a restore, a later one would delete documents of that state.
+            known, end = end, await self._whole_end(end)
+        return end
+
+    async def _whole_end(self, known: Manifest | End | None) -> End:
+        """Return a state whose collections have stayed until their indexes were read."""
+        from raftdoc.client.errors import NotFound
+
+        for _ in range(ENDS_MAX - 1):
+            try:
+                return await self._end(known)
+            except NotFound as error:
+                if error.code != "collection_not_found":
+                    raise
+                # It was dropped since it was listed. In a later state it is not there any more.
+        return await self._end(known)
+
+    async def _state(self) -> tuple[Answer, int]:
+        """Return the list of collections, and the time of the question.
+
+        Ask once more after a slow answer: it may have later rules than the question, and no record tells of those.
+        """
+        for _ in range(2):
+            asked_ms = _now_ms()
+            answer = await self._get(f"{self._path}/collections", self._options_of_end)
+            answered_ms = _now_ms()
+            if answered_ms - asked_ms <= SECOND_MS:
+                return answer, _time_of(answer, asked_ms)
+        # Only a quick answer tells whether the clock of this machine fits. This one waits for no other node.
+        quick = await self._get("/livez", self._options)
+        return answer, _time_of(quick, answered_ms) - (answered_ms - asked_ms)
+
+    async def _end(self, known: Manifest | End | None) -> End:
+        answer, time_ms = await self._state()
+        positions = await self.positions_of(answer)
+        found = orjson.loads(answer.body)["collections"]
+        state, digests = answer.fields["Raftdoc-Index"], [(info["id"], info["digest"]) for info in found]
+        if known is not None and (known.positions, [(each.id, each.digest) for each in known.collections]) == (
+            positions,
+            digests,
+        ):
+            return End(state, positions, time_ms, known.collections, self._changes)
+        # A temporary collection may live for a shorter time than it takes to read the indexes of all others.
+        by_age = sorted(found, key=lambda info: info["id"], reverse=True)
+        stored = await self._stored(by_age[:YOUNG_COLLECTIONS]) | await self._stored(by_age[YOUNG_COLLECTIONS:])
+        # No record tells of a new collection.
+        created = [each.created_ms for each in stored.values()]
+        time_ms = max(time_ms, min(max(created, default=0), _date_of(answer)))
+        shared = SharedCollections(() if known is None else known.collections)
+        return End(state, positions, time_ms, shared.share(stored[info["name"]] for info in found), self._changes)
+
+    async def _stored(self, found: list[dict[str, Any]]) -> dict[str, StoredCollection]:
+        """Return listed collections with their indexes, by name.
+
+        Raises:
+            NotFound: one was dropped or replaced since it was listed.
+        """
+        collections = [_stored_collection(info, await self._indexes(info["name"])) for info in found]
+        if collections:
+            await self._check_names(collections)
+        return {each.name: each for each in collections}
+
+    async def _check_names(self, collections: list[StoredCollection]) -> None:
+        """Raise NotFound if another collection has taken one of these names: the indexes may be that one's."""
+        from raftdoc.client.errors import NotFound
+
+        answer = await self._get(f"{self._path}/collections", self._options)
+        ids = {info["name"]: info["id"] for info in answer.member("collections", list)}
+        for each in collections:
+            if ids.get(each.name, each.id) != each.id:
+                raise NotFound(f"{each.name} was replaced while its indexes were read", code="collection_not_found")
+
+    async def positions_of(self, answer: Answer) -> dict[str, int]:
+        """Return the last position of each part in the state that an answer is of.
+
+        Raises:
+            InvalidRequest: `database_replaced`: the answer is of another database than the earlier ones.
+        """
+        from raftdoc.client.errors import InvalidRequest
+
+        if not self._places:
+            info = await self._whole_info()
+            self._created_ms = info["created_ms"]
+            self._origin = f"{info['group']}:{self._created_ms}"
+            changes = info.get("changes")
+            # Without `always`, readers have switched it on, and will again.
+            self._changes = {name: changes[name] for name in ("keep", "old")} if changes and changes["always"] else None
+            parts = [part["group"] for part in info.get("parts", ())]
+            places = [HOME, *[str(span.lo) for span in spans(len(parts))]] if parts else [WHOLE]
+            self._places = dict(zip(map(str, [info["group"], *parts]), places, strict=True))
+        indexes = indexes_of_documents(answer.fields["Raftdoc-Index"]).items()
+        if any(group not in self._places for group, _ in indexes):
+            raise InvalidRequest(f"another database has got the name {self._database}", code="database_replaced")
+        return {self._places[group]: ((int(index) + 1) << REVISION_ORDINAL_BITS) - 1 for group, index in indexes}
+
+    async def _whole_info(self) -> dict[str, Any]:
+        """Return what the database is. A node leaves `changes` out after a second: a restore would lose them."""
+        node = None
+        for attempt in range(INFOS_MAX):
+            answer = await self._client.call("GET", self._path, self._options, database=self._database, node=node)
+            info = answer.object()
+            if "changes" in info:
+                return info
+            # This node may not reach the leader of the database, so the replicas take turns.
+            if replicas := info.get("replicas"):
+                node = replicas[attempt % len(replicas)]
+        # The documents matter more.
+        complain(f"{self._database} is too slow to tell the settings of its change log: they are left out")
+        return info
+
+    async def cluster_id(self) -> str:
+        return (await self._client.call("GET", "/v1/cluster", self._options)).member("cluster_id", str)
+
+    async def options_of(self, collection: str) -> dict[str, Any]:
+        """Return the options of the collection that has a name where the feed is; none if it is gone."""
+        from raftdoc.client.errors import missing_is_answer
+
+        with missing_is_answer("collection_not_found"):
+            answer = await self._get(f"{self._path}/collections/{collection}", self._options)
+            return answer.member("options", dict)
+        return await self._options_of_renamed(collection)
+
+    async def options_in_shards(self, collection: str) -> dict[str, Any]:
+        """Return `options_of` for a copy with parts, where only a `whole` collection can have a unique index."""
+        from raftdoc.client.errors import missing_is_answer
+
+        with missing_is_answer("collection_not_found"):
+            if needs_whole(await self._indexes(collection)):
+                return {"whole": True}
+        return await self.options_of(collection)
+
+    async def _options_of_renamed(self, collection: str) -> dict[str, Any]:
+        """Read ahead in the feed for what a collection is called now, and return its options; none if it is dropped."""
+        answer = await self._get(f"{self._path}/collections", self._options_of_end)
+        options: dict[str, dict[str, Any]] = {
+            each["name"]: each["options"] for each in answer.member("collections", list)
+        }
+        positions = await self.positions_of(answer)
+        # With parts nothing is renamed. All options but those that spread can be set later.
+        if HOME in positions or not any(name in each for each in options.values() for name in SPREADING):
+            return {}
+        ahead = Taking(self._client, self._database, token=self.token)
+        # Not with `until`: the feed refuses that while it has documents to tell.
+        async with aclosing(ahead.records(patience_s=PAUSE_S)) as records:
+            async for record in records:
+                if record.position >= positions[WHOLE]:
+                    break
+                if record.collection == collection and record.operation == "drop":
+                    return {}
+                if record.collection == collection and record.operation == "rename":
+                    collection = record.to
+        return options.get(collection, {})
+
+    async def _indexes(self, collection: str) -> list[dict[str, object]]:
+        """Return what the cluster tells of the indexes of a collection."""
+        path = f"{self._path}/collections/{collection}/indexes"
+        answer = await self._get(path, self._options)
+        indexes: list[dict[str, object]] = orjson.loads(answer.body)["indexes"]
+        return indexes

@@ -1,0 +1,23 @@
+"""Reads backups whole, and compares what they come to with what the cluster had."""
+
+from __future__ import annotations
+
+from raftdoc.tools.backup.archive import Archive, BadContents
+from raftdoc.tools.backup.chains import Chain
+from raftdoc.tools.backup.contents import Contents, difference
+from raftdoc.tools.backup.records import in_batches
+
+
+def verify(archive: Archive, chain: Chain) -> None:
+    """Read a chain to its end, and compare it with what the cluster had at the end of each backup.
+
+    Raises:
+        ArchiveFault: names the file that is damaged, or the collections that differ.
+    """
+    with Contents() as contents:
+        for backup, records in archive.records(chain):
+            contents.begin(backup)
+            for batch in in_batches(records):
+                contents.add(batch)
+            if detail := difference(backup, contents.totals):
+                raise BadContents(f"{archive.database}/{detail}", backup)

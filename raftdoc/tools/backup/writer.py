@@ -1,0 +1,99 @@
+"""Writes one backup: its files as they fill, and its manifest last."""
+
+from __future__ import annotations
+
+import hashlib
+import secrets
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from datetime import UTC, datetime
+from typing import Any, Final
+
+import zstandard
+
+from raftdoc.tools.backup.manifest import MANIFEST, Manifest, StoredFile
+from raftdoc.tools.backup.target import Target
+
+FILE_BYTES_MAX: Final = 64 << 20
+"""Before compression."""
+LEVEL: Final = 3
+
+
+def moment_name(time_ms: int) -> str:
+    """Return what the name of a backup begins with: in the order of time."""
+    moment = datetime.fromtimestamp(time_ms // 1000, UTC)
+    return f"{moment:%Y%m%dT%H%M%S}{time_ms % 1000:03}Z"
+
+
+def time_in(name: str) -> int:
+    """Return the time that a name begins with: see `moment_name`."""
+    second = datetime.strptime(name[:15], "%Y%m%dT%H%M%S").replace(tzinfo=UTC)
+    return int(second.timestamp()) * 1000 + int(name[15:18])
+
+
+class BackupWriter:
+    def __init__(self, target: Target, database: str, begun_ms: int, *, base: str | None = None) -> None:
+        """`base`: name of the backup of all documents that this one belongs to; None: it is one."""
+        self._target = target
+        self._database = database
+        self._base = base
+        # Nobody else writes to this folder, even if he begins in the same millisecond.
+        self.name = f"{moment_name(begun_ms)}-{secrets.token_hex(3)}-{'base' if base is None else 'more'}"
+        self._lines: list[bytes] = []
+        self._byte_count = 0
+        self.files: list[StoredFile] = []
+        self.record_count = 0
+
+    def add(self, line: bytes) -> None:
+        """Add a record. Call `write` as soon as `is_due`."""
+        self._lines.append(line)
+        self._byte_count += len(line) + 1
+        self.record_count += 1
+
+    @property
+    def is_due(self) -> bool:
+        return self._byte_count >= FILE_BYTES_MAX
+
+    def finish(self, **members: Any) -> Manifest:
+        """Write the manifest with these members: from now on there is this backup. If that fails, it is given up.
+
+        Raises:
+            OSError: a file cannot be written.
+        """
+        with self.or_nothing():
+            self.write()
+            files = tuple(self.files)
+            manifest = Manifest(name=self.name, database=self._database, base=self._base, files=files, **members)
+            self._target.write(f"{self._database}/{self.name}/{MANIFEST}", manifest.encode())
+        return manifest
+
+    @contextmanager
+    def or_nothing(self) -> Iterator[None]:
+        """Around a step towards a backup: if it fails, or is broken off, the backup is given up."""
+        try:
+            yield
+        except BaseException:
+            self._give_up()
+            raise
+
+    def _give_up(self) -> None:
+        """Delete what was written, as far as the target lets us: it counts as nothing, and `prune` deletes the rest."""
+        with suppress(OSError):
+            # The manifest may be there, if only the answer was lost: without its files it would be a damaged backup.
+            self._target.delete(f"{self._database}/{self.name}/{MANIFEST}")
+            for file in self.files:
+                self._target.delete(f"{self._database}/{self.name}/{file.name}")
+
+    def write(self) -> None:
+        """Write a file of the records so far.
+
+        Raises:
+            OSError: it cannot be written.
+        """
+        if not self._lines:
+            return
+        data = zstandard.ZstdCompressor(level=LEVEL).compress(b"\n".join(self._lines) + b"\n")
+        name = f"{len(self.files) + 1:06}.ndjson.zst"
+        self._target.write(f"{self._database}/{self.name}/{name}", data)
+        self.files.append(StoredFile(name, len(data), hashlib.sha256(data).hexdigest()))
+        self._lines, self._byte_count = [], 0

@@ -1,0 +1,199 @@
+"""Load a cluster with ready-made requests over raw connections, and report rate, latency and what the nodes did.
+
+The clock starts when everything is prepared: the database exists, documents to read are there, requests are encoded.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import http
+import json
+import time
+from collections import Counter
+from collections.abc import Callable
+
+import uvloop
+
+from raftdoc.client.control import Control, ControlResponse, NodeUnreachable, leader_urls, member_urls
+from raftdoc.client.errors import AccessDenied
+from raftdoc.tools.bench import exposition
+from raftdoc.tools.bench.exposition import Metrics
+from raftdoc.tools.bench.monitor import LoadWatch
+from raftdoc.tools.bench.plan import LoadPlan, LoadReport, NodeReport, Progress, ScanReport
+from raftdoc.tools.bench.run import LoadRun
+from raftdoc.tools.bench.workload import Requests, Target
+
+LEADER_TIMEOUT_S = 10.0
+LEADER_POLL_S = 0.05
+FILL_BATCH = 2000
+
+
+class LoadFailed(RuntimeError):
+    """The load could not be started; the message says why."""
+
+
+def run_load(plan: LoadPlan, on_progress: Callable[[Progress], None], *, watch: LoadWatch | None = None) -> LoadReport:
+    """Prepare the database, create the load and return the report. Blocks for `plan.seconds` and a little more.
+
+    `watch` is started with the load.
+
+    Raises:
+        NodeUnreachable: no node answers.
+        LoadFailed: the database cannot be prepared.
+    """
+    control = Control(plan.urls, plan.options)
+    part_count = _create(plan, control)
+    requests = Requests(
+        plan.workload,
+        plan.database,
+        key_count=plan.keys,
+        document_bytes=plan.document_bytes,
+        batch=plan.batch,
+        seed=plan.seed or time.time_ns(),
+        part_count=part_count,
+        shard_of=plan.shard_of,
+    )
+    nodes, leaders = _find_leaders(plan, part_count, control)
+    _fill(plan, requests, control, leaders[0])
+    authorization = plan.options.credentials.fields
+    if plan.any_node:
+        targets = [Target.of(url, authorization, control.tls_for(url)) for url in plan.urls]
+    else:
+        targets = [
+            Target.of(url, authorization, control.tls_for(url), part if part_count > 1 else None)
+            for part, url in enumerate(leaders)
+        ]
+    before = [_metrics(url, control) for url in nodes]
+    target = "any node" if plan.any_node else leaders[0] if part_count == 1 else "the leaders of the parts"
+    if watch is not None:
+        watch.start()
+    fallback = [Target.of(url, authorization, control.tls_for(url)) for url in nodes]
+    if plan.workload == "mixed-scan":
+        report = _beside_scans(plan, requests, targets, fallback, on_progress, target)
+    else:
+        run = LoadRun(plan, requests, targets, fallback=fallback, on_progress=on_progress)
+        uvloop.run(run.drive())
+        report = run.report(target)
+    after = [_metrics(url, control) for url in nodes]
+    report.parts = part_count
+    report.nodes = [_node_report(*parts) for parts in zip(nodes, before, after, strict=True)]
+    return report
+
+
+def _beside_scans(
+    plan: LoadPlan,
+    requests: Requests,
+    targets: list[Target],
+    fallback: list[Target],
+    on_progress: Callable[[Progress], None],
+    target: str,
+) -> LoadReport:
+    """Drive half the time without scans and half with them; return what came of the second half, and of the first."""
+    half = dataclasses.replace(plan, seconds=plan.seconds / 2)
+    alone = LoadRun(half, requests, targets, fallback=fallback, on_progress=on_progress)
+    uvloop.run(alone.drive())
+    beside = LoadRun(half, requests, targets, fallback=fallback, on_progress=on_progress, scan_connections=plan.scans)
+    uvloop.run(beside.drive())
+    before, report = alone.report(target), beside.report(target)
+    report.errors = dict(Counter(before.errors) + Counter(report.errors))
+    report.scans = ScanReport(
+        connections=plan.scans,
+        scans=beside.scan_count,
+        documents_per_s=beside.scan_count * plan.keys / report.seconds,
+        requests_per_s_without=before.requests_per_s,
+        latency_ms_without=before.latency_ms,
+    )
+    return report
+
+
+def _create(plan: LoadPlan, control: Control) -> int:
+    """Create the database if it does not exist; return how many parts it has."""
+    path = f"/v1/dbs/{plan.database}"
+    if plan.parts is None and (answer := control.ask("GET", path)).status == http.HTTPStatus.OK:
+        return int(answer.json()["options"].get("parts", 1))
+    # A node of 0.1.0 refuses this option, also for one part.
+    answer = control.ask("PUT", path, {} if plan.parts in (None, 1) else {"parts": plan.parts})
+    _expect(answer, {200, 201}, f"database {plan.database!r} cannot be created")
+    return plan.parts or 1
+
+
+def _fill(plan: LoadPlan, requests: Requests, control: Control, url: str) -> None:
+    """Create the documents that the load reads or changes, and their index."""
+    if not plan.fill or plan.workload in {"put", "bulk"}:
+        return
+    for body in requests.fill(FILL_BATCH):
+        answer = control.call(
+            "POST", f"{url}{requests.path}", body, timeout_s=60.0, content_type="application/x-ndjson"
+        )
+        # 207: some of the documents are there from an earlier run, which is as good.
+        _expect(answer, {200, 207}, "documents to read cannot be created")
+    if plan.workload == "query":
+        _build_index(requests, control)
+
+
+def _build_index(requests: Requests, control: Control) -> None:
+    path = f"{requests.collection_path}/indexes"
+    answer = control.ask("POST", path, {"fields": {"a": 1}})
+    _expect(answer, {200, 201}, "the index cannot be created")
+    name = answer.json()["name"]
+    while (state := control.ask("GET", f"{path}/{name}").json()["state"]) != "ready":
+        if state == "failed":
+            raise LoadFailed("the index cannot be built")
+        time.sleep(LEADER_POLL_S)
+
+
+def _find_leaders(plan: LoadPlan, part_count: int, control: Control) -> tuple[list[str], list[str]]:
+    """Return the URLs of all nodes, and those of the leaders: of the database, or of each of its parts."""
+    deadline = time.monotonic() + LEADER_TIMEOUT_S
+    while True:
+        cluster = control.best_view()
+        nodes = member_urls(cluster, plan.urls) or list(plan.urls)
+        leaders = leader_urls(cluster, plan.database)
+        far = next((url for url in dict.fromkeys(leaders) if not control.reaches(cluster, url)), None)
+        if len(leaders) == part_count and far is None:
+            return nodes, leaders
+        if plan.any_node:
+            return nodes if far is None else list(plan.urls), [plan.urls[0]]
+        if time.monotonic() > deadline:
+            if far is not None:
+                raise LoadFailed(f"this machine does not reach the leader at {far}: --any-node uses only --url")
+            raise LoadFailed(f"database {plan.database!r} has had no leader for {LEADER_TIMEOUT_S:.0f} s")
+        time.sleep(LEADER_POLL_S)
+
+
+def _expect(answer: ControlResponse, statuses: set[int], what: str) -> None:
+    if answer.status not in statuses:
+        raise LoadFailed(f"{what}: status {answer.status}: {_detail(answer.body)}")
+
+
+def _detail(body: bytes) -> str:
+    try:
+        return str(json.loads(body)["detail"])
+    except (ValueError, KeyError, TypeError):
+        return body[:200].decode(errors="replace")
+
+
+def _metrics(url: str, control: Control) -> Metrics:
+    """Return the metrics of a node; none if it does not answer, or the user may not see them: the load needs none."""
+    try:
+        answer = control.call("GET", f"{url}/metrics")
+    except (NodeUnreachable, AccessDenied):
+        return {}
+    return exposition.parse_metrics(answer.body.decode(errors="replace")) if answer.status == 200 else {}
+
+
+def _node_report(url: str, before: Metrics, after: Metrics) -> NodeReport:
+    fsyncs = _difference(before, after, "raftdoc_log_fsync_total")
+    lag_s = exposition.quantile_between(before, after, "raftdoc_loop_lag_seconds", 0.999)
+    return NodeReport(
+        url=url,
+        filesystem=exposition.label(after, "raftdoc_data_info", "filesystem"),
+        fsyncs=None if fsyncs is None else round(fsyncs),
+        loop_lag_p999_ms=None if lag_s is None else lag_s * 1000,
+        processor_s=_difference(before, after, "raftdoc_processor_seconds_total"),
+    )
+
+
+def _difference(before: Metrics, after: Metrics, name: str) -> float | None:
+    first, last = exposition.total(before, name), exposition.total(after, name)
+    return None if first is None or last is None else last - first

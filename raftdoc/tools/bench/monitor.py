@@ -1,0 +1,75 @@
+"""What each node of a cluster has and does while it is under load, every few seconds. Nodes that join are found."""
+
+from __future__ import annotations
+
+import threading
+import time
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+from raftdoc.client.control import Control, NodeUnreachable
+from raftdoc.client.errors import AccessDenied
+from raftdoc.tools.bench import exposition
+
+INTERVAL_S: Final = 2.0
+
+
+class Sample(NamedTuple):
+    node: str
+    second: float
+    """Since the watch began."""
+    processor: float
+    """The share of a core that the node took since the sample before."""
+    replicas: int
+    leads: int
+
+
+class LoadWatch:
+    """Asks from a thread of its own, so that the load goes on."""
+
+    def __init__(self, control: Control) -> None:
+        self._control = control
+        self._samples: list[Sample] = []
+        self._spent_s: dict[str, tuple[float, float]] = {}
+        """By node, when it was asked last, and how much processor time it had taken then."""
+        self._is_over = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="load-watch", daemon=True)
+        self._started_s = time.monotonic()
+
+    def start(self) -> None:
+        self._started_s = time.monotonic()
+        self._thread.start()
+
+    def stop(self) -> list[Sample]:
+        """Return everything that was seen."""
+        self._is_over.set()
+        self._thread.join()
+        return self._samples
+
+    def _run(self) -> None:
+        while not self._is_over.is_set():
+            # Where nobody answers, the picture has a gap.
+            with suppress(NodeUnreachable, AccessDenied):
+                self._look(self._control.best_view())
+            self._is_over.wait(INTERVAL_S)
+
+    def _look(self, cluster: dict[str, Any]) -> None:
+        groups = [group for group in cluster["groups"] if group["id"]]
+        for member in cluster["members"]:
+            node, url = str(member["id"]), str(member["http"]).rstrip("/")
+            try:
+                answer = self._control.call("GET", f"{url}/metrics")
+            except NodeUnreachable:
+                continue
+            now_s = time.monotonic()
+            metrics = exposition.parse_metrics(answer.body.decode(errors="replace"))
+            spent_s = exposition.total(metrics, "raftdoc_processor_seconds_total")
+            if spent_s is None:
+                continue
+            before = self._spent_s.get(node)
+            self._spent_s[node] = now_s, spent_s
+            if before is not None:
+                share = (spent_s - before[1]) / (now_s - before[0])
+                replicas = sum(node in [replica["node"] for replica in group["replicas"]] for group in groups)
+                leads = sum(group["leader"] == node for group in groups)
+                self._samples.append(Sample(node, now_s - self._started_s, share, replicas, leads))

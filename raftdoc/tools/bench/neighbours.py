@@ -1,0 +1,323 @@
+"""What heavy requests cost those who ask for little: one after the other, beside small clients that never stop.
+
+Four small clients send a request every PERIOD_S: writes and reads of single documents, in the database that the heavy
+requests are about and in another one. A request is due at its time, whether the one before was answered or not; what
+was due while nothing was answered counts with the time that it would have waited. What was under way while this process
+itself stood still (a virtual machine that is paused, a processor that others have) says nothing, and is left out.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import http
+import json
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+import uvloop
+
+from raftdoc.client.control import Control, ControlResponse, NodeUnreachable, leader_url
+from raftdoc.client.options import ClientOptions
+from raftdoc.tools.bench.connection import LoadConnection
+from raftdoc.tools.bench.heavy_requests import HEAVY, Fill, Heavy, fills
+from raftdoc.tools.bench.histogram import Histogram
+from raftdoc.tools.bench.workload import Requests, Target, Workload
+
+PERIOD_S: Final = 0.01
+WATCHED_S_MIN: Final = 1.0
+"""How long the small clients are watched for each heavy request: a quick one may slow down later requests."""
+REQUEST_TIMEOUT_S: Final = 120
+SMALL_KEYS: Final = 100
+OTHERS_MAX: Final = 8
+STANDSTILL_NS: Final = 200_000_000
+"""A timer of this process that is so late was held up by the machine, not by a node."""
+READY_POLL_S: Final = 0.05
+STATEMENT_BYTES: Final = 120
+QUIET: Final = "nothing"
+"""The first row: the small clients alone."""
+
+
+class Felt(NamedTuple):
+    """What one small client had of one heavy request."""
+
+    who: str
+    p99_ms: float
+    silence_ms: float
+    """Longest time between two of its good answers."""
+    errors: int
+
+
+class Row(NamedTuple):
+    """One heavy request."""
+
+    name: str
+    status: int
+    """Of its answer. 0: no answer came in time."""
+    refusal: str
+    """What a status of 400 or more says."""
+    took_ms: float
+    felt: tuple[Felt, ...]
+    leaders_changed: bool
+
+
+class NeighboursFailed(RuntimeError):
+    """The set of requests could not begin; the message says why."""
+
+
+class PauseDetector:
+    """Notes when this process stood still."""
+
+    def __init__(self) -> None:
+        self._last_ns = time.perf_counter_ns()
+        self._late_ns = 0
+        """When a beat came too late last."""
+
+    async def beat(self) -> None:
+        """Beat until cancelled."""
+        while True:
+            await asyncio.sleep(PERIOD_S / 2)
+            now_ns = time.perf_counter_ns()
+            if now_ns - self._last_ns > STANDSTILL_NS:
+                self._late_ns = now_ns
+            self._last_ns = now_ns
+
+    def was_steady(self, since_ns: int, now_ns: int) -> bool:
+        """Return whether this process ran all the time; the nodes may have stood still a moment longer."""
+        return now_ns - self._last_ns <= STANDSTILL_NS and since_ns > self._late_ns + STANDSTILL_NS
+
+
+class SmallClient:
+    """One connection that asks for little, at a steady pace."""
+
+    def __init__(self, who: str, workload: Workload, database: str, target: Target, pulse: PauseDetector) -> None:
+        self.who = who
+        self._pulse = pulse
+        self._target = target
+        requests = Requests(workload, database, key_count=SMALL_KEYS, document_bytes=200, batch=1, seed=1)
+        self._make = requests.source(target)
+        self._is_over = False
+        self.reset()
+
+    def reset(self) -> None:
+        """Forget what was measured."""
+        self._histogram = Histogram()
+        self._errors = 0
+        self._silence_ns = 0
+        self._last_good_ns = time.perf_counter_ns()
+
+    def felt(self) -> Felt:
+        """Return what was measured since the last reset."""
+        now_ns = time.perf_counter_ns()
+        silence_ns = self._silence_ns
+        if self._pulse.was_steady(self._last_good_ns, now_ns):
+            silence_ns = max(silence_ns, now_ns - self._last_good_ns)
+        return Felt(self.who, self._histogram.quantile(0.99) / 1e6, silence_ns / 1e6, self._errors)
+
+    async def run(self) -> None:
+        """Send requests until `stop`, over a new connection where one is lost."""
+        loop = asyncio.get_running_loop()
+        while not self._is_over:
+            lost: asyncio.Future[Any] = loop.create_future()
+            factory = partial(LoadConnection, self._next, self._answered, lost.set_result)
+            try:
+                await loop.create_connection(factory, self._target.host, self._target.port, ssl=self._target.tls)
+                await lost
+            except OSError:
+                self._errors += 1
+            await asyncio.sleep(PERIOD_S)
+
+    def stop(self) -> None:
+        self._is_over = True
+
+    def _next(self) -> bytes | None:
+        return None if self._is_over else self._make()
+
+    def _answered(self, status: int, latency_ns: int, now_ns: int) -> float:
+        if status not in (http.HTTPStatus.OK, http.HTTPStatus.CREATED):
+            self._errors += 1
+            return PERIOD_S
+        # The request may have been sent before the last reset.
+        is_steady = self._pulse.was_steady(min(self._last_good_ns, now_ns - latency_ns), now_ns)
+        silence_ns, self._last_good_ns = now_ns - self._last_good_ns, now_ns
+        if not is_steady:
+            return PERIOD_S
+        self._silence_ns = max(self._silence_ns, silence_ns)
+        period_ns, waited_ns = round(PERIOD_S * 1e9), latency_ns
+        while waited_ns > 0:
+            # Requests that were due in the meantime would have waited as well.
+            self._histogram.record(waited_ns)
+            waited_ns -= period_ns
+        return max(0.0, PERIOD_S - latency_ns / 1e9)
+
+
+def run_neighbours(
+    urls: Sequence[str],
+    database: str,
+    *,
+    key_count: int,
+    only: Sequence[str] = (),
+    options: ClientOptions | None = None,
+    on_row: Callable[[Row], None],
+) -> list[Row]:
+    """Run the heavy requests, or those that `only` names, and return what their neighbours had of each.
+
+    The collections are made, and filled where they are new. Blocks.
+
+    Raises:
+        NodeUnreachable: no node answers.
+        NeighboursFailed: the databases or their documents cannot be made, or a name is unknown.
+    """
+    options = options or ClientOptions()
+    control = Control(urls, options)
+    chosen = choose(only)
+    needed = {heavy.collection for heavy in chosen}
+    _check_unused(control, database, fills(key_count))
+    for name in (database, *_others(database)):
+        _create(control, name)
+    url, other = _find_leader(control, database)
+    for fill in fills(key_count):
+        if fill.collection in needed:
+            _make(control, url, database, fill)
+    for name in (database, other):
+        small = Requests("mixed", name, key_count=SMALL_KEYS, document_bytes=200, batch=1, seed=1)
+        for body in small.fill(SMALL_KEYS):
+            _expect(control.call("POST", f"{url}{small.path}", body, content_type="application/x-ndjson"))
+    target = Target.of(url, options.credentials.fields, control.tls_for(url))
+    return uvloop.run(_drive(control, url, target, (database, other), chosen, on_row))
+
+
+def choose(only: Sequence[str]) -> list[Heavy]:
+    """Return the requests of these names, all without any.
+
+    Raises:
+        NeighboursFailed: no request has one of the names.
+    """
+    known = {heavy.name: heavy for heavy in HEAVY}
+    unknown = [name for name in only if name not in known]
+    if unknown:
+        raise NeighboursFailed(f"there is no request {unknown[0]!r}; there are: {', '.join(known)}")
+    return [known[name] for name in only or known]
+
+
+async def _drive(
+    control: Control,
+    url: str,
+    target: Target,
+    databases: tuple[str, str],
+    chosen: Sequence[Heavy],
+    on_row: Callable[[Row], None],
+) -> list[Row]:
+    (database, other), pulse = databases, PauseDetector()
+    clients = [
+        SmallClient(f"{place} {workload}", workload, name, target, pulse)
+        for place, name in (("other", other), ("same", database))
+        for workload in ("put", "get")
+    ]
+    rows = []
+    async with asyncio.TaskGroup() as tasks:
+        beating = tasks.create_task(pulse.beat())
+        for client in clients:
+            tasks.create_task(client.run())
+        for heavy in (None, *chosen):
+            rows.append(await _watch(control, url, database, heavy, clients))
+            on_row(rows[-1])
+        beating.cancel()
+        for client in clients:
+            client.stop()
+    return rows
+
+
+async def _watch(control: Control, url: str, database: str, heavy: Heavy | None, clients: Sequence[SmallClient]) -> Row:
+    body = b"" if heavy is None else await asyncio.to_thread(heavy.body)
+    leaders = await asyncio.to_thread(_leaders, control, url)
+    for client in clients:
+        client.reset()
+    started = time.perf_counter()
+    status, refusal = 0, ""
+    if heavy is not None:
+        status, refusal = await asyncio.to_thread(_send, control, url, database, heavy, body)
+    took_s = time.perf_counter() - started
+    await asyncio.sleep(max(PERIOD_S, WATCHED_S_MIN - took_s))
+    felt = tuple([client.felt() for client in clients])
+    is_changed = await asyncio.to_thread(_leaders, control, url) != leaders
+    return Row(QUIET if heavy is None else heavy.name, status, refusal, took_s * 1e3, felt, is_changed)
+
+
+def _send(control: Control, url: str, database: str, heavy: Heavy, body: bytes) -> tuple[int, str]:
+    address = f"{url}/v1/dbs/{database}/collections/{heavy.collection}/{heavy.path}"
+    headers = {"content_type": heavy.content_type, "raftdoc_timeout": f"{REQUEST_TIMEOUT_S - 10}s"}
+    try:
+        answer = control.call(heavy.method, address, body, timeout_s=REQUEST_TIMEOUT_S, **headers)
+    except NodeUnreachable as error:
+        return 0, str(error)[:STATEMENT_BYTES]
+    if answer.status < http.HTTPStatus.BAD_REQUEST:
+        return answer.status, ""
+    return answer.status, str(answer.json().get("detail", ""))[:STATEMENT_BYTES]
+
+
+def _leaders(control: Control, url: str) -> dict[int, tuple[str | None, int]]:
+    groups = control.call("GET", f"{url}/v1/cluster", timeout_s=REQUEST_TIMEOUT_S).json()["groups"]
+    return {group["id"]: (group["leader"], group["term"]) for group in groups}
+
+
+def _check_unused(control: Control, database: str, wanted: Sequence[Fill]) -> None:
+    """Raise NeighboursFailed if one of the collections exists before the first run, which leaves other databases."""
+    if control.ask("GET", f"/v1/dbs/{_others(database)[0]}").status == http.HTTPStatus.OK:
+        return
+    answer = control.ask("GET", f"/v1/dbs/{database}/collections")
+    if answer.status == http.HTTPStatus.NOT_FOUND:
+        return
+    _expect(answer)
+    if taken := {info["name"] for info in answer.json()["collections"]} & {fill.collection for fill in wanted}:
+        raise NeighboursFailed(
+            f"{database} already has the collection {min(taken)}, and this workload may change or delete its "
+            "documents: choose another --database"
+        )
+
+
+def _create(control: Control, database: str) -> None:
+    """Create a database, unless it exists with any options, such as parts."""
+    answer = control.ask("PUT", f"/v1/dbs/{database}", {})
+    if answer.status != http.HTTPStatus.CONFLICT or answer.json().get("code") != "conflict":
+        _expect(answer)
+
+
+def _others(database: str) -> list[str]:
+    return [f"{database}-other-{number}" for number in range(OTHERS_MAX)]
+
+
+def _find_leader(control: Control, database: str) -> tuple[str, str]:
+    """Return the URL of the node that leads the database, and the name of another database that it leads."""
+    stop = time.monotonic() + REQUEST_TIMEOUT_S
+    while time.monotonic() < stop:
+        cluster = control.best_view()
+        url = leader_url(cluster, database)
+        others = [name for name in _others(database) if url and leader_url(cluster, name) == url]
+        if url and others:
+            if not control.reaches(cluster, url):
+                raise NeighboursFailed(f"this machine does not reach the leader at {url}")
+            return url, others[0]
+        time.sleep(READY_POLL_S)
+    raise NeighboursFailed(f"no node leads {database!r} and one of {OTHERS_MAX} other databases")
+
+
+def _make(control: Control, url: str, database: str, fill: Fill) -> None:
+    """Make a collection with its indexes and documents, unless it is there."""
+    address = f"{url}/v1/dbs/{database}/collections/{fill.collection}"
+    if control.call("GET", address).status == http.HTTPStatus.OK:
+        return
+    for index in fill.indexes:
+        body = json.dumps(index).encode()
+        _expect(control.call("POST", f"{address}/indexes", body, content_type="application/json"))
+    for documents in fill.bodies():
+        answer = control.call(
+            "POST", f"{address}/docs", documents, timeout_s=REQUEST_TIMEOUT_S, content_type="application/x-ndjson"
+        )
+        _expect(answer)
+
+
+def _expect(answer: ControlResponse) -> None:
+    if answer.status >= http.HTTPStatus.BAD_REQUEST:
+        raise NeighboursFailed(f"status {answer.status}: {answer.body[:200].decode(errors='replace')}")

@@ -1,0 +1,196 @@
+"""What a load consists of: requests encoded before the clock starts, joined from a few pieces each."""
+
+from __future__ import annotations
+
+import json
+import random
+import ssl
+from collections.abc import Awaitable, Callable
+from typing import Literal, NamedTuple, TypeAlias
+
+from raftdoc.client.collection import AsyncCollection
+from raftdoc.client.values import Document
+from raftdoc.http.urls import parse_url
+
+Workload = Literal["put", "get", "mixed", "bulk", "query", "txn", "mixed-scan"]
+ShardOf: TypeAlias = Callable[[str, int], int]
+"""The part of a key in a database with so many parts, from 0 on."""
+COLLECTION = "c"
+INDEXED = "indexed"
+"""The collection of the workload query: its documents have different values."""
+FOUND_BY_QUERY = 20
+SCAN = b'{"filter":{"a":-1},"limit":1}'
+"""No document matches, and no index helps: each scan reads the whole collection."""
+_ENVELOPE_BYTES = len(b'{"a":1,"b":""}')
+
+
+class Target(NamedTuple):
+    """Where a connection goes."""
+
+    host: str
+    port: int
+    fields: str = ""
+    """Header lines that every request there has."""
+    tls: ssl.SSLContext | None = None
+    part: int | None = None
+    """The part of the database whose documents the requests are about. None: all."""
+    prefix: str = ""
+    """Stands before the path of each request."""
+
+    @classmethod
+    def of(cls, url: str, fields: str = "", tls: ssl.SSLContext | None = None, part: int | None = None) -> Target:
+        """Return the target of a URL; `tls` is needed for https."""
+        try:
+            parts = parse_url(url)
+        except ValueError as error:
+            raise ValueError(f"the address is not a URL of a node: it must be {error}") from None
+        if parts.is_tls != (tls is not None):
+            raise ValueError(f"{url!r} is not a URL such as http://127.0.0.1:8101")
+        return cls(parts.host, parts.port, fields, tls, part, parts.prefix)
+
+    def prefixed(self, make: Callable[[], bytes]) -> Callable[[], bytes]:
+        """Return a function that makes the same requests, with the prefix before their paths."""
+        start = f" {self.prefix}/".encode()
+        return (lambda: make().replace(b" /", start, 1)) if self.prefix else make
+
+
+def document(document_bytes: int) -> bytes:
+    """Return a document without `_id` that is this many bytes long (at least the envelope)."""
+    return b'{"a":1,"b":"' + b"x" * max(0, document_bytes - _ENVELOPE_BYTES) + b'"}'
+
+
+class Requests:
+    """Makes the requests of one run; a generator for each connection comes from `source`."""
+
+    def __init__(
+        self,
+        workload: Workload,
+        database: str,
+        *,
+        key_count: int,
+        document_bytes: int,
+        batch: int,
+        seed: int,
+        part_count: int = 1,
+        shard_of: ShardOf | None = None,
+    ):
+        """`shard_of` tells in which part of a database with several a key is."""
+        self.workload = workload
+        self.documents_per_request = batch if workload == "bulk" else 1
+        self._batch = batch
+        self._random = random.Random(seed)
+        self.collection_path = f"/v1/dbs/{database}/collections/{INDEXED if workload == 'query' else COLLECTION}"
+        self.path = f"{self.collection_path}/docs"
+        self._path = self.path.encode()
+        self._txn_path = f"/v1/dbs/{database}/txn".encode()
+        self._keys = [b"k%d" % number for number in range(1, key_count + 1)]
+        self._value_count = max(1, key_count // FOUND_BY_QUERY)
+        self._keys_of: list[list[bytes]] = [self._keys]
+        """By part."""
+        if part_count > 1:
+            assert shard_of is not None, part_count
+            self._keys_of = [[] for _ in range(part_count)]
+            for key in self._keys:
+                self._keys_of[shard_of(key.decode(), part_count)].append(key)
+            if not all(self._keys_of):
+                raise ValueError(f"{key_count} keys are too few for {part_count} parts: each needs some")
+        self._document = document(document_bytes)
+        self._run = b"%016x" % self._random.getrandbits(64)
+        self._bulk_count = 0
+
+    def source(self, target: Target) -> Callable[[], bytes]:
+        """Return a function that makes the next request to send to target."""
+        return target.prefixed(self._source(target))
+
+    def _source(self, target: Target) -> Callable[[], bytes]:
+        host = f" HTTP/1.1\r\nHost: {target.host}:{target.port}\r\n{target.fields}".encode()
+        keys = self._keys if target.part is None else self._keys_of[target.part]
+        put = self._keyed(b"PUT ", host + self._entity(b"application/json", len(self._document)) + self._document, keys)
+        get = self._keyed(b"GET ", host + b"\r\n", keys)
+        chance = self._random.random
+        match self.workload:
+            case "put":
+                return put
+            case "get" | "mixed-scan":
+                return get
+            case "mixed":
+                return lambda: put() if chance() < 0.5 else get()
+            case "bulk":
+                return lambda: self._bulk(host)
+            case "query":
+                return lambda: self._query(host)
+            case "txn":
+                return lambda: self._transaction(host, target.part)
+
+    def calls(self, collection: AsyncCollection[Document]) -> Callable[[], Awaitable[object]]:
+        """Return a function that makes the next call of the client, as `source` makes requests."""
+        chance, count, body = self._random.random, len(self._keys), json.loads(self._document)
+        keys = [key.decode() for key in self._keys]
+
+        def put() -> Awaitable[object]:
+            return collection.put(keys[int(chance() * count)], body)
+
+        def get() -> Awaitable[object]:
+            return collection.get(keys[int(chance() * count)])
+
+        match self.workload:
+            case "put":
+                return put
+            case "get":
+                return get
+            case _:
+                return lambda: put() if chance() < 0.5 else get()
+
+    def scan(self, target: Target) -> Callable[[], bytes]:
+        """Return a function that makes a scan of the whole collection."""
+        path = self._path.removesuffix(b"/docs") + b"/query"
+        head = f" HTTP/1.1\r\nHost: {target.host}:{target.port}\r\n{target.fields}Raftdoc-Timeout: 600s\r\n"
+        request = b"POST " + path + head.encode() + self._entity(b"application/json", len(SCAN)) + SCAN
+        return target.prefixed(lambda: request)
+
+    def _keyed(self, verb: bytes, rest: bytes, keys: list[bytes]) -> Callable[[], bytes]:
+        head, count, chance = verb + self._path + b"/", len(keys), self._random.random
+        return lambda: head + keys[int(chance() * count)] + rest
+
+    def _query(self, host: bytes) -> bytes:
+        """Return a query that finds some documents by an index."""
+        value = int(self._random.random() * self._value_count)
+        body = b'{"filter":{"a":%d},"limit":%d}' % (value, 2 * FOUND_BY_QUERY)
+        path = self.collection_path.encode() + b"/query"
+        return b"POST " + path + host + self._entity(b"application/json", len(body)) + body
+
+    def _transaction(self, host: bytes, part: int | None) -> bytes:
+        """Return a transaction that changes two documents: in two parts, if there are several."""
+        count = len(self._keys_of)
+        first = int(self._random.random() * count) if part is None else part
+        second = (first + 1 + int(self._random.random() * (count - 1))) % count
+        keys = [self._random.choice(self._keys_of[each]) for each in (first, second)]
+        writes = b",".join(
+            [b'{"collection":"c","update":{"_id":"%s","update":{"$inc":{"a":1}}}}' % key for key in keys]
+        )
+        body = b'{"writes":[%s]}' % writes
+        return b"POST " + self._txn_path + host + self._entity(b"application/json", len(body)) + body
+
+    @staticmethod
+    def _entity(media_type: bytes, length: int) -> bytes:
+        return b"Content-Type: %s\r\nContent-Length: %d\r\n\r\n" % (media_type, length)
+
+    def _bulk(self, host: bytes) -> bytes:
+        """Return a POST of a batch of documents under ids that no run has used before."""
+        first = self._bulk_count
+        self._bulk_count += self._batch
+        lines = self._lines([b"%s-%d" % (self._run, number) for number in range(first, first + self._batch)])
+        return b"POST " + self._path + host + self._entity(b"application/x-ndjson", len(lines)) + lines
+
+    def _lines(self, ids: list[bytes]) -> bytes:
+        rest = b'",' + self._document[1:] + b"\n"
+        return b"".join([b'{"_id":"' + each + rest for each in ids])
+
+    def fill(self, batch: int) -> list[bytes]:
+        """Return the NDJSON bodies that create every key."""
+        starts = range(0, len(self._keys), batch)
+        if self.workload != "query":
+            return [self._lines(self._keys[start : start + batch]) for start in starts]
+        rest = self._document.removeprefix(b'{"a":1') + b"\n"
+        lines = [b'{"_id":"%s","a":%d%s' % (key, i % self._value_count, rest) for i, key in enumerate(self._keys)]
+        return [b"".join(lines[start : start + batch]) for start in starts]

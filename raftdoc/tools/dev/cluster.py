@@ -1,0 +1,217 @@
+"""The node processes of `raftdoc dev`: start, watch, merge their logs, stop."""
+
+from __future__ import annotations
+
+import asyncio
+import http
+import shlex
+import signal
+import ssl
+import subprocess
+import sys
+import time
+
+from raftdoc.cli.commands import EXIT_BAD_NEWS, complain, program
+from raftdoc.cli.connection import DEFAULT_URL
+from raftdoc.client import control
+from raftdoc.server.config import URL_VARIABLE
+from raftdoc.server.settings import BY_NAME
+from raftdoc.tls.contexts import client_context
+from raftdoc.tools.dev.directory import DevDirectory, NodeDirectory
+from raftdoc.tools.dev.waiting import Missing, Waiting
+
+READY_CALL_TIMEOUT_S = 2.0
+READY_POLL_S = 0.05
+STOP_TIMEOUT_S = 20.0
+LOG_CHUNK_BYTES = 1 << 16
+LOG_LINE_BYTES_MAX = 1 << 20
+LOG_LINE_START = b"time="
+
+
+class DevCluster:
+    """Runs every node of a place until a signal comes, or until none is left."""
+
+    def __init__(self, place: DevDirectory) -> None:
+        self._place = place
+        self._tls = None if place.ca is None else client_context(place.ca)
+        self._processes: dict[NodeDirectory, asyncio.subprocess.Process] = {}
+        self._ended = asyncio.Event()
+        """A signal came, or a node ended before all were ready, or all have ended."""
+        self._last_words: dict[str, str] = {}
+        """By the node: what it said last that is no log line. A node that cannot start says why."""
+        self._failures: list[str] = []
+        """Why the cluster did not get ready: said at the end, below the log lines of the nodes that stop."""
+        self._is_ready = False
+        self._is_stopping = False
+        self._signal_count = 0
+
+    async def run(self) -> int:
+        """Return the exit code: 0 when a signal stopped a cluster that had been ready."""
+        loop = asyncio.get_running_loop()
+        # A terminal that is closed sends SIGHUP, and only to this process. Under `nohup` it is ignored, and stays so.
+        is_bound = signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN
+        for number in (signal.SIGINT, signal.SIGTERM, *([signal.SIGHUP] if is_bound else [])):
+            loop.add_signal_handler(number, self._stop_asked)
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                for node in self._place.nodes:
+                    self._processes[node] = process = await self._spawn(node)
+                    tasks.create_task(self._follow(node, process))
+                self._is_ready = await self._until_ready()
+                if self._is_ready:
+                    self._introduce(is_locked=await asyncio.to_thread(_is_locked, self._place.nodes[0], self._tls))
+                    await self._ended.wait()
+                await self._stop_all()
+        finally:
+            self._kill_all()
+        complain(*self._failures)
+        return 0 if self._is_ready and self._signal_count else EXIT_BAD_NEWS
+
+    async def _spawn(self, node: NodeDirectory) -> asyncio.subprocess.Process:
+        # A session of its own: Ctrl-C in the terminal reaches this process only, which then stops the nodes in order.
+        return await asyncio.create_subprocess_exec(
+            *self._place.command(node),
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            start_new_session=True,
+        )
+
+    async def _follow(self, node: NodeDirectory, process: asyncio.subprocess.Process) -> None:
+        """Copy the node's log lines until it ends; if it ended by itself, report how."""
+        assert process.stdout is not None, node
+        rest = b""
+        while chunk := await process.stdout.read(LOG_CHUNK_BYTES):
+            *lines, rest = (rest + chunk).split(b"\n")
+            if len(rest) > LOG_LINE_BYTES_MAX:
+                lines, rest = [*lines, rest], b""
+            self._show(node.name, lines)
+        self._show(node.name, [rest] if rest else [])
+        code = await process.wait()
+        if not self._is_stopping:
+            self._report_end(node, process.pid, code)
+            if not self._is_ready or not self._living():
+                self._ended.set()
+
+    def _show(self, name: str, lines: list[bytes]) -> None:
+        prefix = f"{name} | ".encode()
+        sys.stderr.buffer.write(b"".join(prefix + line + b"\n" for line in lines))
+        sys.stderr.buffer.flush()
+        if words := [line for line in lines if line.strip() and not line.startswith(LOG_LINE_START)]:
+            self._last_words[name] = words[-1].decode(errors="replace").removeprefix("raftdoc: ")
+
+    def _report_end(self, node: NodeDirectory, pid: int, code: int) -> None:
+        how = f"was ended by {signal.Signals(-code).name}" if code < 0 else f"ended with exit code {code}"
+        if self._is_ready:
+            by_hand = self._place.shell_command(node)
+            complain(f"node {node.name} (pid {pid}) {how}; it is not started again. By hand:", by_hand)
+        else:
+            words = self._last_words.get(node.name)
+            self._failures.append(
+                f"node {node.name} {how} before all nodes were ready" + (f": {words}" if words else "")
+            )
+
+    def _living(self) -> list[asyncio.subprocess.Process]:
+        return [process for process in self._processes.values() if process.returncode is None]
+
+    async def _until_ready(self) -> bool:
+        """Return True when every node is ready; False if a node ends before, or if nothing moves any more."""
+        waiting = Waiting(time.monotonic())
+        while not self._ended.is_set():
+            found = await asyncio.gather(*(_what_is_missing(node, self._tls) for node in self._place.nodes))
+            missing = [each for each in found if each is not None]
+            if not missing:
+                return True
+            now_s = time.monotonic()
+            if waiting.is_stuck(now_s, missing):
+                lacks = ", ".join(map(str, missing))
+                self._failures.append(
+                    f"the nodes run, but nothing moves any more; their log lines may say why: {lacks}"
+                )
+                return False
+            if news := waiting.news(now_s):
+                complain(news)
+            await _either(self._ended, READY_POLL_S)
+        return False
+
+    def _introduce(self, *, is_locked: bool) -> None:
+        first, last = self._place.nodes[0].url, self._place.nodes[-1].url
+        count = len(self._place.nodes)
+        ca = "" if self._place.ca is None else shlex.quote(str(self._place.ca))
+        curl = "curl" + (f" --cacert {ca}" if ca else "") + (" -u USER" if is_locked else "")
+        reached = f"--url {first}" + (f" --tls-ca {ca}" if ca else "")
+        exports = [] if first == DEFAULT_URL else [f"  export {URL_VARIABLE}={first}"]
+        exports += [f"  export {BY_NAME['tls_ca'].variable}={ca}"] if ca else []
+        print(
+            f"\n{count} node{'s are' if count > 1 else ' is'} ready, data in {self._place.data}\n",
+            *(f"  {node.name}  {node.url}  pid {self._processes[node].pid}" for node in self._place.nodes),
+            *([f"\nThe cluster is locked. Log in:\n  {program()} login USER {reached}"] if is_locked else []),
+            f"\nIn a browser:\n  {first}/ui/",
+            *(["\nFor commands in another terminal:", *exports] if exports else []),
+            *([] if self._place.mongo_uri is None else [f"\nFor clients of MongoDB:\n  {self._place.mongo_uri}"]),
+            "\nTry:",
+            f"  {curl} -X PUT {first}/v1/dbs/shop",
+            f"  {curl} -X PUT {first}/v1/dbs/shop/collections/orders/docs/42 --json '{{\"total\": 9.5}}'",
+            f"  {curl} {last}/v1/dbs/shop/collections/orders/docs/42",
+            "\nAdd a node, in another terminal" + (", and let one go:" if count > 1 else ":"),
+            f"  {self._place.join_command()}",
+            *([f"  {program()} cluster remove {self._place.nodes[-1].name} {reached}"] if count > 1 else []),
+            "\nCtrl-C stops all.",
+            sep="\n",
+            flush=True,
+        )
+
+    def _stop_asked(self) -> None:
+        self._signal_count += 1
+        self._is_stopping = True
+        self._ended.set()
+        if self._signal_count > 1:
+            self._kill_all()
+
+    async def _stop_all(self) -> None:
+        """Ask every node to stop, wait, and kill those that do not."""
+        self._is_stopping = True
+        living = self._living()
+        for process in living:
+            process.terminate()
+        if living:
+            complain(f"stopping {len(living)} nodes; again to stop at once")
+            waits = [asyncio.ensure_future(process.wait()) for process in living]
+            _, hanging = await asyncio.wait(waits, timeout=STOP_TIMEOUT_S)
+            if hanging:
+                complain(f"{len(hanging)} nodes did not stop within {STOP_TIMEOUT_S:.0f} s and are killed")
+        self._kill_all()
+
+    def _kill_all(self) -> None:
+        for process in self._living():
+            process.kill()
+
+
+async def _either(event: asyncio.Event, timeout_s: float) -> None:
+    """Return when the event is set or the time is over."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            await event.wait()
+    except TimeoutError:
+        pass
+
+
+def _is_locked(node: NodeDirectory, tls: ssl.SSLContext | None) -> bool:
+    """Return whether the cluster has users."""
+    try:
+        return control.call("GET", f"{node.url}/v1/me", tls=tls).status == http.HTTPStatus.UNAUTHORIZED
+    except control.NodeUnreachable:
+        return False  # it has ended since it was ready, which is reported
+
+
+async def _what_is_missing(node: NodeDirectory, tls: ssl.SSLContext | None) -> Missing | None:
+    """Return why the node is not ready, or None if it is."""
+    try:
+        answer = await asyncio.to_thread(
+            control.call, "GET", f"{node.url}/readyz", timeout_s=READY_CALL_TIMEOUT_S, tls=tls
+        )
+    except control.NodeUnreachable:
+        return Missing(node.name, "")
+    if answer.status == http.HTTPStatus.OK:
+        return None
+    return Missing(node.name, str(answer.json().get("detail", answer.status)))

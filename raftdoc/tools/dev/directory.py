@@ -1,0 +1,263 @@
+"""The files of `raftdoc dev`: the directory of the cluster, its identity, its ports."""
+
+from __future__ import annotations
+
+import json
+import re
+import secrets
+import shlex
+import socket
+import time
+from pathlib import Path
+from typing import Final, NamedTuple
+from urllib.parse import quote
+
+from raftdoc.cli.commands import program
+from raftdoc.limits import CERTIFICATE_WARNING_DAYS
+from raftdoc.program import own_command
+from raftdoc.storage.folders import check_links, write_private_file
+from raftdoc.tls.store import Store
+
+LOOPBACK = "127.0.0.1"
+IDENTITY = "dev.json"
+SECRET = "secret"
+CERTIFICATES = "certs"
+CERTIFICATE_DAYS = 365
+NODES_OF_NEW = 3
+NODE_NAME: Final = re.compile(r"n([1-9][0-9]{0,3})")
+DRAIN_TIMEOUT_MS = 1000
+"""Short, because when all nodes stop at once, no node can take over a leadership."""
+
+
+class CannotStart(RuntimeError):
+    """The message says why, and what helps."""
+
+
+class Identity(NamedTuple):
+    cluster_id: str
+    node_count: int
+    """Of the nodes that founded it."""
+
+
+class NodeDirectory(NamedTuple):
+    """Where one node of the cluster lives."""
+
+    name: str
+    http_port: int
+    peer_port: int
+    data: Path
+    has_tls: bool = False
+    mongo_port: int | None = None
+
+    @property
+    def url(self) -> str:
+        return f"{'https' if self.has_tls else 'http'}://{LOOPBACK}:{self.http_port}"
+
+
+class DevDirectory(NamedTuple):
+    """Where the cluster lives."""
+
+    data: Path
+    cluster_id: str
+    nodes: tuple[NodeDirectory, ...]
+    """Those of its members that live here."""
+    next_number: int
+    """Of the next node: the name of one that was removed is never used again."""
+    certificates: Store | None = None
+    """With TLS: the CA, and the certificates of these nodes and the next one."""
+    replica_set: str | None = None
+    """Its name, for MongoDB's clients."""
+
+    @property
+    def mongo_uri(self) -> str | None:
+        """Return how MongoDB's clients connect to all nodes; None: they cannot."""
+        hosts = ",".join(self._mongo_addresses().values())
+        options = [] if self.replica_set is None else [f"replicaSet={self.replica_set}"]
+        options += [] if self.ca is None else [f"tls=true&tlsCAFile={quote(str(self.ca), safe='')}"]
+        return f"mongodb://{hosts}/{'?' if options else ''}{'&'.join(options)}" if hosts else None
+
+    def _mongo_addresses(self) -> dict[str, str]:
+        return {node.name: f"{LOOPBACK}:{node.mongo_port}" for node in self.nodes if node.mongo_port is not None}
+
+    @property
+    def ca(self) -> Path | None:
+        """What clients have to trust."""
+        return None if self.certificates is None else self.certificates.ca
+
+    def command(self, node: NodeDirectory) -> list[str]:
+        """Return the command that runs this node, with this very Python."""
+        peers = ",".join(f"{each.name}={LOOPBACK}:{each.peer_port}" for each in self.nodes)
+        others = ",".join(f"{each.name}={LOOPBACK}:{each.peer_port}" for each in self.nodes if each != node)
+        options = {
+            "--node": node.name,
+            "--cluster-id": self.cluster_id,
+            "--data": str(node.data),
+            "--http": f"{LOOPBACK}:{node.http_port}",
+            "--peer": f"{LOOPBACK}:{node.peer_port}",
+            "--peers": peers,
+            "--secret-file": str(self.data / SECRET),
+            "--drain-timeout-ms": str(DRAIN_TIMEOUT_MS),
+        }
+        if node.mongo_port is not None:
+            options["--mongo"] = f"{LOOPBACK}:{node.mongo_port}"
+            if self.replica_set is not None:
+                options["--mongo-replica-set"] = self.replica_set
+                options["--mongo-advertise"] = ",".join(map("=".join, self._mongo_addresses().items()))
+        if others:
+            # The cluster remembers the ports of its last life.
+            options["--dial"] = others
+        options |= self._tls_options(node.name)
+        return [*own_command(), "serve", *(part for option in options.items() for part in option)]
+
+    def _tls_options(self, name: str) -> dict[str, str]:
+        store = self.certificates
+        if store is None:
+            return {}
+        certificate, key, ca = str(store.certificate(name)), str(store.key(name)), str(store.ca)
+        clients = {"--tls-cert": certificate, "--tls-key": key, "--tls-client-ca": ca, "--tls-ca": ca}
+        peers = {"--peer-tls-cert": certificate, "--peer-tls-key": key, "--peer-tls-ca": ca}
+        return {**clients, "--peer-tls": "require", **peers}
+
+    def shell_command(self, node: NodeDirectory) -> str:
+        return shlex.join(self.command(node))
+
+    def join_command(self) -> str:
+        """Return the command that adds one more node."""
+        first, name = self.nodes[0], f"n{self.next_number}"
+        offset = self.next_number - _number(first.name)
+        options = {
+            "--node": name,
+            "--cluster-id": self.cluster_id,
+            "--data": str(self.data / name),
+            "--http": f"{LOOPBACK}:{first.http_port + offset}",
+            "--peer": f"{LOOPBACK}:{first.peer_port + offset}",
+            "--secret-file": str(self.data / SECRET),
+            "--join": first.url,
+            **self._tls_options(name),
+        }
+        return f"{program()} {shlex.join(['serve', *(part for option in options.items() for part in option)])}"
+
+
+def open_destination(
+    data: Path,
+    *,
+    node_count: int | None,
+    http_port: int,
+    peer_offset: int,
+    has_tls: bool = False,
+    mongo_port: int | None = None,
+    replica_set: str | None = None,
+) -> DevDirectory:
+    """Return the place of the cluster in this directory, which is made, with a new identity, when missing.
+
+    `node_count`: None, the nodes that there are; three of a new cluster. With `has_tls` the directory also has a CA
+    and certificates, which are renewed before they expire. `mongo_port` is that of the first node.
+
+    Raises:
+        CannotStart: the directory holds another kind of cluster, or cannot be used.
+    """
+    try:
+        check_links(data)
+        data.mkdir(parents=True, exist_ok=True)
+        identity = _identity(data.resolve(), node_count or NODES_OF_NEW)
+    except (OSError, ValueError, KeyError, TypeError) as error:
+        raise CannotStart(f"the directory {data} cannot be used: {error}") from error
+    if node_count not in {None, identity.node_count}:
+        raise CannotStart(
+            f"the cluster in {data} was made with {identity.node_count} nodes, not {node_count}: leave --nodes out, "
+            "or choose another directory with --data"
+        )
+    members, removed = _members(data.resolve())
+    founders = {f"n{number}" for number in range(1, identity.node_count + 1)}
+    names = sorted((founders | members) - removed, key=_number)
+    nodes = tuple(
+        NodeDirectory(
+            name,
+            http_port + _number(name) - 1,
+            http_port + _number(name) - 1 - peer_offset,
+            data.resolve() / name,
+            has_tls,
+            None if mongo_port is None else mongo_port + _number(name) - 1,
+        )
+        for name in names
+    )
+    next_number = max(map(_number, founders | members | removed)) + 1
+    certificates = _certificates(data.resolve(), [*names, f"n{next_number}"]) if has_tls else None
+    return DevDirectory(data.resolve(), identity.cluster_id, nodes, next_number, certificates, replica_set)
+
+
+def _certificates(data: Path, names: list[str]) -> Store:
+    """Return certificates that are valid for a while, for these nodes."""
+    store, now_s = Store(data / CERTIFICATES), time.time()
+    try:
+        if not store.ca.exists():
+            store.make_ca("raftdoc dev", now_s=now_s, days=10 * CERTIFICATE_DAYS)
+        shown = {each.file: each for each in store.show(now_s=now_s, warn_days=CERTIFICATE_WARNING_DAYS)}
+        for name in names:
+            known = shown.get(store.certificate(name))
+            if known is None or known.faults:
+                store.issue_for_node(name, (), now_s=now_s, days=CERTIFICATE_DAYS, replaces=True)
+    except (OSError, ValueError) as error:
+        raise CannotStart(f"the certificates in {data / CERTIFICATES} cannot be used: {error}") from error
+    return store
+
+
+def _number(name: str) -> int:
+    match = NODE_NAME.fullmatch(name)
+    assert match is not None, name
+    return int(match[1])
+
+
+def _members(data: Path) -> tuple[set[str], set[str]]:
+    """Return which nodes of the cluster live here, and which were removed from it: the nodes themselves know."""
+    members: set[str] = set()
+    removed: set[str] = set()
+    for path in data.iterdir():
+        if NODE_NAME.fullmatch(path.name) and (path / "identity.json").exists():
+            for name, state in _states(path).items():
+                if state == "removed":
+                    removed.add(name)
+                elif state != "joining" and (data / name).is_dir():
+                    members.add(name)
+    return members, removed
+
+
+def _states(path: Path) -> dict[str, str]:
+    """Return the nodes that a stopped node knows; none where it cannot be read: its start will say why."""
+    from raftdoc.errors import Fatal
+    from raftdoc.tools.recovery.stopped_node import open_stopped
+
+    try:
+        with open_stopped(path) as node:
+            return {str(name): r.state for name, r in node.node_records().items() if NODE_NAME.fullmatch(name)}
+    except (Fatal, OSError):
+        return {}
+
+
+def _identity(data: Path, node_count: int) -> Identity:
+    """Read who the cluster is, or decide it. The secret is written first: where the identity is, it is too."""
+    file = data / IDENTITY
+    if not file.exists():
+        (data / SECRET).touch(mode=0o600)
+        # Safety: the directory may have the secret of another cluster, and perhaps its only copy.
+        if not (data / SECRET).stat().st_size:
+            write_private_file(data / SECRET, secrets.token_hex(32) + "\n")
+        write_private_file(file, json.dumps({"cluster_id": f"dev-{secrets.token_hex(8)}", "nodes": node_count}) + "\n")
+    identity = json.loads(file.read_text())
+    return Identity(str(identity["cluster_id"]), int(identity["nodes"]))
+
+
+def taken_ports(place: DevDirectory) -> list[str]:
+    """Return one sentence for each port that cannot be listened on."""
+    taken = []
+    for node in place.nodes:
+        for port, use in ((node.http_port, "HTTP"), (node.peer_port, "peers"), (node.mongo_port, "MongoDB's protocol")):
+            if port is None:
+                continue
+            with socket.socket() as probe:
+                probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                try:
+                    probe.bind((LOOPBACK, port))
+                except OSError as error:
+                    taken.append(f"port {port} of {LOOPBACK} ({use} of {node.name}) cannot be used: {error.strerror}")
+    return taken

@@ -1,0 +1,151 @@
+"""One plan for all survivors of a lost quorum. It is a pure function of their reports, so each comes to the same.
+
+1. The newest log of a group is the most up-to-date one of those that have all that a survivor knows to be committed.
+   The newest catalog says which groups exist.
+2. If the survivors can elect a leader as they are, Raft keeps all that was committed, and the group is not changed.
+3. Else only the newest log gets the two entries of `quorum_recovery`, in terms above all that a survivor has seen.
+4. Every other survivor that has the group, or is to have it, gets a fence: a configuration without voters, in a term
+   that nobody leads. It wins no election, it votes only for the rewritten log, and the leader overwrites the fence.
+   So if the operator skips the survivor with the newest log, the group waits.
+5. If any group is changed, the catalog is, too: else an election could discard entries that the plan relies on. Only
+   here can a skipped survivor do harm: if a majority of the catalog is skipped, it can go on until the newest starts.
+6. A survivor may have the newest log of a group that has moved away from it. The correction gives the group back to
+   it. A node drops a replica only after a read of the catalog in the new term, and that includes the correction.
+7. A report leaves out what a recovery has written if no election has followed, and the new plan replaces it. So the
+   operator can begin again, also with other survivors.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from raftdoc.errors import HistoryDiffers
+from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
+from raftdoc.raft import Configuration
+from raftdoc.raft.quorum import has_quorum
+from raftdoc.statemachine.catalog_records import GroupRecord
+from raftdoc.tools.recovery.reports import TERM_BLOCK, CatalogReport, LogReport, Report
+from raftdoc.tools.recovery.rewrite import GroupPlan, beginning, continuation, correction, founders_of
+from raftdoc.tools.recovery.stopped_node import StoppedNode
+
+NO_LOG: Final = LogReport(Configuration(()))
+
+
+class Agreement(NamedTuple):
+    """The plan for all survivors."""
+
+    groups: list[GroupPlan]
+    catalog: CatalogReport
+    """The newest one, for `lost_databases` and `damaged_databases`: its replicas are those that have something left."""
+    correction: bytes
+
+
+def agree(reports: Sequence[Report]) -> Agreement:
+    """Return the plan for the survivors that have made these reports, in whatever order they come.
+
+    Raises:
+        HistoryDiffers: survivors have committed different entries.
+    """
+    by_node = {report.node: report for report in sorted(reports, key=lambda report: report.node)}
+    survivors = tuple(by_node)
+    logs = {CATALOG_GROUP: {node: report.logs.get(CATALOG_GROUP, NO_LOG) for node, report in by_node.items()}}
+    best = _newest(CATALOG_GROUP, logs[CATALOG_GROUP])
+    catalog, (catalog_term, _) = by_node[best].catalog, logs[CATALOG_GROUP][best].end
+    plans: dict[GroupId, GroupPlan] = {}
+    left: dict[GroupId, GroupRecord] = {}
+    places: dict[GroupId, tuple[NodeId, ...]] = {}
+    for database in sorted(catalog.databases.values()):
+        records = [catalog.groups[group] for group in (database.group, *database.parts)]
+        logs |= {record.group: _logs_of(record, by_node) for record in records}
+        found = {record.group: _agree_on(record.group, logs[record.group], record.replicas) for record in records}
+        going_on = [group for group, plan in found.items() if plan.survivors]
+        # If an earlier recovery began a group anew, and this catalog lacks its correction, the group is still lost.
+        intact = [group for group in going_on if logs[group][_newest(group, logs[group])].anew_term <= catalog_term]
+        for record in records:
+            group, plan = record.group, found[record.group]._replace(database=database.name)
+            is_lost_shard = bool(intact) and group not in intact
+            left[group] = record._replace(replicas=() if is_lost_shard else plan.survivors)
+            if going_on and not plan.survivors and (founders := founders_of(catalog, record, survivors)):
+                plan = plan._replace(survivors=founders, is_rewritten=True, begins_anew=True, newest=founders[0])
+                plan = plan._replace(payload=beginning(database, group))
+            if is_lost_shard or not set(plan.survivors) <= set(record.replicas):
+                places[group] = plan.survivors
+            plans[group] = plan
+    catalog = catalog._replace(groups=left)
+    corrected = correction(catalog, survivors, places)
+    is_changed = bool(corrected) or any(plan.is_rewritten for plan in plans.values())
+    plans[CATALOG_GROUP] = _agree_on(CATALOG_GROUP, logs[CATALOG_GROUP], survivors, must_change=is_changed)
+    term = max(report.term for report in reports)
+    for group, plan in plans.items():
+        if plan.is_rewritten:
+            others = {*logs[group], *plan.survivors}
+            plans[group] = plan._replace(fenced=tuple(sorted(n for n in others if n != plan.newest)), term=term)
+    return Agreement([plan for _, plan in sorted(plans.items())], catalog, corrected)
+
+
+def share_of(node: StoppedNode, own: Report, agreement: Agreement) -> Iterator[GroupPlan]:
+    """Yield what a node has to write of the plan for all."""
+    for plan in agreement.groups:
+        if own.node == plan.newest or own.node in plan.fenced:
+            yield plan._replace(
+                incarnation=None if plan.group in own.logs else node.fresh_incarnation(plan.group),
+                end=own.logs.get(plan.group, NO_LOG).end,
+                is_fenced=own.node != plan.newest,
+            )
+
+
+def _logs_of(record: GroupRecord, reports: Mapping[NodeId, Report]) -> dict[NodeId, LogReport]:
+    """Return the logs of the survivors that have a replica of a group, or make one when they start (`Reconciler`)."""
+    unborn = LogReport(Configuration(tuple(sorted(record.replicas)))) if record.generation == 0 else NO_LOG
+    return {
+        node: report.logs.get(record.group, unborn)
+        for node, report in reports.items()
+        if node in record.replicas or record.group in report.logs
+    }
+
+
+def _agree_on(
+    group: GroupId, logs: Mapping[NodeId, LogReport], replicas: Sequence[NodeId], *, must_change: bool = False
+) -> GroupPlan:
+    """Return how a group goes on with the logs of the survivors. `replicas` are the nodes that may keep theirs."""
+    if not logs:
+        return GroupPlan(group, None, tuple(replicas), (), False)
+    newest = _newest(group, logs)
+    log, kept = logs[newest], {node: each for node, each in logs.items() if node in replicas}
+    voters = log.configuration.all_voters() or tuple(replicas)
+    if not must_change and not any(each.left_out for each in logs.values()) and _goes_on(kept, log):
+        return GroupPlan(group, None, voters, tuple(kept), False)
+    if not log.last_index:
+        return GroupPlan(group, None, voters, (), False)
+    survivors = tuple(kept) if newest in kept else (newest,)
+    return GroupPlan(group, None, voters, survivors, True, continuation() if log.has_epochs else b"", newest=newest)
+
+
+def _newest(group: GroupId, logs: Mapping[NodeId, LogReport]) -> NodeId:
+    """Return who has the most up-to-date log of those with all that is known to be committed.
+
+    Safety: a log can end in a higher term, and lack an entry that a later leader has committed.
+
+    Source: dissertation 3.6.2.
+    """
+    complete = [node for node, log in logs.items() if all(log.has_committed_of(other) for other in logs.values())]
+    if not complete:
+        raise HistoryDiffers(
+            f"none of {', '.join(logs)} has all that the others have committed in group {group}: some have gone on "
+            "without the others, as after an earlier recovery. Nothing was changed. Take only the nodes of one side as "
+            "survivors, and keep the directories of the others"
+        )
+    return max(complete, key=lambda node: logs[node].end)
+
+
+def _goes_on(logs: Mapping[NodeId, LogReport], newest: LogReport) -> bool:
+    """Return whether these logs can elect a leader as they are, and none that has missed an earlier recovery."""
+    # A node without a log may have had one, and then refuses votes by a floor that its report does not tell.
+    voting = {node: log for node, log in logs.items() if log != NO_LOG}
+    blocks = set()
+    for node, log in voting.items():
+        votes = [voter for voter, other in voting.items() if max(other.end, other.floor) <= log.end]
+        if node in votes and node in log.configuration.voters and has_quorum(log.configuration, votes):
+            blocks.add(log.end[0] // TERM_BLOCK)
+    return blocks == {newest.end[0] // TERM_BLOCK}

@@ -1,0 +1,142 @@
+"""What a survivor tells the others before a recovery: where its logs end, and where its catalog has the groups.
+
+A report has no documents, passwords or keys, so an operator may copy it around.
+"""
+
+from __future__ import annotations
+
+from hashlib import sha256
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgpack
+
+from raftdoc.ids import CATALOG_GROUP, ClusterId, GroupId, Index, NodeId, Term
+from raftdoc.raft import Configuration
+from raftdoc.raft.membership import decode_configuration
+from raftdoc.statemachine.catalog_records import DatabaseRecord, GroupRecord, NodeRecord, ShardRecord
+from raftdoc.storage.folders import naming
+from raftdoc.tools.recovery.stopped_node import StoppedNode
+
+HEAD: Final = b"raftdoc report of a survivor, format 1\n"
+TERM_BLOCK: Final = 1 << 20
+"""More elections than a cluster sees in its life. A recovery leaves a multiple of it as the term: nobody leads that."""
+FENCE: Final = Configuration(())
+"""Nobody votes in it, so a log that ends with it wins no election."""
+EPOCH_LEVEL: Final = 2
+"""A database below it has no feeds and no backups, and older nodes may have to read its log."""
+
+
+class LogReport(NamedTuple):
+    """A survivor's log of one group, without what a recovery has written that no leader has followed."""
+
+    configuration: Configuration
+    """In force at its end."""
+    last_index: Index = Index(0)
+    commit_index: Index = Index(0)
+    term_runs: tuple[tuple[Index, Term], ...] = ((Index(0), Term(0)),)
+    """The (first index, term) of each run of entries, from the last compacted one on."""
+    floor: tuple[Term, Index] = (Term(0), Index(0))
+    """The node votes for no log that ends before this, not even for its own: see `Restored.floor`."""
+    has_epochs: bool = False
+    left_out: int = 0
+    """The number of entries of that recovery: 1 is a fence, 2 are those of a rewritten log."""
+
+    @property
+    def end(self) -> tuple[Term, Index]:
+        return self.term_runs[-1][1], self.last_index
+
+    @property
+    def anew_term(self) -> Term:
+        """The term in which a recovery has begun this log anew; 0: none has, or that entry is compacted."""
+        return next((term for first, term in self.term_runs if first == 1 and term >= TERM_BLOCK), Term(0))
+
+    def has_committed_of(self, other: LogReport) -> bool:
+        """Return whether this log has what the other one knows to be committed, as far as their terms tell."""
+        index, (compacted_index, compacted_term) = other.commit_index, self.term_runs[0]
+        if index < compacted_index:
+            return other._term_at(index) <= compacted_term
+        return index <= self.last_index and other._term_at(index) == self._term_at(index)
+
+    def _term_at(self, index: Index) -> Term:
+        return max(term for first, term in self.term_runs if first <= index)
+
+
+class CatalogReport(NamedTuple):
+    """What a plan needs of a `CatalogMachine`, under the same names."""
+
+    level: int
+    nodes: dict[NodeId, NodeRecord]
+    groups: dict[GroupId, GroupRecord]
+    backups: tuple[str, ...]
+
+    @property
+    def databases(self) -> dict[str, DatabaseRecord]:
+        return {record.name: record for record in self.groups.values() if isinstance(record, DatabaseRecord)}
+
+
+class Report(NamedTuple):
+    cluster: ClusterId
+    node: NodeId
+    term: Term
+    """The highest of all groups, also of those that have left the node."""
+    logs: dict[GroupId, LogReport]
+    catalog: CatalogReport
+
+
+def report_of(node: StoppedNode) -> Report:
+    """Return the report of a node: the same one as long as nothing changes its directory."""
+    term = max((log.hard_state.term for log in node.log.groups.values()), default=Term(0))
+    logs = {group.group: _log_report(node, group.group, group.applied_index) for group in node.groups()}
+    known = node.catalog_at(logs[CATALOG_GROUP].last_index) if CATALOG_GROUP in logs else node.catalog
+    catalog = CatalogReport(known.level, dict(known.nodes), dict(known.groups), tuple(sorted(known.backups)))
+    return Report(node.identity.cluster, node.identity.node, term, logs, catalog)
+
+
+def _log_report(node: StoppedNode, group: GroupId, applied_index: Index) -> LogReport:
+    log = node.log.groups[group].recovered()
+    commit_index = max(log.hard_state.commit, applied_index)
+    changes = {at: decode_configuration(next(node.entries(group, at, 1)).payload) for at in log.configuration_indexes}
+    # A recovery leaves the term 3 * block and a last entry above 2 * block. The first election raises that term.
+    is_rewritten = log.hard_state.term % TERM_BLOCK == 0 and 3 * log.last_term >= 2 * log.hard_state.term
+    last_index = log.last_index
+    if changes.get(last_index) == FENCE:
+        last_index = Index(last_index - 1)
+    elif is_rewritten and last_index - 1 in changes and commit_index < last_index - 1:
+        last_index = Index(last_index - 2)
+    return LogReport(
+        [log.configuration, *(configuration for at, configuration in changes.items() if at <= last_index)][-1],
+        last_index,
+        commit_index,
+        ((log.compacted_index, log.compacted_term), *(run for run in log.term_runs if run[0] <= last_index)),
+        log.floor,
+        group != CATALOG_GROUP and node.has_reached(group, EPOCH_LEVEL),
+        log.last_index - last_index,
+    )
+
+
+def write_report(path: Path, report: Report) -> None:
+    """Raises FileExistsError if the file is something else: it may be one of the last node that has the data."""
+    if path.is_file():
+        with path.open("rb") as file:
+            # A report whose writing was broken off may be shorter than its head.
+            if not HEAD.startswith(file.read(len(HEAD))):
+                raise FileExistsError(f"{path} exists, and is not a report: choose another name")
+    body = msgpack.packb(report)
+    with naming(path):
+        path.write_bytes(HEAD + sha256(body).digest() + body)
+
+
+def read_report(path: Path) -> Report | None:
+    """Return the report in a file; None: the file has no complete report of this format."""
+    data = path.read_bytes()
+    body = data[len(HEAD) + sha256().digest_size :]
+    if data != HEAD + sha256(body).digest() + body:
+        return None
+    cluster, node, term, logs, catalog = msgpack.unpackb(body, use_list=False, strict_map_key=False)
+    level, nodes, groups, backups = catalog
+    logs = {group: LogReport(Configuration(*log[0]), *log[1:]) for group, log in logs.items()}
+    nodes = {id_: NodeRecord(*fields) for id_, fields in nodes.items()}
+    # The record of a database begins with its name.
+    groups = {id_: DatabaseRecord(*of) if isinstance(of[0], str) else ShardRecord(*of) for id_, of in groups.items()}
+    return Report(cluster, node, term, logs, CatalogReport(level, nodes, groups, backups))

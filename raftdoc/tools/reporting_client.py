@@ -1,0 +1,42 @@
+"""The client of commands that give a write minutes to succeed: it tells the user that the command waits."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, Final
+
+from raftdoc.cli.commands import complain
+from raftdoc.client.call import Answer
+from raftdoc.client.client import AsyncClient
+from raftdoc.client.options import CallOptions
+from raftdoc.tools.progress import clear_line
+
+SILENCE_S_MAX: Final = 10.0
+"""A change of the leader takes less time."""
+
+
+class ReportingClient(AsyncClient):
+    """It goes by time, not by errors: a leader whose followers have full disks gives no answer before the deadline."""
+
+    _has_told = False
+
+    async def call(
+        self, method: str, path: str, options: CallOptions, *, is_write: bool = False, **details: Any
+    ) -> Answer:
+        if not is_write:
+            return await super().call(method, path, options, **details)
+        timer = asyncio.get_running_loop().call_later(SILENCE_S_MAX, self._tell)
+        try:
+            return await super().call(method, path, options, is_write=True, **details)
+        finally:
+            timer.cancel()
+
+    def _tell(self) -> None:
+        # Only once, because on a slow line every batch takes this long.
+        if not self._has_told:
+            self._has_told = True
+            clear_line()
+            complain(
+                f"the cluster has not confirmed a write for {SILENCE_S_MAX:g} s; still waiting. "
+                "`raftdoc diagnostics health` shows whether disks are full or nodes are down"
+            )

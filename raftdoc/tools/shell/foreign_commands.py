@@ -1,0 +1,176 @@
+"""What people type who come from other shells, and the command that there is for it here.
+
+    show dbs                        dbs
+    db.orders.find({qty: 3})        find orders {"qty": 3}
+    SELECT * FROM orders;           find COLLECTION FILTER
+
+Nothing of it is run: a line that is nearly right may mean something else than it says.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import Any, Final
+
+from raftdoc.tools.shell.words import BadLine, Json, cut
+
+SHOWN: Final = {
+    "dbs": "dbs",
+    "databases": "dbs",
+    "collections": "collections",
+    "tables": "collections",
+    "indexes": "indexes COLLECTION",
+}
+METHODS: Final = {
+    "find": "find",
+    "findOne": "find",
+    "find_one": "find",
+    "insert": "insert",
+    "insertOne": "insert",
+    "insertMany": "insert",
+    "insert_one": "insert",
+    "insert_many": "insert",
+    "update": "update",
+    "updateOne": "update",
+    "updateMany": "update",
+    "update_one": "update",
+    "update_many": "update",
+    "remove": "delete",
+    "deleteOne": "delete",
+    "deleteMany": "delete",
+    "delete_one": "delete",
+    "delete_many": "delete",
+    "count": "count",
+    "countDocuments": "count",
+    "count_documents": "count",
+    "estimatedDocumentCount": "count",
+    "distinct": "distinct",
+    "aggregate": "aggregate",
+    "drop": "drop",
+    "rename": "rename",
+    "renameCollection": "rename",
+    "getIndexes": "indexes",
+    "createIndex": "index",
+    "create_index": "index",
+    "dropIndex": "drop-index",
+    "drop_index": "drop-index",
+}
+OF_FIRST_MATCH: Final = frozenset({"update", "updateOne", "update_one", "deleteOne", "delete_one"})
+ARGUMENTS_MAX: Final = {"update": 2, "distinct": 2, "drop": 0, "indexes": 0}
+"""How many arguments mean the same here, where that is not 1. Those after them are options, or a projection."""
+OF_DATABASES: Final = {
+    "dropDatabase": "drop-database NAME",
+    "getCollectionNames": "collections",
+    "stats": "collections",
+    "createCollection": "insert COLLECTION DOCUMENT (a collection comes with its first document)",
+}
+OF_PSQL: Final = {"l": "dbs", "c": "use NAME", "dt": "collections", "d": "collections", "di": "indexes COLLECTION"}
+OF_SQL: Final = {
+    "select": "find COLLECTION FILTER (sums and joins: aggregate COLLECTION PIPELINE)",
+    "select count": "count COLLECTION FILTER",
+    "insert into": "insert COLLECTION DOCUMENT",
+    "delete from": "delete COLLECTION FILTER",
+    "update": "update COLLECTION FILTER UPDATE",
+    "truncate": "delete COLLECTION {}",
+    "drop table": "drop COLLECTION",
+    "drop database": "drop-database NAME",
+    "begin": "txn WRITES CHECKS (everything in one line)",
+    "create table": "insert COLLECTION DOCUMENT (a collection comes with its first document)",
+    "create database": "create NAME",
+    "create index": "index COLLECTION FIELDS",
+}
+
+_SHOW: Final = re.compile(r"show\s+(\w+)\s*;?", re.IGNORECASE)
+_METHOD: Final = re.compile(r"db\.(?:([\w.-]+)\.|getCollection\(['\"](.+?)['\"]\)\.)(\w+)(\(.*\));?", re.DOTALL)
+_OF_DATABASE: Final = re.compile(r"db\.(\w+)\(.*\);?")
+_PSQL: Final = re.compile(r"\\(\w+)\+?(?:\s+([\w.-]+))?\s*;?")
+_SQL: Final = re.compile(
+    r"(select count(?=\(\*\) from (?!.*group by))|select|begin|delete from(?=\s+\w+(?:\s*;|\s+where\b))"
+    r"|update(?=\s+\w+\s+set\s+\w+\s*=)"
+    r"|(?:create (?:table|database|index)|drop (?:table|database)|insert into|truncate)(?=\s+\w))\b.*",
+    re.IGNORECASE | re.DOTALL,
+)
+_JAVASCRIPT: Final = re.compile(
+    r""""(?:[^"\\]|\\.)*"|'(?P<text>[^'\\]*)'|(?P<name>(?:[^\W\d]|\$)[\w$.]*)(?=\s*:)|[()]|,(?=\s*[}\])])"""
+)
+_SIGNS: Final = {"(": " [", ")": "] ", ",": ""}
+_HABITS: Final = {
+    r".*;": "a command ends without a semicolon",
+    r"'.*'": "only double quotation marks enclose a text",
+    r"(ObjectId|UUID|ISODate)\(.*": 'write such an id as `find` shows it, for example {"$oid": "..."}',
+}
+
+
+def misread(parts: list[str | Json]) -> list[str]:
+    """Return a warning for each word that means something else in other shells. It is a valid id or field here."""
+    return [
+        f"{part} was taken as the text {json.dumps(part, ensure_ascii=False)}: {advice}"
+        for part in parts
+        for pattern, advice in _HABITS.items()
+        if isinstance(part, str) and re.fullmatch(pattern, part)
+    ]
+
+
+def here(line: str) -> str | None:
+    """Return the command that comes nearest to a line of another shell, or None if the line is not known."""
+    line = line.strip()
+    if match := _SHOW.fullmatch(line):
+        return SHOWN.get(match[1].lower())
+    if (match := _METHOD.fullmatch(line)) and match[3] in METHODS:
+        words = _words(match[3], match[4])
+        return " ".join([words[0], match[1] or match[2], *words[1:]] if words else ["help", METHODS[match[3]]])
+    if match := _OF_DATABASE.fullmatch(line):
+        return OF_DATABASES.get(match[1])
+    if match := _PSQL.fullmatch(line):
+        return f"indexes {match[2]}" if match[2] and match[1] == "d" else OF_PSQL.get(match[1])
+    if match := _SQL.fullmatch(line):
+        return OF_SQL[match[1].lower()]
+    return None
+
+
+def hint(line: str) -> str | None:
+    """Return what to answer to a line of another shell, or None if the line is not known."""
+    command = here(line)
+    if command is None:
+        return None
+    if command.startswith("help "):
+        return f"this line cannot be translated; for the nearest command, type: {command}"
+    if (match := _METHOD.fullmatch(line.strip())) and match[3] in OF_FIRST_MATCH:
+        return f"this shell changes ALL documents that match. To change only one, filter by its _id in: {command}"
+    return f"in this shell, that is: {command}"
+
+
+def _words(method: str, calls: str) -> list[str] | None:
+    """Return the command and its arguments for `find` and `({a: 1}).limit(5)`; None if no command does the same."""
+    try:
+        parts = cut(_JAVASCRIPT.sub(_as_json, calls))
+    except BadLine:
+        return None
+    names, lists = parts[1::2], [part.value for part in parts[::2] if isinstance(part, Json)]
+    if len(lists) != len(names) + 1 or not all(isinstance(each, list) for each in lists):
+        return None
+    command, arguments = METHODS[method], lists[0]
+    chain = {
+        str(name): each for name, each in zip(names, lists[1:], strict=True) if name not in (".pretty", ".toArray")
+    }
+    if command == "update" and arguments[2:] == [{"upsert": True}] and not chain:
+        return [command, *_written(arguments[:2]), "upsert"]
+    if len(arguments) > ARGUMENTS_MAX.get(command, 1):
+        return None
+    if method in ("findOne", "find_one"):
+        chain[".limit"] = [1]
+    if command == "find" and chain == {".count": []}:
+        return ["count", *_written(arguments)]
+    if command == "find" and chain:
+        arguments = [*(arguments or [{}]), *chain.pop(".sort", [{}]), *chain.pop(".limit", [])]
+    return None if chain else [command, *_written(arguments)]
+
+
+def _as_json(token: re.Match[str]) -> str:
+    """Return a piece of JavaScript as JSON has it. The arguments of a call become a list."""
+    return json.dumps(token[token.lastgroup]) if token.lastgroup else _SIGNS.get(token[0], token[0])
+
+
+def _written(values: list[Any]) -> list[str]:
+    return [json.dumps(value, ensure_ascii=False) for value in values]

@@ -1,0 +1,353 @@
+"""The commands of the shell: each gets the parts of a line, and returns the text to print."""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+
+import orjson
+
+from raftdoc.cli.commands import table
+from raftdoc.cli.diagnostics import rules_of
+from raftdoc.cli.status import describe
+from raftdoc.client.blocking import Client, Collection, Database
+from raftdoc.client.control import Control, NodeUnreachable, reaches_majority
+from raftdoc.client.errors import RaftdocError
+from raftdoc.document import parse_json
+from raftdoc.errors import MalformedJson
+from raftdoc.tools.shell.foreign_commands import OF_SQL
+from raftdoc.tools.shell.words import BadLine, Json, Word
+
+SHOWN_MAX: Final = 20
+"""Documents that `find` shows; `--limit` asks for more."""
+
+COMPLETION_S_MAX: Final = 1.0
+"""How long the Tab key may wait for the cluster."""
+ENDS: Final = ("exit", "quit", "\\q")
+LEVELS: Final = ("linearizable", "snapshot", "stale")
+ID_TAGS: Final = frozenset({"$oid", "$date", "$binary", "$numberDecimal"})
+
+Part = str | Json
+
+
+@dataclass
+class ShellSession:
+    """A client, and the selected database."""
+
+    client: Client
+    database_name: str | None = None
+    consistency: str = "linearizable"
+    """Of everything that is read from the database."""
+    control: Callable[[], Control] | None = None
+    """Returns what asks the given addresses one by one."""
+
+    @property
+    def database(self) -> Database:
+        if self.database_name is None:
+            raise BadLine("no database is selected: `use NAME` selects one, `dbs` lists them")
+        return self.client.database(self.database_name).with_options(consistency=self.consistency)
+
+    def collection(self, name: str) -> Collection[dict[str, Any]]:
+        return self.database.collection(name)
+
+    def database_names(self) -> dict[str, str]:
+        """Return the databases there are, and how many replicas each has, for completion."""
+        infos = self.client.with_options(timeout_s=COMPLETION_S_MAX).databases()
+        return {info.name: f"{len(info.replicas)} replicas" for info in infos}
+
+    def collection_names(self) -> dict[str, str]:
+        """Return the collections there are, and how many documents each has, for completion."""
+        if self.database_name is None:
+            return {}
+        infos = self.database.with_options(timeout_s=COMPLETION_S_MAX).collections()
+        return {info.name: f"{info.document_count} documents" for info in infos}
+
+
+class Command(NamedTuple):
+    usage: str
+    """Words in capitals are values; those in brackets may be left out."""
+    help: str
+    run: Callable[..., str]
+    """Called with the session and one argument for each word of the usage."""
+
+
+def pretty(value: object) -> str:
+    return orjson.dumps(value, option=orjson.OPT_INDENT_2).decode()
+
+
+def lines(values: Iterable[object]) -> str:
+    return "\n".join(orjson.dumps(value).decode() for value in values)
+
+
+# Commands -----------------------------------------------------------------------------------------
+
+
+def use(session: ShellSession, name: str) -> str:
+    known = [info.name for info in session.client.databases()]
+    if name not in known:
+        names = ", ".join(known) or "none"
+        raise BadLine(f"there is no database {name} that you may see; `create {name}` creates it. There are: {names}")
+    session.database_name = name
+    return f"using {name}"
+
+
+def consistency(session: ShellSession, level: str) -> str:
+    if level not in LEVELS:
+        raise BadLine(f"the consistency of reads is {' or '.join(LEVELS)}, not {level}")
+    session.consistency = level
+    return f"reads are {level} from now on" if level != "snapshot" else "each answer is as of one moment from now on"
+
+
+def dbs(session: ShellSession) -> str:
+    rows = []
+    for info in session.client.databases():
+        nodes = dict.fromkeys([node for group in (info.replicas, *info.shard_replicas) for node in group])
+        rows.append((info.name, info.group, info.options.get("parts", 1), ", ".join(nodes)))
+    return table(("DATABASE", "GROUP", "PARTS", "REPLICAS"), rows)
+
+
+def create(session: ShellSession, name: str, options: object = None) -> str:
+    was_there = name in session.client.list_database_names()
+    session.client.create_database(name, None if options is None else _object(options, "the options"))
+    session.database_name = name
+    return f"{name} exists already; selected it" if was_there else f"created {name}, and selected it"
+
+
+def collections(session: ShellSession) -> str:
+    infos = session.database.collections()
+    rows = [(info.name, info.document_count, info.document_bytes) for info in infos]
+    return table(("COLLECTION", "DOCUMENTS", "BYTES"), rows)
+
+
+def get(session: ShellSession, collection: str, id: object) -> str:
+    found = session.collection(collection).get_versioned(_id(id))
+    return "no such document" if found is None else f"{pretty(found.document)}\nrevision {found.revision}"
+
+
+def put(session: ShellSession, collection: str, id: object, document: object) -> str:
+    result = session.collection(collection).put(_id(id), _object(document, "a document"))
+    return f"{'created' if result.created else 'replaced'}, revision {result.revision}"
+
+
+def insert(session: ShellSession, collection: str, document: object) -> str:
+    if isinstance(document, list):
+        result = session.collection(collection).insert_many(document)
+        return f"inserted {len(result.inserted_ids)}"
+    id = session.collection(collection).insert_one(_object(document, "a document")).inserted_id
+    return f"inserted {orjson.dumps(id).decode()}"
+
+
+def delete(session: ShellSession, collection: str, which: object) -> str:
+    # The line alone does not tell: `delete from t` also names the document t of a collection "from".
+    if collection.lower() == "from" and collection not in session.database.list_collection_names():
+        raise BadLine(f"there is no collection {collection}. If you mean SQL, that is: {OF_SQL['delete from']}")
+    if isinstance(which, dict) and not _is_tagged(which):
+        return f"deleted {session.collection(collection).delete_many(which).deleted_count}"
+    return "deleted" if session.collection(collection).delete(_id(which)) else "no such document"
+
+
+def drop(session: ShellSession, collection: str) -> str:
+    return f"dropped {collection}" if session.database.drop_collection(collection) else "no such collection"
+
+
+def rename(session: ShellSession, collection: str, name: str) -> str:
+    session.collection(collection).rename(name)
+    return f"{collection} is called {name} now"
+
+
+def drop_database(session: ShellSession, name: str) -> str:
+    if not session.client.drop_database(name):
+        return "no such database"
+    session.database_name = None if session.database_name == name else session.database_name
+    return f"dropped {name}"
+
+
+def drop_index(session: ShellSession, collection: str, name: str) -> str:
+    return f"dropped {name}" if session.collection(collection).drop_index(name) else "no such index"
+
+
+def find(
+    session: ShellSession, collection: str, filter: object = None, sort: object = None, limit: object = None
+) -> str:
+    count = SHOWN_MAX if limit is None else _number(limit)
+    cursor = session.collection(collection).find(_object(filter or {}, "a filter")).limit(count + 1)
+    if sort is not None:
+        cursor = cursor.sort(_object(sort, "a sort"))
+    documents = cursor.to_list()
+    more = f"\n(there are more: add a limit above {count})" if len(documents) > count else ""
+    return lines(documents[:count]) + more if documents else "nothing matches"
+
+
+def update(session: ShellSession, collection: str, filter: object, change: object, option: str | None = None) -> str:
+    if not isinstance(change, dict | list):
+        raise BadLine('an update must be a JSON object of operators, such as {"$set": {"seen": true}}, or a pipeline')
+    if option not in {None, "upsert"}:
+        raise BadLine(f"only `upsert` can follow the update, not {option}")
+    docs = session.collection(collection)
+    result = docs.update_many(_object(filter, "a filter"), change, upsert=option is not None)
+    created = "" if result.upserted_id is None else f", created the id {orjson.dumps(result.upserted_id).decode()}"
+    return f"matched {result.matched_count}, modified {result.modified_count}{created}"
+
+
+def indexes(session: ShellSession, collection: str) -> str:
+    rows = [
+        (index["name"], orjson.dumps(index["fields"]).decode(), index["state"], index["entry_count"], rules_of(index))
+        for index in session.collection(collection).indexes()
+    ]
+    return table(("INDEX", "FIELDS", "STATE", "ENTRIES", "RULE"), rows)
+
+
+def index(session: ShellSession, collection: str, fields: object) -> str:
+    name = session.collection(collection).create_index(_object(fields, "the fields of an index"), wait=False)
+    return f"building {name}; `indexes {collection}` shows when it is ready"
+
+
+def distinct(session: ShellSession, collection: str, field: str, filter: object = None) -> str:
+    return lines(session.collection(collection).distinct(field, _object(filter or {}, "a filter"))) or "nothing"
+
+
+def count(session: ShellSession, collection: str, filter: object = None) -> str:
+    return str(session.collection(collection).count_documents(_object(filter or {}, "a filter")))
+
+
+def aggregate(session: ShellSession, collection: str, pipeline: object) -> str:
+    if not isinstance(pipeline, list):
+        raise BadLine("a pipeline must be a JSON array of stages")
+    return lines(session.collection(collection).aggregate(pipeline)) or "nothing"
+
+
+def explain(session: ShellSession, collection: str, filter: object = None) -> str:
+    return pretty(session.collection(collection).find(_object(filter or {}, "a filter")).explain())
+
+
+def txn(session: ShellSession, writes: object, checks: object = None) -> str:
+    if not isinstance(writes, list) or not isinstance(checks or [], list):
+        raise BadLine("writes and checks must be JSON arrays, as in POST /v1/dbs/{db}/txn")
+    results = session.database.commit(writes, checks or [])  # type: ignore[arg-type]  # the cluster checks the rest
+    return lines(results) or "all checks hold"
+
+
+def status(session: ShellSession) -> str:
+    # The client comes first, because it also knows nodes whose addresses were not given.
+    cluster = session.client.cluster()
+    if session.control is None or reaches_majority(cluster):
+        return describe(cluster)
+    control = session.control()
+    with suppress(NodeUnreachable, RaftdocError):
+        cluster = control.best_view()
+    return describe(cluster, control.urls)
+
+
+def help(session: ShellSession, command: str | None = None) -> str:
+    if command is not None:
+        known = COMMANDS.get(command)
+        if known is None:
+            raise _no_command(command)
+        return f"{known.usage}\n{known.help}"
+    rows = [(known.usage, known.help) for known in COMMANDS.values()]
+    return table(("COMMAND", ""), [*rows, (ENDS[0], "end the shell; Ctrl-D does the same")])
+
+
+def _no_command(name: str) -> BadLine:
+    near = difflib.get_close_matches(name, COMMANDS, n=1)
+    return BadLine(f"there is no command {name}; " + (f"is it `{near[0]}`? " if near else "") + "`help` lists them")
+
+
+def _object(value: object, what: str) -> dict[str, Any]:
+    if not isinstance(value, dict):
+        raise BadLine(f"{what} must be a JSON object, such as {{}}")
+    return value
+
+
+def _is_tagged(value: dict[str, Any]) -> bool:
+    """Return whether an object is an id such as {"$oid": "..."}, and no filter."""
+    return len(value) == 1 and next(iter(value)) in ID_TAGS
+
+
+def _id(value: object) -> Any:
+    """Return an id: a word is a string, unless it begins with `=`. In quotation marks, `=` is a letter like others."""
+    if isinstance(value, Word) and value.startswith("="):
+        try:
+            return parse_json(value[1:].encode(errors="surrogateescape"))
+        except MalformedJson as error:
+            raise BadLine(
+                f"{value[1:]} is not a valid id ({error.detail}); an id that is a string is written without `=`"
+            ) from None
+    return value
+
+
+def _number(value: object) -> int:
+    if isinstance(value, str) and value.isdecimal() and int(value) > 0:
+        return int(value)
+    raise BadLine(f"{value} is not a valid count: it must be a whole number above 0")
+
+
+COMMANDS: Final[dict[str, Command]] = {
+    "dbs": Command("dbs", "list the databases", dbs),
+    "use": Command("use NAME", "use this database", use),
+    "create": Command(
+        "create NAME [OPTIONS]", 'create a database and use it; over several groups: create shop {"parts": 8}', create
+    ),
+    "collections": Command("collections", "list the collections of the database", collections),
+    "get": Command("get COLLECTION ID", 'show a document; 7 is the id "7", =7 the number', get),
+    "put": Command("put COLLECTION ID DOCUMENT", "create or replace a document", put),
+    "insert": Command("insert COLLECTION DOCUMENT", "create a document, or the documents of a JSON array", insert),
+    "delete": Command("delete COLLECTION ID-OR-FILTER", "delete a document, or all that match", delete),
+    "update": Command(
+        "update COLLECTION FILTER UPDATE [upsert]", "update all documents that match; `upsert`: or create one", update
+    ),
+    "indexes": Command("indexes COLLECTION", "list the indexes of a collection", indexes),
+    "index": Command("index COLLECTION FIELDS", 'build an index: index orders {"customer": 1}', index),
+    "drop-index": Command("drop-index COLLECTION INDEX", "delete an index", drop_index),
+    "drop": Command("drop COLLECTION", "delete a collection with its documents and indexes", drop),
+    "rename": Command("rename COLLECTION NAME", "give a collection another name", rename),
+    "drop-database": Command("drop-database NAME", "delete a database with everything in it", drop_database),
+    "find": Command("find COLLECTION [FILTER] [SORT] [LIMIT]", "show the documents that match", find),
+    "count": Command("count COLLECTION [FILTER]", "count the documents that match", count),
+    "distinct": Command("distinct COLLECTION FIELD [FILTER]", "show the different values of a field", distinct),
+    "aggregate": Command("aggregate COLLECTION PIPELINE", "show the result of a pipeline", aggregate),
+    "explain": Command("explain COLLECTION [FILTER]", "show how a query is answered, and what it costs", explain),
+    "txn": Command(
+        "txn WRITES [CHECKS]",
+        'write to several collections or to none: txn [{"collection": "orders", "insert": {"sku": "ink"}}, ...]',
+        txn,
+    ),
+    "consistency": Command(
+        "consistency LEVEL",
+        "of all reads that follow: linearizable, or stale; snapshot: each answer is of one moment, over all parts",
+        consistency,
+    ),
+    "status": Command("status", "show nodes, groups and leaders", status),
+    "help": Command("help [COMMAND]", "show this list, or one command", help),
+}
+
+
+NAMES: Final = frozenset({"COLLECTION", "NAME", "INDEX", "FIELD", "LEVEL", "COMMAND", "upsert"})
+"""Parts of a usage that are no JSON."""
+
+
+def run_line(session: ShellSession, parts: list[Part]) -> str:
+    """Run one line that is not empty; return what it prints.
+
+    Raises:
+        BadLine: no such command, or other arguments than its usage has.
+        RaftdocError: of the client.
+    """
+    name, *arguments = parts
+    if not isinstance(name, str):
+        raise BadLine("a line must begin with a command; `help` lists them")
+    command = COMMANDS.get(name)
+    if command is None:
+        raise _no_command(name)
+    words = command.usage.split()[1:]
+    needed = sum(not word.startswith("[") for word in words)
+    if not needed <= len(arguments) <= len(words):
+        raise BadLine(f"usage: {command.usage} ({command.help})")
+    values = [part.value if isinstance(part, Json) else part for part in arguments]
+    for word, value in zip(words, values, strict=False):
+        if word.strip("[]") in NAMES and not isinstance(value, str):
+            raise BadLine(f"{word.strip('[]')} must be a name, not JSON; usage: {command.usage}")
+    return command.run(session, *values)

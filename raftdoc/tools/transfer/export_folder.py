@@ -1,0 +1,170 @@
+"""A collection as a folder of Parquet files: each has the documents of a range of ids, and several are made at once.
+
+The types of columns follow from all documents. So every range is first stored in the folder, by processes that read
+them side by side; when the types of all are known, the same processes make the files. To readers they are one table.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+from collections.abc import Iterable, Iterator
+from concurrent.futures import Future, ProcessPoolExecutor
+from concurrent.futures.process import BrokenProcessPool
+from dataclasses import dataclass
+from multiprocessing import get_context, parent_process
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from raftdoc.client.blocking import Client
+from raftdoc.client.errors import Conflict
+from raftdoc.client.options import CallOptions, ClientOptions
+from raftdoc.tools.progress import Progress
+from raftdoc.tools.transfer.export_fields import find_fields, looked_for, tell_missing
+from raftdoc.tools.transfer.files.column_types import NULL, Kind, merged
+from raftdoc.tools.transfer.files.columnar import check_installed, store, write_stored
+
+RANGE_DOCUMENTS: Final = 100_000
+PROCESSES_MAX: Final = 8
+"""More would be quicker than a cluster that has other work as well."""
+TYPES_OF_IDS: Final = ("number", "string", "object", "binData", "objectId", "bool", "date")
+"""In their order. A condition holds for values of one type only, so each has ranges of its own."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Selection:
+    """What is exported, and from where."""
+
+    urls: tuple[str, ...]
+    options: ClientOptions
+    call_options: CallOptions
+    database: str
+    collection: str
+    filter: dict[str, Any]
+    fields: tuple[str, ...] = ()
+    """As the user has named them."""
+
+    def open(self) -> Client:
+        return Client(self.urls, self.options, self.call_options)
+
+    def created_ms(self, client: Client) -> int | None:
+        """Return the creation time of the collection with this name, or None if it does not exist."""
+        infos = client[self.database].collections()
+        return next((info.created_ms for info in infos if info.name == self.collection), None)
+
+    def find(self, client: Client, ids: dict[str, Any]) -> Iterable[dict[str, Any]]:
+        """Return the documents whose `_id` meets a condition."""
+        found = {"$and": [{"_id": ids}, self.filter]} if self.filter else {"_id": ids}
+        return find_fields(client[self.database][self.collection], found, self.fields)
+
+
+class _Range(NamedTuple):
+    """What a process has stored."""
+
+    document_count: int
+    kind: Kind
+    missing: set[str]
+    """The fields in which none of these documents has a value."""
+
+
+def export_folder(
+    selection: Selection, folder: Path, progress: Progress, *, range_documents: int = RANGE_DOCUMENTS
+) -> int:
+    """Write the documents into files of this folder; return how many.
+
+    Raises:
+        BadFile: the extra is not installed, or the documents have too many fields.
+        OSError: a file cannot be written, or a process was killed.
+        RaftdocError: of the client; `Conflict` if another collection has got the name.
+    """
+    check_installed()
+    pool = ProcessPoolExecutor(
+        min(os.cpu_count() or 1, PROCESSES_MAX), mp_context=get_context("spawn"), initializer=_end_with_parent
+    )
+    try:
+        with selection.open() as client:
+            created_ms = selection.created_ms(client)
+            stored = {
+                folder / f"{number}.stored": pool.submit(
+                    _store, selection, created_ms, ids, folder / f"{number}.stored"
+                )
+                for number, ids in enumerate(_ranges(selection, client, range_documents))
+            }
+        return _write_all(pool, stored, folder, progress)
+    except BrokenProcessPool:
+        raise OSError("one of the processes that write it was killed: is there enough memory?") from None
+    finally:
+        pool.shutdown(cancel_futures=True)
+
+
+def _ranges(selection: Selection, client: Client, range_documents: int) -> Iterator[dict[str, Any]]:
+    """Yield conditions for `_id`: each document meets one of them, whatever is written meanwhile."""
+    # Without the filter: to find as many documents that match may take long, and a range is there to bound that.
+    docs = client[selection.database][selection.collection]
+    for kind in TYPES_OF_IDS:
+        rest: dict[str, Any] = {"$type": kind}
+        while last := docs.find({"_id": rest}, ["_id"], sort="_id", skip=range_documents - 1).first():
+            yield rest | {"$lte": last["_id"]}
+            rest = {"$gt": last["_id"]}
+        yield rest
+
+
+def _write_all(pool: ProcessPoolExecutor, stored: dict[Path, Future[_Range]], folder: Path, progress: Progress) -> int:
+    count, whole = 0, NULL
+    full = []
+    for path, future in stored.items():
+        found, kind, _ = future.result()
+        whole = merged(whole, kind)
+        if found:
+            full.append(path)
+        else:
+            path.unlink()
+        count += found
+        progress.show(count)
+    if not full:
+        # Readers want a file.
+        full = [folder / "none.stored"]
+        with full[0].open("wb") as file:
+            store([], file)
+    written = [
+        pool.submit(_write, path, whole, folder / f"part-{number:05}.parquet") for number, path in enumerate(full)
+    ]
+    for done in written:
+        done.result()
+    progress.say("")
+    tell_missing(set.intersection(*[future.result().missing for future in stored.values()]), count)
+    return count
+
+
+# In the other processes ---------------------------------------------------------------------------
+
+
+def _end_with_parent() -> None:
+    """End at once by Ctrl-C, which reaches all processes, and when the parent was killed."""
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
+    parent = parent_process()
+    assert parent is not None
+
+    def wait() -> None:
+        parent.join()
+        os._exit(1)
+
+    threading.Thread(target=wait, daemon=True).start()
+
+
+def _store(selection: Selection, created_ms: int | None, ids: dict[str, Any], path: Path) -> _Range:
+    with selection.open() as client, path.open("wb") as file:
+        missing = set(selection.fields)
+        count, kind = store(looked_for(missing, selection.find(client, ids)), file)
+        # Safety: a cursor notices another collection only between its own pages, and each range has its own cursor.
+        if selection.created_ms(client) != created_ms:
+            name = f"{selection.collection} of {selection.database}"
+            raise Conflict(f"the collection {name} was replaced during the export: run the command again")
+        return _Range(count, kind, missing)
+
+
+def _write(stored: Path, kind: Kind, path: Path) -> None:
+    with stored.open("rb") as source, path.open("wb") as file:
+        write_stored(source, kind, file)
+    stored.unlink()

@@ -1,0 +1,79 @@
+"""An .xlsb written anew, so that the reader of spreadsheets finds all its cells.
+
+The reader passes over two kinds of records. A *short* cell names no column, because it follows the cell before it:
+SheetJS writes most cells so. A *rich* cell holds a text with its fonts.
+"""
+
+from __future__ import annotations
+
+import io
+import re
+import zipfile
+from typing import Final
+
+from raftdoc.tools.transfer.files.bad_file import BadFile
+from raftdoc.tools.transfer.files.formulas import STRICTER
+from raftdoc.tools.transfer.files.sources import ZIP_MAGIC
+
+BOOK: Final = re.compile(rb"workbook\.bin", re.IGNORECASE)
+SHEET_START: Final = b"\x81\x01\x00"
+# The kind of a record, and the length of its body. Each byte has seven bits, and says whether another one follows.
+HEAD: Final = re.compile(rb"([\x80-\xff]?[\x00-\x7f])([\x80-\xff]{0,3}[\x00-\x7f])")
+ROW: Final = 0
+TEXT_CELL: Final = 6
+RICH_CELL: Final = 62
+FULL_CELLS: Final = frozenset({*range(1, 12), RICH_CELL})
+"""Their bodies begin with four bytes for the column, and four for the style."""
+FULL_OF_SHORT: Final = dict(zip(range(12, 19), range(1, 8), strict=True)) | {61: RICH_CELL}
+
+
+def with_full_cells(data: bytes) -> bytes:
+    """Return an .xlsb without short and rich cells. Other formats stay as they are.
+
+    Raises:
+        BadFile: the archive is damaged. The reader might take it, and leave cells out.
+    """
+    if not data.startswith(ZIP_MAGIC) or not BOOK.search(data):
+        return data
+    full = io.BytesIO()
+    try:
+        with zipfile.ZipFile(io.BytesIO(data)) as archive, zipfile.ZipFile(full, "w") as copy:
+            for name in archive.namelist():
+                part = archive.read(name)
+                copy.writestr(name, _rewritten(part) if part.startswith(SHEET_START) else part)
+    except (RuntimeError, ValueError, *STRICTER) as error:
+        raise BadFile(f"the spreadsheet cannot be read: {error}") from None
+    return full.getvalue()
+
+
+def _rewritten(sheet: bytes) -> bytearray:
+    """Return a sheet with full cells. A damaged end stays, so that the reader reports it."""
+    copy = bytearray()
+    offset = next_column = 0
+    while (head := HEAD.match(sheet, offset)) and (end := head.end() + _number(head[2])) <= len(sheet):
+        kind, body = _number(head[1]), sheet[head.end() : end]
+        if is_short := kind in FULL_OF_SHORT:
+            kind, body = FULL_OF_SHORT[kind], next_column.to_bytes(4, "little") + body
+        if kind == RICH_CELL:
+            # One byte of flags precedes the text. The reader ignores the fonts behind it.
+            copy += _record(TEXT_CELL, body[:8] + body[9:])
+        else:
+            copy += _record(kind, body) if is_short else sheet[offset:end]
+        if kind in FULL_CELLS:
+            next_column = int.from_bytes(body[:4], "little") + 1
+        elif kind == ROW:
+            next_column = 0
+        offset = end
+    return copy + sheet[offset:]
+
+
+def _number(written: bytes) -> int:
+    return written[0] if len(written) == 1 else written[0] - 128 + 128 * _number(written[1:])
+
+
+def _written(number: int) -> bytes:
+    return bytes([number]) if number < 128 else bytes([number % 128 + 128]) + _written(number // 128)
+
+
+def _record(kind: int, body: bytes) -> bytes:
+    return _written(kind) + _written(len(body)) + body

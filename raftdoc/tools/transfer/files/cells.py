@@ -1,0 +1,201 @@
+"""The value that a text in a cell stands for, once it is known how its column is written."""
+
+from __future__ import annotations
+
+import datetime
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple
+
+from raftdoc.document import parse_json
+from raftdoc.errors import InvalidRequest, shown
+from raftdoc.tools.transfer.files.shapes import BLANK, BOOKED, BOOLEAN, JSON, MISSING, NOTHING, NULL, NUMBERS, shape_of
+from raftdoc.tools.transfer.files.written_dates import (
+    DAY,
+    DAY_FIRST,
+    EITHER_FIRST,
+    MOMENT,
+    MONTH_FIRST,
+    ORDERS,
+    SERIAL_DAYS_MAX,
+    SERIAL_DAYS_MIN,
+    date_of,
+    of_serial,
+    stored_day,
+    tagged,
+)
+from raftdoc.tools.transfer.files.written_numbers import (
+    COMMA,
+    PLAIN,
+    POINT,
+    amount_of,
+    as_typed,
+    number_of,
+    plain_number,
+)
+
+ISO_DAY_CHARACTERS: Final = 10
+WRITTEN_BOOLEANS: Final = {"true": True, "false": False, "yes": True, "no": False, "1": True, "0": False}
+"""What `--type NAME:boolean` takes."""
+SPREADSHEET_BOOLEANS: Final = {
+    **dict.fromkeys(("wahr", "vrai", "verdadero", "vero", "verdadeiro", "waar"), True),
+    **dict.fromkeys(("falsch", "faux", "falso", "onwaar"), False),
+}
+"""It takes these as well. Excel writes them in a text file, in the language of its user."""
+POSTGRESQL_BOOLEANS: Final = {"t": True, "f": False}
+
+
+class BadCell(ValueError):
+    """The message says what the text is not, and what would be right."""
+
+
+class Style(NamedTuple):
+    """How the cells of a column are written."""
+
+    decimal: str = "."
+    """The mark before the fraction, where a number such as 1.234 does not tell it."""
+    order: str | None = None
+    """One of ORDERS, for dates such as 05/03/2024."""
+    unit: str = ""
+    """What stands beside each number."""
+
+
+Reader = Callable[[str], Any]
+
+
+def inferred(text: str, shape: str, style: Style) -> Any:
+    """Return the value of a text that has this shape; the text, where a value would lose something."""
+    if shape == PLAIN and text.isdecimal():
+        return int(text)
+    if text[4:5] == text[7:8] == "-" and shape in {DAY, MOMENT}:
+        # As most programs write dates.
+        if shape == DAY and len(text) == ISO_DAY_CHARACTERS:
+            return text
+        if text[-1] == "Z" and text[ISO_DAY_CHARACTERS] == "T" and _is_moment(text):
+            return {"$date": text}
+    typed = as_typed(text.strip())
+    if shape in NUMBERS:
+        plain = typed
+        if shape == BOOKED:
+            plain, _ = amount_of(plain)
+        number = number_of(plain, {POINT: ".", COMMA: ","}.get(shape, style.decimal))
+        return text if number is None else number
+    if shape == BOOLEAN:
+        return typed.lower() == "true"
+    if shape == JSON:
+        return _json_or_text(text)
+    if shape in NOTHING:
+        return None
+    date = date_of(typed)
+    try:
+        return text if date is None else stored_day(typed, date, style.order)
+    except ValueError:
+        return text
+
+
+def _is_moment(text: str) -> bool:
+    try:
+        datetime.datetime.fromisoformat(text)
+    except ValueError:
+        return False
+    return True
+
+
+def _json_or_text(text: str) -> Any:
+    try:
+        return parse_json(text.encode())
+    except InvalidRequest:
+        return text
+
+
+# Types that were asked for ------------------------------------------------------------------------
+
+
+def reader_of(kind: str, style: Style) -> Reader:
+    """Return what makes a value of this type of a text. What stands for nothing is null, but for `text`.
+
+    What it returns raises:
+        BadCell: the text is no such value.
+    """
+    read = _READERS[kind]
+    if kind == "text":
+        return read
+    nothing = {BLANK, NULL} if kind == "json" else {BLANK, NULL, MISSING}
+    # JSON has texts in it, which stay as they are.
+    normal = str.strip if kind == "json" else lambda text: as_typed(text.strip())
+    return lambda text: None if shape_of(text) in nothing else read(normal(text) or text, style)
+
+
+def _written_number(text: str, style: Style) -> str:
+    amount, unit = amount_of(text)
+    if unit != style.unit:
+        has, wanted = (f"the unit {each!r}" if each else "no unit" for each in (unit, style.unit))
+        raise BadCell(f"{text!r} has {has}, and other cells have {wanted}: correct it, or use the type text")
+    normal = plain_number(amount, style.decimal)
+    try:
+        if normal is not None and normal[-1].isdecimal() and float(normal) is not None:
+            return normal.removeprefix("+")
+    except ValueError:
+        pass
+    raise BadCell(f"{text!r} is not a number with a decimal {'comma' if style.decimal == ',' else 'point'}")
+
+
+def _typed_number(text: str, style: Style) -> int | float:
+    if (number := number_of(_written_number(text, style), ".")) is None:
+        raise BadCell(f"{text!r} has more digits than a number can keep: use the type decimal or text")
+    return number
+
+
+def _typed_decimal(text: str, style: Style) -> dict[str, str]:
+    return {"$numberDecimal": _written_number(text, style)}
+
+
+def _typed_boolean(text: str, _: Style) -> bool:
+    word = text.lower()
+    for words in (WRITTEN_BOOLEANS, SPREADSHEET_BOOLEANS, POSTGRESQL_BOOLEANS):
+        if word in words:
+            return words[word]
+    raise BadCell(f"{text!r} must be one of {', '.join(WRITTEN_BOOLEANS)}")
+
+
+def _typed_json(text: str, _: Style) -> Any:
+    try:
+        return parse_json(text.encode())
+    except InvalidRequest as error:
+        raise BadCell(f"{shown(text)} is not JSON: {error.detail}") from None
+
+
+def _typed_date(text: str, style: Style) -> dict[str, str]:
+    if (date := date_of(text)) is not None:
+        if date.order == EITHER_FIRST and style.order is None:
+            raise BadCell(f"{text!r} begins with the day or the month: use --dates dmy or --dates mdy")
+        try:
+            return tagged(date, style.order)
+        except ValueError:
+            raise BadCell(f"{text!r} is not a date in the order {style.order}") from None
+    if text.replace(".", "", 1).isdecimal() and SERIAL_DAYS_MIN <= float(text) <= SERIAL_DAYS_MAX:
+        return of_serial(float(text))
+    raise BadCell(f"{text!r} is not a date such as 2024-03-05 or 2024-03-05T10:00:00Z")
+
+
+def _date_in_order(order: str) -> Callable[[str, Style], dict[str, str]]:
+    assert order in ORDERS, order
+
+    def read(text: str, _: Style) -> dict[str, str]:
+        date = date_of(text)
+        if date is None or date.order == {"dmy": MONTH_FIRST, "mdy": DAY_FIRST}[order]:
+            raise BadCell(f"{text!r} is not a date such as {'31.12.2024' if order == 'dmy' else '12/31/2024'}")
+        return tagged(date, order)
+
+    return read
+
+
+_READERS: Final[dict[str, Callable[..., Any]]] = {
+    "text": lambda text: text,
+    "number": _typed_number,
+    "decimal": _typed_decimal,
+    "boolean": _typed_boolean,
+    "date": _typed_date,
+    "date-dmy": _date_in_order("dmy"),
+    "date-mdy": _date_in_order("mdy"),
+    "json": _typed_json,
+}

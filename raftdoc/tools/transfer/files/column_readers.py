@@ -1,0 +1,223 @@
+"""What makes values of the cells of a column; and what the caller is told about them."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import lru_cache, partial
+from typing import Final
+
+from raftdoc.errors import shown
+from raftdoc.tools.transfer.files.cells import ISO_DAY_CHARACTERS, BadCell, Reader, Style, inferred, reader_of
+from raftdoc.tools.transfer.files.columns import Column, SampleCell, Styles
+from raftdoc.tools.transfer.files.notes import Hint, Notes
+from raftdoc.tools.transfer.files.shapes import (
+    BLANK,
+    BOOKED,
+    BOOLEAN,
+    CHARACTERS_MAX,
+    DATES,
+    JSON,
+    MARKS,
+    MISSING,
+    NULL,
+    NULLS,
+    NUMBERS,
+    VALUE,
+    WITH_UNIT,
+    WORD,
+    is_padding,
+    shape_of,
+)
+from raftdoc.tools.transfer.files.written_dates import CENTURY_BEGINS, MOMENT, SHORT_YEAR, of_serial
+from raftdoc.tools.transfer.files.written_numbers import CODE, COMMA, SPACED, as_typed, number_of
+
+ALWAYS: Final = frozenset({BLANK, NULL, BOOLEAN, JSON, MOMENT})
+"""What has one meaning, whatever else is in the column."""
+SERIAL_DAYS: Final = (20_000, 60_000)
+"""The years 1954 to 2064."""
+CELLS_KEPT: Final = 256
+"""Of each column, with their values: many columns repeat themselves."""
+DATE_EFFECT: Final = 'makes dates of them, which queries call {"$date": "YYYY-MM-DDT00:00:00Z"}'
+COLUMNS_SHOWN: Final = 5
+_IDENTIFIER: Final = re.compile(r"[A-Z]{3}(?:-.+|[0-9]+)|.*[@_].*")
+"""INV-1001, SKU123 and 12345@qq.com have the shape of amounts, but the type `number` would make -1001 of the first."""
+
+
+def readers_of(
+    columns: Collection[Column], styles: Styles, types: Mapping[str, str], notes: Notes, *, is_inferring: bool
+) -> list[Reader | None]:
+    """Return what reads the texts of each column; None: they stay as they are."""
+    guesses: dict[str, str] = {}
+    readers: list[Reader | None] = []
+    for column in columns:
+        if column.name in types:
+            readers.append(_typed(column, types[column.name], styles, notes, guesses))
+        else:
+            readers.append(_inferring(column, styles, guesses) if is_inferring else None)
+    if guesses:
+        notes.guess(f"read {', '.join(guesses.values())}")
+    notes.hints += _hints([column for column in columns if column.name not in types], is_inferring=is_inferring)
+    return readers
+
+
+def _typed(column: Column, kind: str, styles: Styles, notes: Notes, guesses: dict[str, str]) -> Reader:
+    """Return a reader for a column whose type was asked for; tell `notes` of cells that are not of that type."""
+    style = Style()
+    if kind not in {"text", "json"}:
+        _tell(column, {MISSING}, style, guesses)
+    if kind in {"number", "decimal"}:
+        style = styles.of(column)
+    elif kind == "date":
+        style = Style(order=styles.order_of(column))
+    read = reader_of(kind, style)
+    for shape, place in column.seen.items():
+        try:
+            value = read(place.text)
+        except BadCell as error:
+            # What is asked already needs no second message.
+            if not notes.questions:
+                notes.fault(f"line {place.line}, column {column.name}: {error}")
+        else:
+            if kind == "date" and shape in NUMBERS | {CODE}:
+                day = value["$date"][:ISO_DAY_CHARACTERS]
+                notes.guess(f"column {column.name}: {place.text!r} was read as {day}, as spreadsheets count days")
+            elif kind.startswith("date") and shape == SHORT_YEAR:
+                notes.guess(
+                    f"column {column.name}: {place.text!r} was read as {value['$date'][:ISO_DAY_CHARACTERS]}, as years "
+                    f"with two digits are taken for {1900 + CENTURY_BEGINS} to {1999 + CENTURY_BEGINS}"
+                )
+    return read
+
+
+def _inferring(column: Column, styles: Styles, guesses: dict[str, str]) -> Reader:
+    """Return a reader for a column without a type."""
+    shapes, style = column.shapes, Style()
+    if shapes == {WORD}:
+        _tell(column, {NULL}, style, guesses)
+        return _json_or_word if column.is_text else _text_or_null
+    convert: set[str] = {*ALWAYS}
+    told: set[str] = set()
+    if column.is_number:
+        convert |= NUMBERS - {BOOKED, SPACED} if WORD in shapes else NUMBERS
+        style, told = styles.of(column), {COMMA, BOOKED}
+    elif column.is_date:
+        convert |= DATES
+        style, told = Style(order=styles.order_of(column)), {*DATES} - {MOMENT}
+    if (column.is_number or column.is_date or VALUE in shapes) and not shapes & {WORD, WITH_UNIT}:
+        convert.add(MISSING)
+        told.add(MISSING)
+    _tell(column, convert & told, style, guesses)
+
+    def read(text: str) -> object:
+        shape = shape_of(text)
+        return inferred(text, shape, style) if shape in convert else text
+
+    known = lru_cache(CELLS_KEPT)(read)
+    return lambda text: known(text) if len(text) <= CHARACTERS_MAX else read(text)
+
+
+def _json_or_word(text: str) -> object:
+    """Read a cell of a column that was not looked over to its end. An export writes lists and dates as JSON."""
+    return inferred(text, JSON, Style()) if text.startswith(("{", "[")) else _text_or_null(text)
+
+
+def _tell(column: Column, shapes: Collection[str], style: Style, guesses: dict[str, str]) -> None:
+    """Put an example of each shape into `guesses`, if cells of this column have it and do not stay as they are."""
+    for shape in sorted(column.seen.keys() & shapes):
+        place = column.seen[shape]
+        value = inferred(place.text, shape, style)
+        if value != place.text:
+            guesses.setdefault(shape, f"{place.text!r} as {'null' if value is None else value} ({column.name})")
+
+
+def _text_or_null(text: str) -> str | None:
+    return None if is_padding(text) or text in NULLS else text
+
+
+# What could be had instead ------------------------------------------------------------------------
+
+
+def _hints(columns: Collection[Column], *, is_inferring: bool) -> list[Hint]:
+    stray = partial(_stray_text, is_inferring=is_inferring)
+    hints = [
+        _hint(columns, _serial, "date", "numbers that a spreadsheet shows as dates", "makes dates of them"),
+        _hint(columns, _amount, "number", "text with a unit", "makes numbers of it, without the unit"),
+        _hint(columns, _boolean, "boolean", "text that may be true or false", "makes true and false of it"),
+        _hint(columns, _date, "date", "dates are stored as text", DATE_EFFECT),
+        _hint(columns, stray, "text", "text among other values", "makes all text; or correct these lines"),
+    ]
+    if is_inferring:
+        hints.append(_hint(columns, _code, "number", "text, as numbers would lose something", "makes numbers of it"))
+        hints.append(_hint(columns, _long, "decimal", "text, as numbers would lose digits", "makes decimals of it"))
+    elif names := [column.name for column in columns if _could_be_more(column)]:
+        found = f"text that may be numbers, dates, true or false, in {_listed(names)}"
+        hints.append(Hint(found, ("--infer",), "reads it", is_better=True))
+    return [hint for hint in hints if hint is not None]
+
+
+def _hint(
+    columns: Collection[Column], example: Callable[[Column], SampleCell | None], kind: str, text: str, effect: str
+) -> Hint | None:
+    """Return a hint at the columns that have such an example, with the type that helps."""
+    found = {column.name: place for column in columns if (place := example(column)) is not None}
+    if not found:
+        return None
+    cells = [f"{shown(place.text)} in {name} (line {place.line})" for name, place in found.items()]
+    types = ",".join(f"{name}:{kind}" for name in found)
+    # As text, most dates sort as well, and are easier to ask for.
+    is_better = example in {_serial, _amount, _boolean}
+    return Hint(f"{text}: {_listed(cells)}", ("--type", types), effect, is_better)
+
+
+def _listed(names: Sequence[str]) -> str:
+    return ", ".join([*names[:COLUMNS_SHOWN], *(["..."] if len(names) > COLUMNS_SHOWN else [])])
+
+
+def _serial(column: Column) -> SampleCell | None:
+    if column.range is None or column.shapes & {WORD, CODE, MARKS} or not column.is_dated:
+        return None
+    least, most = column.range
+    if not SERIAL_DAYS[0] <= least <= most <= SERIAL_DAYS[1]:
+        return None
+    return SampleCell(column.line_of_least, f"{least:g} ({of_serial(least)['$date'][:10]})")
+
+
+def _amount(column: Column) -> SampleCell | None:
+    place = column.seen.get(WITH_UNIT) if column.shapes == {WITH_UNIT} and len(column.units) == 1 else None
+    return place if place and not _IDENTIFIER.fullmatch(as_typed(place.text)) else None
+
+
+def _boolean(column: Column) -> SampleCell | None:
+    return column.seen.get(WORD) if column.shapes == {WORD} and not column.has_other_words else None
+
+
+def _date(column: Column) -> SampleCell | None:
+    texts = column.shapes - {VALUE}
+    return column.find(texts) if texts <= DATES | {SHORT_YEAR} and not texts <= {MOMENT} else None
+
+
+def _code(column: Column) -> SampleCell | None:
+    if column.may_be_pairs:
+        return column.seen[BOOKED]
+    return column.find((CODE, MARKS)) if column.shapes & NUMBERS and not _long(column) else None
+
+
+def _long(column: Column) -> SampleCell | None:
+    """Return a cell that the type `number` refuses, because it has too many digits."""
+    place = column.seen.get(CODE) if column.shapes & NUMBERS else None
+    return place if place and all(number_of(as_typed(place.text), mark) is None for mark in ".,") else None
+
+
+def _stray_text(column: Column, *, is_inferring: bool) -> SampleCell | None:
+    """Return a cell that stays text in a column with other values."""
+    texts = WORD, WITH_UNIT, MARKS
+    if VALUE not in column.shapes:
+        return column.find(texts) if _could_be_more(column) else None
+    # The numbers of a spreadsheet stay numbers, even beside a text such as 007.
+    digits = [] if is_inferring and column.is_number else sorted(column.shapes & {CODE, *NUMBERS})
+    return column.find([*texts, *digits])
+
+
+def _could_be_more(column: Column) -> bool:
+    return column.is_number or bool(column.shapes & {BOOLEAN, MOMENT})

@@ -1,0 +1,164 @@
+"""What separates the columns of a text: seen in its first lines, or told."""
+
+from __future__ import annotations
+
+import csv
+import math
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, dropwhile, islice
+from typing import Final, NamedTuple
+
+from raftdoc.tools.transfer.files.notes import Hint, Notes
+from raftdoc.tools.transfer.files.shapes import MARKS, NUMBERS, is_padding, shape_of
+
+LINES_LOOKED_AT: Final = 30
+COMMENTS: Final = ("#", "//")
+PREAMBLE_LINES_MAX: Final = 1000
+"""Of the comments above a table. The lines that are looked at come after them."""
+FIELD_CHARACTERS_MAX: Final = 32 * 1024 * 1024
+"""Of one cell; a document is smaller."""
+SEPARATORS: Final = {";": "a semicolon", "\t": "a tab", ",": "a comma", "|": "a bar"}
+"""The more certain ones first: texts and numbers have commas in them."""
+SPREADSHEET_HINT: Final = "sep="
+"""With this Excel tells the separator of a file, in a line of its own before all others."""
+BLANKS_LEFT_OUT: Final = "left out the blanks at the start of cells, as the first row has them: --delimiter keeps them"
+BLANKS_HINT: Final = Hint("each line is one cell", ("--delimiter", " "), "cuts it at its blanks", is_better=False)
+
+
+class Dialect(NamedTuple):
+    delimiter: str
+    has_blanks: bool
+    """A blank follows each delimiter."""
+
+
+class Row(NamedTuple):
+    line: int
+    cells: Sequence[object]
+
+
+def is_blank(cell: object) -> bool:
+    return cell is None or (isinstance(cell, str) and is_padding(cell))
+
+
+def cell_text(cell: object) -> str:
+    """Return a cell as text. A date of a spreadsheet is 2024-03-05, or 2024-03-05T10:30:00Z if it has a time."""
+    return str(cell["$date"]).removesuffix("T00:00:00Z") if isinstance(cell, dict) else str(cell)
+
+
+def rows_of(lines: Sequence[str], delimiter: str) -> list[Row]:
+    """Return the rows of some lines that are not empty; the last may have been cut."""
+    csv.field_size_limit(FIELD_CHARACTERS_MAX)
+    reader = csv.reader(lines, delimiter=delimiter)
+    rows = []
+    line = 1
+    try:
+        for cells in reader:
+            if any(cells):
+                rows.append(Row(line, cells))
+            line = reader.line_num + 1
+    except csv.Error:
+        # What is wrong is said, with its line, when the file is read in earnest.
+        pass
+    return rows
+
+
+def sample_of(lines: Iterable[str]) -> list[str]:
+    """Return the first lines of a text; or those below its comments, if only they show a table."""
+    lines = iter(lines)
+    first = list(islice(lines, LINES_LOOKED_AT))
+    if separators_of(first):
+        return first
+    start = islice(chain(first, lines), PREAMBLE_LINES_MAX + LINES_LOOKED_AT)
+    below = list(islice(dropwhile(lambda line: line.startswith(COMMENTS) or not line.strip(), start), LINES_LOOKED_AT))
+    return below if len(below) > 1 and separators_of(below) else first
+
+
+def separators_of(lines: Sequence[str]) -> list[str]:
+    """Return what may separate the columns of these lines."""
+    rows = {delimiter: rows_of(lines, delimiter) for delimiter in SEPARATORS}
+    candidates = [delimiter for delimiter in SEPARATORS if _separates(rows[delimiter])]
+    # The names have as many columns as the rest, but below a title; decimal commas have them in the rest alone.
+    found = [each for each in candidates if len(rows[each][0].cells) > 1] or candidates
+    if len(found) <= 1:
+        return found
+    usual = [delimiter for delimiter in found if delimiter != "|"]
+    # What is cut at the wrong character leaves pieces such as `5;2`.
+    usual = [delimiter for delimiter in usual if not _has_pieces(rows[delimiter])] or usual
+    # A bar is often part of a text, but rarely of a name.
+    start = min(_first_cut(rows[delimiter]) for delimiter in usual)
+    if "|" not in found or _first_cut(rows["|"]) > start:
+        return usual
+    return sorted([*usual, "|"], key=lambda delimiter: _first_cut(rows[delimiter]))
+
+
+def _first_cut(rows: Sequence[Row]) -> float:
+    """Return the number of the first line with several cells, or infinity. Comments do not count."""
+    return next((row.line for row in _without_comments(rows) if len(row.cells) > 1), math.inf)
+
+
+def _without_comments(rows: Sequence[Row]) -> Iterator[Row]:
+    return (row for row in rows if not str(row.cells[0]).startswith(COMMENTS))
+
+
+def detect(lines: Sequence[str], *, default: str, notes: Notes) -> Dialect:
+    """Return how the columns are separated; `default` where nothing else shows."""
+    found = separators_of(lines)
+    if found and default not in found and _is_one_name(lines[0], found, default):
+        found = []
+    found = [each for each in found if each == default or not _only_ends_cells(rows_of(lines, each))]
+    if len(found) > 1 and default == "\t" and default in found:
+        found = [default]
+    if found == [",", "|"]:
+        # The first release read such a file by its commas, so a question would break scripts.
+        notes.guess("read commas as the separator, but bars fit too: --delimiter '|' takes those")
+    elif len(found) > 1:
+        ways = " or ".join(SEPARATORS[delimiter] for delimiter in found)
+        notes.ask(f"{ways} may separate the columns", "--delimiter", "tab" if found[0] == "\t" else found[0])
+    if not found and BLANKS_HINT not in notes.hints and _has_numbers_between_blanks(lines):
+        notes.hints.append(BLANKS_HINT)
+    delimiter = found[0] if found else default
+    if has_blanks := _has_blanks(lines, delimiter):
+        notes.guess(BLANKS_LEFT_OUT)
+    return Dialect(delimiter, has_blanks)
+
+
+def _only_ends_cells(rows: Sequence[Row]) -> bool:
+    """Return whether there is one name, and nothing follows the separators below it, as in statements of SQL."""
+    head = next(_without_comments(rows), rows[0])
+    return len(head.cells) == 1 and all(is_blank(cell) for row in rows for cell in row.cells[1:])
+
+
+def _is_one_name(line: str, found: Sequence[str], default: str) -> bool:
+    """Return whether a first line names the only column, and is no title: it is `_id`, or the file is to have tabs."""
+    return line.strip() == "_id" or (default == "\t" and not any(delimiter in line for delimiter in found))
+
+
+def _separates(rows: Sequence[Row]) -> bool:
+    """Return whether most rows have the same number of columns, and more than one."""
+    widths = [len(row.cells) for row in rows]
+    most = max(widths, key=widths.count, default=0)
+    return most > 1 and widths.count(most) * 2 > len(widths)
+
+
+def _has_numbers_between_blanks(lines: Sequence[str]) -> bool:
+    """Return whether blanks may separate columns. They never do so unasked: `Room 12` is one text as well."""
+    rows = [Row(number, line.split()) for number, line in enumerate(lines, 1) if line.strip()]
+    return (
+        _separates(rows) and len(rows[0].cells) > 1 and any(shape_of(str(cell)) in NUMBERS for cell in rows[-1].cells)
+    )
+
+
+def _has_pieces(rows: Sequence[Row]) -> bool:
+    return any(shape_of(str(cell)) == MARKS and ";" in str(cell) for row in rows for cell in row.cells)
+
+
+def _has_blanks(lines: Sequence[str], delimiter: str) -> bool:
+    """Return whether a blank follows each separator. The first line cannot tell it alone: it may be a sentence."""
+    first = next((line for line in lines if line.strip()), "").rstrip(f"{delimiter}\r\n")
+    wide = (lines[row.line - 1] for row in rows_of(lines, delimiter) if any(row.cells[1:]))
+    head = next((line for line in wide if not line.startswith(COMMENTS)), "")
+    # Below a name such as `#`, this is a row of data: it may have empty cells, and separators in quotes.
+    cells = re.sub(r'"[^"]*"', '""', head).rstrip("\r\n").split(delimiter)[1:]
+    starts = {cell[0] for cell in cells if cell}
+    return starts == {" "} and 0 < first.count(delimiter) == first.count(f"{delimiter} ")

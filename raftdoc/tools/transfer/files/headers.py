@@ -1,0 +1,213 @@
+"""Finds the line with the names of the columns, below a title or a comment, and makes each name usable."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from itertools import islice, takewhile
+from typing import Final, NamedTuple
+
+from raftdoc.tools.transfer.files.bad_file import BadFile
+from raftdoc.tools.transfer.files.dialects import (
+    COMMENTS,
+    LINES_LOOKED_AT,
+    PREAMBLE_LINES_MAX,
+    Row,
+    cell_text,
+    is_blank,
+)
+from raftdoc.tools.transfer.files.notes import Notes
+from raftdoc.tools.transfer.files.shapes import DATES, NUMBERS, shape_of
+from raftdoc.tools.transfer.files.written_numbers import CODE
+
+COMMENTS_SHOWN: Final = 3
+_LIKE_REMARK: Final = re.compile(r"#+ +\S|//|```")
+"""The start of a comment or a fence. `#` and `#id` are usual names."""
+YEARS: Final = range(1800, 2200)
+"""Tables have such names for columns."""
+
+
+class Header(NamedTuple):
+    names: list[str]
+    line: int
+    """Where they stand; 0: the caller gave them."""
+
+    @property
+    def where(self) -> str:
+        return f"line {self.line}" if self.line else "--columns"
+
+
+def first_rows(rows: Iterator[Row]) -> list[Row]:
+    """Take the rows that `find_header` needs. Comments at the top do not count."""
+    first = []
+    for row in islice(rows, PREAMBLE_LINES_MAX + 1):
+        first.append(row)
+        if _filled(row) and not is_comment(row):
+            break
+    return [*first, *islice(rows, LINES_LOOKED_AT - 1)]
+
+
+def find_header(rows: Sequence[Row], line: int | None, notes: Notes) -> Header | None:
+    """Return the names of the columns, by the first rows of a table; None: it has none.
+
+    `line`: where they stand, if the caller says it.
+
+    Raises:
+        BadFile: the names have zero bytes.
+    """
+    rows = [row for row in rows if _filled(row) and (line is None or row.line >= line)]
+    if not rows:
+        return None
+    if line is None:
+        rows = rows[_guess_place(rows, notes) :]
+    if any("\0" in cell_text(cell) for cell in rows[0].cells):
+        raise BadFile(
+            f"line {rows[0].line} has zero bytes in the names of the columns. If the file is an archive, unpack it; "
+            "if it is text, use --encoding utf-16-le, utf-16-be, utf-32-le or utf-32-be"
+        )
+    return Header(_names(rows[0], rows[1:], notes), rows[0].line)
+
+
+def _guess_place(rows: Sequence[Row], notes: Notes) -> int:
+    """Return which row has the names. Tell of the rows above it, and ask if the choice is in doubt."""
+    comment_count = _preamble_length(rows)
+    place = comment_count + _header_place(rows[comment_count:])
+    if place:
+        texts = [repr(_text_of(row)) for row in rows[:place]]
+        if comment_count > COMMENTS_SHOWN:
+            texts[COMMENTS_SHOWN:comment_count] = ["..."]
+        shown = ", ".join(texts)
+        notes.guess(f"the names of the columns are in line {rows[place].line}; left out above: {shown}")
+    head = rows[place]
+    is_data = _is_data(head, rows[place + 1 :])
+    other = f"--header {head.line - 1} and --columns" if is_data else f"--header {head.line}"
+    if rival := _names_among(rows[:comment_count], head):
+        text = f"line {rival.line} may be a comment, or have the names of the columns: {_text_of(rival)!r}"
+        notes.ask(f"{text}. Use {other} if it is a comment", "--header", str(rival.line))
+    elif comment_count * 2 > len(rows) and all(map(_is_tag, rows[:comment_count])):
+        text = f"the lines above line {head.line} may be comments, or the file has one column of tags"
+        answer = "--header", str(rows[0].line), "--delimiter", "tab"
+        notes.ask(f"{text}. Use {other} if they are comments", *answer)
+    elif is_data:
+        names = ",".join(f"column_{number}" for number in range(1, _width(head) + 1))
+        text = f"line {head.line} looks like data, not like names of columns: {_text_of(head)!r}"
+        notes.ask(f"{text}. Give names, or use --header {head.line} if these are the names", "--columns", names)
+    elif _LIKE_REMARK.match(str(head.cells[0])):
+        notes.guess(
+            f"read line {head.line} as the names of the columns: {_text_of(head)!r}. --header names another line"
+        )
+    return place
+
+
+def _preamble_length(rows: Sequence[Row]) -> int:
+    """Return how many rows at the top look like comments.
+
+    A row of the table may begin like a comment, and a comment may have separators. But most comments have none.
+    """
+    comments = list(takewhile(is_comment, rows))
+    lengths = {len(row.cells) for row in rows[len(comments) :][:2]}
+    if len(rows) < len(comments) + 2 or 1 in lengths:
+        return 0
+    count = max((number for number, row in enumerate(comments, 1) if len(row.cells) not in lengths), default=0)
+    return count if sum(len(row.cells) == 1 for row in comments[:count]) * 2 > count else 0
+
+
+def _is_tag(row: Row) -> bool:
+    """Return whether a row is one word like `#cats` or `#f00`."""
+    return len(row.cells) == 1 and re.fullmatch(r"#\w[\w-]*", str(row.cells[0])) is not None
+
+
+def _names_among(comments: Sequence[Row], head: Row) -> Row | None:
+    """Return the first comment that fits the table, and begins like `#id` or `# first name`, not like a sentence."""
+    widths = {_width(head), len(head.cells)} - {1}
+    fitting = (row for row in comments if _width(row) in widths and not any(map(_kind, row.cells)))
+    return next((row for row in fitting if len(str(row.cells[0]).split()) <= 3), None)
+
+
+def _header_place(rows: Sequence[Row]) -> int:
+    """Return which row has the names: the first one, unless it is a title, a comment, or names groups of columns."""
+    widths = Counter(map(_width, rows))
+    usual = max(widths, key=lambda width: (widths[width], width), default=0)
+    place = 0
+    while place < len(rows) and _width(rows[place]) < usual and (_filled(rows[place]) == 1 or is_comment(rows[place])):
+        place += 1
+    if place == len(rows) - 1:
+        return place
+    below = rows[place + 1]
+    is_group = _filled(rows[place]) * 2 <= usual == _filled(below) and not any(map(_kind, below.cells))
+    # Only values further down tell names from the first row of texts.
+    return place + (is_group and any(_kind(cell) for row in rows[place + 2 :] for cell in row.cells))
+
+
+def is_comment(row: Row) -> bool:
+    """Return whether a row that is no row of the table is a comment."""
+    return str(row.cells[0]).startswith(COMMENTS)
+
+
+def _is_data(head: Row, below: Sequence[Row]) -> bool:
+    """Return whether a row has a number, date or code over its like; if it is alone, only numbers and dates."""
+    if not below:
+        return all(_kind(cell) for cell in head.cells if not is_blank(cell))
+    return any(
+        kind is not None and any(_data_kind(row.cells[column]) == kind for row in below if column < len(row.cells))
+        for column, kind in enumerate(map(_data_kind, head.cells))
+    )
+
+
+def _data_kind(cell: object) -> str | None:
+    """As `_kind`, and 007 is a kind of its own. 01 is not: it may be the name of a month."""
+    return CODE if isinstance(cell, str) and len(cell.strip()) > 2 and shape_of(cell) == CODE else _kind(cell)
+
+
+def _kind(cell: object) -> str | None:
+    """Return what kind of value a cell is; None: text, which may be a name, or a year, which may be one, too."""
+    if isinstance(cell, int | float) or (isinstance(cell, str) and shape_of(cell) in NUMBERS):
+        text = str(cell).strip()
+        return None if text.isdecimal() and int(text) in YEARS else "number"
+    if isinstance(cell, dict) or (isinstance(cell, str) and shape_of(cell) in DATES):
+        return "date"
+    return None
+
+
+def _names(head: Row, below: Sequence[Row], notes: Notes) -> list[str]:
+    width = max(_width(row) for row in (head, *below))
+    names = ["" if is_blank(cell) else cell_text(cell).strip() for cell in head.cells][:width]
+    taken = set(names)
+    changed = []
+    for place, name in enumerate(names):
+        if name and name not in names[:place]:
+            continue
+        stem, number = (name, 2) if name else ("column", place + 1)
+        while f"{stem}_{number}" in taken:
+            number += 1
+        names[place] = f"{stem}_{number}"
+        taken.add(names[place])
+        changed.append(f"{names[place]} ({f'{name!r} is there twice' if name else 'it has no name'})")
+    if changed:
+        notes.guess(f"columns were given new names: {', '.join(changed)}")
+    return names
+
+
+def check_names(names: Sequence[str], where: str) -> None:
+    """Raise if a name is missing or there twice.
+
+    Raises:
+        BadFile: names the column.
+    """
+    twice = [name for name, count in Counter(names).items() if count > 1]
+    if twice or not all(names):
+        raise BadFile(f"{where} must have a name for each column, and none twice, not {', '.join(names)}")
+
+
+def _text_of(row: Row) -> str:
+    return ", ".join(cell_text(cell) for cell in row.cells if not is_blank(cell))[:60]
+
+
+def _width(row: Row) -> int:
+    """Return how many columns a row has, without the empty ones at its end."""
+    return max((number for number, cell in enumerate(row.cells, 1) if not is_blank(cell)), default=0)
+
+
+def _filled(row: Row) -> int:
+    return sum(not is_blank(cell) for cell in row.cells)

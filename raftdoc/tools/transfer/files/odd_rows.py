@@ -1,0 +1,71 @@
+"""Rows that fit their table, and still may not be data: units below the names, and totals at the end.
+
+They become documents, because leaving out a row by a guess could lose one. But the import names them.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Final
+
+from raftdoc.tools.transfer.files.dialects import Row, cell_text, is_blank
+from raftdoc.tools.transfer.files.notes import Notes
+from raftdoc.tools.transfer.files.shapes import NOTHING, NUMBERS, WITH_UNIT, WORD, shape_of
+
+UNIT_CHARACTERS_MAX: Final = 16
+_TOTAL: Final = re.compile(
+    r"(?:grand |sub-?)?(?:totals?|sum|summe|gesamt(?:summe|ergebnis)?|insgesamt|totale|totaal|totalt|suma|somme|razem"
+    r"|итого|всего|合計|合计|总计)\b",
+    re.IGNORECASE,
+)
+
+
+def tell_of_odd_rows(top: Sequence[Row], last: Row | None, notes: Notes) -> None:
+    """Name the first row if it looks like units, and the last one if it looks like totals.
+
+    `top` are the first rows below the names.
+    """
+    top = [row for row in top if not all(map(is_blank, row.cells))]
+    if last is None or len(top) < 2:
+        return
+    if _has_units(top[0], top[1:]):
+        notes.guess(
+            f"{_named(top[0], notes)} looks like a row of units, but is read as a document: delete it if it is no data"
+        )
+    if _has_totals(last):
+        notes.guess(
+            f"{_named(last, notes)} looks like a row of totals, but is read as a document: delete it if it is no data"
+        )
+
+
+def _has_units(row: Row, below: Sequence[Row]) -> bool:
+    """Return whether a row has only short words, and one of them stands above numbers."""
+    filled = {column: cell for column, cell in enumerate(row.cells) if not _is_nothing(cell)}
+    if not all(_is_unit(cell) for cell in filled.values()):
+        return False
+    columns = ([other.cells[column] for other in below if column < len(other.cells)] for column in filled)
+    values = ([cell for cell in cells if not _is_nothing(cell)] for cells in columns)
+    return any(cells and all(map(_is_number, cells)) for cells in values)
+
+
+def _has_totals(row: Row) -> bool:
+    label, *others = [cell for cell in row.cells if not is_blank(cell)]
+    return _TOTAL.match(cell_text(label).strip()) is not None and any(map(_is_number, others))
+
+
+def _is_nothing(cell: object) -> bool:
+    return is_blank(cell) or (isinstance(cell, str) and shape_of(cell) in NOTHING)
+
+
+def _is_unit(cell: object) -> bool:
+    return isinstance(cell, str) and len(cell) <= UNIT_CHARACTERS_MAX and shape_of(cell) == WORD
+
+
+def _is_number(cell: object) -> bool:
+    return shape_of(cell) in NUMBERS | {WITH_UNIT} if isinstance(cell, str) else type(cell) in {int, float}
+
+
+def _named(row: Row, notes: Notes) -> str:
+    text = ", ".join(cell_text(cell) for cell in row.cells if not is_blank(cell))[:60]
+    return f"line {row.line}{f' of {notes.file}' if notes.file else ''} ({text!r})"

@@ -1,0 +1,98 @@
+"""An .ods written anew, so that the reader of spreadsheets finds in its cells what a spreadsheet program shows.
+
+The reader takes a cell without a type for an empty one, and passes over CDATA. It adds the text of drawings, and the
+indentation of the XML, to the text of a cell.
+"""
+
+from __future__ import annotations
+
+import io
+import re
+import zipfile
+from contextlib import suppress
+from typing import Final
+from xml.parsers import expat
+from xml.sax.saxutils import escape, quoteattr
+
+from raftdoc.tools.transfer.files.formulas import STRICTER
+from raftdoc.tools.transfer.files.sources import ZIP_MAGIC
+
+CONTENT: Final = "content.xml"
+CELL: Final = "table:table-cell"
+PARAGRAPHS: Final = frozenset({"text:p", "text:h"})
+OVERLAYS: Final = ("draw:", "office:annotation")
+"""How the names of drawings and comments begin."""
+STRING_VALUE: Final = re.compile(rb"""office:string-value=(?:"[^"<]*"|'[^'<]*')""")
+
+
+def with_plain_cells(data: bytes) -> bytes:
+    """Return an .ods that the reader gets right. Other formats stay as they are, and the reader reports any damage."""
+    if not data.startswith(ZIP_MAGIC):
+        return data
+    # An archive with a password raises RuntimeError.
+    unreadable = (LookupError, RuntimeError, ValueError, expat.ExpatError, *STRICTER)
+    with suppress(*unreadable), zipfile.ZipFile(io.BytesIO(data)) as archive:
+        content = _Content().rewritten(archive.read(CONTENT))
+        plain = io.BytesIO()
+        with zipfile.ZipFile(plain, "w") as copy:
+            for name in archive.namelist():
+                copy.writestr(name, content if name == CONTENT else archive.read(name))
+        return plain.getvalue()
+    return data
+
+
+def _with_references(value: re.Match[bytes]) -> bytes:
+    """pandas writes a tab into an attribute as it is. A parser would make a blank of it, and of a line end."""
+    return value[0].replace(b"\t", b"&#9;").replace(b"\n", b"&#10;").replace(b"\r", b"&#13;")
+
+
+class _Content:
+    """Copies XML without overlays and indentation, and gives each cell with a text a type."""
+
+    def __init__(self) -> None:
+        self._copy = bytearray()
+        self._overlay_depth = 0
+        self._paragraph_depth = 0
+        self._type_at: int | None = None
+        """Where the open cell lacks its type."""
+
+    def rewritten(self, original: bytes) -> bytearray:
+        parser = expat.ParserCreate()
+        parser.buffer_text = True
+        parser.StartElementHandler = self._start
+        parser.EndElementHandler = self._end
+        parser.CharacterDataHandler = self._text
+        parser.Parse(STRING_VALUE.sub(_with_references, original), True)
+        return self._copy
+
+    def _start(self, name: str, attributes: dict[str, str]) -> None:
+        if self._overlay_depth or name.startswith(OVERLAYS):
+            self._overlay_depth += 1
+            return
+        self._paragraph_depth += name in PARAGRAPHS
+        # The reader takes other spellings of true for false, and prefers a number to the text of a cell.
+        if attributes.get("office:boolean-value") in {"1", "True"}:
+            attributes["office:boolean-value"] = "true"
+        if attributes.get("office:value-type") == "string":
+            attributes.pop("office:value", None)
+        written = "".join([f" {key}={quoteattr(value)}" for key, value in attributes.items()])
+        self._copy += f"<{name}{written}>".encode()
+        if name == CELL and not any(key.startswith("office:") for key in attributes):
+            self._type_at = len(self._copy) - len(">")
+
+    def _end(self, name: str) -> None:
+        if self._overlay_depth:
+            self._overlay_depth -= 1
+            return
+        self._paragraph_depth -= name in PARAGRAPHS
+        self._copy += f"</{name}>".encode()
+        if name == CELL:
+            self._type_at = None
+
+    def _text(self, text: str) -> None:
+        if self._overlay_depth or (text.isspace() and not self._paragraph_depth):
+            return
+        if self._type_at is not None:
+            self._copy[self._type_at : self._type_at] = b' office:value-type="string"'
+            self._type_at = None
+        self._copy += escape(text, {"\r": "&#13;"}).encode()

@@ -1,0 +1,371 @@
+"""The door to all that reads files: which reader it is, by the file's name and by what it holds."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, field, replace
+from enum import Enum, auto
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import orjson
+
+from raftdoc.tools.transfer.files.bad_file import BadFile, Record
+from raftdoc.tools.transfer.files.columnar import read_parquet
+from raftdoc.tools.transfer.files.dialects import Dialect, Row, sample_of, separators_of
+from raftdoc.tools.transfer.files.folders import files_of_table
+from raftdoc.tools.transfer.files.json_documents import read_json, record_of
+from raftdoc.tools.transfer.files.names import FORMATS, SEPARATORS, STANDARD, TABLES, format_of
+from raftdoc.tools.transfer.files.notes import Notes
+from raftdoc.tools.transfer.files.sources import (
+    OLD_EXCEL_MAGIC,
+    PARQUET_MAGIC,
+    TAR_HEADER,
+    ZIP_MAGIC,
+    Input,
+    encoding_of,
+    kept,
+    open_input,
+    start_of,
+    text_of,
+    unfenced,
+)
+from raftdoc.tools.transfer.files.spreadsheets import read_sheet
+from raftdoc.tools.transfer.files.tables import ID, Layout, TableOptions, TableSurvey
+from raftdoc.tools.transfer.files.text_tables import dialect_of, text_rows, unguarded_rows
+
+Look = Callable[[int, float | None], None]
+"""Is called now and then while a table is looked over: with the number of rows so far, and the share of the file."""
+CHECKED_PER_LOOK: Final = 1000
+EMPTY: Final = "empty"
+_OF_TEXT: Final = frozenset({"--type", "--columns", "--header", "--decimal", "--dates", "--delimiter", "--verbatim"})
+MEANINGLESS: Final[Mapping[str, frozenset[str]]] = {
+    "json": _OF_TEXT | {"--sheet", "--ignore-blanks"},
+    "ndjson": _OF_TEXT | {"--sheet", "--ignore-blanks"},
+    "parquet": _OF_TEXT | {"--sheet", "--member"},
+    "excel": frozenset({"--delimiter", "--member", "--verbatim"}),
+    **dict.fromkeys(SEPARATORS, frozenset({"--sheet", "--member"})),
+}
+"""By the format of a file: options that could change nothing, though who gives them expects it."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ReadOptions:
+    """What the caller said of a file."""
+
+    kind: str | None = None
+    """One of FORMATS; None: it shows."""
+    encoding: str | None = None
+    sheet: str | None = None
+    member: str | None = None
+    """Of a JSON file that is one object: the list of its documents."""
+    id: str | None = None
+    """The member whose value is the `_id`, too, as text."""
+    table: TableOptions = field(default_factory=TableOptions)
+    checks_all_first: bool = False
+    """Read all documents once before the first is returned: the caller deletes what they replace."""
+    unique_ids_start: int | None = None
+    """With `checks_all_first`: the ids must differ from the document at this offset on. None: they may repeat."""
+
+
+class IdDoubt(Enum):
+    """What the ids may have lost on their way into a file, or out of it."""
+
+    TYPE = auto()
+    """A table, or `--id`, does not tell the number 7 from the text."""
+    TAG = auto()
+    """JSON does, but most programs write a UUID or an ObjectId into it as a text."""
+
+
+class Reading(NamedTuple):
+    """Documents that are being read."""
+
+    records: Iterator[Record]
+    share: Callable[[], float | None]
+    """How much has been read, from 0 to 1; None: the size is not known."""
+    id_doubt: IdDoubt | None = None
+    """None: the caller has said which type the ids have."""
+    largest: Record | None = None
+    """Known only with `checks_all_first`."""
+    id_source: str | None = None
+    """The column or member whose values become the ids, as texts."""
+
+
+@contextmanager
+def open_documents(
+    name: str, options: ReadOptions, notes: Notes, look: Look = lambda count, share: None
+) -> Iterator[Reading]:
+    """Look a file over, or all files of a folder; then open them, in the order of their names.
+
+    What is opened and read raises:
+        Unclear: the caller has to decide something, or to correct the file.
+        BadFile: names the file of a folder, the line, and what helps.
+        OSError: a file cannot be opened.
+    """
+    path = Path(name)
+    if name == STANDARD or path.is_fifo():
+        with open_input(name) as source:
+            kind = _kind_of(source.file, name, options)
+            if kind not in TABLES and not options.checks_all_first:
+                _check_options(kind, options)
+                # Documents may come one by one, for hours.
+                records = _without_look(source.file, kind, options, notes)
+                doubt = _id_doubt(options, has_table=kind == "parquet")
+                yield Reading(with_ids_of(records, options.id, notes), source.share, doubt, id_source=options.id)
+                return
+            with kept(source.file) as store:
+                yield from _opened([Path(store)], options, notes, look, kind=kind)
+    elif path.is_dir():
+        yield from _opened(files_of_table(path, notes), options, notes, look, is_folder=True)
+    else:
+        yield from _opened([path], options, notes, look)
+
+
+def _opened(
+    paths: Sequence[Path],
+    options: ReadOptions,
+    notes: Notes,
+    look: Look,
+    *,
+    is_folder: bool = False,
+    kind: str | None = None,
+) -> Iterator[Reading]:
+    files = _Files(paths, options, notes, is_folder=is_folder)
+    files.look_over(look, kind)
+    largest = files.check(look) if options.checks_all_first else None
+    with closing(files.records()) as records:
+        doubt = _id_doubt(options, has_table=files.has_table())
+        yield Reading(with_ids_of(records, options.id, notes), files.share, doubt, largest, options.id)
+
+
+def _id_doubt(options: ReadOptions, *, has_table: bool) -> IdDoubt | None:
+    if options.id is not None:
+        return None if options.id == ID else IdDoubt.TYPE
+    # The import itself advises the type text, and other ids of the same table may be numbers.
+    if options.table.types.get(ID, "text") != "text":
+        return None
+    return IdDoubt.TYPE if has_table else IdDoubt.TAG
+
+
+def with_ids_of(records: Iterator[Record], name: str | None, notes: Notes) -> Iterator[Record]:
+    """Return documents whose `_id` is the value of another member, as text: the document 7 is at `.../docs/7` then.
+
+    `name`: None, the documents as they are.
+
+    Raises:
+        BadFile: one has no such member.
+    """
+    return records if name is None else (_with_id_of(record, name, notes) for record in records)
+
+
+def _with_id_of(record: Record, name: str, notes: Notes) -> Record:
+    document = orjson.loads(record.text)
+    value = document.get(name)
+    if value is None:
+        raise BadFile(f"{record.place} has no {name}, which is to be its _id")
+    id = orjson.dumps(value).decode() if isinstance(value, int | float) else value
+    if document.get("_id") not in (None, id, value):
+        notes.guess(f"left out the _id that the file has, because --id {name} takes its place")
+    return record_of(orjson.dumps(document | {"_id": id}), record.line, notes)._replace(file=record.file)
+
+
+class _Plan(NamedTuple):
+    """How a file is read."""
+
+    kind: str
+    encoding: str | None = None
+    dialect: Dialect | None = None
+    """Of a table of text."""
+    sheet: str | None = None
+    """Of a spreadsheet."""
+    rows: Sequence[Row] | None = None
+    """Of the only spreadsheet: it is in memory once."""
+    layout: Layout | None = None
+    """Of any table that has names."""
+
+
+class _Files:
+    """Files that are read one after the other, as one table if they are tables."""
+
+    def __init__(self, paths: Sequence[Path], options: ReadOptions, notes: Notes, *, is_folder: bool) -> None:
+        self._paths = paths
+        self._options = options
+        self._notes = notes
+        self._is_folder = is_folder
+        self._survey = TableSurvey(options.table, notes, options.id or ID)
+        self._plans: list[_Plan] = []
+        self._done = 0
+        self._source: Input | None = None
+
+    def share(self) -> float | None:
+        inner = self._source.share() if self._source is not None else 0
+        return None if inner is None else (self._done + inner) / len(self._paths)
+
+    def has_table(self) -> bool:
+        return any(plan.kind in TABLES or plan.kind == "parquet" for plan in self._plans)
+
+    def look_over(self, look: Look, kind: str | None) -> None:
+        """Find out how each file is read. `kind`: the format of a pipe, whose copy has another name.
+
+        Raises:
+            BadFile: one cannot be read.
+        """
+        for path in self._paths:
+            with self._named(path):
+                self._plans.append(self._plan(path, kind, lambda count: look(count, self.share())))
+            self._done += 1
+        self._done = 0
+        self._survey.settle()
+
+    def check(self, look: Look) -> Record | None:
+        """Make every document, and return the largest.
+
+        Raises:
+            BadFile: one cannot be made, or repeats an `_id` that must be unique.
+        """
+        largest, largest_bytes = None, 0
+        with closing(self.records()) as records:
+            checked = with_ids_of(records, self._options.id, self._notes)
+            if self._options.unique_ids_start is not None:
+                # Python can be built without SQLite, and other imports do not need it.
+                from raftdoc.tools.transfer.files.repeated_ids import with_unique_ids
+
+                checked = with_unique_ids(checked, start=self._options.unique_ids_start)
+            for count, record in enumerate(checked, 1):
+                if record.byte_count > largest_bytes:
+                    largest, largest_bytes = record, record.byte_count
+                if count % CHECKED_PER_LOOK == 0:
+                    look(count, self.share())
+        self._done = self._notes.blank_rows = 0
+        self._notes.substitutes.clear()
+        return largest
+
+    def records(self) -> Generator[Record, None, None]:
+        for path, plan in zip(self._paths, self._plans, strict=True):
+            with self._named(path), open_input(str(path)) as self._source:
+                for record in self._read(self._source, plan):
+                    yield record._replace(file=path.name) if self._is_folder else record
+            self._done, self._source = self._done + 1, None
+
+    @contextmanager
+    def _named(self, path: Path) -> Iterator[None]:
+        """Have faults in a file of a folder begin with its name."""
+        if not self._is_folder:
+            yield
+            return
+        self._notes.file = path.name
+        try:
+            yield
+        except BadFile as error:
+            raise BadFile(f"{path.name}: {error}") from None
+        finally:
+            self._notes.file = ""
+
+    def _plan(self, path: Path, kind: str | None, look: Callable[[int], None]) -> _Plan:
+        name, options = str(path), self._options
+        if kind is None:
+            with open_input(name) as source:
+                kind = _kind_of(source.file, name, options)
+        _check_options(kind, options)
+        if kind in {EMPTY, "parquet"}:
+            return _Plan(kind)
+        if kind == "excel":
+            with open_input(name) as self._source:
+                sheet, cells = read_sheet(self._source.file, options.sheet, self._notes)
+                layout = self._survey.look_over(iter(cells), look, is_comma_likely=False)
+            return _Plan(kind, sheet=sheet, rows=None if self._is_folder else cells, layout=layout)
+        encoding = options.encoding or encoding_of(name, self._notes)
+        if kind not in SEPARATORS:
+            return _Plan(kind, encoding)
+        with open_input(name) as source:
+            text = text_of(source.file, encoding)
+            dialect = dialect_of(
+                text, options.table.delimiter, header=options.table.header, is_tabs=kind == "tsv", notes=self._notes
+            )
+        with open_input(name) as self._source:
+            rows = self._texts(text_rows(text_of(self._source.file, encoding), dialect, self._notes), self._notes)
+            layout = self._survey.look_over(
+                rows, look, is_comma_likely=dialect.delimiter == ";", is_comma_separated=dialect.delimiter == ","
+            )
+        return _Plan(kind, encoding, dialect, layout=layout)
+
+    def _read(self, source: Input, plan: _Plan) -> Iterator[Record]:
+        if plan.layout is not None:
+            return self._survey.documents(plan.layout, self._rows(source, plan))
+        if plan.kind in TABLES:
+            return iter(())
+        return _without_look(source.file, plan.kind, replace(self._options, encoding=plan.encoding), self._notes)
+
+    def _rows(self, source: Input, plan: _Plan) -> Iterator[Row]:
+        if plan.dialect is not None:
+            return self._texts(text_rows(text_of(source.file, plan.encoding), plan.dialect))
+        return iter(plan.rows or read_sheet(source.file, plan.sheet, self._notes)[1])
+
+    def _texts(self, rows: Iterator[Row], notes: Notes | None = None) -> Iterator[Row]:
+        return rows if self._options.table.verbatim else unguarded_rows(rows, notes)
+
+
+def _check_options(kind: str, options: ReadOptions) -> None:
+    """Refuse an option that means nothing for a format.
+
+    Raises:
+        BadFile: names it.
+    """
+    table = options.table
+    given = {
+        "--sheet": options.sheet,
+        "--member": options.member,
+        "--type": table.types,
+        "--columns": table.columns,
+        "--header": table.header,
+        "--decimal": table.decimal,
+        "--dates": table.dates,
+        "--delimiter": table.delimiter,
+        "--verbatim": table.verbatim,
+        "--ignore-blanks": table.ignore_blanks,
+    }
+    for name in MEANINGLESS.get(kind, ()):
+        if given[name]:
+            raise BadFile(f"{name} has no meaning for {kind}: leave it out, or say the format with --format")
+
+
+def _without_look(file: io.BufferedReader, kind: str, options: ReadOptions, notes: Notes) -> Iterator[Record]:
+    """Yield the documents of a file that has no columns of text."""
+    if kind == EMPTY:
+        return iter(())
+    if kind == "parquet":
+        return read_parquet(file, notes, ignore_blanks=options.table.ignore_blanks)
+    text = unfenced(text_of(file, options.encoding))
+    return read_json(text, notes, is_array_expected=kind == "json", member=options.member)
+
+
+def _kind_of(file: io.BufferedReader, name: str, options: ReadOptions) -> str:
+    """Return the format of a file, or EMPTY.
+
+    Raises:
+        BadFile: it does not show.
+    """
+    kind = options.kind or format_of(name)
+    head = file.peek(4)
+    if TAR_HEADER.match(head):
+        raise BadFile(f"{name} is a tar archive: unpack it first")
+    if head.startswith((ZIP_MAGIC, OLD_EXCEL_MAGIC)) or (head and kind == "excel"):
+        return "excel"
+    # A column may have this name. In Parquet, a field of Thrift follows it.
+    magic = PARQUET_MAGIC + b"\x15" if kind in SEPARATORS else PARQUET_MAGIC
+    if head.startswith(magic) or kind == "parquet":
+        return "parquet"
+    if not head:
+        return EMPTY
+    if kind is not None:
+        return kind
+    if ".bson" in name:
+        raise BadFile(f"{name} is a dump of MongoDB, in BSON: make JSON of it with bsondump, and import that")
+    start = start_of(file, options.encoding)
+    if start.startswith(("{", "[")):
+        return "json"
+    if separators_of(sample_of(start.splitlines())):
+        return "csv"
+    raise BadFile(f"the format of {name} cannot be recognised: use --format csv, or another of {', '.join(FORMATS)}")

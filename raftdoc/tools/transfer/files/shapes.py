@@ -1,0 +1,120 @@
+"""What the text in a cell looks like. Whether it is that, the whole column tells: `columns`."""
+
+from __future__ import annotations
+
+import re
+from functools import lru_cache
+from typing import Final
+
+from raftdoc.tools.transfer.files.written_dates import DAY, DAY_FIRST, EITHER_FIRST, MOMENT, MONTH_FIRST, date_of
+from raftdoc.tools.transfer.files.written_numbers import (
+    CODE,
+    COMMA,
+    COMMA_OR_THOUSAND,
+    PLAIN,
+    POINT,
+    POINT_OR_THOUSAND,
+    SPACED,
+    amount_of,
+    as_typed,
+    number_form,
+)
+
+BLANK: Final = "blank"
+NULL: Final = "null"
+MISSING: Final = "missing"
+"""What stands for nothing among numbers or dates, but may be a word elsewhere: n/a, NaN, -, #DIV/0!."""
+BOOLEAN: Final = "boolean"
+JSON: Final = "json"
+BOOKED: Final = "booked"
+"""A negative number as accountants write it: (8.50), 8.50-."""
+WITH_UNIT: Final = "with unit"
+"""12 kg, $12.50"""
+MARKS: Final = "marks"
+"""Digits and marks that are neither a number nor a date: 1.2.3, +49 228 1234, 10:30."""
+WORD: Final = "word"
+VALUE: Final = "value"
+"""Of a spreadsheet, which knows its type."""
+
+NUMBERS: Final = frozenset({PLAIN, POINT, COMMA, POINT_OR_THOUSAND, COMMA_OR_THOUSAND, SPACED, BOOKED})
+DATES: Final = frozenset({DAY, DAY_FIRST, MONTH_FIRST, EITHER_FIRST, MOMENT})
+NOTHING: Final = frozenset({BLANK, NULL, MISSING})
+
+NULLS: Final = frozenset({"null", "NULL", "\\N"})
+"""As programs write it. `Null` is somebody's name."""
+MISSING_WORDS: Final = (
+    *("n/a", "na", "#n/a", "nan", "none", "nil", "null", "-", "--", "–", "—", "?"),  # dashes
+    *("#div/0!", "#value!", "#ref!", "#name?", "#num!", "#null!"),
+)
+NOTABLE_WORDS: Final = {
+    "true": BOOLEAN,
+    "false": BOOLEAN,
+    **dict.fromkeys(MISSING_WORDS, MISSING),
+}
+WORD_CHARACTERS_MAX: Final = max(map(len, NOTABLE_WORDS))
+DIGITS: Final = "0123456789"
+CHARACTERS_MAX: Final = 64
+"""Longer texts are neither numbers nor dates, and are not kept in memory."""
+
+_ISO_DATE: Final = re.compile(
+    r"\d{4}-(?:0[1-9]|1[0-2])-(?:0[1-9]|[12]\d|3[01])"
+    r"(?:[T ](?:[01]\d|2[0-3]):[0-5]\d(?::[0-5]\d(?:\.\d{1,9})?)?(Z|[+-]\d\d:?\d\d)?)?",
+    re.ASCII,
+)
+"""The most usual dates are seen quickly."""
+_SPAN: Final = re.compile(r" \d\d?:\d\d ?-\d\d:\d\d\Z", re.ASCII)
+"""The end of 2024-03-05 09:00-10:00. Programs write a T or seconds before a zone."""
+_MARKS: Final = re.compile(r"[+(]?[0-9][0-9 .,:;/'()+-]*", re.ASCII)
+_SEPARATORS: Final = frozenset("\x1c\x1d\x1e\x1f\x85\u2028\u2029")
+"""Python takes them for white space, but no program pads a cell with them."""
+
+
+def is_padding(text: str) -> bool:
+    """Return whether a text is empty, or has only spaces, tabs and ordinary line breaks."""
+    return not text or (text.isspace() and _SEPARATORS.isdisjoint(text))
+
+
+def is_span(text: str) -> bool:
+    """Return whether a text ends with two times of day. Only the type date takes the second one for a zone."""
+    return ":" in text and _SPAN.search(text) is not None
+
+
+def shape_of(text: str) -> str:
+    """Return what a text looks like: one of the names above, or a form of a number or date."""
+    if len(text) <= CHARACTERS_MAX:
+        return _shape_of(text)
+    return JSON if text.lstrip()[:1] in {"{", "["} else WORD
+
+
+@lru_cache(1 << 15)
+def _shape_of(text: str) -> str:
+    if text.isspace() and not is_padding(text):
+        return WORD
+    text = as_typed(text.strip())
+    if not text:
+        return BLANK
+    if is_span(text):
+        return WORD
+    first = text[0]
+    if first in DIGITS or (first in "-.+(" and text not in NOTABLE_WORDS):
+        if match := _ISO_DATE.fullmatch(text):
+            return MOMENT if match.lastindex else DAY
+        return number_form(text) or _other_form(text)
+    if first in "{[":
+        return JSON
+    if text in NULLS:
+        return NULL
+    word = text.lower() if len(text) <= WORD_CHARACTERS_MAX else ""
+    if word in NOTABLE_WORDS:
+        return NOTABLE_WORDS[word]
+    # Only a date can begin with a small letter or a longer word, and only a currency with another sign.
+    return _other_form(text) if text[-1] in DIGITS or text[-1] in "mMZCT)" else WORD
+
+
+def _other_form(text: str) -> str:
+    if date := date_of(text):
+        return date.form
+    amount, unit = amount_of(text)
+    if (unit or amount != text) and number_form(amount) not in {None, CODE}:
+        return WITH_UNIT if unit else BOOKED
+    return MARKS if _MARKS.fullmatch(text) else WORD

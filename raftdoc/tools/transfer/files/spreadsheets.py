@@ -1,0 +1,240 @@
+"""Spreadsheets: .xlsx, .xls, .xlsb and .ods, whose cells have types."""
+
+from __future__ import annotations
+
+import datetime
+import io
+import re
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Any, Final
+
+from raftdoc.cli.commands import counted
+from raftdoc.errors.panics import is_panic
+from raftdoc.tools.transfer.files.bad_file import BadFile
+from raftdoc.tools.transfer.files.binary_workbook import with_full_cells
+from raftdoc.tools.transfer.files.dialects import Row
+from raftdoc.tools.transfer.files.formulas import gaps_in
+from raftdoc.tools.transfer.files.notes import Notes
+from raftdoc.tools.transfer.files.open_document import with_plain_cells
+from raftdoc.tools.transfer.files.sources import OLD_EXCEL_MAGIC, ZIP_MAGIC
+
+# The record that begins a book of Excel 97 or later, a few short records, and the record of the code page.
+CODE_PAGE: Final = re.compile(rb"(\x09\x08\x10\x00\x00\x06\x05\x00.{12,200}?\x42\x00\x02\x00)..", re.DOTALL)
+EXCEL_95: Final = b"\x09\x08\x08\x00\x00\x05\x05\x00"
+"""The record that begins a book of Excel 5 or 95."""
+UTF_16: Final = (1200).to_bytes(2, "little")
+# The stream of an encrypted .xlsx or .xlsb; or the record of a password, at the beginning of an .xls.
+ENCRYPTED: Final = re.compile(
+    "EncryptedPackage".encode("utf-16-le") + rb"|\x09\x08\x10\x00\x00\x06\x05\x00.{12,16}\x2f\x00", re.DOTALL
+)
+# In an .xls, a full record with the text that a formula gives: the length of the text, and whether it is in UTF-16.
+FULL_RESULT: Final = re.compile(rb"\x07\x02[\x1f\x20]\x20(..)([\x00\x01])", re.DOTALL)
+RESULT_BYTES_MAX: Final = 8221
+"""So much of a text fits into that record."""
+# A formula in a record of Excel 3 or 4: the length of the record, its place, style, result and flags, and the length of
+# the formula, which is all the rest.
+OLD_FORMULA: Final = re.compile(rb"\x06[\x02\x04](..)...\x00.{11}\x00{5}(..)", re.DOTALL)
+
+
+def read_sheet(file: io.BufferedReader, sheet: str | None, notes: Notes) -> tuple[str, list[Row]]:
+    """Return the rows of a sheet, and its name: of the only one that has a table, where none is named.
+
+    Raises:
+        BadFile: the extra is not installed, or the file cannot be read.
+    """
+    data = _marked_as_unicode(file.read())
+    advice = ". If it is a ZIP archive of other files, unpack it first" if data.startswith(ZIP_MAGIC) else ""
+    try:
+        import python_calamine
+    except ImportError:
+        raise BadFile(
+            f"this is a spreadsheet: to read it, run pip install 'raftdoc[excel]', or save it as CSV UTF-8{advice}"
+        ) from None
+    try:
+        book = python_calamine.load_workbook(io.BytesIO(with_full_cells(with_plain_cells(data))))
+        name, rows = _chosen(book, sheet, notes)
+    except (python_calamine.CalamineError, OverflowError) as error:
+        if ENCRYPTED.search(data):
+            raise BadFile("the spreadsheet is encrypted: open it, and save it without a password") from None
+        raise BadFile(f"the spreadsheet cannot be read: {error}{advice}") from None
+    except BaseException as error:
+        if not is_panic(error):
+            raise
+        raise BadFile(f"the spreadsheet cannot be read ({error}): save it as .xlsx or CSV UTF-8") from None
+    place, errors, negative, padded, merged = gaps_in(data, name)
+    if place:
+        raise BadFile(
+            f"the formula in {place} of the sheet {name} has no result in the file: open it with a spreadsheet "
+            "program, and save it there"
+        )
+    if lost := _first_time(rows, negative):
+        raise BadFile(
+            f"{lost} of the sheet {name} has a date before 1900, or a negative time, which would be read wrongly: "
+            "save the sheet as CSV UTF-8"
+        )
+    _check_results_of_xls(rows, data, name)
+    file_name = f" of {notes.file}" if notes.file else ""
+    if example := _pad(rows, padded):
+        notes.guess(f"read numbers in the sheet {name}{file_name} with the leading zeros of their format: {example}")
+    _note_doubtful_dates(rows, data, name + file_name, notes)
+    if errors:
+        notes.guess(f"read {counted(len(errors), 'error')} in the sheet {name}{file_name} as null, such as {errors[0]}")
+    if merged:
+        notes.guess(
+            f"the sheet {name}{file_name} has merged cells, such as {merged}: only their first row gets the value. "
+            "If each row needs it, unmerge and fill them (in pandas, write with merge_cells=False)"
+        )
+    # A table may begin further to the right.
+    left = min((column for cells in rows for column, cell in enumerate(cells) if cell != ""), default=0)
+    return name, [Row(number, [_value(cell) for cell in cells[left:]]) for number, cells in enumerate(rows, 1)]
+
+
+def _marked_as_unicode(data: bytes) -> bytes:
+    """Return an .xls with the code page that its texts have; other formats stay as they are.
+
+    Since Excel 97 all texts are Unicode. JExcelApi names the code page 1252 anyway, and the reader would believe it.
+    """
+    return CODE_PAGE.sub(lambda found: found[1] + UTF_16, data) if data.startswith(OLD_EXCEL_MAGIC) else data
+
+
+def _is_open_document(data: bytes) -> bool:
+    """Return whether a file is an .ods, which has its dates as texts. Its archive begins with its media type."""
+    return b"opendocument" in data[:100]
+
+
+def _note_doubtful_dates(rows: list[list[Any]], data: bytes, sheet: str, notes: Notes) -> None:
+    if not _is_open_document(data) and (early := _first_early_date(rows)):
+        notes.guess(
+            f"read dates before March 1900 in the sheet {sheet} as Excel counts them, such as {early}. "
+            "If LibreOffice shows the day before, save the workbook there as .ods"
+        )
+    if data.startswith(OLD_EXCEL_MAGIC) and EXCEL_95 in data:
+        # The reader misses the first two characters of a format there, and takes the D of `[RED]0` for a day.
+        firsts: dict[int, str] = {}
+        for number, cells in enumerate(rows, 1):
+            for column, cell in enumerate(cells):
+                if column not in firsts and isinstance(cell, datetime.date | datetime.time):
+                    firsts[column] = f"{cell} in row {number}"
+        if firsts:
+            notes.guess(
+                f"read dates in {counted(len(firsts), 'column')} of the sheet {sheet}: {', '.join(firsts.values())}. "
+                "In a file of Excel 95, they may be numbers with a currency or a colour. If so, save it as .xlsx"
+            )
+
+
+def _first_early_date(rows: list[list[Any]]) -> str | None:
+    """Return the first date before March 1900, with its row. Excel has a 29th of February then, LibreOffice has not."""
+    for number, cells in enumerate(rows, 1):
+        for cell in cells:
+            if isinstance(cell, datetime.date) and (cell.year, cell.month) < (1900, 3):
+                return f"{cell:%Y-%m-%d} in row {number}"
+    return None
+
+
+def _check_results_of_xls(rows: list[list[Any]], data: bytes, name: str) -> None:
+    """Refuse an .xls if the reader has lost what one of its formulas gives."""
+    if cut := _first_cut_row(rows, data):
+        raise BadFile(
+            f"a formula in row {cut} of the sheet {name} gives a long text, whose end would be lost: "
+            "save the workbook as .xlsx"
+        )
+    if _has_old_formulas(data):
+        raise BadFile("this .xls has an unusual form, and the results of its formulas would be lost: save it as .xlsx")
+
+
+def _first_cut_row(rows: list[list[Any]], data: bytes) -> int | None:
+    """Return the first row of an .xls with a cut text. The reader takes only the first record of a formula's result."""
+    results = FULL_RESULT.findall(data) if data.startswith(OLD_EXCEL_MAGIC) else []
+    lengths = [(int.from_bytes(whole, "little"), RESULT_BYTES_MAX // (1 + ord(is_wide))) for whole, is_wide in results]
+    if cut := {kept for whole, kept in lengths if whole > kept}:
+        for number, cells in enumerate(rows, 1):
+            if any(isinstance(cell, str) and len(cell.encode("utf-16-le")) // 2 in cut for cell in cells):
+                return number
+    return None
+
+
+def _has_old_formulas(data: bytes) -> bool:
+    """Return whether an .xls has formulas in records that the reader passes over. Some converters write those."""
+    for found in OLD_FORMULA.finditer(data) if data.startswith(OLD_EXCEL_MAGIC) else ():
+        record, formula = (int.from_bytes(length, "little") for length in found.groups())
+        if formula and found.end(1) + record == found.end() + formula:
+            return True
+    return False
+
+
+def _first_time(rows: list[list[Any]], places: Iterable[tuple[bytes, bytes]]) -> str | None:
+    """Return the first of these cells that was read as a time of day. A place is a column and a row: B and 2."""
+    for letters, digits in places:
+        with suppress(IndexError):
+            if isinstance(rows[int(digits) - 1][_offset_of(letters)], datetime.time):
+                return (letters + digits).decode()
+    return None
+
+
+def _pad(rows: list[list[Any]], places: Iterable[tuple[bytes, bytes, int]]) -> str | None:
+    """Make texts with leading zeros of the numbers in these cells. Return an example, or None if there is no number."""
+    numbers = []
+    for letters, digits, width in places:
+        with suppress(IndexError):
+            if type(value := _value(rows[int(digits) - 1][_offset_of(letters)])) in (int, float):
+                numbers.append((letters, digits, str(value).zfill(width)))
+    # A column with a fraction or a negative number has amounts, not codes.
+    amounts = {letters for letters, _, text in numbers if not text.isdigit()}
+    codes = [each for each in numbers if each[0] not in amounts]
+    if not codes:
+        return None
+    for letters, digits, text in codes:
+        rows[int(digits) - 1][_offset_of(letters)] = text
+    letters, digits, text = min(codes, key=lambda each: each[2])
+    return f"{text!r} in {(letters + digits).decode()}"
+
+
+def _offset_of(letters: bytes) -> int:
+    """Return the offset of a column: 0 for A."""
+    column = 0
+    for letter in letters:
+        column = 26 * column + letter - ord("A") + 1
+    return column - 1
+
+
+def _chosen(book: Any, sheet: str | None, notes: Notes) -> tuple[str, list[list[Any]]]:
+    from python_calamine import SheetVisibleEnum
+
+    names = book.sheet_names
+    if sheet is not None:
+        if sheet not in names:
+            raise BadFile(f"there is no sheet {sheet!r}; there are {', '.join(names)}")
+        return sheet, list(book.get_sheet_by_name(sheet).to_python(skip_empty_area=False))
+    full = {name: rows for name in names if (rows := book.get_sheet_by_name(name).to_python(skip_empty_area=False))}
+    tables = [name for name, rows in full.items() if any(sum(cell != "" for cell in cells) > 1 for cells in rows)]
+    visible = {each.name for each in book.sheets_metadata if each.visible == SheetVisibleEnum.Visible}
+    if visible.isdisjoint(tables):
+        # Only beside a table that the user sees is a single column likely to be notes.
+        tables = list(full)
+    chosen = next(iter(tables), "")
+    if len(tables) > 1:
+        notes.ask(f"the sheets {', '.join(tables)} have tables", "--sheet", chosen)
+    elif len(full) > 1:
+        notes.guess(f"read the sheet {chosen}, the only one with a table")
+    return chosen, full.get(chosen, [])
+
+
+def _value(cell: Any) -> Any:
+    """Return a cell as JSON has it. A spreadsheet knows no zones, and no difference between 5 and 5.0."""
+    match cell:
+        case float() if cell.is_integer() and abs(cell) < 2**53:
+            return int(cell)
+        case datetime.datetime():
+            finest = "microseconds" if cell.microsecond % 1000 else "milliseconds"
+            return {"$date": cell.isoformat(timespec=finest if cell.microsecond else "seconds") + "Z"}
+        case datetime.date():
+            return {"$date": f"{cell.isoformat()}T00:00:00Z"}
+        case datetime.time():
+            return str(cell)
+        case datetime.timedelta():
+            # Python writes -0:30:00 as "-1 day, 23:30:00".
+            hours, rest = divmod(abs(cell), datetime.timedelta(hours=1))
+            return f"{'-' if cell.days < 0 else ''}{hours}{str(rest).removeprefix('0')}"
+        case _:
+            return None if cell == "" else cell

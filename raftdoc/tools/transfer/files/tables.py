@@ -1,0 +1,274 @@
+"""Rows made into documents: `address.city` becomes a member of `address`.
+
+A table is gone over twice. `TableSurvey` first sees all cells, of all files that belong together: only then is it known
+how a column is written, and everything that has to be asked or corrected is told at once, before anything is created.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import chain, dropwhile
+from typing import Any, Final, NamedTuple
+
+import orjson
+
+from raftdoc.tools.transfer.files.bad_file import BadFile, Record
+from raftdoc.tools.transfer.files.cells import BadCell, Reader, Style, reader_of
+from raftdoc.tools.transfer.files.column_readers import readers_of
+from raftdoc.tools.transfer.files.columns import Column, Styles, ask_about_lists
+from raftdoc.tools.transfer.files.dialects import Row, cell_text, is_blank
+from raftdoc.tools.transfer.files.headers import Header, check_names, find_header, first_rows, is_comment
+from raftdoc.tools.transfer.files.json_documents import record_of
+from raftdoc.tools.transfer.files.notes import Notes
+from raftdoc.tools.transfer.files.odd_rows import tell_of_odd_rows
+from raftdoc.tools.transfer.files.paths import check_paths, lists_of, make_list, path_of
+
+ROWS_BETWEEN_LOOKS: Final = 10_000
+STRAYS_MAX: Final = 1000
+"""Then something else is wrong than some rows. Comments do not count."""
+ID: Final = "_id"
+
+Look = Callable[[int], None]
+"""Is called now and then while a table is gone over, with the number of rows so far."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TableOptions:
+    """How a table is read."""
+
+    infer: bool = False
+    types: Mapping[str, str] = field(default_factory=dict)
+    """By the name of the column."""
+    delimiter: str | None = None
+    decimal: str | None = None
+    dates: str | None = None
+    """The order of dates such as 05/03/2024: dmy or mdy."""
+    header: int | None = None
+    """The line of the names; None: it shows."""
+    columns: Sequence[str] | None = None
+    """The names, where the file has none; the data begins below `header` then."""
+    ignore_blanks: bool = False
+    """An empty cell makes no member."""
+    verbatim: bool = False
+    """An apostrophe before what looks like a formula belongs to the text."""
+
+
+class Layout(NamedTuple):
+    """Where the table is in a file."""
+
+    header: Header
+    aside: frozenset[int]
+    """The lines of comments, and of notes below the table."""
+
+
+class _Stray(NamedTuple):
+    """A row that does not fit the columns."""
+
+    row: Row
+    is_after_gap: bool
+
+
+class TableSurvey:
+    """Goes over one table, or several that are one, and learns how to read it."""
+
+    def __init__(self, options: TableOptions, notes: Notes, id_name: str = ID) -> None:
+        self._options = options
+        self._id_name = id_name
+        self._notes = notes
+        self._columns: dict[str, Column] = {}
+        self._readers: dict[str, Reader | None] = {}
+        self._is_comma_likely = False
+        self._is_comma_separated = False
+
+    def look_over(
+        self, rows: Iterator[Row], look: Look, *, is_comma_likely: bool, is_comma_separated: bool = False
+    ) -> Layout | None:
+        """Take note of all rows of a file; return where its table is, or None if it has none."""
+        self._is_comma_likely |= is_comma_likely
+        self._is_comma_separated |= is_comma_separated
+        top = self._options.header or 1
+        rows = dropwhile(lambda row: row.line < top or all(map(is_blank, row.cells)), rows)
+        first = first_rows(rows)
+        header = self._header(first)
+        if header is None:
+            return None
+        names = header.names
+        check_paths(header, self._notes)
+        if unknown := self._options.types.keys() - set(names):
+            raise BadFile(f"{header.where} has no column {', '.join(sorted(unknown))}; it has {', '.join(names)}")
+        columns = [self._columns.setdefault(name, Column(name, id_marks=self._id_marks(name))) for name in names]
+        id_at = names.index(ID) if ID in names else None
+        last, is_after_gap = header.line, False
+        strays: list[_Stray] = []
+        misfit_count, last_row = 0, None
+        for count, row in enumerate(chain(first, rows)):
+            cells = row.cells
+            if row.line <= header.line:
+                continue
+            if all(map(is_blank, cells)):
+                is_after_gap = True
+                continue
+            if len(cells) != len(columns):
+                cells = fitted(cells, len(columns))
+                if len(cells) != len(columns):
+                    strays.append(_Stray(row, is_after_gap))
+                    misfit_count += not (len(row.cells) == 1 and is_comment(row))
+                    if misfit_count == STRAYS_MAX:
+                        # Safety: the rest is not looked over. So these rows are faults, not notes below the table.
+                        last = row.line
+                        break
+                    continue
+            last, last_row, is_after_gap = row.line, row, False
+            for column, cell in zip(columns, cells, strict=True):
+                if cell and not column.is_text:
+                    column.add(cell, row.line)
+            if id_at is not None and cells[id_at] in ("", None):
+                shown = ", ".join(cell_text(cell) for cell in cells if not is_blank(cell))[:60]
+                self._notes.fault(f"line {row.line} has no {ID}, but {shown!r}: write one there, or delete the line")
+            if count % ROWS_BETWEEN_LOOKS == 0:
+                look(count)
+        aside = self._aside(strays, names, last)
+        tell_of_odd_rows(
+            [row for row in first if header.line < row.line <= last and row.line not in aside], last_row, self._notes
+        )
+        return Layout(header, aside)
+
+    def _id_marks(self, name: str) -> str:
+        """Return the decimal marks that a column may have, if it has the ids or a member of them, and no named type."""
+        is_of_ids = name == self._id_name or path_of(name)[0] == self._id_name
+        return (self._options.decimal or ".,") if is_of_ids and name not in self._options.types else ""
+
+    def _header(self, first: Sequence[Row]) -> Header | None:
+        if not first and (self._options.header or 1) > 1:
+            raise BadFile(f"--header {self._options.header} is below the last row of the file")
+        if self._options.columns is None:
+            return find_header(first, self._options.header, self._notes)
+        check_names(self._options.columns, "--columns")
+        return Header(list(self._options.columns), self._options.header or 0)
+
+    def _aside(self, strays: Sequence[_Stray], names: Sequence[str], last: int) -> frozenset[int]:
+        """Return the lines that are left out, and tell of them; the other strays have to be corrected."""
+        aside = {}
+        for row, is_after_gap in strays:
+            # A row that was cut has one cell, too, but no gap before it.
+            if len(row.cells) == 1 and (is_comment(row) or (is_after_gap and row.line > last)):
+                aside[row.line] = f"line {row.line} ({str(row.cells[0])[:40]!r})"
+            else:
+                self._notes.fault(_misfit(row, names))
+        if aside:
+            shown = ", ".join([*list(aside.values())[:3], *(["..."] if len(aside) > 3 else [])])
+            self._notes.guess(f"left out, as no rows of the table: {shown}")
+        return frozenset(aside)
+
+    def settle(self) -> None:
+        """Decide how each column is read, now that all cells were seen.
+
+        Raises:
+            Unclear: the caller has to decide something, or to correct the file.
+        """
+        options, columns = self._options, self._columns.values()
+        styles = Styles(
+            columns,
+            self._notes,
+            types=options.types,
+            decimal=options.decimal,
+            order=options.dates,
+            is_comma_likely=self._is_comma_likely,
+        )
+        if options.infer and options.decimal is None and self._is_comma_separated:
+            ask_about_lists([column for column in columns if column.name not in options.types], self._notes)
+        readers = readers_of(columns, styles, options.types, self._notes, is_inferring=options.infer)
+        self._notes.check()
+        self._readers = dict(zip(self._columns, readers, strict=True))
+
+    def documents(self, layout: Layout, rows: Iterator[Row]) -> Iterator[Record]:
+        """Yield the documents of a file that was looked over.
+
+        Raises:
+            BadFile: names the line, and the column where there is one.
+        """
+        names = layout.header.names
+        table = _Documents(names, [self._readers[name] for name in names], self._options)
+        id_columns = [column for column, name in enumerate(names) if path_of(name)[0] == ID]
+        id_table = _Documents([names[column] for column in id_columns], [None] * len(id_columns), TableOptions())
+        for row in rows:
+            cells = row.cells
+            if row.line <= layout.header.line:
+                continue
+            if all(map(is_blank, cells)) and cells != [""]:
+                # In a table of one column, an empty line is how databases write a row with a NULL.
+                self._notes.blank_rows += bool(cells) or len(names) == 1
+                continue
+            if len(cells) != len(names):
+                cells = fitted(cells, len(names))
+                if row.line in layout.aside:
+                    continue
+                if len(cells) != len(names):
+                    raise BadFile(_misfit(row, names))
+            record = record_of(orjson.dumps(table.document(cells, row.line)), row.line, self._notes)
+            if texts := [cell_text(cells[column]) for column in id_columns]:
+                record = record._replace(id_cell=id_table.document(texts, row.line)[ID])
+            yield record
+
+
+def fitted(cells: Sequence[object], count: int) -> Sequence[object]:
+    """Return a row without empty cells behind the last column, which spreadsheets leave there."""
+    return cells[:count] if len(cells) > count and all(map(is_blank, cells[count:])) else cells
+
+
+def _misfit(row: Row, names: Sequence[str]) -> str:
+    return f"line {row.line} has {len(row.cells)} cells, but there are {len(names)} columns: {', '.join(names)[:80]}"
+
+
+class _Documents:
+    """Makes documents of rows under these names."""
+
+    def __init__(self, names: Sequence[str], readers: Sequence[Reader | None], options: TableOptions) -> None:
+        self._names = names
+        self._readers = readers
+        self._ignores_blanks = options.ignore_blanks
+        self._typed = [reader_of(options.types[name], Style()) if name in options.types else None for name in names]
+        """For the numbers and dates of a spreadsheet, of which another type is asked for."""
+        self._paths = [path_of(name) for name in names]
+        self._is_nested = any(len(path) > 1 for path in self._paths)
+        self._lists = lists_of(self._paths)
+
+    def document(self, cells: Sequence[object], line: int) -> dict[str, Any]:
+        """Return the document of a row.
+
+        Raises:
+            BadFile: a cell is not what it should be.
+        """
+        values = [
+            cell if reader is None else self._read(reader, cell, line, column)
+            for column, (cell, reader) in enumerate(zip(cells, self._readers, strict=True))
+        ]
+        pairs: Iterable[tuple[tuple[str, ...], Any]] = zip(self._paths, values, strict=True)
+        if self._ignores_blanks:
+            pairs = [pair for pair, cell in zip(pairs, cells, strict=True) if not is_blank(cell)]
+        if not self._is_nested:
+            return {path[0]: value for path, value in pairs}
+        return self._nested(pairs)
+
+    def _read(self, reader: Reader, cell: object, line: int, column: int) -> Any:
+        if not isinstance(cell, str):
+            typed = self._typed[column]
+            if typed is None or not isinstance(cell, int | float | dict):
+                return cell
+            reader, cell = typed, cell_text(cell)
+        try:
+            return reader(cell)
+        except BadCell as error:
+            raise BadFile(f"line {line}, column {self._names[column]}: {error}") from None
+
+    def _nested(self, pairs: Iterable[tuple[tuple[str, ...], Any]]) -> dict[str, Any]:
+        document: dict[str, Any] = {}
+        for path, value in pairs:
+            inner = document
+            for step in path[:-1]:
+                inner = inner.setdefault(step, {})
+            inner[path[-1]] = value
+        for path in self._lists:
+            make_list(document, path)
+        return document

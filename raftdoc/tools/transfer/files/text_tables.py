@@ -1,0 +1,126 @@
+"""Rows of CSV and its kin: a text in UTF-8, cut at its separators."""
+
+from __future__ import annotations
+
+import csv
+import io
+from collections.abc import Callable, Iterator
+from itertools import dropwhile, islice
+from typing import cast
+
+from raftdoc.tools.transfer.files.bad_file import BadFile
+from raftdoc.tools.transfer.files.dialects import (
+    FIELD_CHARACTERS_MAX,
+    SEPARATORS,
+    SPREADSHEET_HINT,
+    Dialect,
+    Row,
+    detect,
+    sample_of,
+)
+from raftdoc.tools.transfer.files.formula_guard import GUARD, unguarded
+from raftdoc.tools.transfer.files.notes import Notes
+from raftdoc.tools.transfer.files.sources import FENCE_LINE
+
+
+def dialect_of(
+    file: io.BufferedReader, delimiter: str | None, *, header: int | None, is_tabs: bool, notes: Notes
+) -> Dialect:
+    """Return how the columns of a text are separated. `delimiter`, `header`: what the caller says."""
+    text = io.TextIOWrapper(file, "utf-8", newline="")
+    first = text.readline()
+    if hint := _hint_of(first):
+        return Dialect(delimiter or hint, has_blanks=False)
+    if delimiter is not None:
+        return Dialect(delimiter, has_blanks=False)
+    lines = _with_first(first, text)
+    if FENCE_LINE.fullmatch(first):
+        lines = _without_fences(lines, lambda number: True)
+    lines = islice(lines, (header or 1) - 1, None)
+    table = dropwhile(lambda line: not line.strip(" \r\n" + "".join(SEPARATORS)), lines)
+    return detect(sample_of(table), default="\t" if is_tabs else ",", notes=notes)
+
+
+def text_rows(file: io.BufferedReader, dialect: Dialect, notes: Notes | None = None) -> Iterator[Row]:
+    """Yield the rows of a text. `notes` gets the first row that may be several.
+
+    Raises:
+        BadFile: names the line.
+    """
+    csv.field_size_limit(FIELD_CHARACTERS_MAX)
+    text = io.TextIOWrapper(file, "utf-8", newline="")
+    first = text.readline()
+    lines = text if _hint_of(first) else _with_first(first, text)
+    skipped = 1 if lines is text else 0
+    line = skipped + 1
+    if FENCE_LINE.fullmatch(first) and dialect.delimiter not in first:
+        lines = _without_fences(lines, lambda number: number == line)
+    reader = csv.reader(lines, delimiter=dialect.delimiter, skipinitialspace=dialect.has_blanks, strict=True)
+    try:
+        for cells in reader:
+            if notes is not None and skipped + reader.line_num > line and _may_be_rows(cells, dialect.delimiter):
+                file_name = f" of {notes.file}" if notes.file else ""
+                notes.guess(
+                    f"a quote in line {line}{file_name} makes one cell of several lines with separators. "
+                    "If these lines are rows of their own, write the file as CSV or JSON"
+                )
+                notes = None
+            yield Row(line, cells)
+            line = skipped + reader.line_num + 1
+    except csv.Error as error:
+        raise BadFile(f"line {line}: {error}") from None
+
+
+def unguarded_rows(rows: Iterator[Row], notes: Notes | None) -> Iterator[Row]:
+    """Yield rows of text without the apostrophes that an export writes before formulas. `notes` gets the first."""
+    for row in rows:
+        cells = cast("list[str]", row.cells)
+        if GUARD not in "".join(cells):
+            yield row
+            continue
+        texts = [unguarded(cell) for cell in cells]
+        if notes is not None and texts != cells:
+            cell = next(cell for cell, text in zip(cells, texts, strict=True) if cell != text)
+            notes.guess(
+                f"read cells such as {cell[:40]!r} without the apostrophe, which keeps spreadsheets from running them: "
+                "--verbatim keeps it"
+            )
+            notes = None
+        yield Row(row.line, texts)
+
+
+def _may_be_rows(cells: list[str], delimiter: str) -> bool:
+    """Return whether quotes may have joined rows. Between tabs or bars, jq, psql and sqlite3 write a quote as it is."""
+    return delimiter in "\t|" and any(delimiter in cell and "\n" in cell for cell in cells)
+
+
+def _without_fences(lines: Iterator[str], begins_row: Callable[[int], bool]) -> Iterator[str]:
+    """Yield empty lines in place of those that open or close a block of Markdown.
+
+    `begins_row` takes the number of a line. Where no row begins, a fence is part of a quoted cell.
+    """
+    opening = ""
+    for number, line in enumerate(lines, 1):
+        if not (begins_row(number) and FENCE_LINE.fullmatch(line)):
+            yield line
+        elif not opening:
+            opening = "`" * line.count("`")
+            yield "\n"
+        elif line.startswith(opening) and not line.lstrip("`").strip():
+            opening = ""
+            yield "\n"
+        else:
+            yield line
+
+
+def _with_first(first: str, rest: Iterator[str]) -> Iterator[str]:
+    if first:
+        yield first
+    yield from rest
+
+
+def _hint_of(line: str) -> str:
+    """Return the separator that a first line such as `sep=;` tells; empty: it is another line."""
+    line = line.strip("\r\n")
+    is_hint = line.lower().startswith(SPREADSHEET_HINT) and len(line) == len(SPREADSHEET_HINT) + 1
+    return line[-1] if is_hint and not line[-1].isalnum() else ""

@@ -1,0 +1,200 @@
+"""Notices that a collection has the documents of a file already, under ids of another type.
+
+A cell does not tell the text "7" from the number 7, nor an ObjectId from its digits. So a table that was exported and
+is imported again would replace nothing, and double every document. Each id is looked at: among the texts "a7" and
+"12", only the second becomes a number. In JSON, only a UUID or an ObjectId is in doubt.
+"""
+
+from __future__ import annotations
+
+import re
+import uuid
+from array import array
+from collections.abc import AsyncIterator, Sequence
+from contextlib import suppress
+from itertools import islice, product
+from typing import TYPE_CHECKING, Any, Final
+
+import orjson
+
+from raftdoc.client.typed import read_typed, with_tagged_uuids
+from raftdoc.document import DocumentId, can_be_id, id_key, id_text, parse_json
+from raftdoc.document.tagged import tag_of
+from raftdoc.errors import InvalidRequest
+from raftdoc.tools.transfer.files.bad_file import Record
+from raftdoc.tools.transfer.files.extended_json import plain
+from raftdoc.tools.transfer.files.reading import IdDoubt
+from raftdoc.tools.transfer.files.table_output import PLAIN_TAGS
+from raftdoc.tools.transfer.import_runs import CannotGoOn
+
+if TYPE_CHECKING:
+    from raftdoc.client.collection import AsyncCollection
+
+LOOKALIKES_MAX: Final = 32
+"""Of one id: those of an object multiply with its members."""
+IDS_OF_REQUEST: Final = 1000
+TOO_MUCH: Final = ("too_large", "query_over_budget")
+"""The codes for ids that do not fit into a request, and for documents that do not fit into an answer."""
+UUID_SUBTYPES: Final = ("04", "03")
+UUID_TEXT: Final = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
+OBJECT_ID_TEXT: Final = re.compile(r"[0-9a-f]{24}", re.IGNORECASE)
+ABSENT: Final = object()
+"""Stands for a member that an object does not have."""
+
+
+def lookalikes(record: Record, doubt: IdDoubt = IdDoubt.TYPE) -> dict[bytes, DocumentId]:
+    """Return the other ids that a file shows as it shows the id of a document, by their keys."""
+    assert record.id is not None, record
+    values = _values_like(record.id) if doubt == IdDoubt.TYPE else _forms_of(record.id)
+    if record.id_cell not in (None, record.id):
+        values += _values_like(record.id_cell)
+    found = {id_key(value): value for value in values if value is not ABSENT and can_be_id(value)}
+    found.pop(id_key(record.id), None)
+    return found
+
+
+def _values_like(value: Any) -> list[Any]:
+    """Return the values that may have become this one in a table, and the value itself."""
+    if value is None or value == "":
+        return [ABSENT, "" if value is None else None, value]
+    if isinstance(value, str):
+        return _forms_of(value) if UUID_TEXT.fullmatch(value) else [*_written_as(value), value]
+    if not isinstance(value, dict):
+        return [id_text(value), value]
+    tag = tag_of(value)
+    if tag == "$binary" and isinstance(value[tag], dict):
+        # Parquet has only the bytes.
+        uuids = [{tag: value[tag] | {"subType": subtype}} for subtype in UUID_SUBTYPES]
+        return [*uuids, _uuid_text(value) or value]
+    if tag is not None:
+        return [value[tag], value] if isinstance(value[tag], str) else [value]
+    choices = islice(product(*map(_values_like, value.values())), LOOKALIKES_MAX)
+    objects = [{name: each for name, each in zip(value, row, strict=True) if each is not ABSENT} for row in choices]
+    return [*(each or ABSENT for each in objects), value]
+
+
+def _forms_of(value: Any) -> list[Any]:
+    """Return a value with each UUID and ObjectId in it as a text, and as a driver or a typed client stores it."""
+    match value:
+        case str() if UUID_TEXT.fullmatch(value):
+            return [value, with_tagged_uuids(uuid.UUID(value))]
+        case str() if OBJECT_ID_TEXT.fullmatch(value):
+            return [value, {"$oid": value}]
+        case {"$oid": text}:
+            return [value, text]
+        case {"$binary": _}:
+            return [value, _uuid_text(value) or value]
+        case dict() if tag_of(value) is None:
+            choices = islice(product(*map(_forms_of, value.values())), LOOKALIKES_MAX)
+            return [dict(zip(value, row, strict=True)) for row in choices]
+    return [value]
+
+
+def _uuid_text(value: Any) -> str | None:
+    """Return the text of a binary UUID; None for any other value."""
+    typed = read_typed(value)
+    return str(typed) if isinstance(typed, uuid.UUID) else None
+
+
+def _written_as(text: str) -> list[Any]:
+    """Return the values that an export writes as this text: without their tag, or as JSON."""
+    found: list[Any] = [{tag: text} for tag in PLAIN_TAGS if can_be_id({tag: text})]
+    with suppress(orjson.JSONDecodeError, InvalidRequest):
+        # Most texts are not JSON, and `parse_json` takes long to say why.
+        orjson.loads(text)
+        value = parse_json(plain(text.encode()))
+        # A decimal is the same id as the integer with its digits: one of them is enough.
+        found = [value, *(each for each in found if "$oid" in each or not text.isdecimal())]
+    return found
+
+
+async def may_have_lookalikes(collection: AsyncCollection[Any]) -> bool:
+    """Return whether a collection has documents, and the caller may read them."""
+    from raftdoc.client.errors import AccessDenied, NotFound
+
+    with suppress(NotFound, AccessDenied):
+        return await collection.find_one({}, {"_id": 1}) is not None
+    return False
+
+
+class IdCheck:
+    """Checks the batches of one file, in their order."""
+
+    def __init__(self, collection: AsyncCollection[Any], doubt: IdDoubt, id_source: str | None) -> None:
+        """`id_source`: what `--id` names."""
+        self._collection = collection
+        self._doubt = doubt
+        self._id_source = id_source
+        self._own_hashes = array("q")
+        """Of the ids in doubt that JSON has had so far. A set would need ten times the memory."""
+
+    async def check(self, batch: Sequence[Record]) -> None:
+        """Refuse a batch with an id that the collection does not have, if it has one that looks the same.
+
+        Raises:
+            CannotGoOn: it says how the caller decides.
+        """
+        pairs = [(record, record.id, lookalikes(record, self._doubt)) for record in batch if record.id is not None]
+        if self._doubt == IdDoubt.TAG:
+            self._own_hashes.extend(hash(id_key(id)) for _, id, others in pairs if others)
+        found = await _existing(self._collection, [id for _, _, others in pairs for id in others.values()])
+        doubtful = [(record, id, key) for record, id, others in pairs for key in others if key in found]
+        replaced = await _existing(self._collection, [id for _, id, _ in doubtful])
+        doubled = [(record, key) for record, id, key in doubtful if id_key(id) not in replaced]
+        if not doubled:
+            return
+        # A file that has both forms of an id means two documents. The import itself may have created the first.
+        own = {hash(key) for _, key in doubled}.intersection(self._own_hashes)
+        for record, key in doubled:
+            if hash(key) not in own:
+                raise self._refusal(record, found[key], batch[0])
+
+    def _refusal(self, record: Record, other: DocumentId, first: Record) -> CannotGoOn:
+        remedy = f"Export as NDJSON, which keeps all types{_remedy(record, other)}"
+        if self._id_source is not None:
+            remedy = f"Rename {self._id_source} to _id in the file, and leave out --id, which makes texts"
+        elif self._doubt == IdDoubt.TAG:
+            remedy = 'Write the ids as the collection has them; {"$uuid": "..."} is a binary UUID'
+        return CannotGoOn(
+            f"{record.place}: {self._collection.name} has the _id {orjson.dumps(other).decode()}, which the file has "
+            f"with another type: such documents would be there twice, so nothing from {first.place} on was "
+            f"created. {remedy}. If the file has other documents, --id _id imports them without this check, and "
+            "makes texts of ids that are numbers"
+        )
+
+
+async def _existing(collection: AsyncCollection[Any], ids: Sequence[DocumentId]) -> dict[bytes, DocumentId]:
+    """Return those of the ids that a collection has, as it has them, by their keys."""
+    return {id_key(document["_id"]): document["_id"] async for document in stored_documents(collection, ids)}
+
+
+async def stored_documents(collection: AsyncCollection[Any], ids: Sequence[DocumentId]) -> AsyncIterator[Any]:
+    """Yield the documents that have these ids, however large they are together."""
+    from raftdoc.client.errors import Refused
+
+    start, count = 0, IDS_OF_REQUEST
+    while some := ids[start : start + count]:
+        try:
+            documents = await collection.get_many(some)
+        except Refused as error:
+            if error.code not in TOO_MUCH or len(some) == 1:
+                raise
+            count = len(some) // 2
+            continue
+        start += len(some)
+        for document in documents:
+            yield document
+
+
+def _remedy(record: Record, other: DocumentId) -> str:
+    """Return the advice of the option that reads the cell of an id as the other id, if there is one."""
+    if not isinstance(record.id_cell, str):
+        return ""
+    if record.id_cell == other:
+        return ", or use --type _id:text"
+    if record.id_cell.lower() == _uuid_text(other):
+        return ', or write each UUID as {"$uuid": "..."} and use --infer'
+    if record.id_cell == record.id and type(other) in (int, float):
+        return ", or use --infer. If the ids stay texts with it, use --type _id:number"
+    is_plain = isinstance(other, dict) and record.id_cell in other.values()
+    return ", or use --infer" if record.id_cell == record.id and not is_plain else ""

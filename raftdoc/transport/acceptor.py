@@ -1,0 +1,196 @@
+"""Accepts connections, and looks at each before anything is sent on it.
+
+The first byte tells whether the caller speaks TLS. So one port can take both kinds, and a caller that uses the wrong
+one gets an answer. `loop.create_server` cannot do that. Its connections also hang if they arrive while the server
+closes, and uvloop accepts only one in each turn of the loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from errno import EAFNOSUPPORT
+from functools import partial
+from typing import Final
+
+from raftdoc.telemetry.log import RepeatGate
+from raftdoc.transport.descriptors import is_reserved
+from raftdoc.transport.tasks import spawn
+
+log = logging.getLogger("raftdoc.transport")
+
+ACCEPT_RETRY_S: Final = 0.1
+TLS_HANDSHAKE: Final = 0x16
+"""The first byte of TLS. No frame between nodes begins with it, and no HTTP request does."""
+
+
+class Acceptor:
+    """Accepts connections. `adopt` gives each a protocol. If it raises an OSError, the connection is closed."""
+
+    def __init__(
+        self, adopt: Callable[[socket.socket], Awaitable[None]], *, arriving_max: int, at_once_max: int = 1
+    ) -> None:
+        """`arriving_max`: if more connections than this wait in `adopt`, the oldest is closed.
+        `at_once_max`: it accepts this many in one turn of the loop."""
+        self._adopt = adopt
+        self._arriving_max = arriving_max
+        self._at_once_max = at_once_max
+        self._arriving: dict[asyncio.Task[None], bool] = {}
+        """The tasks in `adopt`, oldest first, and whether each may be cancelled."""
+        self._unwanted: dict[socket.socket, int] = {}
+        """The queues that are still to be emptied, and how many connections each may hold."""
+        self._gate = RepeatGate()
+        self.sockets: list[socket.socket] = []
+
+    @property
+    def address(self) -> str:
+        """The address `host:port`, with the port that the system has chosen."""
+        host, port = self.sockets[0].getsockname()[:2]
+        return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+    async def open(self, host: str, port: int, *, backlog: int) -> None:
+        """Listen on all addresses of host.
+
+        Raises:
+            OSError: the node cannot listen on an address.
+        """
+        # The getaddrinfo of uvloop drops the interface of an address such as fe80::1%eth0.
+        infos = await asyncio.to_thread(socket.getaddrinfo, host, port, socket.AF_UNSPEC, socket.SOCK_STREAM)
+        addresses = list(dict.fromkeys([(info[0], info[4]) for info in infos]))
+        try:
+            for number, (family, address) in enumerate(addresses, 1):
+                try:
+                    self.sockets.append(socket.create_server(address, family=family, backlog=backlog))
+                except OSError as error:
+                    # `localhost` can have an address of IPv6 on a system without IPv6.
+                    if error.errno != EAFNOSUPPORT or (number == len(addresses) and not self.sockets):
+                        raise
+        except OSError:
+            for listening in self.sockets:
+                listening.close()
+            self.sockets.clear()
+            raise
+        for listening in self.sockets:
+            listening.setblocking(False)
+            self._watch(listening)
+
+    async def close(self) -> None:
+        """Stop listening, and end the connections that have no protocol yet."""
+        for listening in self.sockets:
+            asyncio.get_running_loop().remove_reader(listening)
+            listening.close()
+        self.sockets.clear()
+        arriving = list(self._arriving)
+        for task in arriving:
+            self._cancel(task)
+        await asyncio.gather(*arriving, return_exceptions=True)
+
+    def turn_away(self, count_max: int) -> None:
+        """End the connections that have no protocol yet, and up to `count_max` in the queue of each address."""
+        for task in self._arriving:
+            self._cancel(task)
+        self._unwanted = dict.fromkeys(self.sockets, count_max)
+        for listening in self.sockets:
+            try:
+                self._empty(listening)
+            except OSError as error:
+                # `_accept_one` tries again before it lets anybody in.
+                log.error("cannot end the waiting connections address=%s reason=%s", self.address, error)
+
+    async def let_in(self, make: Callable[[], asyncio.Protocol], connection: socket.socket) -> None:
+        """Give a connection its protocol, without TLS. Call this in `adopt`. It does not wait for the other side."""
+        task = asyncio.current_task()
+        assert task in self._arriving
+        # Safety: if this is cancelled, uvloop may have told the protocol of the connection, and never tells of its end.
+        self._arriving[task] = False
+        await asyncio.get_running_loop().connect_accepted_socket(make, connection)
+
+    def _cancel(self, task: asyncio.Task[None]) -> None:
+        if self._arriving[task]:
+            task.cancel()
+
+    def _empty(self, listening: socket.socket) -> None:
+        with suppress(BlockingIOError):
+            for _ in range(self._unwanted[listening]):
+                with suppress(ConnectionError):
+                    listening.accept()[0].close()
+        del self._unwanted[listening]
+
+    def _watch(self, listening: socket.socket) -> None:
+        if listening.fileno() >= 0:
+            asyncio.get_running_loop().add_reader(listening, self._accept, listening)
+
+    def _accept(self, listening: socket.socket) -> None:
+        for _ in range(self._at_once_max):
+            if not self._accept_one(listening):
+                return
+
+    def _accept_one(self, listening: socket.socket) -> bool:
+        """Take one connection, and return whether another may follow in this turn.
+
+        Without a free descriptor, wait for one: connections that exist go on.
+        """
+        loop = asyncio.get_running_loop()
+        try:
+            if listening in self._unwanted:
+                self._empty(listening)
+            connection, _ = listening.accept()
+        except (BlockingIOError, InterruptedError, ConnectionError):
+            return False
+        except OSError as error:
+            if self._gate.opens("accept", str(error), time.monotonic_ns()):
+                log.error("cannot accept connections address=%s reason=%s", self.address, error)
+            loop.remove_reader(listening)
+            loop.call_later(ACCEPT_RETRY_S, self._watch, listening)
+            return False
+        connection.setblocking(False)
+        if len(self._arriving) >= self._arriving_max:
+            self._cancel(next(iter(self._arriving)))
+        task = spawn(self._take(connection), "accepting a connection")
+        self._arriving[task] = True
+        task.add_done_callback(partial(self._taken, connection))
+        # A burst must not push out its own first connections, or take the descriptors of the node's files.
+        return len(self._arriving) < self._arriving_max and not is_reserved(connection.fileno())
+
+    async def _take(self, connection: socket.socket) -> None:
+        try:
+            await self._adopt(connection)
+        except OSError:
+            connection.close()
+
+    def _taken(self, connection: socket.socket, task: asyncio.Task[None]) -> None:
+        del self._arriving[task]
+        if task.cancelled():
+            # `_take` cannot do this: it may have been cancelled before it began.
+            connection.close()
+
+
+async def speaks_tls(connection: socket.socket) -> bool:
+    """Return whether the first byte that the caller sends is that of TLS. The byte can still be read afterwards.
+
+    Raises:
+        ConnectionError: the caller is gone.
+    """
+    while True:
+        try:
+            first = connection.recv(1, socket.MSG_PEEK)
+        except (BlockingIOError, InterruptedError):
+            await _readable(connection)
+            continue
+        if not first:
+            raise ConnectionResetError("the caller has closed the connection")
+        return first[0] == TLS_HANDSHAKE
+
+
+async def _readable(connection: socket.socket) -> None:
+    loop = asyncio.get_running_loop()
+    event = asyncio.Event()
+    loop.add_reader(connection, event.set)
+    try:
+        await event.wait()
+    finally:
+        loop.remove_reader(connection)

@@ -1,0 +1,204 @@
+"""Where clients come in, and how their connections end.
+
+They come without TLS, or with it. A client that does the other is told so.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+import ssl
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from errno import EMFILE
+from ipaddress import ip_address
+from typing import Final, Generic, Protocol, TypeVar
+
+from raftdoc.errors import OverBudget, RaftdocError
+from raftdoc.limits import CLIENT_PROBE_IDLE_S, CLIENT_PROBE_INTERVAL_S, CLIENT_PROBES_MAX, HTTP_TLS_HANDSHAKE_S_MAX
+from raftdoc.telemetry.log import RepeatGate
+from raftdoc.telemetry.metrics import Counter
+from raftdoc.tls.failures import explain
+from raftdoc.transport.acceptor import Acceptor, speaks_tls
+from raftdoc.transport.descriptors import FEW_LEFT, is_reserved
+
+log = logging.getLogger("raftdoc.transport")
+
+NO_USERS_YET: Final = (
+    "this cluster has no users yet, so it only answers its own machines: run `raftdoc user add NAME --role root` there"
+)
+BACKLOG: Final = 1024
+ACCEPTS_AT_ONCE_MAX: Final = 64
+"""In one turn of the loop. A busy node has few turns, and one connection in each would let clients starve."""
+
+
+@dataclass(slots=True)
+class ClientTls:
+    """What new connections use. Its members are replaced while the node runs, as certificates are."""
+
+    clients: ssl.SSLContext | None = None
+    """Of clients to this node. None: they use no TLS, which cannot change later."""
+    nodes: ssl.SSLContext | None = None
+    """Of this node to others. None: the CAs of the system are trusted."""
+
+
+class ClientConnection(Protocol):
+    """A connection, as its entrance sees it."""
+
+    def close(self) -> None:
+        """End it, after the answer that is under way."""
+
+    def abort(self) -> None:
+        """End it at once."""
+
+
+G = TypeVar("G", bound=ClientConnection)
+
+
+class ClientListener(Generic[G]):
+    def __init__(
+        self,
+        make: Callable[[RaftdocError | None], asyncio.Protocol],
+        tls: ClientTls,
+        *,
+        without_tls: Callable[[], RaftdocError],
+        connections_max: int,
+        linger_s: float,
+        failures: Counter,
+    ) -> None:
+        """`make` returns the protocol of a connection; given an error, that connection is refused. `without_tls` makes
+        the error of a client that does not use TLS where it must."""
+        self._make = make
+        self._tls = tls
+        self._without_tls = without_tls
+        self._linger_s = linger_s
+        self._failures = failures
+        self._connections_max = connections_max
+        self._door = Acceptor(self._adopt, arriving_max=connections_max, at_once_max=ACCEPTS_AT_ONCE_MAX)
+        self.connections: set[G] = set()
+        """Those that are open. They call `opened` and `lost`."""
+        self._emptied = asyncio.Event()
+        self._gate = RepeatGate()
+
+    @property
+    def sockets(self) -> tuple[socket.socket, ...]:
+        """Where it listens; none before `open` and after `close`."""
+        return tuple(self._door.sockets)
+
+    @property
+    def port(self) -> int:
+        """The port that it listens on, also where it was asked for any."""
+        return int(self.sockets[0].getsockname()[1])
+
+    async def open(self, host: str, port: int) -> None:
+        """Listen.
+
+        Raises:
+            OSError: the address cannot be had.
+        """
+        await self._door.open(host, port, backlog=BACKLOG)
+        for listening in self.sockets:
+            _probe_clients(listening)
+
+    async def close(self) -> None:
+        """Accept no more connections. Those that are there go on."""
+        await self._door.close()
+
+    def turn_away(self) -> None:
+        """End the connections that wait to be let in."""
+        # Linux queues one more than the backlog.
+        self._door.turn_away(BACKLOG + 1)
+
+    def opened(self, connection: G) -> RaftdocError | None:
+        """Take note of a connection. Return why it is refused, if it is."""
+        self.connections.add(connection)
+        if len(self.connections) <= self._connections_max:
+            return None
+        return OverBudget(f"this node is at its limit of {self._connections_max} connections (http_connections_max)")
+
+    def lost(self, connection: G) -> None:
+        self.connections.discard(connection)
+        if not self.connections:
+            self._emptied.set()
+
+    async def end_connections(self, drain_s: float, give_up: Callable[[], None] | None = None) -> None:
+        """Let what is under way be answered for up to drain_s, then `give_up`, and end every connection."""
+        for connection in list(self.connections):
+            connection.close()
+        try:
+            async with asyncio.timeout(drain_s):
+                await self._all_ended()
+        except TimeoutError:
+            if give_up is not None:
+                give_up()
+            for connection in list(self.connections):
+                connection.abort()
+            await self._all_ended()
+
+    async def _all_ended(self) -> None:
+        while self.connections:
+            self._emptied.clear()
+            await self._emptied.wait()
+
+    def note(self, address: str, reason: str) -> None:
+        """Log why a connection from this host is refused: once in a while."""
+        if self._gate.opens(address, reason, time.monotonic_ns()):
+            log.warning("connection refused address=%s reason=%s", address, reason)
+
+    async def _adopt(self, connection: socket.socket) -> None:
+        """Let a caller in. Where TLS is on, shake hands, and refuse a caller without it in its own protocol."""
+        # asyncio does not set this for the sockets of a door.
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        address = str(connection.getpeername()[0])
+        if is_reserved(connection.fileno()):
+            self.note(address, FEW_LEFT)
+            raise OSError(EMFILE, FEW_LEFT)
+        if self._tls.clients is None:
+            await self._door.let_in(lambda: self._make(None), connection)
+            return
+        # A caller that says nothing, as some health checks do, is no news.
+        async with asyncio.timeout(HTTP_TLS_HANDSHAKE_S_MAX):
+            has_tls = await speaks_tls(connection)
+        if has_tls:
+            await self._shake_hands(connection, address)
+            return
+        refusal = self._without_tls()
+        self.note(address, refusal.detail)
+        await self._door.let_in(lambda: self._make(refusal), connection)
+
+    async def _shake_hands(self, connection: socket.socket, address: str) -> None:
+        try:
+            await asyncio.get_running_loop().connect_accepted_socket(
+                lambda: self._make(None),
+                connection,
+                ssl=self._tls.clients,
+                ssl_handshake_timeout=HTTP_TLS_HANDSHAKE_S_MAX,
+                ssl_shutdown_timeout=self._linger_s,
+            )
+        except OSError as error:
+            self._failures.value += 1
+            self.note(address, f"no TLS handshake: {explain(error, trust='add it to tls_client_ca')}")
+            raise
+
+
+def is_local(transport: asyncio.BaseTransport) -> bool:
+    """Return whether a client is on this machine: it comes from a loopback address, or from the one that it came to."""
+    peer, own = transport.get_extra_info("peername"), transport.get_extra_info("sockname")
+    if not peer or not own:
+        return False
+    address = str(peer[0]).partition("%")[0]
+    return address == own[0] or ip_address(address).is_loopback
+
+
+def _probe_clients(listening: socket.socket) -> None:
+    """Let the system end the connections of machines that have vanished. Each connection inherits these options.
+
+    Drivers of MongoDB keep idle connections for as long as they like, so nothing else would ever end them.
+    """
+    listening.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    if hasattr(socket, "TCP_KEEPIDLE"):
+        listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, CLIENT_PROBE_IDLE_S)
+        listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, CLIENT_PROBE_INTERVAL_S)
+        listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, CLIENT_PROBES_MAX)

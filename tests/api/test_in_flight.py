@@ -1,0 +1,132 @@
+"""Which requests can be ended while a node works on them."""
+
+from __future__ import annotations
+
+import asyncio
+import gzip
+
+import pytest
+
+from raftdoc.api.server import HttpServer
+from raftdoc.cluster.diagnostics.activity import InFlightRequest
+from raftdoc.errors import Conflict
+
+from .conftest import Api
+from .fake_backend import FakeBackend
+from .wire import Wire, request_bytes
+
+ORDERS = "/v1/dbs/shop/collections/orders"
+
+
+async def held(server: HttpServer, backend: FakeBackend) -> tuple[InFlightRequest, bool]:
+    """Return the request that the database works on, and whether it can be cancelled."""
+    while not backend.waiting_count:  # noqa: ASYNC110  # what is waited for is not told by an event
+        await asyncio.sleep(0)
+    (each,) = server.dispatcher.underway.doing()
+    return each
+
+
+async def test_a_write_that_is_done_as_a_whole_goes_on(shop: Api, backend: FakeBackend, server: HttpServer) -> None:
+    backend.gate = asyncio.Event()
+    writing = asyncio.ensure_future(shop("PUT", f"{ORDERS}/docs/1", {}))
+    doing, can_cancel = await held(server, backend)
+    assert (doing.operation, can_cancel) == ("put_document", False)
+    with pytest.raises(Conflict):
+        server.dispatcher.underway.cancel(doing.started_ns)
+    backend.gate.set()
+    assert (await writing).status == 201
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "body"),
+    [
+        ("POST", "update", {"filter": {}, "update": {"$set": {"a": 1}}}),
+        ("POST", "delete", {"filter": {}, "multi": True}),
+        ("POST", "find-and-modify", {"filter": {}, "delete": True}),
+        ("POST", "docs", b'{"a": 1}\n{"a": 2}\n'),
+        ("POST", "bulk", b'{"delete": {"_id": "1"}}\n'),
+    ],
+)
+async def test_a_write_in_steps_is_told_to_end(
+    shop: Api, backend: FakeBackend, server: HttpServer, method: str, path: str, body: object
+) -> None:
+    backend.gate = asyncio.Event()
+    fields = {"Content_Type": "application/x-ndjson"} if isinstance(body, bytes) else {}
+    writing = asyncio.ensure_future(shop(method, f"{ORDERS}/{path}", body, **fields))
+    doing, can_cancel = await held(server, backend)
+    assert can_cancel
+    (call,) = server.dispatcher.waiting.values()
+    assert server.dispatcher.underway.cancel(doing.started_ns)
+    assert call.request.cancellation is not None
+    assert call.request.cancellation.is_wanted
+    backend.gate.set()
+    await writing
+    assert not server.dispatcher.underway.cancel(doing.started_ns)
+
+
+@pytest.mark.parametrize("path", ["docs", "bulk"])
+async def test_a_bulk_that_is_cancelled_while_its_lines_arrive_writes_nothing(
+    shop: Api, wire: Wire, backend: FakeBackend, server: HttpServer, path: str
+) -> None:
+    index, line = backend.index, b'{"insert": {}}\n'
+    whole = request_bytes("POST", f"{ORDERS}/{path}", line, Content_Type="application/x-ndjson", Expect="100-continue")
+    await wire.send(whole.removesuffix(line))
+    assert (await wire.answer()).status == 100
+    ((doing, can_cancel),) = server.dispatcher.underway.doing()
+    assert can_cancel
+    assert server.dispatcher.underway.cancel(doing.started_ns)
+    await wire.send(line)
+    problem = (await wire.answer()).json()
+    assert (problem["code"], problem["outcome"], backend.index) == ("cancelled", "not_applied", index)
+
+
+async def test_a_cancelled_write_whose_body_stalls_does_not_invite_a_retry(
+    shop: Api, wire: Wire, server: HttpServer
+) -> None:
+    body, fields = gzip.compress(b"{}"), {"Content_Type": "application/x-ndjson", "Content_Encoding": "gzip"}
+    await wire.send(request_bytes("POST", f"{ORDERS}/docs", body, Expect="100-continue", **fields).removesuffix(body))
+    assert (await wire.answer()).status == 100
+    (call,) = server.dispatcher.waiting.values()
+    assert server.dispatcher.underway.cancel(call.started_ns)
+    call.request.deadline_ns = call.started_ns
+    # This byte unpacks to nothing, so the node waits again, with the new deadline.
+    await wire.send(body[:1])
+    problem = (await wire.answer()).json()
+    assert (problem["code"], problem["retryable"]) == ("cancelled", False)
+
+
+@pytest.mark.parametrize("code", ["cancelled", "deadline_exceeded"])
+async def test_a_bulk_that_is_cancelled_or_late_parses_no_further_slice(
+    shop: Api, server: HttpServer, monkeypatch: pytest.MonkeyPatch, code: str
+) -> None:
+    monkeypatch.setattr("raftdoc.api.resources.bulk.SLICE_NS", 0)
+    body = b"{}\n" * 100 + b"no JSON\n"
+    writing = asyncio.ensure_future(shop("POST", f"{ORDERS}/docs", body, Content_Type="application/x-ndjson"))
+    while not any(can_cancel for _, can_cancel in server.dispatcher.underway.doing()):  # noqa: ASYNC110  # no event
+        await asyncio.sleep(0)
+    (call,) = server.dispatcher.waiting.values()
+    if code == "cancelled":
+        assert server.dispatcher.underway.cancel(call.started_ns)
+    else:
+        call.request.deadline_ns = call.started_ns
+    problem = (await writing).json()
+    assert (problem["code"], problem["outcome"]) == (code, "not_applied")
+
+
+async def test_a_change_of_the_cluster_cannot_be_cancelled(
+    shop: Api, backend: FakeBackend, server: HttpServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    begun, done = asyncio.Event(), asyncio.Event()
+
+    async def transfer(*_: object) -> None:
+        begun.set()
+        await done.wait()
+
+    monkeypatch.setattr(backend, "transfer_leader", transfer)
+    changing = asyncio.ensure_future(shop("POST", "/v1/cluster/transfer-leader", {"group": 0}))
+    await begun.wait()
+    ((doing, can_cancel),) = server.dispatcher.underway.doing()
+    with pytest.raises(Conflict):
+        server.dispatcher.underway.cancel(doing.started_ns)
+    done.set()
+    assert (can_cancel, (await changing).status) == (False, 202)

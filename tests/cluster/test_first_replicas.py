@@ -1,0 +1,98 @@
+"""A new database has a majority of its replicas from the start: else it would acknowledge writes on one disk."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from raftdoc.database.catalog import janitor
+from raftdoc.database.catalog.databases import Catalog
+from raftdoc.errors import DeadlineExceeded, NotFound
+from raftdoc.ids import CATALOG_GROUP, NodeId, StoreId
+from raftdoc.routing.requests import Request
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.catalog_records import DatabaseRecord
+from tests.database.world import World
+
+FOUNDERS = ("n1", "n2", "n3")
+
+
+@pytest.mark.parametrize("on", FOUNDERS)
+async def test_the_first_database_waits_for_the_founders_and_has_several_replicas(on: str) -> None:
+    async with World(late=FOUNDERS) as world:
+        for id in world.ids:
+            await world.start(id)
+        _, info = await world.database(on).create_database(world.request(timeout_ms=60_000), "shop", {})
+        assert len(info.replicas) >= 2
+
+
+async def test_the_first_database_does_not_wait_for_a_founder_that_does_not_run(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(janitor, "FOUNDING_MS_MAX", 0)
+    async with World(late=FOUNDERS) as world:
+        for id in world.ids[:2]:
+            await world.start(id)
+        _, info = await world.database("n1").create_database(world.request(timeout_ms=60_000), "shop", {})
+        assert info.replicas == ("n1", "n2")
+
+
+async def test_a_database_is_not_created_if_the_founding_outlasts_its_request(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(janitor, "FOUNDING_MS_MAX", 3_600_000)
+    async with World(late=FOUNDERS) as world:
+        for id in world.ids[:2]:
+            await world.start(id)
+        directory = world.processes[NodeId("n1")].directory
+        await world.until("the catalog has a leader", lambda: directory.is_current)
+        with pytest.raises(DeadlineExceeded) as raised:
+            await world.database("n1").create_database(world.request(timeout_ms=200), "shop", {})
+        assert raised.value.outcome == "not_applied"
+        assert not directory.catalog.databases
+
+
+async def test_a_leader_that_has_just_lost_the_others_does_not_place_a_database_on_itself_alone() -> None:
+    async with World() as world:
+        leader = world.node("n1").replicas[CATALOG_GROUP].core.leader
+        assert leader is not None
+        for other in set(world.ids) - {leader}:
+            world.hub.cut(leader, other)
+        # Its lease still lets it read the catalog.
+        creating = asyncio.create_task(
+            world.database(leader).create_database(world.request(timeout_ms=60_000, key="once"), "shop", {})
+        )
+        await asyncio.sleep(0)
+        world.hub.heal()
+        _, info = await creating
+        assert len(info.replicas) >= 2
+
+
+async def test_a_database_that_is_there_is_found_while_no_new_one_can_be_placed() -> None:
+    """An import, and many an application, begins by creating its database."""
+    async with World(1) as world:
+        await world.create("shop")
+        # As after `raftdoc cluster recover`: the lost nodes have no vote, and are members until they are removed.
+        for id in map(NodeId, ("n2", "n3")):
+            lost = commands.register_node(id, StoreId(id), http=f"http://{id}", peer=f"{id}:1", host=id)
+            await world.router("n1").write(CATALOG_GROUP, lost, world.request().deadline_ns, has_key=True)
+        outcome, info = await world.database("n1").create_database(world.request(), "shop", {})
+        assert (outcome.created, info.replicas) == (False, ("n1",))
+        with pytest.raises(DeadlineExceeded, match="too few nodes"):
+            await world.database("n1").create_database(world.request(timeout_ms=200), "new", {})
+
+
+@pytest.mark.parametrize("parts", [1, 2])
+async def test_a_database_that_is_dropped_before_its_creation_is_answered_is_told_as_gone(
+    parts: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    until_ready = Catalog._until_ready
+
+    async def ready_and_dropped(catalog: Catalog, record: DatabaseRecord, request: Request) -> None:
+        await until_ready(catalog, record, request)
+        await catalog.drop(request, record.name)
+
+    monkeypatch.setattr(Catalog, "_until_ready", ready_and_dropped)
+    async with World(1) as world:
+        with pytest.raises(NotFound) as raised:
+            await world.database("n1").create_database(world.request(), "shop", {"parts": parts})
+        assert raised.value.outcome == "applied"

@@ -1,0 +1,138 @@
+"""A replica that lags is handed no leadership: its group would take no writes until it has caught up."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from raftdoc.cluster.members import rebalancing
+from raftdoc.errors import Unavailable
+from raftdoc.ids import GroupId, NodeId
+from raftdoc.raft.messages import AppendEntries
+from raftdoc.sharding import Relocation
+from tests.database.leader_world import DB, HOUR_MS, create, put, set_wrong
+from tests.database.virtual_time import let_pass
+from tests.database.world import World
+
+QUICK, SLOW, LEADER = NodeId("n1"), NodeId("n2"), NodeId("n3")
+
+pytestmark = pytest.mark.parametrize("slow_at", ["storing", "applying"])
+
+
+async def lag(world: World, slow_at: str) -> tuple[GroupId, Callable[[], None]]:
+    """Have a healthy node lack a write for a second. Return the group, and a function that ends the lag."""
+    node, carry = world.node(SLOW), world.hub.carry
+    group = world.processes[SLOW].directory.catalog.databases[DB].group
+    replica = node.replicas[group]
+
+    def carry_no_entries(sender: Any, receiver: NodeId, items: list[Any]) -> None:
+        held = [item for item in items if item[0] == group and isinstance(item[1], AppendEntries) and item[1].entries]
+        carry(sender, receiver, [item for item in items if receiver != SLOW or item not in held])
+
+    def end() -> None:
+        world.hub.carry, replica.is_working_out = carry, False
+        node.touch(replica)
+
+    if slow_at == "storing":
+        world.hub.carry = carry_no_entries
+    else:
+        replica.is_working_out = True
+    await put(world, LEADER)
+    await let_pass(1)
+    return group, end
+
+
+async def test_balancing_waits_until_a_replica_has_caught_up(slow_at: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with World() as world:
+        core = (await create(world))[LEADER]
+        group, end = await lag(world, slow_at)
+        term, step = core.term, Relocation(group, "leadership", LEADER, SLOW, "")
+        monkeypatch.setattr(rebalancing, "leaderships", lambda _: [step])
+        await let_pass(40)
+        assert (await put(world, LEADER)).is_ok
+        assert core.term == term
+        end()
+        await world.until("it leads", lambda: core.leader == SLOW)
+
+
+async def test_a_transfer_refuses_a_replica_that_lags_and_chooses_another(slow_at: str) -> None:
+    async with World() as world:
+        core = (await create(world))[LEADER]
+        group, _ = await lag(world, slow_at)
+        with pytest.raises(Unavailable, match="not_caught_up"):
+            await world.database(QUICK).transfer_leader(group, SLOW)
+        await world.database(QUICK).transfer_leader(group, None)
+        await world.until("the other one leads", lambda: core.leader == QUICK, 5)
+
+
+async def test_a_move_does_not_wait_for_a_replica_that_lags(slow_at: str) -> None:
+    async with World() as world:
+        core = (await create(world))[QUICK]
+        await world.join("n4")
+        await lag(world, slow_at)
+        await world.database(QUICK).drain_member(world.request(), LEADER, undo=False)
+        await world.until("it has left", lambda: not core.configuration.is_voter(LEADER), 20)
+        assert core.leader == QUICK
+
+
+async def test_a_leader_with_a_wrong_clock_passes_over_a_replica_that_lags(slow_at: str) -> None:
+    async with World() as world:
+        core = (await create(world))[LEADER]
+        await lag(world, slow_at)
+        await set_wrong(world, HOUR_MS, LEADER)
+        await world.until("the other one leads", lambda: core.leader == QUICK, 5)
+
+
+@pytest.mark.parametrize("by", ["transfer", "pass"])
+async def test_an_operator_need_not_wait_for_a_replica_that_is_about_to_catch_up(
+    slow_at: str, by: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with World() as world:
+        core = (await create(world))[LEADER]
+        group, end = await lag(world, slow_at)
+        asyncio.get_running_loop().call_later(1, end)
+        if by == "transfer":
+            await world.database(QUICK).transfer_leader(group, SLOW)
+        else:
+            for name in ("leaderships", "relocations"):
+                monkeypatch.setattr(rebalancing, name, lambda _: [Relocation(group, "leadership", LEADER, SLOW, "")])
+            await world.database(QUICK).rebalance(world.request(), dry_run=False)
+        await world.until("it leads", lambda: core.leader == SLOW, 5)
+
+
+async def test_a_pass_ends_although_a_replica_lags_for_ever(slow_at: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with World() as world:
+        await create(world)
+        group, _ = await lag(world, slow_at)
+        for name in ("leaderships", "relocations"):
+            monkeypatch.setattr(rebalancing, name, lambda _: [Relocation(group, "leadership", LEADER, SLOW, "")])
+        await world.database(QUICK).rebalance(world.request(), dry_run=False)
+        await let_pass(10)
+        ended = await world.database(QUICK).operation(world.request(), "rebalance-1")
+        assert (ended.state, ended.done, ended.total) == ("done", 0, 1)
+
+
+async def test_a_replica_that_lags_does_not_keep_leaderships_from_other_nodes(
+    slow_at: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with World() as world:
+        core = (await create(world))[LEADER]
+        group, _ = await lag(world, slow_at)
+        steps = [Relocation(group, "leadership", LEADER, heir, "") for heir in (SLOW, SLOW, QUICK)]
+        monkeypatch.setattr(rebalancing, "leaderships", lambda _: steps)
+        await let_pass(40)
+        assert core.leader == QUICK
+
+
+async def test_a_transfer_does_not_wait_beyond_its_deadline(slow_at: str) -> None:
+    async with World() as world:
+        core = (await create(world))[LEADER]
+        group, end = await lag(world, slow_at)
+        asyncio.get_running_loop().call_later(1, end)
+        with pytest.raises(Unavailable, match="not_caught_up"):
+            await world.database(QUICK).transfer_leader(group, SLOW, world.request(timeout_ms=500).deadline_ns)
+        await let_pass(3)
+        assert core.leader == LEADER

@@ -1,0 +1,347 @@
+"""A database that takes the place of an earlier one: nothing that a client holds of that fits by accident."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import closing
+from dataclasses import replace
+from inspect import isawaitable
+
+import pytest
+
+from raftdoc.cluster.members import status
+from raftdoc.database.catalog.janitor import Janitor
+from raftdoc.database.database import Database
+from raftdoc.database.files.layout import CHUNKS, UPKEEP
+from raftdoc.database.indexes import driver
+from raftdoc.document import parse_document
+from raftdoc.errors import Conflict, DeadlineExceeded, KeyExpired, NoLeader, NotFound, Unfinished
+from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
+from raftdoc.limits import SCAN_SLICE_BYTES
+from raftdoc.routing.directory import database_machine
+from raftdoc.routing.requests import Request
+from raftdoc.statemachine.checksum import Checksum, added
+from tests.database.world import World
+
+ABOVE = Index(1 << 32)
+
+
+async def _note(world: World, node: str = "n1", above: Index | None = ABOVE) -> None:
+    await world.database(node).note_restore(world.request(), "new", {"of": "shop"}, above)
+
+
+async def test_revisions_of_a_restored_database_are_above_the_earlier_ones() -> None:
+    async with World(3) as world:
+        await world.create("new")
+        database, request = world.database("n2"), world.request()
+        await database.note_restore(request, "new", {}, ABOVE)
+        request = world.request()
+        outcome = await database.put_document(
+            request, "new", "orders", "1", b'{"_id":"1"}', if_match=None, if_none_match=False
+        )
+        assert outcome.revision >> 20 > ABOVE
+        (token,) = request.indexes
+        assert token[1] < ABOVE, "a session token is an index of the log"
+        reading = world.request()
+        reading.min_index = request.indexes
+        found = world.database("n3").get_document(reading, "new", "orders", "1")
+        stored = await found if isawaitable(found) else found
+        assert stored is not None
+        assert stored.revision == outcome.revision
+        many = world.request()
+        await database.create_documents(many, "new", "orders", [("2", b'{"_id":"2"}')], atomic=False)
+        assert many.indexes[0][1] < ABOVE
+        with pytest.raises(Conflict):
+            await _note(world)
+
+
+async def test_no_etag_of_a_deleted_database_fits_in_the_next_one_of_its_name() -> None:
+    async with World(1) as world:
+        database, revisions = world.database("n1"), []
+        for parts in (1, 1, 2, 2):
+            await database.create_database(world.request(), "shop", {"parts": parts})
+            asked = world.request(key="key")
+            written = await database.put_document(
+                asked, "shop", "orders", "1", b'{"_id":"1"}', if_match=None, if_none_match=False
+            )
+            revisions.append(written.revision)
+            request_status = await database.request_outcome(world.request(), "shop", "key")
+            assert (written.revision >> 20) > (request_status.entry or 0) > 0
+            await database.drop_database(world.request(), "shop")
+        assert sorted(set(revisions)) == revisions
+
+
+async def test_keys_of_before_are_refused() -> None:
+    async with World(1) as world:
+        await world.create("new")
+        database = world.database("n1")
+        await _note(world)
+        before = world.request(key="01890000-0000-7000-8000-000000000000")
+        with pytest.raises(KeyExpired):
+            await database.put_document(before, "new", "c", "1", b'{"_id":"1"}', if_match=None, if_none_match=False)
+
+
+async def _fill_with_old(world: World, name: str) -> None:
+    database = world.database("n1")
+    old = b'{"$date":"2020-01-01T00:00:00Z"}'
+    for collection, id, body in (
+        (UPKEEP, {"$oid": "1" * 24}, b'{"_id":{"$oid":"%b"},"files_id":1,"delete_after":%b}' % (b"1" * 24, old)),
+        (CHUNKS, "1", b'{"_id":"1","files_id":1,"n":0}'),
+        ("sessions", "1", b'{"_id":"1","at":%b}' % old),
+    ):
+        await database.create_documents(world.request(), name, collection, [(id, body)], atomic=False)
+    await database.create_index(world.request(), name, "sessions", {"fields": {"at": 1}, "expire_after_s": 1})
+
+
+def _counts(world: World, name: str) -> dict[str, int]:
+    replica = world.processes[NodeId("n1")].directory.replica(name)
+    assert replica is not None
+    return {info.name: info.document_count for info in database_machine(replica).collections()}
+
+
+async def test_nothing_is_deleted_for_its_age_before_a_restored_database_is_complete() -> None:
+    """A backup may be old. What it had is compared with what is there."""
+
+    async with World(1) as world:
+        database, keeper = world.database("n1"), world.processes[NodeId("n1")].file_keeper
+        for name in ("new", "other"):
+            await world.create(name)
+        await _note(world)
+        for name in ("new", "other"):
+            await _fill_with_old(world, name)
+            await keeper.tidy(name)
+        await world.until("the old session is gone", lambda: not _counts(world, "other")["sessions"])
+        assert _counts(world, "other") == {CHUNKS: 0, UPKEEP: 0, "sessions": 0}
+        assert _counts(world, "new") == {CHUNKS: 1, UPKEEP: 1, "sessions": 1}
+        await database.rename_database(world.request(), "new", "shop")
+        await keeper.tidy("shop")
+        await world.until("the old session is gone", lambda: not _counts(world, "shop")["sessions"])
+        assert _counts(world, "shop") == {CHUNKS: 0, UPKEEP: 0, "sessions": 0}
+
+
+async def test_nothing_is_deleted_for_its_age_by_a_node_whose_catalog_may_be_old(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """After a power cut, a database may have a leader before the catalog says again that it is being restored."""
+
+    async def stay_behind(_: Janitor) -> None:
+        pass
+
+    monkeypatch.setattr(driver, "ROUND_INTERVAL_S", 0.001)
+    async with World(1) as world:
+        process = world.processes[NodeId("n1")]
+        await world.create("new")
+        replica = process.directory.replica("new")
+        assert replica is not None
+        machine = database_machine(replica)
+        monkeypatch.setattr(Janitor, "_catch_up", stay_behind)
+        process.directory.is_current = False
+        await _fill_with_old(world, "new")
+        await process.file_keeper.tidy("new")
+        # The driver looks for what has expired behind each build.
+        for field in ("a", "b"):
+            await world.database("n1").create_index(world.request(), "new", "sessions", {"fields": {field: 1}})
+            await world.until("it is built", lambda: not machine.index_builds())
+        assert _counts(world, "new") == {CHUNKS: 1, UPKEEP: 1, "sessions": 1}
+        process.directory.is_current = True
+        await world.until("the old session is gone", lambda: not _counts(world, "new")["sessions"])
+
+
+async def test_a_renamed_database_has_its_documents_everywhere() -> None:
+    async with World(3) as world:
+        await world.create("new")
+        await world.create("other")
+        database = world.database("n1")
+        await database.create_document(world.request(), "new", "c", "1", b'{"_id":"1"}')
+        with pytest.raises(Conflict, match="there is already a database other"):
+            await database.rename_database(world.request(), "new", "other")
+        await database.rename_database(world.request(), "new", "shop")
+        for node in ("n1", "n2", "n3"):
+            found = world.database(node).get_document(world.request(), "shop", "c", "1")
+            found = await found if isawaitable(found) else found
+            assert found is not None
+        with pytest.raises(NotFound):
+            await world.database("n3").database_info(world.request(), "new")
+
+
+async def test_no_node_takes_a_write_under_the_old_name_of_a_database() -> None:
+    """The name may belong to another database by then, and the write would be in the wrong one."""
+    async with World(3) as world:
+        await world.create("shop")
+        await world.database("n1").rename_database(world.request(), "shop", "shop-2025")
+        for node in ("n2", "n3"):
+            with pytest.raises(NotFound):
+                await world.database(node).create_document(
+                    world.request(), "shop", "c", node, b'{"_id":"%b"}' % node.encode()
+                )
+
+
+async def _with_a_node_that_misses_the_catalog(
+    monkeypatch: pytest.MonkeyPatch, world: World, *, leads: bool, is_quiet: bool = False
+) -> tuple[NodeId, NodeId, GroupId]:
+    """Return a node that hears all but the catalog, the leader of the catalog, and the group of `shop`."""
+    monkeypatch.setattr(status, "HEARD_MS_MAX", 300)
+    await world.create("shop")
+    await world.database("n1").create_document(world.request(), "shop", "c", "1", b'{"_id":"1"}')
+    informed = world.node("n1").replicas[CATALOG_GROUP].core.leader
+    deaf = min(set(world.ids) - {informed})
+    group, leader = world.database(informed).primary_of("shop"), deaf if leads else informed
+    if await world.leader("shop") != leader:
+        await world.database(informed).transfer_leader(group, leader)
+    await world.until(
+        "all follow", lambda: {world.node(id).replicas[group].core.leader for id in world.ids} == {leader}
+    )
+    catalogs = [process.directory.catalog for process in world.processes.values()]
+    await world.until("all know the same", lambda: len({catalog.applied_index for catalog in catalogs}) == 1)
+    node, take = world.node(deaf), world.node(deaf)._take
+
+    def take_all_but_entries(peer: NodeId, items: list[tuple[GroupId, object]], now_ns: int) -> None:
+        take(peer, [item for item in items if item[0] != CATALOG_GROUP or not getattr(item[1], "entries", ())], now_ns)
+
+    monkeypatch.setattr(node, "_take", take_all_but_entries)
+    if not is_quiet:
+        await world.database(informed).create_database(world.request(), "missed", {})
+    return deaf, informed, group
+
+
+async def test_a_node_that_has_missed_a_rename_neither_writes_nor_reads_nor_leads_under_the_old_name(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with World(3) as world:
+        deaf, informed, group = await _with_a_node_that_misses_the_catalog(monkeypatch, world, leads=False)
+        await world.database(informed).rename_database(world.request(), "shop", "old")
+        with pytest.raises(DeadlineExceeded, match="renamed") as caught:
+            await world.database(deaf).create_document(world.request(timeout_ms=300), "shop", "c", "2", b'{"_id":"2"}')
+        assert caught.value.outcome == "not_applied"
+        with pytest.raises(DeadlineExceeded):
+            await world.database(deaf).get_document(world.request(timeout_ms=200), "shop", "c", "1")
+        core = world.node(informed).replicas[group].core
+        term = core.term
+        await world.database(informed).transfer_leader(group, deaf)
+        await world.until("it has a new leader", lambda: core.term > term and core.leader is not None)
+        assert core.leader != deaf
+        monkeypatch.undo()
+        await world.until("it knows", lambda: world.database(deaf).primary_of("old") == group)
+        await world.database(deaf).create_document(world.request(), "old", "c", "2", b'{"_id":"2"}')
+
+
+@pytest.mark.parametrize("is_quiet", [False, True])
+async def test_a_database_is_not_renamed_while_its_leader_would_miss_that(
+    monkeypatch: pytest.MonkeyPatch, is_quiet: bool
+) -> None:
+    async with World(3) as world:
+        deaf, informed, group = await _with_a_node_that_misses_the_catalog(
+            monkeypatch, world, leads=True, is_quiet=is_quiet
+        )
+        with pytest.raises(NoLeader, match=f"{deaf} may lead shop"):
+            await world.database(informed).rename_database(world.request(), "shop", "old")
+        assert world.database(informed).primary_of("shop") == group
+
+
+async def test_a_database_is_renamed_while_a_node_is_down() -> None:
+    async with World(3) as world:
+        await world.create("shop")
+        leaders = {await world.leader("shop"), world.node("n1").replicas[CATALOG_GROUP].core.leader}
+        await world.kill(min(set(world.ids) - leaders))
+        _, info = await world.database(min(leaders)).rename_database(world.request(), "shop", "old")
+        assert info.name == "old"
+
+
+async def test_a_database_that_is_being_restored_is_refused_on_every_node_until_it_is_renamed() -> None:
+    async with World(3) as world:
+        await world.create("new")
+        await _note(world, "n2")
+        await world.database("n1").create_document(world.request(), "new", "c", "1", b'{"_id":"1"}')
+        await _note(world, "n3", above=None)
+        for node in ("n1", "n2", "n3"):
+            info = await world.database(node).database_info(world.request(), "new")
+            assert info.options == {"restoring": {"of": "shop"}}
+            with pytest.raises(Unfinished, match="new does not have all its documents yet"):
+                await world.database(node).refuse_unfinished(world.request(), "new")
+        _, info = await world.database("n1").rename_database(world.request(), "new", "shop")
+        assert info.options == {}
+        await world.database("n1").refuse_unfinished(world.request(), "shop")
+
+
+@pytest.mark.parametrize("parts", [1, 3])
+async def test_no_node_does_the_write_of_an_attempt_that_has_lost_the_database(parts: int) -> None:
+    """Some nodes have no replica, and ask others."""
+    items = [(id, b'{"_id":%d}' % id) for id in range(20)]
+    writes: list[Callable[[Database, Request], Awaitable[object]]] = [
+        lambda node, request: node.create_collection(request, "new", "c", {}),
+        lambda node, request: node.set_collection(request, "new", "c", {"schema": {"type": "object"}}),
+        lambda node, request: node.create_index(request, "new", "c", {"fields": {"n": 1}}),
+        lambda node, request: node.create_documents(request, "new", "c", items[:10], atomic=False),
+        lambda node, request: node.create_documents(request, "new", "c", items[10:], atomic=True),
+        lambda node, request: node.drop_index(request, "new", "c", "n_1"),
+        lambda node, request: node.drop_collection(request, "new", "c"),
+        lambda node, request: node.keep_changes(request, "new", old=None, keep_ms=None),
+    ]
+    async with World(5) as world:
+        await world.database("n1").create_database(world.request(), "new", {"parts": parts})
+        for attempt in ("first", "second"):
+            await world.database("n1").note_restore(world.request(), "new", {"attempt": attempt}, None)
+        for node in map(world.database, world.ids):
+            for write in writes:
+                with pytest.raises(NotFound) as refusal:
+                    await write(node, replace(world.request(), attempt="first"))
+                assert refusal.value.what == "database"
+                await write(node, replace(world.request(), attempt="second"))
+
+
+async def test_of_two_notes_in_one_entry_the_second_has_the_database() -> None:
+    """The first attempt has sent its note twice."""
+    async with World(1) as world:
+        node = world.database("n1")
+
+        def take(holder: str, attempt: str) -> Awaitable[None]:
+            return node.note_restore(replace(world.request(), attempt=holder), "new", {"attempt": attempt}, None)
+
+        await node.create_database(world.request(), "new", {})
+        await take("none", "b")
+        await asyncio.gather(take("none", "b"), take("b", "a"))
+        with pytest.raises(NotFound):
+            await node.create_collection(replace(world.request(), attempt="b"), "new", "c", {})
+        await node.create_collection(replace(world.request(), attempt="a"), "new", "c", {})
+
+
+async def test_checksums_are_those_of_the_documents_alone() -> None:
+    async with World(3) as world:
+        for name, numbers in (("one", (1, 2, 3)), ("other", (3, 2, 1)), ("less", (1, 2))):
+            await world.create(name)
+            for number in numbers:
+                document = b'{"_id":%d}' % number
+                await world.database("n1").create_document(world.request(), name, "c", number, document)
+        one, other, less = [
+            await world.database("n2").checksums(world.request(), name) for name in ("one", "other", "less")
+        ]
+        assert one == other != less
+        assert added([less["c"], str(_checksum(b'{"_id":3}'))]) == one["c"]
+        assert one["c"].endswith("/3/27")
+
+
+def test_a_document_that_an_old_library_wrote_has_the_checksum_of_its_copy() -> None:
+    stored = b'{"_id":"5e10","a":[1e16,-1.5e300]}'
+    assert str(_checksum(stored)) == str(_checksum(parse_document(stored).normal))
+    assert parse_document(stored).normal != stored
+
+
+def _checksum(document: bytes) -> Checksum:
+    checksum = Checksum()
+    checksum.add(document)
+    return checksum
+
+
+@pytest.mark.parametrize(("collections", "byte_count"), [("abcdefgh", 1), ("aaaaaaaa", SCAN_SLICE_BYTES)])
+async def test_checksums_pause_among_small_collections_and_large_documents(collections: str, byte_count: int) -> None:
+    """Only at a pause does the node look at the deadline, and give the thread to another query."""
+    async with World(1) as world:
+        await world.create("shop")
+        for number, collection in enumerate(collections):
+            document = b'{"_id":%d,"pad":"%b"}' % (number, b"x" * byte_count)
+            await world.database("n1").create_document(world.request(), "shop", collection, number, document)
+        replica = world.processes[NodeId("n1")].directory.replica("shop")
+        assert replica is not None
+        with closing(database_machine(replica).reader()) as reader:
+            assert list(reader.checksums()).count(None) >= len(collections)

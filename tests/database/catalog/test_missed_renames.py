@@ -1,0 +1,103 @@
+"""A node that hears of a rename only during a request serves it in the database that has the name."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+import pytest_asyncio
+
+from raftdoc.ids import CATALOG_GROUP
+from tests.api.wire import Answer
+from tests.database.broken_requests import ORDERS, SHOP, Ask, Client
+from tests.database.virtual_time import let_pass
+from tests.database.world import World
+
+INCREASE = {"update": {"$inc": {"n": 1}}}
+INSERTS = [{"insert": {"_id": id}} for id in "wxyz"]
+WRITES = {
+    "put": Ask("PUT", f"{ORDERS}/docs/a", {}),
+    "put elsewhere": Ask("PUT", f"{SHOP}/collections/new/docs/a", {}),
+    "patch": Ask("PATCH", f"{ORDERS}/docs/a", {"n": 2}, "application/merge-patch+json"),
+    "delete": Ask("DELETE", f"{ORDERS}/docs/a"),
+    "update one": Ask("POST", f"{ORDERS}/update", {"filter": {"_id": "a"}} | INCREASE),
+    "delete many": Ask("POST", f"{ORDERS}/delete", {"filter": {}, "multi": True}),
+    "bulk": Ask("POST", f"{ORDERS}/bulk", INSERTS),
+    "long bulk": Ask("POST", f"{ORDERS}/bulk?ordered=false", [{"insert": {"text": "x" * 40_000}}] * 40),
+    "many documents": Ask("POST", f"{ORDERS}/docs", [{"text": "x" * 40_000}] * 40),
+    "transaction": Ask("POST", f"{SHOP}/txn", {"writes": [{"collection": "orders", **each} for each in INSERTS]}),
+    "index": Ask("POST", f"{ORDERS}/indexes", {"name": "by_n", "fields": {"n": 1}}),
+    "drop": Ask("DELETE", ORDERS),
+    "out": Ask(
+        "POST", "/v1/dbs/source/collections/orders/aggregate", {"pipeline": [{"$out": {"db": "shop", "coll": "new"}}]}
+    ),
+}
+READS = {
+    "get": Ask("GET", f"{ORDERS}/docs/a"),
+    "list": Ask("GET", f"{ORDERS}/docs"),
+    "aggregate": Ask("POST", f"{ORDERS}/aggregate", {"pipeline": []}),
+}
+
+
+@pytest_asyncio.fixture(params=[1, 2])
+async def world(request: Any) -> AsyncIterator[World]:
+    """Return a cluster in which n3 is cut off, and has missed that `shop` is called `old` now."""
+    async with World() as world:
+        for name in ("shop", "twin", "source"):
+            await world.database("n1").create_database(world.request(), name, {"parts": request.param})
+            await Client(world, "n3").send(Ask("PUT", f"/v1/dbs/{name}/collections/orders/docs/a", {"of": name}))
+        for other in world.ids[:2]:
+            world.hub.cut(world.ids[2], other)
+        replicas = world.node("n1").replicas.values()
+        await world.until("the others lead", lambda: all(each.core.leader in ("n1", "n2") for each in replicas))
+        await world.database("n1").rename_database(world.request(), "shop", "old")
+        yield world
+
+
+async def send_before_n3_knows(world: World, ask: Ask, **headers: str) -> Answer:
+    take = world.node("n3")._take
+
+    def take_all_but_entries(peer: Any, items: list[Any], now_ns: int) -> None:
+        take(peer, [item for item in items if item[0] != CATALOG_GROUP or not getattr(item[1], "entries", ())], now_ns)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(world.node("n3"), "_take", take_all_but_entries)
+        world.hub.heal()
+        await let_pass(0.1)
+        sent = asyncio.ensure_future(Client(world, "n3").send(ask, **headers))
+        await let_pass(0.1)
+    return await sent
+
+
+@pytest.mark.parametrize("headers", [{}, {"Idempotency_Key": "k"}], ids=["plain", "key"])
+@pytest.mark.parametrize("name", WRITES)
+async def test_a_write_spares_the_database_that_had_the_name(world: World, name: str, headers: dict[str, str]) -> None:
+    await world.database("n1").rename_database(world.request(), "twin", "shop")
+    state_of = Client(world, "n1")._database
+    old, shop = await state_of("/v1/dbs/old"), await state_of(SHOP)
+    answer = await send_before_n3_knows(world, WRITES[name], **headers)
+    assert answer.status < 300, answer.body
+    assert await state_of("/v1/dbs/old") == old
+    assert await state_of(SHOP) != shop
+
+
+@pytest.mark.parametrize("name", READS)
+async def test_a_read_comes_from_the_database_that_has_the_name(world: World, name: str) -> None:
+    await world.database("n1").rename_database(world.request(), "twin", "shop")
+    assert b'"of":"twin"' in (await send_before_n3_knows(world, READS[name])).body
+
+
+@pytest.mark.parametrize("stage", [{"$out": "new"}, {"$out": "orders"}, {"$merge": "new"}])
+async def test_a_pipeline_writes_to_a_database_that_has_its_name_back(world: World, stage: dict[str, str]) -> None:
+    await world.database("n1").rename_database(world.request(), "old", "shop")
+    answer = await send_before_n3_knows(world, Ask("POST", f"{ORDERS}/aggregate", {"pipeline": [stage]}))
+    assert answer.status == 200, answer.body
+
+
+async def test_a_key_is_looked_up_in_the_database_that_has_the_name(world: World) -> None:
+    await world.database("n1").rename_database(world.request(), "twin", "shop")
+    await Client(world, "n1").send(WRITES["put"], Idempotency_Key="k")
+    answer = await send_before_n3_knows(world, Ask("GET", f"{SHOP}/requests/k"))
+    assert (answer.status, answer.json()["outcome"]) == (200, "applied"), answer.body

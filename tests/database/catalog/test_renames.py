@@ -1,0 +1,62 @@
+"""A collection is renamed on a cluster that is in use: every write is under one of the names, and readers follow."""
+
+from __future__ import annotations
+
+import asyncio
+
+import orjson
+
+from raftdoc.database.changes.feeds import Since
+from raftdoc.database.changes.scope import Scope, Subject
+from raftdoc.database.changes.token import encode_token
+from tests.database.world import World
+
+EACH = 60
+"""Documents that each writer creates."""
+
+
+async def test_no_write_is_lost_and_a_reader_has_each_under_its_name() -> None:
+    async with World(3) as world:
+        await world.create("shop")
+        half, renamed, scope = asyncio.Event(), asyncio.Event(), Scope(Subject())
+        first = await world.database("n3").follow(world.request(), "shop", scope, "now", wait_ms=0)
+
+        async def write(node: str) -> None:
+            for number in range(EACH):
+                if number == EACH - 1:
+                    # At least this one comes to the new collection of the old name.
+                    await renamed.wait()
+                id = f"{node}-{number}"
+                body = orjson.dumps({"_id": id})
+                await world.database(node).create_document(world.request(), "shop", "orders", id, body)
+                if number == EACH // 2:
+                    half.set()
+
+        async def rename() -> None:
+            await half.wait()
+            _, info = await world.database("n2").rename_collection(world.request(), "shop", "orders", "old")
+            assert info.name == "old"
+            renamed.set()
+
+        async def read() -> dict[str, set[bytes]]:
+            """Return the ids by collection, when all have come."""
+            known: dict[str, set[bytes]] = {}
+            since: Since = encode_token(first.epoch, scope.name, first.batch.reached)
+            while sum(map(len, known.values())) < 2 * EACH:
+                told = await world.database("n3").follow(world.request(), "shop", scope, since, wait_ms=1000)
+                since = encode_token(told.epoch, scope.name, told.batch.reached)
+                for event in told.batch.events:
+                    if event.operation == "rename":
+                        known[event.to] = known.pop(event.collection)
+                    else:
+                        known.setdefault(event.collection, set()).add(event.id)
+            return known
+
+        *_, known = await asyncio.gather(write("n1"), write("n2"), rename(), read())
+        there = {}
+        for name in ("old", "orders"):
+            found, _ = await world.database("n1").list_documents(world.request(), "shop", name, after=None, limit=500)
+            there[name] = {orjson.dumps(orjson.loads(document.body)["_id"]) for document in found}
+        assert there == known
+        assert there["old"].isdisjoint(there["orders"])
+        assert len(there["old"] | there["orders"]) == 2 * EACH

@@ -1,0 +1,30 @@
+"""A stale description of a database has settings and sizes from the replicas here, so it tells their age."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.database.world import World
+
+
+@pytest.mark.parametrize("parts", [1, 2])
+async def test_a_stale_description_has_the_age_of_its_oldest_group(parts: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with World(1) as world:
+        database = world.database("n1")
+        _, shop = await database.create_database(world.request(), "shop", {"parts": parts})
+        monkeypatch.setattr(type(world.node("n1").staleness), "staleness_ms", lambda _, replica, now_ns: replica.group)
+        request = world.request()
+        request.consistency = "stale"
+        await database.database_info(request, "shop")
+        assert request.staleness_ms == max(each.group for each in (shop, *shop.parts))
+
+
+@pytest.mark.parametrize("parts", [1, 2])
+async def test_the_token_of_changed_settings_names_their_write(parts: int) -> None:
+    async with World(1) as world:
+        database = world.database("n1")
+        _, shop = await database.create_database(world.request(), "shop", {"parts": parts})
+        before, request = world.request(), world.request()
+        await database.collections(before, "shop")
+        await database.keep_changes(request, "shop", old=True, keep_ms=None)
+        assert dict(request.indexes).get(shop.group, 0) > dict(before.indexes)[shop.group]

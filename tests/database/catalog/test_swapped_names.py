@@ -1,0 +1,420 @@
+"""A request of several steps does not mix two databases or collections that have its name one after the other."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
+from itertools import count
+from typing import Any
+
+import orjson
+import pytest
+import pytest_asyncio
+
+from raftdoc.database.catalog.janitor import Janitor
+from raftdoc.database.files import garbage_collector as keeper
+from raftdoc.database.files.layout import CHUNK_BYTES, CHUNKS, UPKEEP
+from raftdoc.database.files.upload import SENT_MAX, _Upload
+from raftdoc.database.files.versions import FileVersions, note_of
+from raftdoc.database.outputs.progress import Progress
+from raftdoc.database.outputs.replacing import Replacing
+from raftdoc.database.outputs.results import MadeDocuments
+from raftdoc.database.outputs.spec import split_output
+from raftdoc.database.outputs.staging import Staging
+from raftdoc.database.shards.primary import PrimaryShard
+from raftdoc.database.store import find, find_texts, get
+from raftdoc.database.transactions import intent_resolver as settler
+from raftdoc.database.transactions.coordinator import Coordinator
+from raftdoc.database.transactions.found import FoundChanges
+from raftdoc.database.updates import search, task
+from raftdoc.database.updates.plan import UpdateSpec
+from raftdoc.database.updates.search import Search
+from raftdoc.errors import DeadlineExceeded, NoLeader, NotFound, PreconditionFailed, RaftdocError
+from raftdoc.limits import MIB
+from tests.database.world import World
+
+OLD, NEW = [1, 2, 3, 4], [101, 102, 103, 104, 105]
+with_and_without_parts = pytest.mark.parametrize("world", [{}, {"parts": 3}], indirect=True, ids=["one", "three"])
+
+
+@pytest_asyncio.fixture
+async def world(request: Any, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[World]:
+    monkeypatch.setattr(task, "CHUNK", task.CHUNK._replace(documents=2))
+    monkeypatch.setattr(search, "SLICE_DOCUMENTS", 3)
+    async with World(1) as world:
+        for name in ("shop", "twin"):
+            await world.database("n1").create_database(world.request(), name, getattr(request, "param", {}))
+        for name, collection, values in (("shop", "c", OLD), ("shop", "twin", NEW), ("twin", "c", NEW)):
+            items = [(n % 100, orjson.dumps({"_id": n % 100, "n": n})) for n in values]
+            await world.database("n1").create_documents(world.request(), name, collection, items, atomic=False)
+        yield world
+
+
+@pytest.fixture
+def after(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
+    """Return a function that has something happen after one call of a method. The first call has the number 1."""
+
+    def plan(owner: Any, name: str, number: int, happen: Callable[[], Awaitable[None]]) -> None:
+        method, calls = getattr(owner, name), count(1)
+
+        async def call(*arguments: Any, **options: Any) -> Any:
+            result = await method(*arguments, **options)
+            if next(calls) == number:
+                await happen()
+            return result
+
+        monkeypatch.setattr(owner, name, call)
+
+    return plan
+
+
+async def swap_databases(world: World) -> None:
+    for name, to in (("shop", "away"), ("twin", "shop"), ("away", "twin")):
+        await world.database("n1").rename_database(world.request(), name, to)
+
+
+async def replace_collection(world: World) -> None:
+    await world.database("n1").rename_collection(world.request(), "shop", "twin", "c", drop_target=True)
+
+
+async def numbers(world: World, database: str = "shop", collection: str = "c") -> list[int]:
+    return [each["n"] for each in (await find(world.database("n1"), world.request(), database, collection, {}))[0]]
+
+
+async def change(world: World, key: str | None = None, **wanted: Any) -> task.Changed:
+    return await world.database("n1").change_documents(world.request(key=key), "shop", "c", UpdateSpec(**wanted))
+
+
+@pytest.mark.parametrize("swap", [swap_databases, replace_collection])
+async def test_a_deletion_that_has_begun_spares_what_gets_the_name(world: World, after: Any, swap: Any) -> None:
+    after(Search, "steps", 2, partial(swap, world))
+    with pytest.raises(NotFound) as ended:
+        await change(world, filter={}, is_delete=True, multi=True)
+    assert ended.value.detail.endswith("2 documents were already changed")
+    assert await numbers(world) == NEW
+
+
+async def test_a_retry_does_not_go_on_in_the_middle_of_another_collection(world: World, after: Any) -> None:
+    after(task.UpdateTask, "_send_chunk", 1, partial(replace_collection, world))
+    for _ in range(2):
+        with pytest.raises(NotFound) as ended:
+            await change(world, "k", filter={}, is_delete=True, multi=True)
+        assert ended.value.detail.endswith("2 documents were already changed")
+    assert await numbers(world) == NEW
+
+
+@pytest.mark.parametrize("swap", [swap_databases, replace_collection])
+@pytest.mark.parametrize("is_atomic", [False, True])
+@pytest.mark.parametrize(
+    ("step", "filter", "left"),
+    [
+        ("_find_ids", {"_id": {"$in": [1, 5]}}, NEW[1:4]),
+        ("turn", {"n": {"$in": [4, 101]}}, NEW[1:]),
+        ("steps", {}, []),
+    ],
+)
+async def test_a_deletion_that_has_done_nothing_begins_again_in_what_gets_the_name(
+    world: World, after: Any, swap: Any, is_atomic: bool, step: str, filter: Any, left: list[int]
+) -> None:
+    after(Search, step, 1, partial(swap, world))
+    for _ in range(2):
+        changed = await change(world, "k", filter=filter, is_delete=True, multi=True, atomic=is_atomic)
+        assert (changed.modified, await numbers(world)) == (len(NEW) - len(left), left)
+
+
+@with_and_without_parts
+async def test_an_upsert_creates_no_document_in_a_database_that_it_has_not_searched(world: World, after: Any) -> None:
+    after(Search, "first", 1, partial(swap_databases, world))
+    after(FoundChanges, "_find", 1, partial(swap_databases, world))
+    await change(world, filter={"n": 101}, update={"$setOnInsert": {"_id": 9}}, upsert=True)
+    assert await numbers(world) == NEW
+
+
+@pytest.mark.parametrize(("step", "multi"), [("_find_ids", True), ("steps", True), ("steps", False)])
+async def test_an_update_begins_again_in_a_database_with_parts(
+    world: World, after: Any, step: str, multi: bool
+) -> None:
+    database = world.database("n1")
+    await database.drop_database(world.request(), "twin")
+    await database.create_database(world.request(), "twin", {"parts": 3})
+    await database.create_document(world.request(), "twin", "c", 1, b'{"_id":1}')
+    after(Search, step, 1, partial(swap_databases, world))
+    assert (await change(world, filter={}, update={"$inc": {"n": 1}}, multi=multi)).modified == 1
+
+
+@with_and_without_parts
+async def test_a_request_that_is_bound_reads_no_other_database_of_the_name(world: World) -> None:
+    database, request = world.database("n1"), world.request()
+    request.bound_to = database.record_of("shop")
+    assert await get(database, request, "twin", "c", 1)
+    await swap_databases(world)
+    with pytest.raises(NotFound):
+        await find(database, request, "shop", "c", {})
+    with pytest.raises(NotFound):
+        await get(database, request, "shop", "c", 1)
+
+
+async def write_output(
+    world: World, stage: dict[str, str], then: Any = None, source: str = "c", key: str | None = None
+) -> None:
+    database, (_, output), runs = world.database("n1"), split_output([stage], "shop", source), count()
+    assert output is not None
+
+    async def pipeline() -> list[bytes]:
+        texts, _ = await find_texts(database, world.request(), "shop", source, {})
+        if then is not None and not next(runs):
+            await then(world)
+        return texts
+
+    await database.outputs.write(world.request(key=key), output, pipeline, new_id=str, bytes_max=MIB)
+
+
+@with_and_without_parts
+@pytest.mark.parametrize(("stage", "target"), [("$merge", "c"), ("$merge", "report"), ("$out", "report")])
+async def test_a_pipeline_writes_to_the_database_that_it_has_read(world: World, stage: str, target: str) -> None:
+    await write_output(world, {stage: target}, then=swap_databases)
+    assert await numbers(world, collection=target) == NEW
+
+
+@with_and_without_parts
+async def test_a_merge_does_not_go_on_in_another_database(
+    world: World, after: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftdoc.database.outputs.outputs.MERGED_AT_ONCE", 2)
+    after(Progress, "commit", 1, partial(swap_databases, world))
+    with pytest.raises(NotFound) as ended:
+        await write_output(world, {"$merge": "report"})
+    assert "2 writes were already done" in ended.value.detail
+    assert not await numbers(world, collection="report")
+
+
+@with_and_without_parts
+async def test_an_out_spares_the_saved_result_in_a_copy_that_gets_the_name(world: World, after: Any) -> None:
+    saved = "c.out-1-000000009c61be27"
+    for name in ("shop", "twin"):
+        await world.database("n1").create_document(world.request(), name, saved, 1, b'{"_id":1,"n":7}')
+    after(Replacing, "run", 1, partial(swap_databases, world))
+    await write_output(world, {"$out": "c"}, source=saved)
+    assert (await numbers(world, "twin"), await numbers(world)) == ([7], NEW)
+    assert await numbers(world, collection=saved) == [7]
+
+
+async def test_a_merge_that_begins_between_two_renames_writes_to_no_database(
+    world: World, after: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    database, (_, output) = world.database("n1"), split_output([{"$merge": "report"}], "shop")
+    assert output is not None
+
+    async def pipeline() -> list[bytes]:
+        await database.rename_database(world.request(), "away", "shop")
+        return [orjson.dumps({"_id": n, "n": n}) for n in OLD]
+
+    monkeypatch.setattr("raftdoc.database.outputs.outputs.MERGED_AT_ONCE", 2)
+    after(Progress, "commit", 1, partial(swap_databases, world))
+    await database.rename_database(world.request(), "shop", "away")
+    with pytest.raises(NotFound):
+        await database.outputs.write(world.request(), output, pipeline, new_id=str, bytes_max=MIB)
+    assert await numbers(world, "shop", "report") == await numbers(world, "twin", "report") == []
+
+
+@with_and_without_parts
+async def test_an_upload_stores_no_file_whose_chunks_are_in_another_database(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def send(upload: _Upload, n: int, data: bytes) -> None:
+        if n in (SENT_MAX, SENT_MAX + 1):
+            await swap_databases(world)
+        await upload._store_chunk(n, data)
+
+    async def pieces() -> AsyncIterator[bytes]:
+        yield bytes((SENT_MAX + 2) * CHUNK_BYTES)
+
+    monkeypatch.setattr(_Upload, "_send", send)
+    with pytest.raises(NotFound, match="shop"):
+        await world.database("n1").files.write(world.request(), "shop", "film", pieces(), media_type="video/mp4")
+
+
+@with_and_without_parts
+async def test_the_keeper_spares_the_chunks_of_a_restored_database_that_gets_the_name(world: World, after: Any) -> None:
+    file, create = {"$oid": "1" * 24}, world.database("n1").create_document
+    await create(world.request(), "twin", CHUNKS, 1, orjson.dumps({"_id": 1, "files_id": file, "n": 0}))
+    await create(world.request(), "shop", UPKEEP, file, note_of(file, file, 0))
+    # The second read finds that the file is deleted.
+    after(keeper, "get", 2, partial(swap_databases, world))
+    with pytest.raises(NotFound):
+        await world.processes[world.ids[0]].file_keeper.tidy("shop")
+    assert await numbers(world, collection=CHUNKS) == [0]
+
+
+@pytest.mark.parametrize("world", [{"parts": 3}], indirect=True)
+async def test_a_transaction_that_a_rename_ends_releases_its_locks_itself(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def refuse(*arguments: Any) -> None:
+        raise NotFound("database", "shop")
+
+    async def decide(self: Coordinator, id: bytes, work: Any, *arguments: Any) -> Any:
+        assert any(machine.has_locks for machine in machines)
+        return await real(self, id, work._replace(ask=refuse), *arguments)
+
+    real = Coordinator._decide
+    machines = [world.node("n1").replicas[part].machine for part in world.database("n1").record_of("shop").parts]
+    monkeypatch.setattr(Coordinator, "_decide", decide)
+    monkeypatch.setattr(settler, "LEFT_AFTER_MS", 10**9)
+    items = [(n, orjson.dumps({"_id": n, "n": n})) for n in NEW]
+    with pytest.raises(NotFound):
+        await world.database("n1").create_documents(world.request(), "shop", "c", items, atomic=True)
+    await world.until("no locks", lambda: not any(machine.has_locks for machine in machines))
+    assert await numbers(world) == OLD
+
+
+@pytest.mark.parametrize("world", [{"parts": 3}], indirect=True)
+async def test_a_drop_reaches_the_parts_of_its_own_database_before_it_succeeds(
+    world: World, after: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def rest(*_: Any) -> None:
+        """The steward would hide the fault after a moment."""
+
+    monkeypatch.setattr(Janitor, "_settle", rest)
+    after(PrimaryShard, "drop", 1, partial(swap_databases, world))
+    await world.database("n1").drop_collection(world.request(), "shop", "c")
+    assert (await numbers(world, "twin"), await numbers(world)) == ([], NEW)
+
+
+@with_and_without_parts
+async def test_an_out_looks_for_a_saved_result_in_its_own_database(world: World, after: Any) -> None:
+    await world.database("n1").create_document(world.request(), "shop", "c.out-1-000000009c61be27", 1, b'{"_id":1}')
+    after(MadeDocuments, "put_in_order", 1, partial(swap_databases, world))
+    after(Staging, "check_source", 1, partial(swap_databases, world))
+    # A success would have taken the half-written collection for whole.
+    with pytest.raises(NotFound):
+        await write_output(world, {"$out": "c"})
+
+
+@with_and_without_parts
+async def test_an_out_is_not_judged_by_the_schema_of_another_database(
+    world: World, after: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftdoc.database.outputs.replacing.ATOMIC_STEPS_MAX", 1)
+    schema = {"properties": {"n": {"minimum": NEW[0]}}}
+    await world.database("n1").create_collection(world.request(), "twin", "twin", {"schema": schema})
+    after(Replacing, "_ids", 1, partial(swap_databases, world))
+    with pytest.raises(NotFound):
+        await write_output(world, {"$out": "twin"})
+
+
+@pytest.mark.parametrize("world", [{"parts": 3}], indirect=True)
+async def test_an_upsert_is_not_refused_for_an_id_in_a_database_that_it_has_not_searched(
+    world: World, after: Any
+) -> None:
+    after(FoundChanges, "_find", 1, partial(swap_databases, world))
+    assert (await change(world, filter={"n": 101}, update={"$setOnInsert": {"_id": 5}}, upsert=True)).matched == 1
+
+
+@pytest.mark.parametrize("world", [{"parts": 3}], indirect=True)
+@pytest.mark.parametrize("has_collection", [True, False])
+async def test_a_key_is_not_claimed_for_the_collection_of_another_database(
+    world: World, after: Any, has_collection: bool
+) -> None:
+    await world.database("n1").drop_collection(world.request(), "shop", "c")
+    if has_collection:
+        await world.database("n1").create_collection(world.request(), "shop", "c", {})
+    after(PrimaryShard, "learn", 1, partial(swap_databases, world))
+    if not has_collection:
+        # That is true of the first database, and the second one must not remember it.
+        with pytest.raises(NotFound):
+            await change(world, "k", filter={}, update={"$inc": {"n": 1}}, multi=True)
+    for _ in range(2):
+        assert (await change(world, "k", filter={}, update={"$inc": {"n": 1}}, multi=True)).modified == len(NEW)
+    assert await numbers(world) == [n + 1 for n in NEW]
+
+
+@with_and_without_parts
+@pytest.mark.parametrize("is_by_driver", [True, False])
+async def test_a_small_upload_judges_its_condition_in_the_database_that_it_writes(
+    world: World, after: Any, is_by_driver: bool
+) -> None:
+    async def pieces(data: bytes) -> AsyncIterator[bytes]:
+        yield data
+
+    def refuse_any(present: object) -> None:
+        if present is not None:
+            raise PreconditionFailed("the file exists")
+
+    files = world.database("n1").files
+    kept = await files.write(world.request(), "twin", "note", pieces(b"kept"), media_type="text/plain")
+    if is_by_driver:
+        # A driver takes no turn.
+        await world.database("n1").drop_collection(world.request(), "twin", UPKEEP)
+    after(FileVersions, "make_collections", 1, partial(swap_databases, world))
+    with pytest.raises(PreconditionFailed):
+        await files.write(world.request(), "shop", "note", pieces(b"new"), media_type="text/csv", condition=refuse_any)
+    assert await files.get(world.request(), "shop", "note") == kept.file
+
+
+@with_and_without_parts
+async def test_the_deletion_of_a_file_looks_for_its_chunks_only_in_its_own_database(world: World, after: Any) -> None:
+    async def pieces() -> AsyncIterator[bytes]:
+        yield b"kept"
+
+    files = world.database("n1").files
+    kept = await files.write(world.request(), "shop", "note", pieces(), media_type="text/plain")
+    after(FileVersions, "_revision_of", 1, partial(swap_databases, world))
+    # If it went on now, it would delete the file and leave its chunks for good.
+    after(FileVersions, "_one_chunk", 1, partial(swap_databases, world))
+    with pytest.raises(NotFound):
+        await files.delete(world.request(), "shop", "note")
+    assert await files.get(world.request(), "twin", "note") == kept.file
+
+
+def swap_after_a_repeated_commit(world: World, patch: pytest.MonkeyPatch, failure: type[RaftdocError] | None) -> None:
+    """Send the next commit twice, as the router does after a lost answer. Then a lookup of a key raises `failure`."""
+
+    async def fail(*_: Any) -> None:
+        assert failure is not None
+        raise failure("planted")
+
+    async def commit_twice(*arguments: Any, **options: Any) -> Any:
+        patch.setattr(database, "commit_transaction", commit)
+        await commit(*arguments, **options)
+        replayed = await commit(*arguments, **options)
+        await swap_databases(world)
+        if failure is not None:
+            patch.setattr(database, "transaction_outcome", fail)
+        return replayed
+
+    database = world.database("n1")
+    commit = database.commit_transaction
+    patch.setattr(database, "commit_transaction", commit_twice)
+
+
+@with_and_without_parts
+@pytest.mark.parametrize("failure", [None, DeadlineExceeded, NoLeader])
+async def test_the_deletion_of_a_file_stays_applied_if_its_commit_was_sent_twice(
+    world: World, monkeypatch: pytest.MonkeyPatch, failure: type[RaftdocError] | None
+) -> None:
+    async def pieces() -> AsyncIterator[bytes]:
+        yield b"text"
+
+    files = world.database("n1").files
+    await files.write(world.request(), "shop", "note", pieces(), media_type="text/plain")
+    kept = await files.write(world.request(), "twin", "note", pieces(), media_type="text/plain")
+    swap_after_a_repeated_commit(world, monkeypatch, failure)
+    with pytest.raises(RaftdocError) as ended:
+        await files.delete(world.request(), "shop", "note", key=world.request(key="k").idempotency)
+    assert ended.value.outcome == "applied"
+    assert await files.get(world.request(), "shop", "note") == kept.file
+
+
+@with_and_without_parts
+@pytest.mark.parametrize("failure", [None, DeadlineExceeded])
+@pytest.mark.parametrize("stage", ["$merge", "$out"])
+async def test_a_pipeline_does_not_deny_a_step_that_was_sent_twice(
+    world: World, monkeypatch: pytest.MonkeyPatch, stage: str, failure: type[RaftdocError] | None
+) -> None:
+    swap_after_a_repeated_commit(world, monkeypatch, failure)
+    with pytest.raises(RaftdocError) as ended:
+        await write_output(world, {stage: "twin"}, key="k")
+    assert (await numbers(world, "twin", "twin"))[: len(OLD)] == OLD
+    assert ended.value.outcome == "unknown"
+    assert await numbers(world, "shop", "twin") == []

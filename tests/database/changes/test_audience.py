@@ -1,0 +1,104 @@
+"""Who is told of a change is who would have found it by reading the change log."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import orjson
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftdoc.database.changes.audience import Audience, Parsed
+from raftdoc.database.changes.batches import BATCH_BYTES
+from raftdoc.database.changes.scope import Scope, Subject
+from raftdoc.document import id_key
+from raftdoc.statemachine.changes import Change
+
+VALUES = st.recursive(
+    st.none() | st.booleans() | st.integers(-2, 2) | st.sampled_from([1.0, 0.5, "", "a", "b"]),
+    lambda inner: st.lists(inner, max_size=2) | st.dictionaries(st.sampled_from("ab"), inner, max_size=2),
+    max_leaves=4,
+)
+DOCUMENTS = st.dictionaries(st.sampled_from("abc"), VALUES, max_size=3)
+CONDITIONS = st.one_of(
+    VALUES,
+    VALUES.map(lambda value: {"$eq": value}),
+    st.lists(VALUES, max_size=2).map(lambda values: {"$in": values}),
+    VALUES.map(lambda value: {"$gt": value}),
+    VALUES.map(lambda value: {"$ne": value}),
+    VALUES.map(lambda value: {"$elemMatch": {"0": value}}),
+)
+FILTERS = st.dictionaries(st.sampled_from(["a", "b", "a.b", "a.0", "_id"]), CONDITIONS, max_size=2)
+
+
+def change_of(operation: str, document: Any, old: Any, collection: str = "orders") -> Change:
+    bodies = [None if each is None else orjson.dumps({"_id": "x", **each}) for each in (document, old)]
+    return Change(1 << 20, operation, collection, 1, id_key("x"), 1, 1, bodies[0], bodies[1], 1)
+
+
+@given(
+    wanted=st.lists(st.tuples(st.sampled_from([None, "orders", "carts"]), st.none() | FILTERS), max_size=12),
+    document=st.none() | DOCUMENTS,
+    old=st.none() | DOCUMENTS,
+    operation=st.sampled_from(["insert", "update", "delete", "drop_collection"]),
+)
+def test_a_change_finds_all_whom_it_concerns(wanted: list[Any], document: Any, old: Any, operation: str) -> None:
+    document = None if operation in ("delete", "drop_collection") else document or {}
+    old = None if operation in ("insert", "drop_collection") else old
+    change = change_of(operation, document, old)
+    audience: Audience[int] = Audience()
+    expected = set()
+    for number, (collection, filter) in enumerate(wanted):
+        scope = Scope(Subject(collection, filter))
+        audience.add(scope, number)
+        if scope.has("orders") and scope.tell(change) is not None:
+            expected.add(number)
+    assert {number for interest in audience.hear(change, Parsed()) for number in interest.waiters} == expected
+
+
+def test_a_rename_is_told_to_all_who_wait_for_either_name() -> None:
+    audience: Audience[str | None] = Audience()
+    for collection in ("old", "new", "other", None):
+        audience.add(Scope(Subject(collection, {"a": 1})), collection)
+    change = Change(1 << 20, "rename_collection", "old", 1, b"", 0, 1, b'{"to":"new"}', None, 1)
+    found = audience.hear(change, Parsed())
+    assert [(*interest.waiters, *[event.to for event in interest.take()]) for interest in found] == [
+        ("old", "new"),
+        (None, "new"),
+        ("new", "new"),
+    ]
+
+
+def test_feeds_that_ask_for_a_value_are_not_asked_about_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    audience: Audience[int] = Audience()
+    for number in range(100):
+        audience.add(Scope(Subject("orders", {"customer": f"c{number}", "paid": {"$ne": None}})), number)
+    asked: list[bytes] = []
+    tell = Scope.tell
+    monkeypatch.setattr(Scope, "tell", lambda scope, *rest: asked.append(scope.name) or tell(scope, *rest))
+    found = audience.hear(change_of("update", {"customer": "c7", "paid": 1}, {"customer": "c8"}), Parsed())
+    assert [list(interest.waiters) for interest in found] == [[7]]
+    assert len(asked) == 2
+
+
+def test_who_waits_no_longer_leaves_nothing_behind() -> None:
+    audience: Audience[int] = Audience()
+    scopes = [Scope(Subject("orders", filter)) for filter in ({"a": 1}, {"a": 1}, {"a": {"$gt": 1}}, None)]
+    for number, scope in enumerate(scopes):
+        audience.add(scope, number)
+    for number, scope in enumerate(scopes):
+        audience.discard(scope, number)
+        audience.discard(scope, number)
+    assert not audience
+    assert vars(audience) == vars(Audience())
+
+
+@pytest.mark.parametrize("with_old", [True, False])
+def test_old_documents_fill_the_batch_of_a_waiting_feed_that_gets_them(with_old: bool) -> None:
+    audience: Audience[int] = Audience()
+    audience.add(Scope(Subject("orders", None, with_old=with_old)), 0)
+    change = change_of("delete", None, {"text": "x" * BATCH_BYTES})
+    for _ in range(10):
+        (interest,) = audience.hear(change, Parsed())
+    assert (interest.is_full, len(interest.take())) == ((True, 1) if with_old else (False, 10))

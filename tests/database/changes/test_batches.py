@@ -1,0 +1,430 @@
+"""What a feed tells, whatever breaks on the way: the snapshot and the changes are the collection."""
+
+from __future__ import annotations
+
+from itertools import dropwhile
+from typing import Any
+
+import orjson
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftdoc.database.changes import batches
+from raftdoc.database.changes.batches import Batch, Event, read_batch
+from raftdoc.database.changes.scope import Scope, Subject
+from raftdoc.database.changes.token import BEGINNING, Joint, Reached, decode_token, encode_token
+from raftdoc.document import id_key
+from raftdoc.errors import Compacted, DatabaseReplaced, InvalidCursor, InvalidQuery
+from raftdoc.ids import REVISION_ORDINAL_BITS, Index
+from raftdoc.query.context import Budget
+from raftdoc.statemachine.change_log import end_of
+from tests.database.change_log import ChangeLog, Key, Moment
+
+ORDERS = Scope(Subject("orders"))
+EVEN = Scope(Subject("orders", {"n": {"$mod": [2, 0]}}))
+
+
+def read(moment: Moment, scope: Scope, start: Reached) -> Batch:
+    """Return the next batch."""
+    *_, batch = read_batch(moment, moment, scope, start, Budget(on_loop=True))
+    assert batch is not None
+    return batch
+
+
+def told(batch: Batch) -> list[tuple[str, str]]:
+    return [(event.operation, event.id.decode()) for event in batch.events]
+
+
+class Reader:
+    """Keeps a copy of what it is told, and the token of the last event that it has taken."""
+
+    def __init__(self, scope: Scope, start: Reached) -> None:
+        self.scope = scope
+        self.reached = start
+        self.copy: dict[Key, int] = {}
+        self.seen: list[tuple[Key, int | None]] = []
+
+    def take(self, batch: Batch, count: int | None = None) -> None:
+        """Take a batch, or its first events only: the stream breaks then."""
+        for event in batch.events[:count]:
+            self._apply(event)
+        if count is None:
+            self._go_on(batch.reached)
+
+    def _go_on(self, reached: Reached) -> None:
+        assert reached.position >= self.reached.position, "a feed never goes back"
+        self.reached = decode_token(encode_token(b"life", self.scope.name, reached), b"life", self.scope.name)
+
+    def _apply(self, event: Event) -> None:
+        self._go_on(event.reached)
+        if event.operation == "drop":
+            self.copy = {key: n for key, n in self.copy.items() if key[0] != event.collection}
+        elif event.operation == "rename":
+            moved = {key: self.copy.pop(key) for key in list(self.copy) if key[0] == event.collection}
+            if self.scope.collection is None:
+                assert not any(key[0] == event.to for key in self.copy), "what had the name is dropped before"
+                self.copy |= {(event.to, key[1]): n for key, n in moved.items()}
+        elif event.operation != "ready":
+            key = event.collection, id_key(orjson.loads(event.id))
+            value = None
+            if event.operation in ("delete", "leave"):
+                self.copy.pop(key, None)
+            else:
+                assert event.document is not None
+                value = self.copy[key] = orjson.loads(event.document)["n"]
+            self.seen.append((key, value))
+
+
+def wanted_of(log: ChangeLog, scope: Scope) -> dict[Key, int]:
+    """Return the documents that a feed is of, as they are now."""
+    return {
+        key: orjson.loads(document.body)["n"]
+        for key, document in log.documents.items()
+        if scope.has(key[0]) and scope.means(document.body)
+    }
+
+
+WRITES = st.tuples(st.sampled_from(["carts", "orders"]), st.sampled_from("abcdef"), st.none() | st.integers(0, 9))
+STEPS = st.one_of(
+    st.lists(WRITES, min_size=1, max_size=4),
+    st.just("drop"),
+    st.tuples(st.integers(0, 3), st.none() | st.integers(0, 3)),
+)
+"""An entry, the end of a collection, or a read: (how far the replica is behind, how many events arrive)."""
+
+
+@given(
+    before=st.lists(st.lists(WRITES, min_size=1, max_size=4), max_size=6),
+    steps=st.lists(STEPS, max_size=40),
+    scope=st.sampled_from([ORDERS, EVEN, Scope(Subject()), Scope(Subject(None, {"n": {"$gt": 4}}))]),
+    full_at=st.integers(1, 4),
+)
+def test_a_snapshot_and_the_changes_after_it_are_the_collection(
+    before: list[Any], steps: list[Any], scope: Scope, full_at: int
+) -> None:
+    log = ChangeLog()
+    for writes in before:
+        log.write(*writes)
+    start = end_of(Index(log.index))
+    reader = Reader(scope, Reached(start, BEGINNING))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(batches, "LOOKED_AT_MAX", full_at)
+        for step in steps:
+            if step == "drop":
+                log.drop("orders")
+            elif isinstance(step, list):
+                log.write(*step)
+            else:
+                behind, count = step
+                reader.take(read(log.at(max(0, log.index - behind)), scope, reader.reached), count)
+        while reader.reached[:2] != (end_of(Index(log.index)), None):
+            reader.take(read(log.now(), scope, reader.reached))
+    assert reader.copy == wanted_of(log, scope)
+    if scope.filter is None:
+        assert_nothing_missing_or_twice(log, reader, start)
+
+
+def assert_nothing_missing_or_twice(log: ChangeLog, reader: Reader, start: int) -> None:
+    """Each deletion was told. Each document was told as of some moment, then with every later change of it."""
+    deletions = [each for each in log.changes if each.position > start and each.operation == "delete"]
+    deleted = [(each.collection, each.id_key) for each in deletions if reader.scope.hears(each)]
+    assert [key for key, value in reader.seen if value is None] == deleted
+    for key in {key for key, _ in reader.seen}:
+        values = [
+            change.document and orjson.loads(change.document)["n"] for change in log.changes if key == change[2:5:2]
+        ]
+        seen = [value for its_key, value in reader.seen if its_key == key]
+        seen = list(dropwhile(lambda value: value is None, seen))
+        assert seen == values[len(values) - len(seen) :]
+
+
+@given(steps=st.lists(STEPS, max_size=40), keeps_old=st.booleans())
+def test_every_change_comes_once_and_in_order(steps: list[Any], keeps_old: bool) -> None:
+    log = ChangeLog(keeps_old=keeps_old)
+    reader = Reader(ORDERS, Reached(0))
+    for step in steps:
+        if isinstance(step, list):
+            log.write(*step)
+        elif isinstance(step, tuple):
+            behind, count = step
+            reader.take(read(log.at(max(0, log.index - behind)), ORDERS, reader.reached), count)
+    reader.take(read(log.now(), ORDERS, reader.reached))
+    written = [change for change in log.changes if change.collection == "orders" and change.id_key]
+    values = [change.document and orjson.loads(change.document)["n"] for change in written]
+    assert reader.seen == [(("orders", change.id_key), n) for change, n in zip(written, values, strict=True)]
+
+
+def test_a_batch_ends_with_an_entry_however_large_that_is(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(batches, "BATCH_BYTES", 1)
+    log = ChangeLog()
+    log.write(*[("orders", str(n), n) for n in range(50)])
+    log.write(("orders", "last", 1))
+    batch = read(log.now(), ORDERS, Reached(0))
+    assert len(batch.events) == 50
+    assert {event.transaction for event in batch.events} == {50}
+    assert batch.reached.position == end_of(Index(1))
+    assert told(read(log.now(), ORDERS, batch.reached)) == [("insert", '"last"')]
+
+
+def test_however_many_parts_there_are_all_together_tell_little_at_once() -> None:
+    """Each event has a token, with a position in every part. The loop that writes them serves others too."""
+    log = ChangeLog()
+    for n in range(1000):
+        log.write(("orders", "a", n))
+    for parts in (2, 8, 64):
+        batch = read(log.now(), Scope(Subject("orders", shard_count=parts)), Reached(0))
+        everywhere = tuple([Reached(1 << 40)] * (parts + 1))
+        token = encode_token(b"12345678", b"", Joint(0, None, None, everywhere))
+        assert 0 < len(batch.events) * (parts + 1) * len(token) < 4 * batches.BATCH_BYTES, parts
+
+
+def test_a_part_that_is_put_off_tells_no_more_deletions_at_once_than_after_the_snapshot() -> None:
+    log, subject = ChangeLog(), Subject("orders", shard_count=64)
+    for value in (1, None):
+        for n in range(50):
+            log.write(("orders", str(n), value))
+    start = end_of(Index(50))
+    within = read(log.now(), Scope(subject._replace(is_put_off=True)), Reached(start, BEGINNING))
+    assert told(within) == told(read(log.now(), Scope(subject), Reached(start)))
+
+
+def test_a_replica_that_is_behind_tells_nothing_and_keeps_the_place() -> None:
+    log = ChangeLog()
+    for n in range(3):
+        log.write(("orders", "a", n))
+    ahead = Reached(end_of(Index(3)), ("orders", b"x"))
+    assert read(log.at(1), ORDERS, ahead) == Batch((), ahead)
+
+
+def test_what_is_trimmed_away_is_said_and_what_is_left_goes_on() -> None:
+    log = ChangeLog()
+    log.write(("orders", "a", 1))
+    log.write(("orders", "b", 1))
+    log.trim(end_of(Index(1)))
+    with pytest.raises(Compacted, match="no longer kept") as caught:
+        read(log.now(), ORDERS, Reached(0))
+    assert caught.value.first == end_of(Index(1))
+    assert told(read(log.now(), ORDERS, Reached(log.first))) == [("insert", '"b"')]
+
+
+def test_a_filter_tells_what_comes_and_goes() -> None:
+    log = ChangeLog()
+    for value in (1, 2, 4, 3, 5, 6, None):
+        log.write(("orders", "a", value))
+    assert [operation for operation, _ in told(read(log.now(), EVEN, Reached(0)))] == [
+        "enter",
+        "update",
+        "leave",
+        "enter",
+        "delete",
+    ]
+
+
+@pytest.mark.parametrize("keeps_old", [True, False])
+def test_what_does_not_match_is_not_shown(keeps_old: bool) -> None:
+    log = ChangeLog(keeps_old=keeps_old)
+    for value in (2, 3):
+        log.write(("orders", "a", value))
+    last = read(log.now(), EVEN, Reached(0)).events[-1]
+    assert (last.operation, last.id, last.document) == ("leave", b'"a"', None)
+
+
+def test_without_old_documents_a_feed_says_rather_too_much_than_too_little() -> None:
+    log = ChangeLog(keeps_old=False)
+    for value in (1, 3, None):
+        log.write(("orders", "a", value))
+    assert [operation for operation, _ in told(read(log.now(), EVEN, Reached(0)))] == ["leave", "delete"]
+
+
+@pytest.mark.parametrize(
+    "filter",
+    [{"a": {"$regex": "^x"}}, {"$expr": {"$gt": ["$a", "$b"]}}, {"$jsonSchema": {}}, {"$or": [{"a": {"$regex": "x"}}]}],
+)
+def test_a_filter_that_a_feed_cannot_judge_is_refused(filter: Any) -> None:
+    with pytest.raises(InvalidQuery, match="the filter of a feed compares values"):
+        Scope(Subject("orders", filter))
+
+
+# Tokens -------------------------------------------------------------------------------------------
+
+
+def test_a_token_of_another_life_of_the_database_is_refused() -> None:
+    token = encode_token(b"life", b"", Reached(7))
+    assert decode_token(token, b"life", b"any") == Reached(7)
+    with pytest.raises(DatabaseReplaced):
+        decode_token(token, b"next life", b"any")
+
+
+def test_within_a_snapshot_a_token_belongs_to_its_filter() -> None:
+    token = encode_token(b"life", ORDERS.name, Reached(7, ("orders", b"k")))
+    assert decode_token(token, b"life", ORDERS.name) == Reached(7, ("orders", b"k"))
+    with pytest.raises(InvalidCursor, match="another feed"):
+        decode_token(token, b"life", EVEN.name)
+
+
+@pytest.mark.parametrize(
+    "token", [b"", b"\xc1", b"\x01", b"\x94\x02\xa0\xa0\x90", b"\x94\x02\xa0\xa0\x91\x93\x00\x01\xc0"]
+)
+def test_a_token_of_an_unknown_form_is_refused(token: bytes) -> None:
+    with pytest.raises(InvalidCursor, match="does not know"):
+        decode_token(token, b"", b"")
+
+
+def test_a_position_in_the_middle_of_an_entry_goes_on_there() -> None:
+    log = ChangeLog()
+    log.write(("orders", "a", 1), ("orders", "b", 1))
+    middle = Reached((1 << REVISION_ORDINAL_BITS) + 1)
+    assert told(read(log.now(), ORDERS, middle)) == [("insert", '"b"')]
+
+
+# Renames ------------------------------------------------------------------------------------------
+
+NAMES = ("a", "b", "c", "d")
+RENAMES = st.tuples(st.just("rename"), st.sampled_from(NAMES), st.sampled_from(NAMES))
+
+
+@given(
+    before=st.lists(st.tuples(st.sampled_from(NAMES), st.sampled_from("xyz"), st.integers(0, 9)), max_size=12),
+    steps=st.lists(
+        st.one_of(
+            st.tuples(st.sampled_from(NAMES), st.sampled_from("xyz"), st.none() | st.integers(0, 9)),
+            RENAMES,
+            st.none() | st.integers(0, 3),
+        ),
+        max_size=30,
+    ),
+    full_at=st.integers(1, 4),
+)
+def test_who_follows_a_database_has_each_document_under_its_name(before: Any, steps: Any, full_at: int) -> None:
+    """Also if collections are renamed while the documents are sent; if that is not possible, the feed says so."""
+    log, scope = ChangeLog(), Scope(Subject())
+    for write in before:
+        log.write(write)
+    start = Reached(end_of(Index(log.index)), BEGINNING)
+    reader = Reader(scope, start)
+
+    def go_on(count: int | None = None) -> None:
+        nonlocal reader
+        try:
+            reader.take(read(log.now(), scope, reader.reached), count)
+        except Compacted:
+            reader = Reader(scope, Reached(end_of(Index(log.index)), BEGINNING))
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(batches, "LOOKED_AT_MAX", full_at)
+        for step in steps:
+            if isinstance(step, tuple) and step[0] == "rename":
+                log.rename(*step[1:])
+            elif isinstance(step, tuple):
+                log.write(step)
+            else:
+                go_on(step)
+        while reader.reached[:2] != (end_of(Index(log.index)), None):
+            go_on()
+    assert reader.copy == wanted_of(log, scope)
+
+
+def test_who_follows_a_collection_is_told_that_it_has_another_name_and_not_what_changes_there() -> None:
+    log = ChangeLog()
+    log.write(("orders", "a", 1))
+    log.rename("orders", "old")
+    log.write(("old", "b", 1))
+    log.write(("orders", "c", 1))
+    batch = read(log.now(), ORDERS, Reached(0))
+    assert [(event.operation, event.collection, event.to) for event in batch.events] == [
+        ("insert", "orders", ""),
+        ("rename", "orders", "old"),
+        ("insert", "orders", ""),
+    ]
+
+
+def test_who_follows_a_collection_is_told_that_another_one_has_its_name() -> None:
+    log = ChangeLog()
+    log.write(("orders", "a", 1), ("new", "b", 1))
+    log.rename("new", "orders")
+    batch = read(log.now(), EVEN, Reached(0))
+    assert [(event.operation, event.collection, event.to) for event in batch.events] == [
+        ("drop", "orders", ""),
+        ("rename", "new", "orders"),
+    ]
+
+
+@given(
+    steps=st.lists(
+        st.one_of(
+            st.tuples(st.sampled_from(NAMES), st.sampled_from("xyz"), st.none() | st.integers(0, 9)), RENAMES, st.none()
+        ),
+        max_size=30,
+    )
+)
+def test_a_snapshot_of_one_collection_is_what_has_its_name_when_it_is_ready(steps: Any) -> None:
+    log, scope = ChangeLog(), Scope(Subject("b"))
+    for name in NAMES:
+        log.write(*[(name, id, 1) for id in "xyz"])
+    reader = Reader(scope, Reached(end_of(Index(log.index)), BEGINNING))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(batches, "LOOKED_AT_MAX", 1)
+        for step in [*steps, *[None] * 50]:
+            if step is None:
+                reader.take(read(log.now(), scope, reader.reached))
+                if reader.reached.watermark is None:
+                    break
+            elif step[0] == "rename":
+                log.rename(*step[1:])
+            else:
+                log.write(step)
+    assert reader.copy == wanted_of(log, scope)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "told"),
+    [
+        ("a", "b", [("rename", "a", "b")]),
+        ("a", "x", [("drop", "x", ""), ("drop", "a", "")]),
+        ("m", "x", [("drop", "x", ""), ("drop", "m", "")]),
+        ("x", "y", [("drop", "x", "")]),
+        ("a", "m", [("drop", "m", ""), ("drop", "a", "")]),
+        ("x", "m", [("drop", "m", ""), ("drop", "x", "")]),
+        ("m", "a", None),
+        ("x", "a", None),
+    ],
+)
+def test_within_a_snapshot_a_rename_is_told_by_what_was_sent_of_both(old: str, new: str, told: Any) -> None:
+    """The snapshot is in the middle of `m`."""
+    log = ChangeLog()
+    log.write(*[(name, id, 1) for name in "amx" for id in "12"])
+    start = Reached(end_of(Index(log.index)), ("m", id_key("1")))
+    log.rename(old, new)
+    if told is None:
+        with pytest.raises(Compacted, match=f"{old} was renamed to {new} before all its documents were sent"):
+            read(log.now(), Scope(Subject()), start)
+        return
+    events = read(log.now(), Scope(Subject()), start).events
+    assert [(each.operation, each.collection, each.to) for each in events if each.operation != "insert"] == [
+        *told,
+        ("ready", "", ""),
+    ]
+
+
+def large_changes_of_carts() -> ChangeLog:
+    """Return a log of 20 changes of a MiB each, and one of the orders behind them."""
+    log, half = ChangeLog(), b" " * (512 * 1024)
+    for number in range(20):
+        log.write(("carts", "a", number))
+    log.changes = [change._replace(document=half, old=half) for change in log.changes]
+    log.write(("orders", "a", 1))
+    return log
+
+
+def test_large_changes_that_a_feed_leaves_out_are_not_read_on_the_loop() -> None:
+    budget = Budget(on_loop=True)
+    assert next(read_batch(large_changes_of_carts().now(), None, ORDERS, Reached(0), budget)) is None
+    assert not budget.on_loop
+
+
+def test_a_feed_says_how_far_it_is_after_many_bytes_that_it_leaves_out() -> None:
+    moment = large_changes_of_carts().now()
+    first = read(moment, ORDERS, Reached(0))
+    assert first == Batch((), Reached(end_of(Index(16)), changed_ms=16))
+    assert told(read(moment, ORDERS, first.reached)) == [("insert", '"a"')]

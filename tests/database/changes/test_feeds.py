@@ -1,0 +1,450 @@
+"""Feeds over whole nodes: any of them goes on where another one stopped."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from typing import Any
+
+import orjson
+import pytest
+
+from raftdoc.access.caller import Caller, Identity
+from raftdoc.access.grants import Grant, Verb
+from raftdoc.access.rights import Rights
+from raftdoc.database.changes import feeds
+from raftdoc.database.changes.batches import BATCH_BYTES, Event, FeedBatch, read_batch
+from raftdoc.database.changes.feeds import Since
+from raftdoc.database.changes.scope import Scope, Subject
+from raftdoc.database.changes.tail import Tail
+from raftdoc.database.changes.token import Reached, encode_token
+from raftdoc.database.files.versions import delete
+from raftdoc.errors import Compacted, DatabaseReplaced, DeadlineExceeded, InvalidRequest, NotFound, UpgradeUnfinished
+from raftdoc.ids import NodeId
+from raftdoc.limits import MIB
+from raftdoc.routing.directory import database_machine
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.change_log import end_of
+from raftdoc.statemachine.commands import ChangesAction, set_changes
+from tests.database.world import LateClock, World
+
+ORDERS = Subject("orders")
+
+
+async def put(world: World, node: str, id: str, document: dict[str, Any], collection: str = "orders") -> None:
+    body = orjson.dumps({"_id": id, **document})
+    await world.database(node).put_document(
+        world.request(), "shop", collection, id, body, if_match=None, if_none_match=False
+    )
+
+
+def waits(world: World, node: str) -> bool:
+    """Return whether a feed waits on a node for what comes next."""
+    replica = world.processes[NodeId(node)].directory.replica("shop")
+    return replica is not None and bool(replica.reads.applying)
+
+
+def knows_its_age(world: World, node: str) -> bool:
+    process = world.processes[NodeId(node)]
+    replica = process.directory.replica("shop")
+    return replica is not None and process.node.staleness.staleness_ms(replica, process.node.clock.now_ns()) is not None
+
+
+async def switch_off(world: World) -> None:
+    replica = world.processes[NodeId("n1")].directory.replica("shop")
+    assert replica is not None
+    deadline_ns = world.request().deadline_ns
+    await world.router("n1").write(replica.group, set_changes(ChangesAction.STOP), deadline_ns, has_key=True)
+
+
+class Feed:
+    """Reads on where it was, on whichever node it is told to."""
+
+    def __init__(self, world: World, subject: Subject = ORDERS, since: Since = "now") -> None:
+        self._world = world
+        self._subject = subject
+        self.since = since
+
+    async def next(self, node: str, wait_ms: int = 5000) -> list[Event]:
+        database = self._world.database(node)
+        told: FeedBatch = await database.follow(
+            self._world.request(), "shop", Scope(self._subject), self.since, wait_ms=wait_ms
+        )
+        self.since = encode_token(told.epoch, Scope(self._subject).name, told.batch.reached)
+        return list(told.batch.events)
+
+
+def shown(events: list[Event]) -> list[tuple[str, str]]:
+    return [(event.operation, orjson.loads(event.id) if event.id else "") for event in events]
+
+
+async def with_shop(world: World) -> None:
+    await world.database("n1").create_database(world.request(), "shop", {})
+
+
+async def test_a_feed_goes_on_on_any_node() -> None:
+    async with World(3) as world:
+        await with_shop(world)
+        feed = Feed(world)
+        assert await feed.next("n1", 0) == []
+        for number, node in enumerate(["n2", "n3", "n1", "n2"]):
+            await put(world, node, str(number), {"n": number})
+            assert shown(await feed.next(node)) == [("insert", str(number))]
+
+
+async def test_a_deletion_is_told_with_the_id_as_the_document_had_it() -> None:
+    day = {"$date": "2020-01-01T00:00:00Z"}
+    ids: list[Any] = [day, 1.0, 2, "a,}", {"$numberDecimal": "8.00"}, {"day": day, 'a"},\\': [{}, 1.0]}, {}]
+    async with World(1) as world:
+        await with_shop(world)
+        feed, database = Feed(world), world.database("n1")
+        await feed.next("n1", 0)
+        for id in ids:
+            for rest in ({}, {"n": {}}):
+                body = orjson.dumps({"_id": id, **rest})
+                await database.put_document(
+                    world.request(), "shop", "orders", id, body, if_match=None, if_none_match=False
+                )
+                await database.delete_document(world.request(), "shop", "orders", id, if_match=None)
+            events = await feed.next("n1")
+            assert [event.id for event in events] == [orjson.dumps(id)] * 4
+            assert [event.document for event in events[1::2]] == [None, None]
+
+
+async def test_a_feed_does_not_begin_in_a_database_that_is_dropped_meanwhile() -> None:
+    async with World(3) as world:
+        await with_shop(world)
+        record = world.processes[NodeId("n1")].directory.database("shop")
+        assert record is not None
+        close = commands.close_database("shop")
+        await world.router("n1").write(record.group, close, world.request().deadline_ns, has_key=True)
+        with pytest.raises(NotFound, match="database"):
+            await Feed(world).next("n1", 0)
+
+
+async def test_who_waits_is_told_when_something_comes() -> None:
+    async with World(3) as world:
+        await with_shop(world)
+        feeds = [Feed(world, subject) for subject in (ORDERS, ORDERS, Subject("orders", {"n": 1}), Subject("carts"))]
+        for feed in feeds:
+            await feed.next("n2", 0)
+        waiting = [asyncio.ensure_future(feed.next("n2")) for feed in feeds]
+        await world.until("they wait", lambda: waits(world, "n2"))
+        await put(world, "n1", "a", {"n": 1})
+        assert [shown(await task) for task in waiting[:3]] == [[("insert", "a")]] * 3
+        world.database("n2").end_feeds()
+        assert await waiting[3] == []
+        assert await feeds[3].next("n2") == [], "a node that stops keeps nobody waiting"
+
+
+async def test_a_node_without_a_replica_asks_one_that_has_it() -> None:
+    async with World(4) as world:
+        await with_shop(world)
+        (node,) = set(world.ids) - set(world.processes[NodeId("n1")].directory.database("shop").replicas)
+        feed = Feed(world, Subject(None, {"n": {"$in": [1, 2]}}), "documents")
+        await put(world, node, "a", {"n": 1, "list": [1, {"a": []}]})
+        assert shown(await feed.next(node, 0)) == [("insert", "a"), ("ready", "")]
+        waiting = asyncio.ensure_future(feed.next(node))
+        await put(world, node, "a", {"n": 3})
+        assert shown(await waiting) == [("leave", "a")]
+
+
+async def test_an_entry_of_any_size_comes_through_a_node_without_a_replica(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftdoc.routing.rpc.client.ANSWERS_BYTES_MAX", 300_000)
+    async with World(4) as world:
+        await with_shop(world)
+        (node,) = set(world.ids) - set(world.processes[NodeId("n1")].directory.database("shop").replicas)
+        for id in "abcd":
+            await put(world, node, id, {"text": "x" * 100_000})
+        feed = Feed(world, Subject("orders", with_old=True))
+        await feed.next(node, 0)
+        writes = [delete("orders", id) for id in "abcd"]
+        await world.database(node).commit_transaction(world.request(), "shop", [], writes, bytes_max=MIB)
+        assert shown(await feed.next(node)) == [("delete", id) for id in "abcd"]
+
+
+async def test_a_replica_that_is_behind_waits_and_does_not_go_back() -> None:
+    async with World(3) as world:
+        await with_shop(world)
+        leader = await world.leader("shop")
+        behind, other = [id for id in world.ids if id != leader]
+        feed = Feed(world)
+        await feed.next(leader, 0)
+        for id in (leader, other):
+            world.hub.cut(behind, id)
+        await put(world, leader, "a", {"n": 1})
+        assert shown(await feed.next(leader)) == [("insert", "a")]
+        token = feed.since
+        assert await feed.next(behind, 20) == []
+        assert feed.since == token
+        await put(world, leader, "b", {"n": 1})
+        waiting = asyncio.ensure_future(feed.next(behind))
+        world.hub.heal()
+        assert shown(await waiting) == [("insert", "b")]
+
+
+async def test_a_node_that_has_lost_the_leader_does_not_say_that_nothing_changes(monkeypatch) -> None:
+    monkeypatch.setattr(feeds, "SILENT_MS_MAX", 50)
+    async with World(3) as world:
+        await with_shop(world)
+        leader = await world.leader("shop")
+        lost, other = [id for id in world.ids if id != leader]
+        feed = Feed(world)
+        await feed.next(leader, 0)
+        await world.until("it knows how old its state is", lambda: knows_its_age(world, lost))
+        for id in (leader, other):
+            world.hub.cut(lost, id)
+        await put(world, leader, "a", {"n": 1})
+        # It has nobody to ask, either.
+        with pytest.raises(DeadlineExceeded, match="has lost the leader"):
+            await feed.next(lost, 200)
+        assert shown(await feed.next(other)) == [("insert", "a")]
+
+
+async def test_a_token_is_of_one_life_of_its_database() -> None:
+    async with World(1) as world:
+        await with_shop(world)
+        feed = Feed(world)
+        await feed.next("n1", 0)
+        await world.database("n1").drop_database(world.request(), "shop")
+        with pytest.raises(NotFound):
+            await feed.next("n1")
+        await with_shop(world)
+        with pytest.raises(DatabaseReplaced):
+            await feed.next("n1")
+
+
+async def begin_epoch(world: World, node: str = "n1") -> None:
+    """Have the database know that the end of its log was lost, as `raftdoc cluster recover` does."""
+    replica = world.processes[NodeId(node)].directory.replica("shop")
+    assert replica is not None
+    await world.router(node).write(replica.group, commands.begin_epoch(1000), world.request().deadline_ns, has_key=True)
+
+
+async def test_a_token_of_changes_that_were_lost_is_not_taken_for_what_came_in_their_place() -> None:
+    async with World(3) as world:
+        await with_shop(world)
+        before, after = Feed(world), Feed(world)
+        await before.next("n1", 0)
+        await begin_epoch(world)
+        await after.next("n1", 0)
+        await put(world, "n1", "a", {"n": 1})
+        with pytest.raises(DatabaseReplaced, match="has lost"):
+            await before.next("n2")
+        assert shown(await after.next("n2")) == [("insert", "a")]
+
+
+async def test_a_replica_that_has_not_heard_of_the_loss_yet_refuses_the_right_tokens() -> None:
+    async with World(3) as world:
+        await with_shop(world)
+        leader = await world.leader("shop")
+        behind, other = [id for id in world.ids if id != leader]
+        before, after = Feed(world), Feed(world)
+        await before.next(leader, 0)
+        await before.next(behind, 0)
+        for id in (leader, other):
+            world.hub.cut(behind, id)
+        await put(world, leader, "a", {"n": 1})
+        assert shown(await before.next(leader)) == [("insert", "a")]
+        await begin_epoch(world, leader)
+        await after.next(leader, 0)
+        await put(world, leader, "b", {"n": 1})
+        waiting = [asyncio.ensure_future(feed.next(behind)) for feed in (before, after)]
+        # Both are there before the replica hears of anything.
+        await asyncio.sleep(0)
+        world.hub.heal()
+        with pytest.raises(DatabaseReplaced, match="has lost"):
+            await waiting[0]
+        assert shown(await waiting[1]) == [("insert", "b")]
+
+
+async def test_what_happened_while_the_change_log_was_off_is_a_gap_that_is_told() -> None:
+    async with World(1) as world:
+        await with_shop(world)
+        feed = Feed(world)
+        await feed.next("n1", 0)
+        waiting = asyncio.ensure_future(feed.next("n1"))
+        await world.until("it waits", lambda: waits(world, "n1"))
+        await switch_off(world)
+        with pytest.raises(Compacted, match="no longer kept"):
+            await waiting
+        with pytest.raises(Compacted, match="no longer kept"):
+            await feed.next("n1")
+        anew = Feed(world)
+        await anew.next("n1", 0)
+        await put(world, "n1", "a", {"n": 1})
+        assert shown(await anew.next("n1")) == [("insert", "a")]
+
+
+async def test_who_comes_as_the_last_reader_goes_waits_as_long_as_he_asked(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Else he is told that nothing has come, at once, and a reader who polls asks without a pause."""
+    monkeypatch.setattr("raftdoc.database.changes.tail.REST_S", 0)
+    async with World(1) as world:
+        await with_shop(world)
+        await Feed(world).next("n1", 0)
+        replica = world.processes[NodeId("n1")].directory.replica("shop")
+        assert replica is not None
+        tail = Tail(world.node("n1"), replica, world.database("n1")._queries)
+        position = end_of(replica.machine.applied_index)
+        for id in ("a", "b"):
+            writing = asyncio.ensure_future(put(world, "n1", id, {"n": 1}))
+            batch = await tail.wait(Scope(ORDERS), position, 5)
+            assert batch is not None
+            assert shown(list(batch.events)) == [("insert", id)]
+            assert isinstance(batch.reached, Reached)
+            position = batch.reached.position
+            # The tail sees that nobody waits any more, and ends in this turn of the loop.
+            await asyncio.sleep(0)
+        await writing
+
+
+async def test_who_follows_a_database_that_nobody_writes_to_keeps_its_change_log_on() -> None:
+    clock = LateClock()
+    async with World(1, clock=clock) as world:
+        await with_shop(world)
+        feed = Feed(world)
+        await feed.next("n1", 0)
+        replica = world.processes[NodeId("n1")].directory.replica("shop")
+        assert replica is not None
+        clock.days, before = 2, replica.machine.applied_index
+        assert await feed.next("n1", 0) == []
+        await world.until("that is noted", lambda: replica.machine.applied_index > before)
+        clock.days = 8
+        await put(world, "n1", "a", {"n": 1})
+        assert shown(await feed.next("n1")) == [("insert", "a")]
+
+
+@pytest.mark.parametrize("options", [{}, {"parts": 2}])
+async def test_a_reader_that_is_at_its_end_already_keeps_the_change_log_on(options: dict[str, Any]) -> None:
+    """A backup reads so in each group in which nothing has changed, and in home hardly anything does."""
+    clock = LateClock()
+    async with World(1, clock=clock) as world:
+        await world.database("n1").create_database(world.request(), "shop", options)
+        await put(world, "n1", "a", {"n": 1})
+        feed = Feed(world)
+        await feed.next("n1", 0)
+        request = world.request()
+        request.consistency = "snapshot"
+        await world.database("n1").collections(request, "shop")
+        ending = Feed(world, Subject("orders", until=request.indexes), feed.since)
+        await ending.next("n1")
+        machines = [database_machine(world.node("n1").replicas[group]) for group, _ in request.indexes]
+        clock.days, read_ms = 2, clock.wall_ms() + feeds.MARK_MS
+        assert shown(await ending.next("n1")) == [("end", "")]
+        await world.until(
+            "that is noted", lambda: all(each.change_log and each.change_log.read_ms > read_ms for each in machines)
+        )
+        clock.days = 8
+        await put(world, "n1", "b", {"n": 1})
+        assert shown(await feed.next("n1")) == [("insert", "b")]
+
+
+async def test_below_level_2_there_are_no_feeds() -> None:
+    async with World(old=["n3"]) as world:
+        await with_shop(world)
+        with pytest.raises(UpgradeUnfinished):
+            await Feed(world).next("n1")
+
+
+async def test_a_snapshot_of_many_documents_goes_on_on_another_node_while_they_change() -> None:
+    async with World(3) as world:
+        await with_shop(world)
+        items = [(f"{n:04}", orjson.dumps({"_id": f"{n:04}", "n": 0, "text": "x" * 1000})) for n in range(1000)]
+        await world.database("n1").create_documents(world.request(), "shop", "orders", items, atomic=False)
+        feed = Feed(world, since="documents")
+        copy: dict[str, int] = {}
+        batches, is_ready = 0, False
+        while not is_ready or copy["0999"] < batches:
+            events = await feed.next(world.ids[batches % 3])
+            assert events, "there is more to tell"
+            copy |= {orjson.loads(event.id): orjson.loads(event.document)["n"] for event in events if event.document}
+            is_ready = is_ready or events[-1].operation == "ready"
+            if not is_ready:
+                batches += 1
+                await put(world, "n1", "0000", {"n": batches})
+                await put(world, "n2", "0999", {"n": batches})
+        assert batches > 2
+        assert copy == {f"{n:04}": batches if n in (0, 999) else 0 for n in range(1000)}
+
+
+async def test_a_feed_ends_with_the_state_of_an_answer() -> None:
+    async with World(3) as world:
+        await with_shop(world)
+        feed = Feed(world)
+        await feed.next("n1", 0)
+        await put(world, "n1", "a", {"n": 1})
+        request = world.request()
+        await world.database("n2").collections(request, "shop")
+        await put(world, "n1", "b", {"n": 1})
+        feed._subject = Subject("orders", until=request.indexes)
+        assert shown(await feed.next("n3")) == [("insert", "a"), ("end", "")]
+        assert shown(await feed.next("n3")) == [("end", "")]
+        feed._subject = ORDERS
+        assert shown(await feed.next("n1")) == [("insert", "b")]
+        feed._subject = Subject("orders", until=((request.indexes[0][0] + 7, request.indexes[0][1]),))
+        with pytest.raises(InvalidRequest, match="of this database"):
+            await feed.next("n1")
+
+
+async def test_documents_of_a_later_state_than_the_end_are_refused_and_not_left_out() -> None:
+    async with World(1) as world:
+        await with_shop(world)
+        await put(world, "n1", "a", {"n": 1})
+        await Feed(world).next("n1", 0)
+        request = world.request()
+        await world.database("n1").collections(request, "shop")
+        until = Subject("orders", until=request.indexes)
+        assert shown(await Feed(world, until, "documents").next("n1")) == [("insert", "a"), ("ready", ""), ("end", "")]
+        await put(world, "n1", "b", {"n": 1})
+        with pytest.raises(InvalidRequest, match="later state"):
+            await Feed(world, until, "documents").next("n1")
+
+
+async def test_who_may_see_some_documents_only_does_not_hear_of_others_that_changed_before_old_ones_were_kept() -> None:
+    rights = Rights("bob", [Grant("shop", "orders", {Verb.READ: {"of": "bob"}})])
+    bob = Caller(Identity("bob", "password"), rights, 0)
+    async with World(1) as world:
+        await with_shop(world)
+        feed = Feed(world)
+        await feed.next("n1", 0)
+        for n in range(2):
+            await put(world, "n1", "secret", {"of": "ada", "n": n})
+        database, scope = world.database("n1"), Scope(Subject("orders", {"of": "bob"}))
+
+        async def follow(since: Since) -> FeedBatch:
+            told: FeedBatch = await database.follow(
+                replace(world.request(), caller=bob), "shop", scope, since, wait_ms=0
+            )
+            return told
+
+        told = await follow("start")
+        assert shown(list(told.batch.events)) == []
+        with pytest.raises(Compacted, match="begin again"):
+            await follow(feed.since)
+        await put(world, "n1", "secret", {"of": "ada", "n": 2})
+        await put(world, "n1", "open", {"of": "bob"})
+        told = await follow(encode_token(told.epoch, scope.name, told.batch.reached))
+        assert shown(list(told.batch.events)) == [("insert", "open")]
+
+
+async def test_the_loop_runs_between_the_feeds_that_read_a_large_write(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with World(1) as world:
+        await with_shop(world)
+        readers = [Feed(world) for _ in range(3)]
+        for feed in readers:
+            await feed.next("n1", 0)
+        waiting = [asyncio.ensure_future(feed.next("n1", 60_000)) for feed in readers]
+        await world.until("they wait", lambda: waits(world, "n1"))
+        steps: list[str] = []
+
+        def noting(*arguments: Any) -> Any:
+            steps.append("read")
+            asyncio.get_running_loop().call_soon(steps.append, "other work")
+            return read_batch(*arguments)
+
+        monkeypatch.setattr(feeds, "read_batch", noting)
+        # In virtual time, even a large read takes almost none.
+        monkeypatch.setattr("raftdoc.routing.pacing.TURN_NS", 1)
+        await put(world, "n1", "a", {"text": "x" * BATCH_BYTES})
+        assert [shown(await task) for task in waiting] == [[("insert", "a")]] * 3
+        assert steps == ["read", "other work"] * 3

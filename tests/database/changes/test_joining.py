@@ -1,0 +1,120 @@
+"""One feed over home and all parts, from random histories: whatever is read when, and wherever a reader goes on."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from random import Random
+from typing import NamedTuple
+
+import pytest
+
+from raftdoc.database.changes.batches import NOTHING, Batch, Event, FeedBatch
+from raftdoc.database.changes.joining import ALIGN, join, put_off
+from raftdoc.database.changes.token import BEGINNING, EPOCH_BYTES, Holder, Joint, Reached, encode_token
+from raftdoc.database.reads.cursors import CursorKey
+from raftdoc.document import id_key
+from raftdoc.ids import REVISION_ORDINAL_BITS, Index
+from raftdoc.limits import CURSOR_BYTES_MAX, DOCUMENT_ID_BYTES_MAX, NAME_LENGTH_MAX, SHARDS_MAX
+from raftdoc.statemachine.change_log import end_of
+
+PARTS = 3
+
+
+class Log(NamedTuple):
+    """What one group has told, and what it is like after each event."""
+
+    events: list[Event]
+    aligned: list[int]
+
+    def add(self, operation: str, revision: int, epoch: int, time_ms: int) -> None:
+        index = len(self.events) + 1
+        position = (index << REVISION_ORDINAL_BITS) + 1
+        self.events.append(Event(operation, Reached(position), "orders", b"1", revision, time_ms, b"%d" % epoch))
+        before = self.aligned[-1] if self.aligned else 0
+        self.aligned.append(revision if operation == ALIGN else before)
+
+    def told(self, start: Reached, count: int) -> FeedBatch:
+        """Return up to `count` events behind a position."""
+        behind = [event for event in self.events if event.reached.position > start.position]
+        if count < len(behind):
+            return FeedBatch(b"", Batch(tuple(behind[:count]), behind[count - 1].reached if count else start))
+        end = Reached(max(start.position, end_of(Index(len(self.events)))))
+        return FeedBatch(b"", Batch(tuple(behind), end), Index(self.aligned[-1]) if self.aligned else NOTHING)
+
+
+def history(random: Random) -> list[Log]:
+    """Return the logs of home and all parts. Home drops a collection and creates it again; the parts follow."""
+    home, *parts = logs = [Log([], []) for _ in range(PARTS + 1)]
+    epochs = [0] * PARTS
+    epoch = 0
+    for time_ms in range(random.randint(20, 120)):
+        number = random.randrange(PARTS)
+        chance = random.random()
+        if chance < 0.1:
+            home.add("drop", 0, epoch, time_ms)
+            epoch += 1
+        elif chance < 0.3 and epochs[number] < epoch:
+            parts[number].add("drop", 0, epochs[number], time_ms)
+            parts[number].add(ALIGN, len(home.events), epoch, time_ms)
+            epochs[number] = epoch
+        elif chance < 0.35:
+            parts[number].add(ALIGN, max(parts[number].aligned[-1:], default=0), epoch, time_ms)
+        else:
+            parts[number].add("insert", time_ms + 1, epochs[number], time_ms)
+    for number, part in enumerate(parts):
+        if epochs[number] < epoch:
+            part.add(ALIGN, len(home.events), epoch, 1000)
+    return logs
+
+
+def read(random: Random, logs: Sequence[Log]) -> list[Event]:
+    """Return all that a reader is told, who sometimes dies behind an event and goes on from there."""
+    reached = tuple([Reached(0)] * len(logs))
+    found: list[Event] = []
+    for _ in range(2000):
+        told = [log.told(each, random.randint(0, 12)) for log, each in zip(logs, reached, strict=True)]
+        joined = join([None, *range(PARTS)], reached, told)
+        events = joined.batch.events
+        if events and random.random() < 0.4:
+            events = events[: random.randint(1, len(events))]
+            last = events[-1].reached
+            assert isinstance(last, Joint)
+            reached = last.groups
+        else:
+            reached = joined.reached
+        found += events
+    return found
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_everything_is_told_once_in_the_order_of_its_group_and_a_drop_between_the_lives(seed: int) -> None:
+    random = Random(seed)
+    logs = history(random)
+    found = read(random, logs)
+    for number, log in enumerate(logs[1:]):
+        of_part = [event.reached.position for event in found if event.reached.place == number]
+        assert of_part == [event.reached.position for event in log.events if event.operation == "insert"]
+    drops = [event for event in found if event.operation == "drop"]
+    assert len(drops) == len(logs[0].events)
+    epoch = 0
+    for event in found:
+        if event.operation == "drop":
+            epoch += 1
+        else:
+            assert event.document == b"%d" % epoch
+
+
+def test_a_token_can_be_sent_back_however_long_ids_are_and_however_many_parts_have_documents() -> None:
+    """It names the last document of each part that is in the midst of telling them."""
+    key = CursorKey(bytes(32), 2)
+    epoch = bytes(EPOCH_BYTES * (SHARDS_MAX + 2))
+    longest = "n" * NAME_LENGTH_MAX, id_key("\1" * DOCUMENT_ID_BYTES_MAX)
+    reached = [Reached(1 << 60, BEGINNING, 1 << 42)] * (SHARDS_MAX + 1)
+    while left := [number for number, each in enumerate(reached) if each.watermark is not None]:
+        told = [number for number in left if number not in put_off(reached)]
+        assert told
+        for number in told:
+            # It begins, and ends when it is asked again.
+            reached[number] = Reached(1 << 60, longest if reached[number].watermark == BEGINNING else None, 1 << 42)
+            token = encode_token(epoch, b"12345678", Joint(0, longest, None, tuple(reached)))
+            assert len(Holder.of("d" * NAME_LENGTH_MAX, None).seal(key, token)) <= CURSOR_BYTES_MAX

@@ -1,0 +1,113 @@
+"""A replica that lacks changes does not keep them from the readers on its node."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftdoc.database.changes.batches import FeedBatch
+from raftdoc.database.changes.feeds import Since
+from raftdoc.database.changes.scope import Scope, Subject
+from raftdoc.database.changes.token import encode_token
+from raftdoc.errors import DeadlineExceeded, Unavailable
+from raftdoc.ids import NodeId
+from tests.database.virtual_time import let_pass
+from tests.database.world import World
+
+SCOPE = Scope(Subject("orders"))
+LONG_S = 1
+
+
+@pytest.fixture(autouse=True)
+def _patience_is_short(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftdoc.database.changes.feeds.SILENT_MS_MAX", 500)
+
+
+async def follow(world: World, node: str, since: Since) -> FeedBatch:
+    return await world.database(node).follow(world.request(timeout_ms=500), "shop", SCOPE, since, wait_ms=0)
+
+
+async def begin(world: World, options: dict[str, object]) -> tuple[NodeId, NodeId, bytes]:
+    """Store a document. Return the leader and a follower of its group, and a token behind it."""
+    database = world.database("n1")
+    await database.create_database(world.request(), "shop", options)
+    for write in (world.request(), world.request()):
+        await database.put_document(write, "shop", "orders", "a", b"{}", if_match=None, if_none_match=False)
+    told = await follow(world, "n1", "now")
+    await let_pass(LONG_S)
+    leader = world.node("n1").replicas[write.indexes[-1][0]].core.leader
+    assert leader is not None
+    return leader, max(set(world.ids) - {leader}), encode_token(told.epoch, SCOPE.name, told.batch.reached)
+
+
+async def delete(world: World, node: str) -> None:
+    await world.database(node).delete_document(world.request(), "shop", "orders", "a", if_match=None)
+    await let_pass(LONG_S)
+
+
+@pytest.mark.parametrize("options", [{}, {"parts": 2}], ids=["whole", "parts"])
+@pytest.mark.parametrize("reads", ["lease", "readindex"])
+@pytest.mark.parametrize("fault", ["log", "engine", "link"])
+async def test_other_replicas_tell_what_this_one_lacks(options: dict[str, object], reads: str, fault: str) -> None:
+    async with World(leases=reads == "lease") as world:
+        leader, behind, token = await begin(world, options)
+        world.processes[behind].persister.is_stuck = fault == "log"
+        world.members[behind].engine.busy_writes = 10**9 if fault == "engine" else 0
+        if fault == "link":
+            world.hub.cut(leader, behind)
+        try:
+            await delete(world, leader)
+            told = await follow(world, behind, token)
+        finally:
+            world.processes[behind].persister.flow()
+            world.members[behind].engine.busy_writes = 0
+        assert ([event.operation for event in told.batch.events], told.missing) == (["delete"], ())
+
+
+async def test_a_node_that_nobody_has_heard_since_its_start_does_not_say_that_nothing_changes() -> None:
+    async with World() as world:
+        leader, mute, token = await begin(world, {})
+        await world.stop(mute)
+        await delete(world, leader)
+        for id in world.processes:
+            world.hub.cut_one_way(mute, id)
+        await world.start(mute)
+        await let_pass(LONG_S)
+        with pytest.raises(DeadlineExceeded, match="ask another"):
+            await follow(world, mute, token)
+
+
+async def test_feeds_go_on_after_leases_were_switched_off_node_by_node() -> None:
+    async with World() as world:
+        leader, _, token = await begin(world, {})
+        world._leases = False
+        for id in sorted(world.ids, key=lambda id: id == leader):
+            await world.stop(id)
+            await world.start(id)
+            await let_pass(LONG_S)
+        await let_pass(LONG_S)
+        await world.stop(leader)
+        await let_pass(LONG_S)
+        for id in world.processes:
+            assert not (await follow(world, id, token)).batch.events
+
+
+async def test_a_part_whose_leader_does_not_hear_this_node_is_not_said_to_have_none() -> None:
+    async with World(leases=False) as world:
+        leader, mute, token = await begin(world, {"parts": 2})
+        for id in world.ids:
+            world.hub.cut_one_way(mute, id)
+        await let_pass(LONG_S)
+        await delete(world, leader)
+        with pytest.raises(Unavailable, match="stays behind"):
+            await follow(world, mute, token)
+
+
+async def test_a_node_at_level_1_that_has_lost_the_leader_does_not_deny_its_replica() -> None:
+    async with World(old=["n3"]) as world:
+        await world.create()
+        leader = await world.leader()
+        behind = min(set(world.ids) - {leader})
+        world.hub.cut(leader, behind)
+        await let_pass(LONG_S)
+        with pytest.raises(DeadlineExceeded, match="leader"):
+            await follow(world, behind, "now")

@@ -1,0 +1,140 @@
+"""A reader that stores tokens only now and then goes back to any earlier one, and still ends with the database."""
+
+from __future__ import annotations
+
+from random import Random
+
+import orjson
+import pytest
+
+from raftdoc.database.changes import batches
+from raftdoc.database.changes.batches import Event, FeedBatch, read_batch
+from raftdoc.database.changes.joining import ALIGN, join, put_off
+from raftdoc.database.changes.scope import Scope, Subject
+from raftdoc.database.changes.token import BEGINNING, Joint, Reached
+from raftdoc.document import id_key
+from raftdoc.errors import Compacted
+from raftdoc.ids import Index
+from raftdoc.query.context import Budget
+from raftdoc.statemachine.change_log import end_of
+from tests.database.change_log import ChangeLog, Key
+
+NAMES = "abc"
+IDS = "stuvwxyz"
+HIDDEN = "z"
+"""This document never matches the filter."""
+EVEN = {"n": {"$mod": [2, 0]}}
+SEEDS = range(40)
+
+
+class Mirror:
+    """A database with a random history, and a reader who keeps a copy of it."""
+
+    def __init__(self, random: Random, subject: Subject) -> None:
+        self._random = random
+        self._subject = subject
+        self._logs = [ChangeLog() for _ in range(subject.shard_count + 1)]
+        for _ in range(20):
+            self.write()
+        self._begin()
+
+    def _begin(self) -> None:
+        self.copy: dict[Key, bytes] = {}
+        self._tokens = [tuple(Reached(end_of(Index(log.index)), BEGINNING) for log in self._logs)]
+        self._furthest = 0
+
+    def write(self) -> None:
+        name, id, value = map(self._random.choice, (NAMES, IDS, (None, None, 1, 2, 4)))
+        parts = self._logs[1:] or self._logs
+        # Home has the whole first collection.
+        log = self._logs[0] if name == NAMES[0] else parts[IDS.index(id) % len(parts)]
+        log.write((name, id, 1 if value and id == HIDDEN else value))
+
+    def drop(self) -> None:
+        name, (home, *parts) = self._random.choice(NAMES), self._logs
+        home.drop(name)
+        for part in parts:
+            part.drop(name)
+            part.align(home.index)
+
+    def rename(self) -> None:
+        if not self._subject.shard_count:
+            self._logs[0].rename(*self._random.sample(NAMES, 2))
+
+    def go_back(self) -> None:
+        del self._tokens[self._random.randint(1, len(self._tokens)) :]
+
+    def read(self) -> None:
+        """Apply the next batch, or its beginning."""
+        starts = self._tokens[-1]
+        try:
+            told = [self._ask(number, starts) for number in range(len(starts))]
+        except Compacted:
+            self._begin()
+            return
+        batch = join(range(len(starts)), starts, told).batch if self._subject.shard_count else told[0].batch
+        for event in batch.events:
+            if event.operation == "rename" and not self._can_rename(event):
+                self._begin()
+                return
+            self._apply(event)
+            self._keep(event.reached)
+            if self._random.random() < 0.1:
+                return
+        self._keep(batch.reached)
+
+    def _ask(self, number: int, starts: tuple[Reached, ...]) -> FeedBatch:
+        """Ask a replica of a group, which may be behind."""
+        log, scope = self._logs[number], Scope(self._subject._replace(is_put_off=number in put_off(starts)))
+        moment = log.at(max(0, log.index - self._random.choice((0, 0, 3))))
+        *_, batch = read_batch(moment, moment, scope, starts[number], Budget(on_loop=True))
+        assert batch is not None
+        passed = [change for change in log.changes if change.position <= batch.reached.position]
+        return FeedBatch(b"", batch, Index(max([0, *[each.revision for each in passed if each.operation == ALIGN]])))
+
+    def _keep(self, reached: Reached | Joint) -> None:
+        self._tokens.append(reached.groups if isinstance(reached, Joint) else (reached,))
+        self._furthest = max(self._furthest, reached.position)
+
+    def _can_rename(self, event: Event) -> bool:
+        """Return False if the copy is newer than the rename, or lacks the documents that get the name."""
+        return event.reached.position > self._furthest and event.to != self._subject.collection
+
+    def _apply(self, event: Event) -> None:
+        if event.operation in ("drop", "rename"):
+            gone = {key: self.copy.pop(key) for key in list(self.copy) if key[0] == event.collection}
+            if event.to and self._subject.collection is None:
+                self.copy |= {(event.to, key[1]): body for key, body in gone.items()}
+        elif event.id:
+            id = orjson.loads(event.id)
+            assert self._subject.filter is None or id != HIDDEN
+            if event.document is None:
+                self.copy.pop((event.collection, id_key(id)), None)
+            else:
+                self.copy[event.collection, id_key(id)] = event.document
+        assert event.operation in ("ready", "rename") or self._subject.collection in (None, event.collection)
+
+    def drain(self) -> None:
+        while [each[:2] for each in self._tokens[-1]] != [(end_of(Index(log.index)), None) for log in self._logs]:
+            self.read()
+
+    def wanted(self) -> dict[Key, bytes]:
+        scope = Scope(self._subject)
+        bodies = {key: document.body for log in self._logs for key, document in log.documents.items()}
+        return {key: body for key, body in bodies.items() if scope.has(key[0]) and scope.means(body)}
+
+
+@pytest.mark.parametrize("shard_count", [0, 4])
+@pytest.mark.parametrize("subject", [Subject(), Subject("b"), Subject(None, EVEN), Subject("b", EVEN)])
+def test_a_reader_that_goes_back_to_any_earlier_token_ends_with_the_database(
+    monkeypatch: pytest.MonkeyPatch, subject: Subject, shard_count: int
+) -> None:
+    for seed in SEEDS:
+        random = Random(seed)
+        monkeypatch.setattr(batches, "LOOKED_AT_MAX", random.choice((1, 3, 20)))
+        mirror = Mirror(random, subject._replace(shard_count=shard_count))
+        steps = mirror.write, mirror.read, mirror.go_back, mirror.drop, mirror.rename
+        for step in random.choices(steps, (10, 8, 3, 1, seed % 3), k=30):
+            step()
+        mirror.drain()
+        assert mirror.copy == mirror.wanted(), seed

@@ -1,0 +1,139 @@
+"""The change log of a database, as an operator meets it: told and changed by any node, and carried by snapshots."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable
+from itertools import count
+from typing import Any
+
+import pytest
+
+from raftdoc.database.catalog.janitor import Janitor
+from raftdoc.database.shards.primary import PrimaryShard
+from raftdoc.errors import NoLeader
+from raftdoc.ids import GroupId
+from raftdoc.limits import CHANGES_KEEP_MS
+from raftdoc.routing.directory import database_machine
+from raftdoc.routing.requests import DatabaseInfo
+from raftdoc.routing.router import Router
+from raftdoc.statemachine.catalog_records import DatabaseRecord
+from raftdoc.statemachine.changes import Change
+from raftdoc.statemachine.commands import align
+from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.statemachine.outcome import ChangesInfo, Outcome
+from tests.database.world import World
+
+DB, C = "shop", "orders"
+HOUR_MS = 3_600_000
+
+
+async def _info(world: World, on: str) -> DatabaseInfo:
+    return await world.database(on).database_info(world.request(), DB)
+
+
+def _changes(world: World, on: str) -> list[Change]:
+    replica = world.processes[on].directory.replica(DB)
+    view = None if replica is None else database_machine(replica).change_view()
+    if view is None:
+        return []
+    with view:
+        return list(view.read(view.first, 1 << 20))
+
+
+async def _put(world: World, id: str) -> None:
+    body = b'{"_id":"%s"}' % id.encode()
+    await world.database("n1").put_document(world.request(), DB, C, id, body, if_match=None, if_none_match=False)
+
+
+async def test_every_node_tells_and_changes_how_long_changes_are_kept() -> None:
+    async with World() as world:
+        await world.create()
+        assert (await _info(world, "n2")).changes == ChangesInfo(is_on=False)
+        _, info = await world.database("n3").keep_changes(world.request(), DB, old=True, keep_ms=None)
+        assert info.changes == ChangesInfo(is_on=True, keep_ms=CHANGES_KEEP_MS, old=True, always=True)
+        assert (await _info(world, "n1")).changes == info.changes
+        _, info = await world.database("n2").stop_changes(world.request(), DB)
+        assert info.changes == ChangesInfo(is_on=False)
+
+
+async def test_node_that_joins_has_the_changes_from_before_it_came() -> None:
+    async with World() as world:
+        await world.create()
+        await world.database("n1").keep_changes(world.request(), DB, old=None, keep_ms=None)
+        for number in range(5):
+            await _put(world, str(number))
+        there = _changes(world, "n1")
+        assert len(there) == 6
+        await world.remove("n3", via="n1")
+        await world.join("n4")
+        await world.until("the new node has them, too", lambda: _changes(world, "n4") == there)
+
+
+async def test_catalog_tells_of_a_database_whose_group_does_not_answer(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftdoc.database.changes.settings.PATIENCE_NS", -1)
+    async with World() as world:
+        await world.create()
+        assert (await _info(world, "n1")).name == DB
+
+
+async def test_settings_that_a_part_does_not_have_yet_are_not_said_to_be_done(monkeypatch: pytest.MonkeyPatch) -> None:
+    write = Router.write
+
+    async def fail_in_last_part(router: Router, group: GroupId, *more: Any, **named: Any) -> Outcome:
+        if group == info.parts[-1].group:
+            raise NoLeader("the part has no leader")
+        return await write(router, group, *more, **named)
+
+    async with World(1) as world:
+        database = world.database("n1")
+        _, info = await database.create_database(world.request(), DB, {"parts": 2})
+        with monkeypatch.context() as failing:
+            failing.setattr(Router, "write", fail_in_last_part)
+            with pytest.raises(NoLeader) as refused:
+                await database.keep_changes(world.request(key="k"), DB, old=True, keep_ms=None)
+        assert refused.value.outcome == "unknown"
+        assert refused.value.detail.endswith("send the same request again")
+        await database.keep_changes(world.request(key="k"), DB, old=True, keep_ms=None)
+        machines = [replica.machine for replica in world.node("n1").replicas.values()]
+        logs = [machine.change_log for machine in machines if isinstance(machine, DatabaseMachine)]
+        assert [log is not None and log.is_kept for log in logs] == [True] * 3
+
+
+def _set(world: World, keep_ms: int | None, key: str | None = None) -> Awaitable[object]:
+    """Have changes kept for so long. None: switch the log off."""
+    database, request = world.database("n1"), world.request(key=key)
+    if keep_ms is None:
+        return database.stop_changes(request, DB)
+    return database.keep_changes(request, DB, old=None, keep_ms=keep_ms)
+
+
+def _kept_ms(world: World) -> list[int | None]:
+    """Return how long each group keeps its changes."""
+    machines = [replica.machine for replica in world.node("n1").replicas.values()]
+    logs = [machine.change_log for machine in machines if isinstance(machine, DatabaseMachine)]
+    return [None if log is None else log.keep_ms for log in logs]
+
+
+@pytest.mark.parametrize(("first", "last"), [(HOUR_MS, 9 * HOUR_MS), (None, HOUR_MS), (HOUR_MS, None)])
+async def test_parts_have_the_settings_of_home_after_a_change_that_was_overtaken_or_is_sent_again(
+    monkeypatch: pytest.MonkeyPatch, first: int | None, last: int | None
+) -> None:
+    settle, counted = PrimaryShard.settle, count()
+
+    async def be_overtaken(home: PrimaryShard, record: DatabaseRecord, deadline_ns: int) -> None:
+        if next(counted) == 0:
+            machine = database_machine(world.node("n1").replicas[record.group])
+            late = align(machine.applied_index, machine.unsettled(), machine.revisions_above)
+            await _set(world, last)
+            for part in record.parts:
+                await world.router("n1").write(part, late, deadline_ns, has_key=True)
+        await settle(home, record, deadline_ns)
+
+    async with World(1) as world:
+        await world.database("n1").create_database(world.request(), DB, {"parts": 2})
+        monkeypatch.setattr(Janitor, "_settle", lambda *_: asyncio.sleep(0))
+        monkeypatch.setattr(PrimaryShard, "settle", be_overtaken)
+        for _ in range(2):
+            await _set(world, first, key="k")
+            assert _kept_ms(world) == [last] * 3

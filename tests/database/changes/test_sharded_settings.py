@@ -1,0 +1,52 @@
+"""A change of the settings of the change log was broken off before it reached the last part."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from raftdoc.database.catalog.janitor import Janitor
+from raftdoc.routing.directory import database_machine
+from raftdoc.statemachine.commands import ChangesAction, set_changes
+from tests.database.world import World
+
+DAY_MS = 86_400_000
+SETTINGS = {
+    "off": set_changes(ChangesAction.STOP),
+    "read": set_changes(ChangesAction.FOLLOW),
+    "day": set_changes(ChangesAction.KEEP, old=False, keep_ms=DAY_MS),
+    "week": set_changes(ChangesAction.KEEP, old=False, keep_ms=7 * DAY_MS),
+    "old": set_changes(ChangesAction.KEEP, old=True, keep_ms=DAY_MS),
+}
+CHANGES = [("off", "day"), ("read", "day"), ("day", "week"), ("day", "old"), ("old", "off")]
+
+
+@pytest.mark.parametrize(("before", "after"), CHANGES)
+async def test_new_settings_are_shown_only_when_every_part_has_them(
+    monkeypatch: pytest.MonkeyPatch, before: str, after: str
+) -> None:
+    monkeypatch.setattr(Janitor, "_settle", lambda *_: asyncio.sleep(0))
+    async with World(1) as world:
+        database = world.database("n1")
+        _, info = await database.create_database(world.request(), "shop", {"parts": 2})
+        groups = [info.group, *(part.group for part in info.parts)]
+        shown = []
+        for name, reached in ((before, groups), (after, groups[:-1]), (after, groups)):
+            for group in reached:
+                await world.router("n1").write(group, SETTINGS[name], world.request().deadline_ns, has_key=True)
+            shown.append((await database.database_info(world.request(), "shop")).changes)
+        assert shown[0] == shown[1] != shown[2]
+
+
+@pytest.mark.parametrize(("before", "after"), CHANGES)
+async def test_the_cluster_completes_settings_that_only_home_has_got(before: str, after: str) -> None:
+    async with World(1) as world:
+        _, info = await world.database("n1").create_database(world.request(), "shop", {"parts": 2})
+        groups = [info.group, *(part.group for part in info.parts)]
+        for group, name in [*((group, before) for group in groups), (info.group, after)]:
+            await world.router("n1").write(group, SETTINGS[name], world.request().deadline_ns, has_key=True)
+        machines = [database_machine(world.node("n1").replicas[group]) for group in groups]
+        wanted = machines[0].changes_info()
+        await world.until("they are settled", lambda: not machines[0].unsettled())
+        assert [machine.changes_info()._replace(byte_count=0) for machine in machines] == [wanted] * 3

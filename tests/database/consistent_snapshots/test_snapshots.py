@@ -1,0 +1,388 @@
+"""Answers as of one moment over all parts, on whole nodes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from random import Random
+from typing import Any
+
+import orjson
+import pytest
+import pytest_asyncio
+
+from raftdoc.database import rpcs as calls
+from raftdoc.database.consistent_snapshots import holds
+from raftdoc.database.consistent_snapshots.coordinator import SnapshotCoordinator
+from raftdoc.database.consistent_snapshots.holds import Holds
+from raftdoc.database.shards.primary import PrimaryShard
+from raftdoc.database.transactions.spec import TransactionWrite
+from raftdoc.database.writes.bulk_writes import BulkItem
+from raftdoc.document import id_key
+from raftdoc.document.shard_hash import hash_of, shard_of
+from raftdoc.errors import DeadlineExceeded, NoLeader, NotLeader, Unavailable
+from raftdoc.ids import GroupId, Index, NodeId, Term
+from raftdoc.limits import MIB
+from raftdoc.node.proposals import Hold
+from raftdoc.node.replica import Replica
+from raftdoc.query.reads.prepared import KINDS, PreparedRead
+from raftdoc.routing.directory import Directory, database_machine
+from raftdoc.routing.requests import ConsistentSnapshot, Pinned, Request
+from raftdoc.statemachine import commands, update_steps
+from raftdoc.statemachine.service import MOVED
+from raftdoc.statemachine.update_steps import ChangeKind
+from tests.database.world import World
+
+ACCOUNTS = [f"account-{number}" for number in range(12)]
+START = 100
+
+
+@pytest_asyncio.fixture
+async def world() -> AsyncIterator[World]:
+    async with World(4) as world:
+        await world.database("n1").create_database(world.request(), "bank", {"parts": 4})
+        items = [(name, orjson.dumps({"_id": name, "sum": START})) for name in ACCOUNTS]
+        await world.database("n1").create_documents(world.request(), "bank", "accounts", items, atomic=False)
+        yield world
+
+
+def snapshot(world: World) -> Request:
+    request = world.request(timeout_ms=60_000)
+    request.consistency = "snapshot"
+    return request
+
+
+async def ask(world: World, node: str, kind: str, body: dict[str, Any], request: Request | None = None) -> Any:
+    parse, make = KINDS[kind]
+    asked = PreparedRead.of(parse(body), make)
+    run = world.database(node).run_query
+    return await run(request or snapshot(world), "bank", "accounts", asked, max_time_ms=None)
+
+
+async def transfer(world: World, node: str, random: Random) -> None:
+    source, target = random.sample(ACCOUNTS, 2)
+    writes = [
+        TransactionWrite(
+            "accounts",
+            BulkItem(
+                name,
+                update_steps.update(id_key(name)),
+                update_steps.change(ChangeKind.UPDATE, {"$inc": {"sum": amount}}),
+                0,
+            ),
+        )
+        for name, amount in ((source, -7), (target, 7))
+    ]
+    await world.database(node).commit_transaction(world.request(timeout_ms=60_000), "bank", [], writes, bytes_max=MIB)
+
+
+def kept_count(world: World) -> int:
+    return sum(len(process.database.cuts.pins) for process in world.processes.values())
+
+
+def is_held(world: World) -> bool:
+    return any(
+        replica.proposals.hold is not None
+        for process in world.processes.values()
+        for replica in process.node.replicas.values()
+    )
+
+
+async def test_the_sum_of_all_accounts_is_right_while_money_moves(world: World) -> None:
+    is_over = False
+
+    async def move(client: int) -> int:
+        random, count = Random(client), 0
+        while not is_over:
+            await transfer(world, f"n{client % 4 + 1}", random)
+            count += 1
+        return count
+
+    movers = [asyncio.ensure_future(move(client)) for client in range(6)]
+    total = {"pipeline": [{"$group": {"_id": None, "sum": {"$sum": "$sum"}}}]}
+    for number in range(12):
+        node = f"n{number % 4 + 1}"
+        if number % 2:
+            (body,) = (await ask(world, node, "aggregate", total)).documents
+            assert orjson.loads(body)["sum"] == START * len(ACCOUNTS)
+        else:
+            found = await ask(world, node, "find", {})
+            assert sum(orjson.loads(body)["sum"] for body in found.documents) == START * len(ACCOUNTS)
+    is_over = True
+    assert sum(await asyncio.gather(*movers)) > 0
+    await world.until("nothing is kept any more", lambda: not kept_count(world) and not is_held(world))
+
+
+async def test_collections_are_told_as_of_one_moment(world: World) -> None:
+    """So a reader of feeds can compare what he has with the digest: `Raftdoc-Index` says up to where."""
+    request = snapshot(world)
+    (first,) = await world.database("n2").collections(request, "bank")
+    record = world.processes[NodeId("n1")].directory.database("bank")
+    assert record is not None
+    assert [group for group, _ in request.indexes] == sorted((record.group, *record.parts))
+    (again,) = await world.database("n3").collections(world.request(), "bank")
+    assert (first.document_count, first.digest) == (len(ACCOUNTS), again.digest)
+
+
+async def test_the_sizes_of_parts_are_told_as_of_one_moment(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    database = world.database("n1")
+    before, take = await database.database_info(world.request(), "bank"), database.cuts.take
+
+    async def take_and_delete(request: Request, name: str) -> Any:
+        cut = await take(request, name)
+        await database.delete_document(world.request(), name, "accounts", ACCOUNTS[0], if_match=None)
+        return cut
+
+    monkeypatch.setattr(database.cuts, "take", take_and_delete)
+    told = await database.database_info(snapshot(world), "bank")
+    after = await database.database_info(world.request(), "bank")
+    counts = [[part.document_count for part in info.parts] for info in (before, told, after)]
+    assert counts[0] == counts[1] != counts[2]
+
+
+async def test_an_answer_names_only_the_moment_that_it_is_of(world: World) -> None:
+    """Also if the states of an earlier cut were lost when some of them had been read."""
+    request, tried, group = snapshot(world), list[Request](), GroupId(999)
+
+    async def act(asked: Request) -> int:
+        tried.append(asked)
+        asked.indexes = ((group, Index(len(tried))),)
+        if len(tried) == 1:
+            raise NoLeader("what was kept is lost")
+        return len(tried)
+
+    assert await world.processes[NodeId("n1")].database.cuts.read(request, "bank", act) == 2
+    assert (dict(request.indexes)[group], dict(request.oldest)[group]) == (2, 2)
+
+
+async def test_collections_are_told_as_of_a_moment_at_which_no_part_has_what_home_has_dropped(world: World) -> None:
+    """Else a feed that ends there tells of the drop, and the next one of documents that were written just before."""
+    groups = world.processes[NodeId("n1")].directory.catalog.databases["bank"]
+    drop, deadline_ns = commands.drop_collection("accounts"), world.request(timeout_ms=60_000).deadline_ns
+    while (await world.router("n1").write(groups.group, drop, deadline_ns, has_key=True)).code == MOVED:
+        # The parts have to close it first.
+        await world.database("n1")._parts._home.settle(world.database("n1").record_of("bank"), deadline_ns)
+    assert await world.database("n2").collections(snapshot(world), "bank") == []
+    for group in groups.parts:
+        replicas = [process.node.replicas.get(group) for process in world.processes.values()]
+        machines = [database_machine(replica) for replica in replicas if replica is not None]
+        assert not max(machines, key=lambda machine: machine.applied_index).has_collection("accounts")
+
+
+@pytest.mark.parametrize("pipeline", [[], [{"$unionWith": "new"}]], ids=["read", "joined"])
+async def test_documents_are_not_hidden_because_a_part_does_not_have_their_collection_yet(
+    world: World, monkeypatch: pytest.MonkeyPatch, pipeline: list[Any]
+) -> None:
+    may_settle, settle, take = asyncio.Event(), PrimaryShard.settle, SnapshotCoordinator.take
+
+    async def settle_later(home: PrimaryShard, record: Any, deadline_ns: int) -> None:
+        await may_settle.wait()
+        await settle(home, record, deadline_ns)
+
+    async def take_before_it_is_settled(
+        cuts: SnapshotCoordinator, request: Request, database: str
+    ) -> ConsistentSnapshot:
+        cut = await take(cuts, request, database)
+        may_settle.set()
+        return cut
+
+    monkeypatch.setattr(PrimaryShard, "settle", settle_later)
+    monkeypatch.setattr(SnapshotCoordinator, "take", take_before_it_is_settled)
+    groups, router = world.processes[NodeId("n1")].directory.catalog.databases["bank"], world.router("n1")
+    deadline_ns, database = world.request(timeout_ms=60_000).deadline_ns, world.database("n1")
+    await router.write(groups.group, commands.create_collection("new"), deadline_ns, has_key=True)
+    unsettled = await database._parts._home._dispatcher.do_in(groups.group, calls.UNSETTLED, world.request(), "bank")
+    part = groups.parts[shard_of(hash_of(id_key("a")), len(groups.parts))]
+    await router.write(part, commands.align(*unsettled), deadline_ns, has_key=True)
+    await database.put_document(world.request(), "bank", "new", "a", b'{"_id":"a"}', if_match=None, if_none_match=False)
+
+    parse, make = KINDS["aggregate"]
+    asked = PreparedRead.of(parse({"pipeline": pipeline}), make)
+    found = await database.run_query(
+        snapshot(world), "bank", "accounts" if pipeline else "new", asked, max_time_ms=None
+    )
+    assert b'{"_id":"a"}' in found.documents
+
+
+async def test_a_moment_is_one_of_a_single_database_also_if_another_one_gets_the_name_meanwhile(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Else what is told is of the collections of one, and of the documents of the other."""
+    database, directory = world.database("n1"), world.processes[NodeId("n1")].directory
+    await database.create_database(world.request(), "other", {"parts": 2})
+    await database.create_documents(world.request(), "other", "visits", [("v", b'{"_id":"v"}')], atomic=False)
+    try_, renames = SnapshotCoordinator._try, list[tuple[str, str]]()
+
+    def group(directory: Directory) -> GroupId | None:
+        record = directory.database("bank")
+        return None if record is None else record.group
+
+    async def try_later(cuts: SnapshotCoordinator, *arguments: Any) -> None:
+        while renames:
+            await database.rename_database(world.request(), *renames.pop(0))
+        nodes = [process.directory for process in world.processes.values()]
+        await world.until("all nodes know", lambda: {*map(group, nodes)} == {group(directory)})
+        await try_(cuts, *arguments)
+
+    monkeypatch.setattr(SnapshotCoordinator, "_try", try_later)
+    renames += [("bank", "old"), ("other", "bank")]
+    found = await database.collections(snapshot(world), "bank")
+    assert [(info.name, info.document_count) for info in found] == [("visits", 1)]
+    renames += [("bank", "other"), ("old", "bank")]
+    assert len((await ask(world, "n1", "find", {})).documents) == len(ACCOUNTS)
+
+
+async def test_a_database_that_has_one_part_by_now_has_moments_on_every_node(world: World) -> None:
+    """It had several when the request came."""
+    await world.database("n1").create_database(world.request(), "one", {})
+    await world.database("n1").create_documents(world.request(), "one", "visits", [("v", b'{"_id":"v"}')], atomic=False)
+    for node in world.ids:
+        found = await world.database(node)._parts.collections(snapshot(world), "one")
+        assert [(info.name, info.document_count) for info in found] == [("visits", 1)]
+
+
+async def test_requests_that_wait_at_the_same_time_share_a_cut(world: World) -> None:
+    await asyncio.gather(*[ask(world, f"n{number % 4 + 1}", "count", {"filter": {}}) for number in range(40)])
+    requests = [snapshot(world) for _ in range(40)]
+    await asyncio.gather(
+        *[ask(world, f"n{number % 4 + 1}", "find", {}, request) for number, request in enumerate(requests)]
+    )
+    cuts = [process.database.cuts.taken_count for process in world.processes.values()]
+    assert 0 < sum(cuts) < 12
+
+
+async def test_who_gives_up_while_a_cut_is_taken_takes_nobody_elses_place(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Of each cut.
+    begun, may_go_on = ([asyncio.Event() for _ in range(3)] for _ in range(2))
+
+    async def slow(self: SnapshotCoordinator, *_: Any) -> tuple[Pinned, ...]:
+        """Take a cut of nothing, which never fails: only who shares which one is looked at."""
+        begun[self.taken_count].set()
+        await may_go_on[self.taken_count].wait()
+        return ()
+
+    monkeypatch.setattr(SnapshotCoordinator, "_cut", slow)
+    home = world.processes[NodeId("n1")].directory.catalog.databases["bank"].group
+    replicas = {process: process.node.replicas.get(home) for process in world.processes.values()}
+    (cuts,) = [process.database.cuts for process, replica in replicas.items() if replica and replica.is_leader]
+
+    async def take(count: int) -> list[asyncio.Task[Any]]:
+        """Have some wait at the node that leads home, and return when it knows of them."""
+        before = waiting_count(world)
+        asking = [asyncio.create_task(cuts.take(snapshot(world), "bank")) for _ in range(count)]
+        await world.until("they wait", lambda: waiting_count(world) == before + count)
+        return asking
+
+    first = await take(1)
+    await world.until("the first is taken", begun[0].is_set)
+    second = await take(2)
+    may_go_on[0].set()
+    await asyncio.gather(*first)
+    # The second two share the next cut. One of them goes, and others come, before it is taken.
+    await world.until("the second is taken", begun[1].is_set)
+    third = await take(2)
+    second[1].cancel()
+    await world.until("it is gone", lambda: waiting_count(world) == 3)
+    for gate in may_go_on:
+        gate.set()
+    found = await asyncio.gather(second[0], *third)
+    assert len({each.pin.cut for each in found}) == 2
+
+
+def waiting_count(world: World) -> int:
+    """Return how many wait for a cut."""
+    lines = [line for process in world.processes.values() for line in process.database.cuts._lines.values()]
+    return sum(len(line.waiting) for line in lines)
+
+
+async def test_a_cut_is_taken_under_the_next_leader(world: World) -> None:
+    before = [orjson.loads(body) for body in (await ask(world, "n1", "find", {})).documents]
+    await world.kill(NodeId("n2"))
+    for node in ("n1", "n3", "n4"):
+        assert [orjson.loads(body) for body in (await ask(world, node, "find", {})).documents] == before
+
+
+async def test_a_leader_that_may_have_lost_its_group_keeps_no_state(world: World) -> None:
+    """Another one may have let writes in since the hold began."""
+    record = world.processes[NodeId("n1")].directory.database("bank")
+    assert record is not None
+    group = record.parts[0]
+    leader = next(process for process in world.processes.values() if process.node.replicas[group].is_leader)
+    own = leader.database.cuts.holds
+    asked = world.request(timeout_ms=100).in_part(group)
+    await own.hold(asked, "bank", "cut", 250)
+    with pytest.raises(Unavailable, match="could not be held"):
+        await own.pin(asked, "bank", "another cut", 1, 1000)
+    for other in world.ids:
+        if other != leader.node.node:
+            world.hub.cut(leader.node.node, other)
+    replica = leader.node.replicas[group]
+    await world.until("the lease is over", lambda: not replica.core.lease_valid(leader.node.clock.now_ns()))
+    with pytest.raises((Unavailable, DeadlineExceeded)):
+        await own.pin(world.request(timeout_ms=100).in_part(group), "bank", "cut", 1, 1000)
+    assert not len(leader.database.cuts.pins)
+    world.hub.heal()
+    await world.until("writes go on by themselves", lambda: not is_held(world))
+
+
+async def test_no_state_is_kept_if_its_hold_has_ended_while_the_quorum_was_asked() -> None:
+    """Writes may have come in since. Without leases, the barrier takes a round of messages."""
+    async with World(3, leases=False) as world:
+        await world.database("n1").create_database(world.request(), "bank", {"parts": 2})
+        await world.database("n1").collections(snapshot(world), "bank")
+        await world.until("nothing is kept any more", lambda: not kept_count(world))
+        group = world.processes[NodeId("n1")].directory.catalog.databases["bank"].parts[0]
+        leader = next(process for process in world.processes.values() if process.node.replicas[group].is_leader)
+        own, proposals = leader.database.cuts.holds, leader.node.replicas[group].proposals
+        asked = world.request().in_part(group)
+        await own.hold(asked, "bank", "cut", 60_000)
+        pinning = asyncio.ensure_future(own.pin(asked, "bank", "cut", 1, 1000))
+        await asyncio.sleep(0)
+        assert not pinning.done()
+        assert proposals.hold is not None
+        proposals.release(proposals.hold)
+        with pytest.raises(Unavailable, match="could not be held"):
+            await pinning
+        assert not kept_count(world)
+
+
+async def test_writes_are_not_held_again_and_again_for_a_part_without_a_leader(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    record = world.processes[NodeId("n1")].directory.database("bank")
+    assert record is not None
+    lost, led, held = record.parts[0], Holds._led, []
+
+    def led_unless_lost(self: Holds, group: GroupId | None) -> Replica:
+        if group == lost:
+            raise NotLeader(lost, None)
+        return led(self, group)
+
+    def noted(cut: str, term: Term) -> Hold:
+        held.append(cut)
+        return Hold(cut, term)
+
+    monkeypatch.setattr(Holds, "_led", led_unless_lost)
+    monkeypatch.setattr(holds, "Hold", noted)
+    request = snapshot(world)
+    request.deadline_ns = world.request(timeout_ms=1500).deadline_ns
+    with pytest.raises((Unavailable, DeadlineExceeded)):
+        await ask(world, "n1", "count", {"filter": {}}, request)
+    assert len(set(held)) == 1
+
+
+@pytest.mark.parametrize("consistency", ["linearizable", "snapshot"])
+async def test_a_database_with_one_part_answers_as_of_one_moment_anyway(world: World, consistency: Any) -> None:
+    await world.database("n1").create_database(world.request(), "one", {})
+    body = orjson.dumps({"_id": "a"})
+    put = world.database("n1").put_document
+    await put(world.request(), "one", "accounts", "a", body, if_match=None, if_none_match=False)
+    request = world.request()
+    request.consistency = consistency
+    parse, make = KINDS["find"]
+    asked = PreparedRead.of(parse({}), make)
+    found = await world.database("n4").run_query(request, "one", "accounts", asked, max_time_ms=None)
+    assert found.documents == [body]
+    assert not any(process.database.cuts.taken_count for process in world.processes.values())

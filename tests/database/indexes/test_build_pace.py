@@ -1,0 +1,81 @@
+"""A build spares the writers beside it, but does not fall behind them. Time is virtual."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import count, islice
+from typing import Any
+
+import orjson
+import pytest
+
+from raftdoc.database.indexes.build_pace import HASTE_MAX, haste
+from raftdoc.database.indexes.driver import ROUND_INTERVAL_S
+from raftdoc.limits import INDEX_STEP_BYTES_MAX, KIB
+from raftdoc.statemachine import index_commands
+from tests.database.world import World
+
+
+async def test_a_build_ends_beside_inserts_that_are_faster_than_its_usual_pace() -> None:
+    async with World(1) as world:
+        await world.create()
+        database, ids = world.database("n1"), count()
+
+        async def insert(document_count: int) -> None:
+            items = [(id, orjson.dumps({"_id": id, "tags": [*range(30)]})) for id in islice(ids, document_count)]
+            await database.create_documents(world.request(), "shop", "c", items, atomic=False)
+
+        await insert(2000)
+        _, index = await database.create_index(world.request(), "shop", "c", {"fields": {"tags": 1}})
+        for _ in range(1500):
+            await insert(5)
+            await asyncio.sleep(0.005)
+            if (state := (await database.operation(world.request(), index.operation)).state) != "running":
+                break
+        assert state == "done"
+
+
+async def test_a_build_begins_without_waiting_for_the_next_round_of_the_driver() -> None:
+    async with World(1) as world:
+        await world.create()
+        database = world.database("n1")
+        await database.create_documents(world.request(), "shop", "c", [(1, b'{"_id":1}')], atomic=False)
+        for name in "abcd":
+            _, index = await database.create_index(world.request(), "shop", "c", {"fields": {name: 1}})
+            await asyncio.sleep(ROUND_INTERVAL_S / 5)
+            assert (await database.operation(world.request(), index.operation)).state == "done"
+
+
+@pytest.mark.parametrize(("added", "factor"), [(-50_000, 1), (0, 1), (60_000, 1), (1_000_000, HASTE_MAX)])
+def test_steps_grow_only_when_the_build_falls_behind_and_within_a_bound(added: int, factor: int) -> None:
+    assert haste(built=100_000, added=added) == factor
+
+
+async def test_haste_does_not_raise_the_bytes_of_a_step(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only these bytes bound the index entries that one step makes of arrays."""
+    apply_step, step_documents = index_commands._build, list[int]()
+
+    def count_step(target: Any, collection: Any, index: Any, start: bytes, stop: bytes | None) -> None:
+        before = index.documents_done
+        apply_step(target, collection, index, start, stop)
+        step_documents.append(index.documents_done - before)
+
+    async def build() -> None:
+        async with World(1) as world:
+            await world.create()
+            database, ids = world.database("n1"), count()
+
+            async def insert(document_count: int) -> None:
+                items = [(id, orjson.dumps({"_id": id, "a": "x" * 8 * KIB})) for id in islice(ids, document_count)]
+                await database.create_documents(world.request(), "shop", "c", items, atomic=False)
+
+            await insert(800)
+            _, index = await database.create_index(world.request(), "shop", "c", {"fields": {"tags": 1}})
+            while (await database.operation(world.request(), index.operation)).state == "running":
+                await insert(1)
+                await asyncio.sleep(0.001)
+
+    monkeypatch.setattr("raftdoc.database.indexes.driver.haste", lambda **_: HASTE_MAX)
+    monkeypatch.setattr(index_commands, "_build", count_step)
+    await build()
+    assert max(step_documents) * 8 * KIB <= INDEX_STEP_BYTES_MAX

@@ -1,0 +1,34 @@
+"""The creation of an index is never answered with another index. A client would take its own for ready."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from raftdoc.database.indexes.indexes import Indexes
+from raftdoc.errors import NotFound
+from tests.database.world import World
+
+
+@pytest.mark.parametrize(("parts", "looks_before"), [(1, 0), (2, 0), (2, 1)])
+async def test_an_index_whose_name_another_one_has_got_is_told_as_deleted(
+    monkeypatch: pytest.MonkeyPatch, parts: int, looks_before: int
+) -> None:
+    look, look_count = Indexes.list, 0
+
+    async def overtaken(*arguments: Any) -> Any:
+        nonlocal look_count
+        look_count += 1
+        if look_count == looks_before + 1:
+            await database.drop_index(world.request(), "shop", "orders", "main")
+            await database.create_index(world.request(), "shop", "orders", {"name": "main", "fields": {"b": 1}})
+        return await look(*arguments)
+
+    monkeypatch.setattr(Indexes, "list", overtaken)
+    async with World(1) as world:
+        database = world.database("n1")
+        await database.create_database(world.request(), "shop", {"parts": parts})
+        with pytest.raises(NotFound) as gone:
+            await database.create_index(world.request(), "shop", "orders", {"name": "main", "fields": {"a": 1}})
+        assert (gone.value.code, gone.value.outcome) == ("index_not_found", "applied")

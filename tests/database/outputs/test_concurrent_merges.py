@@ -1,0 +1,50 @@
+"""An attempt at a `$merge` is not refused because of what another attempt with its key has written."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import orjson
+import pytest
+
+from raftdoc.database.outputs.merging import Merging
+from raftdoc.database.store import get
+from raftdoc.limits import KIB
+from raftdoc.statemachine import transaction_limits
+from tests.database.world import World
+from tests.database.writing_outputs import write
+
+APPEND = [{"$set": {"v": {"$concat": ["$v", "$$new.v"]}}}]
+CASES = {
+    "a match fails": ("fail", None, "new", "new"),
+    "an expression fails": ([{"$set": {"v": {"$size": "$v"}}}], [7, 8], "", 2),
+    "too large for a document": (APPEND, "", "x" * 600 * KIB, "x" * 600 * KIB),
+    "too large for a step": (APPEND, "", "x" * 400 * KIB, "x" * 400 * KIB),
+}
+"""whenMatched; the old value, the new one, and the result. A second merge would be refused."""
+
+
+@pytest.mark.parametrize("options", [{}, {"parts": 2}], ids=["whole", "parts"])
+@pytest.mark.parametrize("name", CASES)
+async def test_a_retry_that_meets_the_writes_of_its_first_attempt_succeeds(
+    monkeypatch: pytest.MonkeyPatch, name: str, options: dict[str, object]
+) -> None:
+    matched, old, new, result = CASES[name]
+    stage, made = {"$merge": {"into": "report", "whenMatched": matched}}, [{"_id": "a", "v": new}]
+    step = Merging.step
+
+    async def overtaken(*arguments: Any) -> Any:
+        monkeypatch.setattr(Merging, "step", step)
+        await write(world, stage, made, key="key")
+        return await step(*arguments)
+
+    monkeypatch.setattr(transaction_limits, "LARGE", transaction_limits.LARGE._replace(byte_count=700 * KIB))
+    async with World(1) as world:
+        await world.database("n1").create_database(world.request(), "shop", options)
+        if old is not None:
+            await write(world, {"$merge": "report"}, [{"_id": "a", "v": old}])
+        monkeypatch.setattr(Merging, "step", overtaken)
+        assert (await write(world, stage, made, key="key")).replayed
+        stored = await get(world.database("n1"), world.request(), "shop", "report", "a")
+        assert stored is not None
+        assert orjson.loads(stored.body)["v"] == result

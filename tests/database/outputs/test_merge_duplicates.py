@@ -1,0 +1,164 @@
+"""A `$merge` by fields is not refused for the document that it has to merge into."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from functools import partial
+from typing import Any
+
+import orjson
+import pytest
+import pytest_asyncio
+
+from raftdoc.database.outputs.progress import Progress
+from raftdoc.database.store import find
+from raftdoc.database.updates.plan import UpdateSpec
+from raftdoc.errors import DuplicateKey, InvalidQuery
+from tests.database.world import World
+from tests.database.writing_outputs import write
+
+ADD = [{"$set": {"n": {"$add": ["$n", "$$new.n"]}}}]
+ADA = {"mail": "ada@example.org", "user": {"name": "ada"}, "n": 1}
+
+
+def merge(on: str) -> dict[str, Any]:
+    return {"$merge": {"into": "visits", "on": on, "whenMatched": ADD}}
+
+
+@pytest_asyncio.fixture(params=[1, 2])
+async def world(request: pytest.FixtureRequest) -> AsyncIterator[World]:
+    async with World(3) as world:
+        database = world.database("n1")
+        await database.create_database(world.request(), "shop", {"parts": request.param})
+        await database.create_collection(world.request(), "shop", "visits", {"whole": request.param > 1})
+        for field in ("mail", "user.name"):
+            await database.create_index(world.request(), "shop", "visits", {"unique": True, "fields": {field: 1}})
+        yield world
+
+
+async def put(world: World, document: dict[str, Any]) -> None:
+    text = orjson.dumps({"_id": "a", **document})
+    await world.database("n1").put_document(
+        world.request(), "shop", "visits", "a", text, if_match=None, if_none_match=False
+    )
+
+
+async def numbers(world: World) -> list[int]:
+    documents, _ = await find(world.database("n1"), world.request(), "shop", "visits", {})
+    return [document["n"] for document in documents]
+
+
+@pytest.mark.parametrize("on", ["mail", "user.name"])
+async def test_merges_at_the_same_time_meet_each_other_whichever_index_notices_it(world: World, on: str) -> None:
+    documents = [{"mail": name, "user": {"name": name}, "n": 1} for name in "abc"]
+    await asyncio.gather(
+        *[
+            write(world, merge(on), [{"_id": f"{key}{each['mail']}", **each} for each in documents], key=key)
+            for key in "xy"
+        ]
+    )
+    assert await numbers(world) == [2, 2, 2]
+
+
+@pytest.mark.parametrize("on", ["mail", "user.name"])
+@pytest.mark.parametrize("id", ["a", "b"])
+async def test_a_merge_goes_on_however_often_its_counterpart_comes_and_goes(
+    world: World, monkeypatch: pytest.MonkeyPatch, on: str, id: str
+) -> None:
+    commit, rivals = Progress.commit, [ADA] * 3
+
+    async def overtaken(*arguments: Any) -> bool:
+        if not rivals:
+            return await commit(*arguments)
+        await put(world, rivals.pop())
+        try:
+            return await commit(*arguments)
+        finally:
+            await world.database("n1").change_documents(
+                world.request(), "shop", "visits", UpdateSpec(filter={}, is_delete=True)
+            )
+
+    monkeypatch.setattr(Progress, "commit", overtaken)
+    await write(world, merge(on), [{"_id": id, **ADA, "n": 7}])
+    assert await numbers(world) == [7]
+
+
+@pytest.mark.parametrize(
+    "documents",
+    [
+        [{"_id": "a", "mail": "b", "user": {"name": "b"}}],
+        [ADA | {"user": {"name": "b"}}, {"mail": "c", "user": {"name": "c"}}],
+        [{"mail": "b", "user": {"name": name}} for name in "bc"],
+    ],
+    ids=["id", "stored value", "value twice"],
+)
+async def test_a_real_duplicate_refuses_the_step(world: World, documents: list[dict[str, Any]]) -> None:
+    await put(world, ADA)
+    with pytest.raises(DuplicateKey):
+        await write(world, merge("user.name"), documents)
+    assert await numbers(world) == [1]
+
+
+@pytest.mark.parametrize("on", ["mail", "user.name"])
+@pytest.mark.parametrize("id", ["a", "b"])
+async def test_a_merge_goes_on_if_its_counterpart_is_there_for_every_insert_and_for_no_search(
+    world: World, monkeypatch: pytest.MonkeyPatch, on: str, id: str
+) -> None:
+    database, rivals = world.database("n1"), [ADA] * 6
+    commit, run_query = database.commit_transaction, database.run_query
+
+    async def overtaken(insert: Any, *arguments: Any, **options: Any) -> Any:
+        if not rivals:
+            return await insert(*arguments, **options)
+        await put(world, rivals.pop())
+        try:
+            return await insert(*arguments, **options)
+        finally:
+            await database.change_documents(world.request(), "shop", "visits", UpdateSpec(filter={}, is_delete=True))
+
+    async def read(*arguments: Any, **options: Any) -> Any:
+        run = run_query if arguments[-1].value.pending is None else partial(overtaken, run_query)
+        return await run(*arguments, **options)
+
+    monkeypatch.setattr(database, "commit_transaction", partial(overtaken, commit))
+    monkeypatch.setattr(database, "run_query", read)
+    await write(world, merge(on), [{"_id": id, **ADA, "n": 7}])
+    assert await numbers(world) == [7]
+
+
+@pytest.mark.parametrize("on", [["at.0"], ["at.2.0"], ["at.0", "at.1"]])
+@pytest.mark.parametrize("missing", ["discard", "fail", "insert"])
+async def test_a_merge_finds_its_counterpart_by_a_position_in_an_array(
+    world: World, on: list[str], missing: str
+) -> None:
+    index, document = {"unique": True, "fields": dict.fromkeys(on, 1)}, ADA | {"at": [5, 6, [7]]}
+    await world.database("n1").create_index(world.request(), "shop", "visits", index)
+    await put(world, document)
+    await write(world, {"$merge": {"into": "visits", "on": on, "whenNotMatched": missing}}, [document | {"n": 7}])
+    assert await numbers(world) == [7]
+
+
+@pytest.mark.parametrize("on", [["user", "user.name"], ["user.name", "user"]])
+async def test_a_merge_finds_its_counterpart_by_a_field_within_another(world: World, on: list[str]) -> None:
+    index = {"unique": True, "fields": dict.fromkeys(on, 1)}
+    await world.database("n1").create_index(world.request(), "shop", "visits", index)
+    await put(world, ADA)
+    await write(world, {"$merge": {"into": "visits", "on": on}}, [ADA | {"n": 7}])
+    assert await numbers(world) == [7]
+
+
+@pytest.mark.parametrize(
+    ("on", "at", "reason"),
+    [
+        ("at", [5], "with an array"),
+        ("at.x", [{"x": 5}, {"x": 6}], "with an array"),
+        ("at.0.x", [{"x": 5}], "with an array"),
+        ("at", None, "without a value"),
+        ("at.x", [{}, {}], "without a value"),
+    ],
+)
+async def test_a_merge_says_why_it_cannot_search_for_a_document(world: World, on: str, at: Any, reason: str) -> None:
+    await world.database("n1").create_index(world.request(), "shop", "visits", {"unique": True, "fields": {on: 1}})
+    with pytest.raises(InvalidQuery, match=reason):
+        await write(world, merge(on), [ADA | {"at": at}])

@@ -1,0 +1,470 @@
+"""An `$out` in several steps into its own source keeps the old documents or the result, wherever it breaks off."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import replace
+from functools import partial
+from itertools import count
+from typing import Any
+
+import orjson
+import pytest
+import pytest_asyncio
+
+from raftdoc.access.caller import Caller, Identity
+from raftdoc.access.grants import Grant, Verb
+from raftdoc.access.rights import Rights
+from raftdoc.access.staging import EVERYTHING, Staged
+from raftdoc.database.outputs.outputs import Outputs
+from raftdoc.database.outputs.spec import split_output
+from raftdoc.database.store import find
+from raftdoc.errors import (
+    AccessDenied,
+    DeadlineExceeded,
+    DuplicateKey,
+    InvalidName,
+    OutcomeUnknown,
+    SchemaViolation,
+    TooLarge,
+    UnfinishedOutput,
+)
+from raftdoc.levels import LEVEL_MAX
+from raftdoc.limits import MIB
+from raftdoc.routing.requests import Request
+from tests.database.world import World
+from tests.database.writing_outputs import write
+
+OUT = {"$out": "stock"}
+OLD = [{"_id": number, "sku": sku} for number, sku in enumerate("abcdef")]
+NEW = [{"_id": number + 3, "sku": sku.upper()} for number, sku in enumerate("abcdef")]
+
+each_key = pytest.mark.parametrize("key", [None, "k"], ids=["without a key", "with a key"])
+rewrite = partial(write, source="stock")
+
+
+@pytest_asyncio.fixture(params=[{}, {"parts": 2}], ids=["whole", "parts"])
+async def world(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[World]:
+    async with World(1) as world:
+        database = world.database("n1")
+        await database.create_database(world.request(), "shop", request.param)
+        await database.create_collection(world.request(), "shop", "stock", {"whole": True})
+        await database.create_index(world.request(), "shop", "stock", {"fields": {"sku": 1}, "unique": True})
+        await write(world, OUT, OLD)
+        for name in ("ATOMIC_STEPS_MAX", "STEP_WRITES", "BULK_COUNT"):
+            monkeypatch.setattr(f"raftdoc.database.outputs.replacing.{name}", 4)
+        monkeypatch.setattr("raftdoc.database.outputs.results.BATCH_COUNT", 4)
+        yield world
+
+
+async def shop(world: World) -> dict[str, list[dict[str, Any]]]:
+    """Return the documents of all collections."""
+    database = world.database("n1")
+    names = [info.name for info in await database.collections(world.request(), "shop")]
+    return {name: (await find(database, world.request(), "shop", name, {}))[0] for name in names}
+
+
+async def reset(world: World) -> None:
+    for name in (await shop(world)).keys() - {"stock"}:
+        await world.database("n1").drop_collection(world.request(), "shop", name)
+    await write(world, OUT, OLD)
+
+
+def as_bob(world: World, key: str | None = None, of: str | None = None) -> Request:
+    rights = Rights("bob", [Grant("shop", "stock", {Verb.READ: {"of": of}, Verb.WRITE: {"of": of}})])
+    return replace(world.request(key=key), caller=Caller(Identity("bob", "password"), rights, 0))
+
+
+class Interrupted:
+    """A store in which something happens at one moment. There is one before each write, and one after it."""
+
+    def __init__(self, world: World, at: int, happen: Callable[[], Awaitable[Any]]) -> None:
+        self._database = world.database("n1")
+        self._left = at
+        self._happen = happen
+
+    @property
+    def has_happened(self) -> bool:
+        return self._left < 0
+
+    def __getattr__(self, name: str) -> Any:
+        method = getattr(self._database, name)
+
+        async def interrupted(*arguments: Any, **options: Any) -> Any:
+            await self._moment()
+            result = await method(*arguments, **options)
+            await self._moment()
+            return result
+
+        return interrupted if name in ("write_bulk", "commit_transaction", "drop_collection") else method
+
+    async def _moment(self) -> None:
+        self._left -= 1
+        if self._left == -1:
+            await self._happen()
+
+
+class Killed(Exception):
+    """No code of the node handles it."""
+
+
+async def kill() -> None:
+    raise Killed
+
+
+async def end_lease(world: World, key: str) -> None:
+    """End the lease that a dead node still has."""
+    lease = world.database("n1").output_lease(world.request(key=key), "shop", "stock")
+    await lease.take()
+    await lease.release()
+
+
+async def lose() -> None:
+    raise DeadlineExceeded("the answer was lost", outcome="unknown")
+
+
+async def outcome_of(attempt: Awaitable[Any]) -> Any:
+    try:
+        await attempt
+    except (Killed, DeadlineExceeded, OutcomeUnknown) as error:
+        return error
+    return None
+
+
+@each_key
+async def test_an_out_that_succeeds_leaves_no_staging_collection(world: World, key: str | None) -> None:
+    await rewrite(world, OUT, NEW, request=as_bob(world, key))
+    assert await shop(world) == {"stock": NEW}
+
+
+@each_key
+async def test_an_error_has_changed_nothing_or_names_the_saved_result(world: World, key: str | None) -> None:
+    outcomes = set()
+    for at in count():
+        store = Interrupted(world, at, lose)
+        error = await outcome_of(rewrite(world, OUT, NEW, key=key and f"{key}{at}", store=store))
+        if not store.has_happened:
+            break
+        found = await shop(world)
+        if error is None or error.outcome == "applied":
+            assert found["stock"] == NEW
+        elif error.outcome == "not_applied":
+            assert found == {"stock": OLD}
+            assert "saved" not in error.detail
+        else:
+            (name,) = found.keys() - {"stock"}
+            assert found[name] == NEW
+            assert f"saved in {name}: if that still exists" in error.detail
+        outcomes.add(error and error.outcome)
+        await reset(world)
+    assert outcomes >= {"not_applied", "unknown"}
+
+
+async def test_the_retry_after_a_killed_node_succeeds_or_names_the_saved_result(world: World) -> None:
+    mixed_count = 0
+    for at in count():
+        store = Interrupted(world, at, kill)
+        await outcome_of(rewrite(world, OUT, NEW, key=f"k{at}", store=store))
+        if not store.has_happened:
+            break
+        before = (await shop(world))["stock"]
+        error = await outcome_of(rewrite(world, OUT, NEW if before == OLD else [], key=f"k{at}"))
+        found = await shop(world)
+        if error is None:
+            assert found == {"stock": NEW}
+        else:
+            (name,) = found.keys() - {"stock"}
+            assert found == {"stock": before, name: NEW}
+            assert name in error.detail
+            mixed_count += before not in (OLD, NEW)
+        await end_lease(world, f"k{at}")
+        await reset(world)
+    assert mixed_count
+
+
+async def test_two_attempts_at_once_leave_one_result_and_no_staging_collection(world: World) -> None:
+    other = [each | {"second": True} for each in NEW]
+
+    async def retry(key: str) -> None:
+        await outcome_of(rewrite(world, OUT, other, key=key))
+
+    for at in count():
+        store = Interrupted(world, at, partial(retry, f"k{at}"))
+        await rewrite(world, OUT, NEW, key=f"k{at}", store=store)
+        if not store.has_happened:
+            break
+        assert await shop(world) in ({"stock": NEW}, {"stock": other})
+        await reset(world)
+
+
+@each_key
+async def test_the_result_outlasts_a_unique_value_of_another_user(world: World, key: str | None) -> None:
+    await write(world, OUT, [*OLD, {"_id": 99, "sku": "D", "of": "ada"}])
+    with pytest.raises(DuplicateKey) as refused:
+        await rewrite(world, OUT, NEW, request=as_bob(world, key))
+    (name,) = (await shop(world)).keys() - {"stock"}
+    assert name in refused.value.detail
+    assert (await find(world.database("n1"), as_bob(world), "shop", name, {}))[0] == NEW
+
+
+@each_key
+async def test_a_document_that_the_caller_may_not_write_changes_nothing(world: World, key: str | None) -> None:
+    with pytest.raises(AccessDenied) as refused:
+        await rewrite(world, OUT, [*NEW, {"_id": 99, "of": "ada"}], request=as_bob(world, key))
+    assert refused.value.outcome == "not_applied"
+    assert await shop(world) == {"stock": OLD}
+
+
+async def test_a_name_without_room_for_the_suffix_changes_nothing(world: World) -> None:
+    name = "n" * 110
+    await write(world, {"$out": name}, OLD)
+    with pytest.raises(InvalidName, match="Write to another collection"):
+        await write(world, {"$out": name}, NEW, source=name)
+    assert await shop(world) == {"stock": OLD, name: OLD}
+
+
+async def test_a_slow_schema_sees_every_document(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftdoc.database.outputs.validation.SLICE_NS", 0)
+    await world.database("n1").set_collection(world.request(), "shop", "stock", {"schema": {"required": ["sku"]}})
+    for bad in NEW:
+        with pytest.raises(SchemaViolation):
+            await rewrite(world, OUT, [{"_id": each["_id"]} if each is bad else each for each in NEW])
+        assert await shop(world) == {"stock": OLD}
+
+
+@pytest.mark.parametrize(("pattern", "is_granted"), [("stock", True), ("*k", True), ("stock.*", False), ("*1", False)])
+def test_a_staging_collection_has_the_grants_of_its_target(pattern: str, is_granted: bool) -> None:
+    rights, name = Rights("bob", [Grant("shop", pattern, {Verb.READ: None})]), Staged("stock", 6, EVERYTHING).name(1)
+    for each in (name, Staged(name, 6, EVERYTHING).name(1)):
+        assert rights.may(Verb.READ, "shop", each) == rights.sees("shop", each) == is_granted
+
+
+async def broken_off(world: World, request: Request) -> str:
+    """Leave old and new documents in the target. Return the name of the staging collection."""
+    with pytest.raises(DeadlineExceeded):
+        await rewrite(world, OUT, NEW, request=request, store=Interrupted(world, 5, lose))
+    found = await shop(world)
+    assert found.pop("stock") not in (OLD, NEW)
+    (name,) = found
+    return name
+
+
+async def copy(world: World, source: str, request: Request, *, store: Any = None) -> None:
+    """Run a pipeline that has only the `$out`. As in the gateway, a missing source has no documents."""
+
+    async def pipeline() -> list[bytes]:
+        return list(map(orjson.dumps, (await find(world.database("n1"), request, "shop", source, {}))[0]))
+
+    _, output = split_output([OUT], "shop", source)
+    assert output is not None
+    await Outputs(store or world.database("n1")).write(request, output, pipeline, new_id=str, bytes_max=MIB)
+
+
+@each_key
+async def test_no_out_into_its_source_reads_what_another_has_left_half_done(world: World, key: str | None) -> None:
+    name = await broken_off(world, world.request())
+    before = await shop(world)
+    for request in (world.request(key=key), as_bob(world, key)):
+        with pytest.raises(UnfinishedOutput, match=name):
+            await copy(world, "stock", request)
+    assert await shop(world) == before
+    await copy(world, name, world.request())
+    await copy(world, "stock", world.request(key=key))
+    assert await shop(world) == {"stock": NEW}
+
+
+async def test_only_the_same_rights_finish_an_out_and_other_tenants_go_on(world: World) -> None:
+    name, own = await broken_off(world, as_bob(world)), {"_id": 99, "of": "ada"}
+    await rewrite(world, OUT, [own], request=as_bob(world, of="ada"))
+    for source in (name, "stock"):
+        with pytest.raises(UnfinishedOutput):
+            await copy(world, source, world.request())
+    await copy(world, name, as_bob(world))
+    assert await shop(world) == {"stock": [*NEW, own]}
+
+
+async def test_a_tenant_cannot_write_the_saved_result_of_other_rights(world: World) -> None:
+    """One more document would hide a broken `$out`. A made-up result would replace the documents of all tenants."""
+    broken = await broken_off(world, world.request())
+    before = await shop(world)
+    for name in (broken, Staged("stock", 1, EVERYTHING).name(1)):
+        with pytest.raises(AccessDenied, match="other rights"):
+            await world.database("n1").create_documents(as_bob(world), "shop", name, [(99, b'{"_id":99}')], atomic=True)
+    assert {name: found for name, found in (await shop(world)).items() if found} == before
+
+
+async def test_an_empty_collection_is_no_saved_result(world: World) -> None:
+    """In a database with parts, even a refused write creates one."""
+    await world.database("n1").create_collection(world.request(), "shop", Staged("stock", 0, EVERYTHING).name(1), {})
+    await copy(world, "stock", world.request())
+    assert (await shop(world))["stock"] == OLD
+
+
+async def test_a_result_that_is_not_whole_replaces_nothing(world: World) -> None:
+    name = await broken_off(world, world.request())
+    with pytest.raises(UnfinishedOutput, match="5 of the 6"):
+        await write(world, OUT, NEW[1:], source=name)
+    await copy(world, name, world.request())
+    with pytest.raises(UnfinishedOutput, match="0 of the 6"):
+        await copy(world, name, world.request())
+    assert await shop(world) == {"stock": NEW}
+
+
+async def test_a_retry_finishes_wherever_the_first_attempt_at_that_broke_off(world: World) -> None:
+    for at in count():
+        name, store = await broken_off(world, world.request()), Interrupted(world, at, lose)
+        await outcome_of(copy(world, name, world.request(key=f"k{at}"), store=store))
+        await copy(world, name, world.request(key=f"k{at}"))
+        assert await shop(world) == {"stock": NEW}
+        if not store.has_happened:
+            break
+        await reset(world)
+
+
+@pytest.mark.parametrize("step_bytes", [MIB, 1], ids=["small documents", "larger than a transaction"])
+async def test_a_retry_does_not_run_the_pipeline_on_a_result_that_was_finished_by_hand(
+    world: World, monkeypatch: pytest.MonkeyPatch, step_bytes: int
+) -> None:
+    """The node dies at the first moment at which the saved result is whole."""
+    monkeypatch.setattr("raftdoc.database.outputs.staging.ATOMIC_BATCH_BYTES_MAX", step_bytes)
+    for at in count():
+        await outcome_of(rewrite(world, OUT, NEW, key=f"k{at}", store=Interrupted(world, at, kill)))
+        await end_lease(world, f"k{at}")
+        if whole := [name for name, found in (await shop(world)).items() if found == NEW]:
+            break
+        await reset(world)
+    await copy(world, whole[0], world.request())
+    with pytest.raises(OutcomeUnknown):
+        await rewrite(world, OUT, [each | {"twice": True} for each in NEW], key=f"k{at}")
+    assert await shop(world) == {"stock": NEW}
+
+
+async def test_an_out_does_not_take_the_one_before_it_for_broken(world: World) -> None:
+    await asyncio.gather(*[copy(world, "stock", world.request()) for _ in range(3)])
+    assert await shop(world) == {"stock": OLD}
+
+
+async def test_a_refused_retry_leaves_the_lease_to_the_attempt_that_writes(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftdoc.database.outputs.lease.LEASE_MS", 600_000)
+    is_reading, has_written, retries = asyncio.Event(), asyncio.Event(), list[asyncio.Task[Any]]()
+    _, output = split_output([OUT], "shop", "stock")
+    assert output is not None
+
+    async def slow_pipeline() -> list[bytes]:
+        is_reading.set()
+        await has_written.wait()
+        return []
+
+    async def pipeline() -> list[bytes]:
+        retries.append(asyncio.create_task(attempt(world.database("n1"), slow_pipeline)))
+        await is_reading.wait()
+        return list(map(orjson.dumps, NEW))
+
+    async def attempt(store: Any, run: Callable[[], Awaitable[list[bytes]]]) -> None:
+        await Outputs(store).write(world.request(key="k"), output, run, new_id=str, bytes_max=MIB)
+
+    async def meanwhile() -> None:
+        has_written.set()
+        with pytest.raises(OutcomeUnknown):
+            await retries[0]
+        with pytest.raises((DeadlineExceeded, UnfinishedOutput)):
+            await copy(world, "stock", world.request(timeout_ms=100))
+
+    await attempt(Interrupted(world, 9, meanwhile), pipeline)
+    assert await shop(world) == {"stock": NEW}
+    await copy(world, "stock", world.request())
+
+
+async def test_a_result_that_nobody_could_read_back_changes_nothing(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftdoc.database.outputs.staging.LIST_BYTES_MAX", 100)
+    # The limit holds while the cluster is at an earlier level.
+    monkeypatch.setattr("raftdoc.database.outputs.staging.KEPT_SINCE", LEVEL_MAX + 1)
+    with pytest.raises(TooLarge):
+        await rewrite(world, OUT, [{"sku": sku} for sku in "ABCDEF"])
+    assert await shop(world) == {"stock": OLD}
+
+
+class Delayed:
+    """A store whose transactions with writes have no answer, and arrive only when the test says so."""
+
+    def __init__(self, world: World) -> None:
+        self._database = world.database("n1")
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._database, name)
+
+    async def commit_transaction(self, *arguments: Any, **options: Any) -> Any:
+        commit = partial(self._database.commit_transaction, *arguments, **options)
+        if arguments[-1]:
+            self.arrive = commit
+            await lose()
+        return await commit()
+
+
+async def test_the_last_saved_document_cannot_arrive_after_an_error_that_has_changed_nothing(world: World) -> None:
+    store = Delayed(world)
+    error = await outcome_of(rewrite(world, OUT, NEW[:1], key="k", store=store))
+    assert error.outcome == "not_applied"
+    await store.arrive()
+    await rewrite(world, OUT, NEW[:1], key="k")
+    assert await shop(world) == {"stock": NEW[:1]}
+
+
+async def test_an_error_does_not_call_a_result_saved_that_lacks_its_last_document(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftdoc.database.outputs.staging.ATOMIC_BATCH_BYTES_MAX", 1)
+    details = []
+    for at in count():
+        for store in (Interrupted(world, at, lose), None):
+            error = await outcome_of(rewrite(world, OUT, NEW, key=f"k{at}", store=store))
+            found = await shop(world)
+            target = found.pop("stock")
+            if any(len(saved) < len(NEW) for saved in found.values()):
+                assert target == OLD
+                details.append(error.detail)
+        if NEW in found.values():
+            break
+        await reset(world)
+    assert details
+    for detail in details:
+        assert "was saved" not in detail
+        assert "with all 6 documents" in detail
+
+
+class CutOff(Delayed):
+    """A store that loses its first transaction with writes, and answers nothing from then on."""
+
+    is_cut_off = False
+
+    def __init__(self, world: World, meanwhile: Callable[[], Awaitable[Any]]) -> None:
+        super().__init__(world)
+        self._meanwhile = meanwhile
+
+    def __getattr__(self, name: str) -> Any:
+        is_lost = self.is_cut_off and name not in ("now_ns", "own_step")
+        return (lambda *_, **__: lose()) if is_lost else super().__getattr__(name)
+
+    async def commit_transaction(self, *arguments: Any, **options: Any) -> Any:
+        if arguments[-1]:
+            self.is_cut_off = True
+            await self._meanwhile()
+            await lose()
+        return await super().commit_transaction(*arguments, **options)
+
+
+async def test_an_attempt_that_is_cut_off_does_not_speak_for_another_one(world: World) -> None:
+    def retry() -> Awaitable[Any]:
+        return outcome_of(rewrite(world, OUT, NEW, key="k", store=Interrupted(world, 13, kill)))
+
+    error = await outcome_of(rewrite(world, OUT, NEW, key="k", store=CutOff(world, retry)))
+    found = await shop(world)
+    assert found.pop("stock") != OLD
+    assert [len(saved) for name, saved in found.items() if name in error.detail] == [len(NEW) - 1]
+    assert "has not changed" not in error.detail
+    assert "with the same key" in error.detail

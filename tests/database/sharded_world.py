@@ -1,0 +1,394 @@
+"""Groups, clients and coordinators under faults, for transactions over several groups.
+
+The state machines, the coordinator, the settler and the reads are those of the product. Each group is one machine, as
+its log makes it. Its clock is wrong by some seconds. Messages are lost, doubled and delayed, some beyond the end of
+their transaction; groups are cut off for longer than a transaction may take; coordinators die between any two steps.
+
+    World(seed).run() -> what is wrong, or None
+
+Documents are lists to which each transaction appends its key, so that their contents tell the order.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine, Sequence
+from contextlib import closing
+from contextvars import copy_context
+from functools import partial
+from itertools import pairwise
+from random import Random
+from typing import Any, Final
+
+import orjson
+
+from raftdoc.database.transactions.coordinator import Coordinator, Work
+from raftdoc.database.transactions.intent_resolver import settle
+from raftdoc.database.transactions.reading import see_committed
+from raftdoc.document import id_key, with_id
+from raftdoc.errors import DeadlineExceeded, RaftdocError
+from raftdoc.ids import GroupId, Incarnation, Index, Term
+from raftdoc.limits import NS_PER_MS, NS_PER_S
+from raftdoc.raft.messages import Entry, EntryKind
+from raftdoc.simulation.nodes.event_loop import OWNER, VirtualLoop
+from raftdoc.statemachine import checks, commands, update_steps
+from raftdoc.statemachine.commands import ChangesAction, Op, Part
+from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.statemachine.digest import recompute_digest
+from raftdoc.statemachine.outcome import Idempotency, Outcome
+from raftdoc.statemachine.update_steps import ChangeKind
+from raftdoc.storage.keyspace import GroupKeys
+from raftdoc.storage.memory import MemoryEngine
+
+A, B, HOME = GroupId(1), GroupId(2), GroupId(3)
+LISTS: Final = ("0", "1")
+BEGIN_MS: Final = 1_700_000_000_000
+CALM_S: Final = 260.0
+"""From then on, nothing is lost any more."""
+CROWDS: Final = 5
+PATIENCE_S: Final = 8.0
+
+
+class Life:
+    """A process that coordinates: it dies when it has done a number of steps."""
+
+    def __init__(self, steps: int) -> None:
+        self.steps = steps
+        self.is_dead = self.is_crashed = self.is_paused = False
+        self.held: list[Any] = []
+
+    def step(self) -> None:
+        self.steps -= 1
+        if self.steps == 0:
+            self.is_dead = self.is_crashed = True
+
+
+class Group:
+    def __init__(self, world: World, group: GroupId) -> None:
+        self.world = world
+        self.group = group
+        self.keys = GroupKeys(group, Incarnation(1))
+        self.engine = MemoryEngine()
+        self.machine = DatabaseMachine(self.engine, self.keys)
+        self.skew_ms = world.random.randrange(-8000, 8000)
+        self.entries: list[Entry] = []
+        self.outages_s: list[tuple[float, float]] = []
+        self.apply(commands.set_changes(ChangesAction.KEEP, old=True))
+        for id in LISTS:
+            self.apply(commands.put("lists", id, with_id(b'{"keys":[]}', id)))
+        self.apply(commands.create_collection("slots"))
+
+    @property
+    def time_ms(self) -> int:
+        return self.world.wall_ms() + self.skew_ms
+
+    @property
+    def is_cut_off(self) -> bool:
+        now_s = self.world.loop.time()
+        return any(begin_s <= now_s < end_s for begin_s, end_s in self.outages_s)
+
+    def apply(self, command: bytes) -> Outcome:
+        index = Index(self.machine.applied_index + 1)
+        self.entries.append(Entry(index, Term(1), EntryKind.COMMANDS, self.time_ms, commands.batch([command])))
+        ((outcome,),) = self.machine.apply(self.entries[-1:])
+        return outcome._replace(entry_index=index)
+
+    def keys_in(self, id: str) -> list[str]:
+        found = self.machine.get("lists", id_key(id))
+        assert found is not None
+        keys: list[str] = orjson.loads(found.body)["keys"]
+        return keys
+
+
+class World:
+    def __init__(self, seed: int) -> None:
+        self.random = Random(seed)
+        self.loop = VirtualLoop(self.random, is_shuffling=True)
+        self.groups = {group: Group(self, group) for group in (A, B, HOME)}
+        self.is_keyed = seed % 4 != 0
+        """Whether clients repeat a request whose outcome they do not know, under its key."""
+        self.where: dict[str, dict[GroupId, str]] = {}
+        self.seen: dict[str, tuple[GroupId, str, list[str]]] = {}
+        """By transaction: the list that it has only read, and what was in it."""
+        self.answers: dict[str, set[str]] = {}
+        self.plain: dict[str, tuple[GroupId, str]] = {}
+        self.stale = 0
+
+    def wall_ms(self) -> int:
+        return BEGIN_MS + self.loop.now_ns // NS_PER_MS
+
+    def run(self) -> str | None:
+        """Return what is wrong at the end."""
+        asyncio.set_event_loop(self.loop)
+        try:
+            self.loop.run_until_complete(self._live())
+            return self.loop.errors[0] if self.loop.errors else self._judge()
+        finally:
+            self.loop.bury()
+            while unfinished := self.loop.unfinished():
+                for task, _ in unfinished:
+                    task.cancel()
+                self.loop.run_until_complete(asyncio.sleep(0))
+            asyncio.set_event_loop(None)
+            self.loop.close()
+
+    async def _live(self) -> None:
+        random = self.random
+        for group in self.groups.values():
+            for _ in range(2):
+                begin_s = random.uniform(0, CALM_S)
+                group.outages_s.append((begin_s, begin_s + random.choice((0, 5, 45))))
+        work: list[Coroutine[Any, Any, None]] = [self._settle(group) for group in self.groups.values()]
+        for number in range(24):
+            work += [self._append(f"t{number}"), self._write(f"w{number}"), self._take_slot(number)]
+        work += [self._read() for _ in range(80)]
+        await asyncio.gather(*work)
+
+    async def _pass(self, duration_s: float) -> None:
+        """Let time of the world pass."""
+        await asyncio.wait([self.loop.create_future()], timeout=duration_s)
+
+    # Messages -------------------------------------------------------------------------------------------
+
+    async def ask(self, group: GroupId, command: bytes, deadline_ns: int) -> Outcome:
+        """Send a command until an answer comes back. Each message may be lost, late, or come twice."""
+        epoch = OWNER.get()
+        if isinstance(epoch, Life):
+            epoch.step()
+        answer: asyncio.Future[Outcome] = self.loop.create_future()
+        while not answer.done():
+            if self.loop.now_ns >= deadline_ns:
+                raise DeadlineExceeded("no answer", outcome="unknown")
+            for _ in range(self._copies()):
+                # The world outlives the sender.
+                arrive = partial(self._arrive, self.groups[group], command, answer)
+                self.loop.after_ns(self._delay_ns(), arrive, context=_nobody())
+            await asyncio.wait([answer], timeout=min(1.5, (deadline_ns - self.loop.now_ns) / NS_PER_S + 0.001))
+        if isinstance(epoch, Life):
+            epoch.step()
+            await asyncio.sleep(0)
+        return answer.result()
+
+    def _arrive(self, group: Group, command: bytes, answer: asyncio.Future[Outcome]) -> None:
+        if group.is_cut_off:
+            return
+        outcome = group.apply(command)
+        if command[1] == Op.DECIDE and outcome.is_ok and not outcome.replayed and self.random.random() < 0.05:
+            self._cut_off_participant(group, outcome.data["transaction"])
+        for _ in range(self._copies()):
+            self.loop.after_ns(self._delay_ns(), _answer, answer, outcome)
+
+    def _cut_off_participant(self, home: Group, id: bytes) -> None:
+        """Cut a group off at the worst moment: it has voted, and hears nothing until the transaction's time is over."""
+        groups = dict(home.machine.transactions.decided()).get(id)
+        if groups and self.loop.time() < CALM_S:
+            now_s = self.loop.time()
+            self.groups[self.random.choice(groups)].outages_s.append((now_s, now_s + 45))
+
+    def _copies(self) -> int:
+        return 1 if self.loop.time() > CALM_S else self.random.choices((0, 1, 2), (8, 80, 12))[0]
+
+    def _delay_ns(self) -> int:
+        is_late = self.loop.time() < CALM_S and self.random.random() < 0.06
+        return int((self.random.uniform(2, 60) if is_late else self.random.uniform(0.01, 0.3)) * NS_PER_S)
+
+    # Who lives in it --------------------------------------------------------------------------------------
+
+    async def _settle(self, group: Group) -> None:
+        """The leader's task of one group."""
+        while self.loop.time() < CALM_S + 120:
+            await self._pass(self.random.uniform(0.5, 1.5))
+            left, deadline_ns = group.machine.transactions, self.loop.now_ns + 3 * NS_PER_S
+            if not group.is_cut_off:
+                try:
+                    await settle(self.ask, group.group, HOME, left, group.time_ms, deadline_ns)
+                except DeadlineExceeded:
+                    continue
+
+    async def _wait_for_turn(self) -> None:
+        """Clients come in crowds, so that they get in each other's way."""
+        await self._pass(self.random.randrange(CROWDS) * 40 + self.random.uniform(0, 2))
+
+    async def _append(self, key: str) -> None:
+        """A client that appends its key to a list in several groups, in some of them only if it is as it was read."""
+        await self._wait_for_turn()
+        where = {
+            group: self.random.choice(LISTS) for group in self.random.sample([A, B, HOME], self.random.choice((2, 3)))
+        }
+        self.where[key] = where
+        parts: dict[GroupId, Part] = {}
+        unused = [group for group in (A, B) if group not in where]
+        if unused:
+            group, id = unused[0], self.random.choice(LISTS)
+            found = self.groups[group].machine.get("lists", id_key(id))
+            assert found is not None
+            self.seen[key] = group, id, self.groups[group].keys_in(id)
+            parts[group] = Part([("lists", checks.revision(id_key(id), found.revision))], numbers=([9], []))
+        for position, (group, id) in enumerate(where.items()):
+            found = self.groups[group].machine.get("lists", id_key(id))
+            assert found is not None
+            is_checked = self.random.random() < 0.3
+            checked = [("lists", checks.revision(id_key(id), found.revision))] if is_checked else []
+            parts[group] = _append(key, id, checked, position)
+        await self._commit(key, parts, len(where))
+
+    async def _take_slot(self, number: int) -> None:
+        """A client that inserts a document in one group, if no such document is in the other one."""
+        await self._wait_for_turn()
+        here, there = self.random.sample([A, B], 2)
+        # The clients of one crowd are all after the same slots.
+        key, slot = f"s{number}", int(self.loop.time() // 40) * 2 + number % 2
+        machine = self.groups[there].machine
+        index = machine.applied_index
+        with closing(machine.reader()) as reader:
+            if any(document["slot"] == slot for document in reader.documents("slots")):
+                return
+        insert = ("slots", update_steps.insert(key, with_id(b'{"slot":%d}' % slot, key)))
+        check = ("slots", checks.unchanged({"slot": slot}, [(there, index)]))
+        parts = {here: Part([], [insert], numbers=([], [0])), there: Part([check], numbers=([0], []))}
+        await self._commit(key, parts, 1)
+
+    async def _commit(self, key: str, parts: dict[GroupId, Part], write_count: int) -> None:
+        own = parts.pop(HOME, Part())
+        work = Work(HOME, own, parts, [None] * write_count, 1 << 20, Idempotency(key, b"f" * 16, 10_000_000), self.ask)
+        for _ in range(12):
+            answer = await self._attempt(work)
+            if answer is not None:
+                self.answers.setdefault(key, set()).add(answer)
+            if answer is not None or not self.is_keyed:
+                return
+
+    async def _attempt(self, work: Work) -> str | None:
+        """Have a new process do a request. None: the client does not know what became of it."""
+        is_calm = self.loop.time() > CALM_S
+        epoch = Life(0 if is_calm else self.random.choice((0, 0, 0, *range(1, 14))))
+        context = copy_context()
+        context.run(OWNER.set, epoch)
+        skew_ms = self.random.randrange(-3000, 3000)
+        coordinator = Coordinator(
+            self.ask,
+            self._begin,
+            lambda: self.loop.now_ns,
+            lambda: self.wall_ms() + skew_ms,
+            Random(self.random.random()),
+        )
+        answer: asyncio.Future[str | None] = self.loop.create_future()
+        deadline_ns = self.loop.now_ns + int(self.random.uniform(3, PATIENCE_S) * NS_PER_S)
+
+        async def serve() -> None:
+            try:
+                decided = await coordinator.commit(work, deadline_ns)
+            except RaftdocError:
+                result = None
+            else:
+                result = decided.outcome.code
+            if not answer.done():
+                answer.set_result(result)
+
+        self.loop.create_task(serve(), context=context)
+        await asyncio.wait([answer], timeout=PATIENCE_S + 1)
+        return answer.result() if answer.done() else None
+
+    def _begin(self, work: Coroutine[Any, Any, None]) -> None:
+        self.loop.create_task(work)
+
+    async def _write(self, key: str) -> None:
+        """A client that appends its key to one list."""
+        await self._wait_for_turn()
+        group, id = self.random.choice([A, B]), self.random.choice(LISTS)
+        change = update_steps.change(ChangeKind.UPDATE, {"$push": {"keys": key}})
+        if self.groups[group].apply(commands.modify("lists", update_steps.update(id_key(id)), [change])).is_ok:
+            self.plain[key] = group, id
+
+    async def _read(self) -> None:
+        """A client that reads a list, which has everything that was answered before."""
+        await self._pass(self.random.uniform(0, CALM_S))
+        group, id = self.groups[self.random.choice([A, B])], self.random.choice(LISTS)
+        if group.is_cut_off:
+            return
+        needed = {key for key, answers in self.answers.items() if answers == {"ok"} and self._place(key, group) == id}
+        waiting = group.machine.transactions.changing("lists", id_key(id))
+        await see_committed(waiting, self._question, partial(self._end_here, group))
+        self.stale += not needed <= set(group.keys_in(id))
+
+    async def _question(self, ids: Sequence[bytes]) -> list[bool | None]:
+        await self._pass(self.random.uniform(0, 0.5))
+        decisions = [self.groups[HOME].machine.transactions.decision(id) for id in ids]
+        await self._pass(self.random.uniform(0, 0.5))
+        return decisions
+
+    async def _end_here(self, group: Group, id: bytes, is_committed: bool) -> None:
+        group.apply(commands.finish(id, is_committed=is_committed))
+
+    def _place(self, key: str, group: Group) -> str | None:
+        return self.where.get(key, {}).get(group.group)
+
+    # At the end -------------------------------------------------------------------------------------------
+
+    def _judge(self) -> str | None:
+        if self.stale:
+            return "a read misses an answered write"
+        for group in self.groups.values():
+            if group.machine.transactions:
+                return "a lock or a decision is left"
+            again = DatabaseMachine(MemoryEngine(), group.keys)
+            again.apply(group.entries)
+            if not recompute_digest(group.engine, group.keys) == group.machine.digest() == again.digest():
+                return "replicas differ"
+        lists = {(group.group, id): group.keys_in(id) for group in self.groups.values() for id in LISTS}
+        return self._judge_keys(lists) or self._judge_slots() or self._judge_order(lists)
+
+    def _judge_keys(self, lists: dict[tuple[GroupId, str], list[str]]) -> str | None:
+        for key, where in self.where.items():
+            counts = {lists[place].count(key) for place in where.items()}
+            if len(counts) > 1:
+                return "not atomic"
+            if max(counts) > 1:
+                return "done twice"
+            answers = self.answers.get(key, set())
+            if answers and answers != ({"ok"} if counts == {1} else {"transaction_conflict"}):
+                return "a wrong answer"
+        if any(lists[place].count(key) != 1 for key, place in self.plain.items()):
+            return "a single write is lost"
+        return None
+
+    def _judge_slots(self) -> str | None:
+        taken: list[Any] = []
+        for group in (A, B):
+            with closing(self.groups[group].machine.reader()) as reader:
+                taken += {document["slot"] for document in reader.documents("slots")}
+        return "write skew" if len(taken) > len(set(taken)) else None
+
+    def _judge_order(self, lists: dict[tuple[GroupId, str], list[str]]) -> str | None:
+        """Find a cycle: then there is no order of the transactions in which they read and write this."""
+        before: dict[str, set[str]] = {key: set() for keys in lists.values() for key in keys}
+        for keys in lists.values():
+            for first, second in pairwise(keys):
+                before[second].add(first)
+        for key, (group, id, seen) in self.seen.items():
+            if key in before:
+                before[key].update(seen[-1:])
+                later = lists[group, id][len(seen) :]
+                if later:
+                    before[later[0]].add(key)
+        while free := [key for key, others in before.items() if not others & before.keys()]:
+            for key in free:
+                del before[key]
+        return "not serializable" if before else None
+
+
+def _append(key: str, id: str, checked: Sequence[Any], position: int) -> Part:
+    change = update_steps.change(ChangeKind.UPDATE, {"$push": {"keys": key}})
+    writes = [("lists", update_steps.update(id_key(id)))]
+    return Part(checked, writes, [change], ([position] * len(checked), [position]))
+
+
+def _answer(answer: asyncio.Future[Outcome], outcome: Outcome) -> None:
+    if not answer.done():
+        answer.set_result(outcome)
+
+
+def _nobody() -> Any:
+    context = copy_context()
+    context.run(OWNER.set, None)
+    return context

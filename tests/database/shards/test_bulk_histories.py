@@ -1,0 +1,120 @@
+"""Ordered bulks over parts that run at the same time: some interleaving of their lines explains all that they did.
+
+A seed makes the bulks, delays their commands, and loses answers. For a longer search, widen `SEEDS`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from random import Random
+from typing import Any, NamedTuple
+
+import orjson
+import pytest
+
+from raftdoc.database.store import find
+from raftdoc.database.writes.bulk_writes import UNKNOWN, BulkItem
+from raftdoc.document import id_key
+from raftdoc.document.shard_hash import hash_of, shard_of
+from raftdoc.errors import DuplicateKey, OutcomeUnknown
+from raftdoc.limits import MIB
+from raftdoc.routing.router import Router
+from raftdoc.statemachine import update_steps
+from raftdoc.statemachine.update_steps import MISSING, ChangeKind, Mode
+from tests.database.virtual_time import let_pass
+from tests.database.world import World
+
+SEEDS = range(60)
+KINDS = ("insert", "update", "delete")
+PATTERNS = (("delete", "insert"), ("delete", "insert", "update"), ("update", "update"), ("insert", "delete"))
+IDS = ("a", "d")
+"""They are in different parts."""
+
+
+class Line(NamedTuple):
+    """Inserts or updates a document so that it has `n`, or deletes it. The last two need `guard` as its present `n`."""
+
+    kind: str
+    id: str
+    guard: int
+    n: int
+
+    def item(self) -> BulkItem:
+        if self.kind == "insert":
+            return BulkItem(self.id, update_steps.insert(self.id, orjson.dumps({"_id": self.id, "n": self.n})), None, 1)
+        step = update_steps.update if self.kind == "update" else update_steps.delete
+        change = update_steps.change(ChangeKind.UPDATE, {"$set": {"n": self.n}}, guard={"n": self.guard})
+        return BulkItem(self.id, step(id_key(self.id), change=0), change, 1)
+
+    def done(self, state: dict[str, int]) -> tuple[str, dict[str, int]]:
+        """Return the code of this line, and the state after it."""
+        if self.kind == "insert":
+            return (DuplicateKey.code, state) if self.id in state else ("ok", state | {self.id: self.n})
+        if state.get(self.id) != self.guard:
+            return MISSING, state
+        others = {id: n for id, n in state.items() if id != self.id}
+        return "ok", others if self.kind == "delete" else others | {self.id: self.n}
+
+
+def is_explained(state: dict[str, int], bulks: list[list[tuple[Line, str]]], end: dict[str, int]) -> bool:
+    """Return whether an interleaving gives each line its code, and leads from `state` to `end`."""
+    for position, bulk in enumerate(bulks):
+        for line, told in bulk[:1]:
+            code, after = line.done(state)
+            if code == told and is_explained(after, [*bulks[:position], bulk[1:], *bulks[position + 1 :]], end):
+                return True
+    return not any(bulks) and state == end
+
+
+async def send_some_bulk(world: World, random: Random, key: str | None) -> list[tuple[Line, str]]:
+    """Return the lines that were answered, with their codes."""
+    # Several lines of one document depend on each other, and a line of the other one brings in the second part.
+    aims = [(kind, IDS[0]) for kind in random.choice(PATTERNS)]
+    if random.random() < 0.6:
+        aims.insert(random.randint(0, len(aims)), (random.choice(KINDS), IDS[1]))
+    lines = [Line(kind, id, random.randrange(2), random.randrange(2)) for kind, id in aims]
+    items, mode = [line.item() for line in lines], random.choices([Mode.ORDERED, Mode.ORDERED_PAST_MISSING], [1, 3])[0]
+
+    async def send() -> list[str]:
+        while True:
+            with suppress(OutcomeUnknown):
+                request, database = world.request(key=key), world.database("n1")
+                done = await database.write_bulk(request, "shop", "orders", items, mode=mode, bytes_max=MIB)
+                if done.results[-1].code != UNKNOWN:
+                    return [result.code for result in done.results]
+
+    # A retry may run beside the first attempt.
+    codes, *others = await asyncio.gather(*[send() for _ in range(random.randint(1, 2) if key else 1)])
+    assert all(other == codes for other in others)
+    assert len(codes) == next((count for count, code in enumerate(codes, 1) if not mode.goes_on(code)), len(lines))
+    return list(zip(lines, codes, strict=False))
+
+
+@pytest.mark.parametrize("has_keys", [False, True], ids=["without keys", "with retries"])
+async def test_an_interleaving_explains_ordered_bulks(monkeypatch: pytest.MonkeyPatch, has_keys: bool) -> None:
+    assert {shard_of(hash_of(id_key(id)), 2) for id in IDS} == {0, 1}
+    random, write = Random(0), Router.write
+
+    async def write_unreliably(*arguments: Any, **options: Any) -> Any:
+        await let_pass(random.choice([0, 0.01, 0.03]))
+        outcome = await write(*arguments, **options)
+        if outcome.code in (DuplicateKey.code, MISSING):
+            # Rivals get time to outdate a refusal.
+            await let_pass(random.choice([0, 0.15]))
+        if has_keys and "request" in options and random.random() < 0.03:
+            raise OutcomeUnknown("the link broke after the write was sent")
+        return outcome
+
+    async with World(1) as world:
+        database, state = world.database("n1"), dict[str, int]()
+        await database.create_database(world.request(), "shop", {"parts": 2})
+        await database.create_collection(world.request(), "shop", "orders", {})
+        monkeypatch.setattr(Router, "write", write_unreliably)
+        for seed in SEEDS:
+            random.seed(seed)
+            keys = [f"{seed}-{client}" if has_keys else None for client in range(3)]
+            bulks = await asyncio.gather(*[send_some_bulk(world, random, key) for key in keys])
+            documents, _ = await find(database, world.request(), "shop", "orders", {})
+            before, state = state, {document["_id"]: document["n"] for document in documents}
+            assert is_explained(before, bulks, state), (seed, before, bulks, state)

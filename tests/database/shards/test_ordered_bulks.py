@@ -1,0 +1,108 @@
+"""An ordered bulk over parts, whose collection is created again with another `whole` or `near`."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import orjson
+import pytest
+
+from raftdoc.database.transactions.bulks import JoinedBulks
+from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult
+from raftdoc.database.writes.earlier_chunks import EarlierChunks
+from raftdoc.document import id_key
+from raftdoc.errors import KeyExpired
+from raftdoc.statemachine.update_steps import STEPS_MAX, ChangeKind, Mode, insert, update
+from tests.database.world import World
+
+
+async def test_a_bulk_ends_if_home_remembers_the_refusal_of_a_line(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with World(1) as world:
+        database, write = world.database("n1"), JoinedBulks.write
+        await database.create_database(world.request(), "work", {"parts": 3})
+
+        async def replace_and_write(*arguments: Any, **options: Any) -> BulkResult:
+            await database.drop_collection(world.request(), "work", "jobs")
+            await database.create_collection(world.request(), "work", "jobs", {"whole": True})
+            await database.create_document(world.request(), "work", "jobs", 5, b'{"_id":5}')
+            return await write(*arguments, **options)
+
+        monkeypatch.setattr(JoinedBulks, "write", replace_and_write)
+        items = [BulkItem(id, insert(id, orjson.dumps({"_id": id})), None, 9) for id in range(9)]
+        send = partial(database.write_bulk, mode=Mode.ORDERED, bytes_max=1000)
+        with pytest.raises(KeyExpired, match="created again"):
+            await send(world.request(key="k"), "work", "jobs", items)
+        # The refusal of line 6 would pass for that of all lines, and their documents for stored.
+        with pytest.raises(KeyExpired, match="created again"):
+            await send(world.request(key="k"), "work", "jobs", items)
+        assert (await database.collection_info(world.request(), "work", "jobs")).document_count == 1
+
+
+def increments(ids: list[str]) -> list[BulkItem]:
+    change = int(ChangeKind.UPDATE), b'{"$inc":{"n":1}}', None, None
+    return [BulkItem(id, update(id_key(id), base=orjson.dumps({"_id": id})), change, 40) for id in ids]
+
+
+async def attempt(world: World, items: list[BulkItem]) -> None:
+    request = replace(world.request(key="k", timeout_ms=30_000), is_key_fresh=True)
+    with suppress(KeyExpired):
+        await world.database("n1").write_bulk(request, "work", "jobs", items, mode=Mode.ORDERED, bytes_max=1000)
+
+
+async def count_of(world: World, id: str) -> Any:
+    found = world.database("n1").get_document(world.request(), "work", "jobs", id)
+    stored = found if found is None or isinstance(found, tuple) else await found
+    assert stored is not None
+    return orjson.loads(stored.body)["n"]
+
+
+@pytest.mark.parametrize("is_retry_first", [False, True])
+@pytest.mark.parametrize("earlier_count", [0, STEPS_MAX], ids=["first chunk", "later chunk"])
+async def test_a_part_that_gets_all_documents_during_a_bulk_does_no_line_twice(
+    monkeypatch: pytest.MonkeyPatch, earlier_count: int, is_retry_first: bool
+) -> None:
+    async with World(1) as world:
+        database, write_chunk = world.database("n1"), JoinedBulks._write_chunk
+        await database.create_database(world.request(), "work", {"parts": 3})
+        ids = [f"ada:{number}" for number in range(earlier_count + 9)]
+        items = increments(ids)
+
+        async def replace_and_write(*arguments: Any) -> Any:
+            if items[earlier_count:] in arguments:
+                await database.drop_collection(world.request(), "work", "jobs")
+                await database.create_collection(world.request(), "work", "jobs", {"near": ":"})
+                if is_retry_first:
+                    await attempt(world, items)
+            return await write_chunk(*arguments)
+
+        monkeypatch.setattr(JoinedBulks, "_write_chunk", replace_and_write)
+        await attempt(world, items)
+        await attempt(world, items)
+        assert (await database.collection_info(world.request(), "work", "jobs")).options == {"near": ":"}
+        assert await count_of(world, ids[-1]) == 1
+
+
+async def test_home_does_not_repeat_a_line_that_one_part_has_done_in_the_new_collection(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with World(1) as world:
+        database, replay_or_send = world.database("n1"), EarlierChunks.replay_or_send
+        await database.create_database(world.request(), "work", {"parts": 3})
+        await database.create_collection(world.request(), "work", "jobs", {"near": ":"})
+        # The last id is in the same part with and without `near`.
+        items = increments([*(f"ada:{number}" for number in range(STEPS_MAX)), "ada"])
+
+        async def send_and_replace(*arguments: Any) -> Any:
+            monkeypatch.setattr(EarlierChunks, "replay_or_send", replay_or_send)
+            outcome = await replay_or_send(*arguments)
+            await database.drop_collection(world.request(), "work", "jobs")
+            await database.create_collection(world.request(), "work", "jobs", {})
+            return outcome
+
+        monkeypatch.setattr(EarlierChunks, "replay_or_send", send_and_replace)
+        for _ in range(2):
+            await attempt(world, items)
+            assert await count_of(world, "ada") == 1

@@ -1,0 +1,369 @@
+"""Queries over a database with parts, on four nodes with three replicas each: every node answers as for one part."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from typing import Any
+
+import orjson
+import pytest
+import pytest_asyncio
+
+from raftdoc.database.reads.queries import Queries
+from raftdoc.database.shards.queries import ShardedQueries
+from raftdoc.document import id_key, with_id
+from raftdoc.errors import (
+    Cancelled,
+    DeadlineExceeded,
+    DuplicateKey,
+    IndexRequired,
+    InvalidCursor,
+    NotFound,
+    QueryOverBudget,
+)
+from raftdoc.ids import Index
+from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
+from raftdoc.query.reads.prepared import KINDS, PreparedRead
+from raftdoc.query.reads.requests import go_on
+from raftdoc.query.sharded.rows import Packer
+from raftdoc.routing.cancellation import Cancellation
+from raftdoc.routing.requests import Request
+from raftdoc.statemachine import commands, update_steps
+from raftdoc.statemachine.update_steps import ChangeKind, Step
+from tests.database.world import World
+
+Body = dict[str, Any]
+SHARD_COUNT = 4
+COLLECTIONS: dict[str, tuple[Body, list[Body]]] = {
+    "orders": ({}, [{"_id": f"o{n}", "customer": f"c{n % 9}", "qty": n % 7} for n in range(200)]),
+    "customers": ({}, [{"_id": f"c{n}", "name": f"name {n}"} for n in range(9)]),
+    "sizes": ({"whole": True}, [{"_id": n, "name": f"size {n}"} for n in range(7)]),
+    "carts": ({"near": "-"}, [{"_id": f"{n % 5}-{n}", "n": n} for n in range(40)]),
+}
+
+
+@pytest_asyncio.fixture
+async def world() -> AsyncIterator[World]:
+    async with World(4) as world:
+        database = world.database("n1")
+        for name, options in (("one", {}), ("shop", {"parts": SHARD_COUNT})):
+            await database.create_database(world.request(), name, options)
+            for collection, (its_options, documents) in COLLECTIONS.items():
+                await database.create_collection(world.request(), name, collection, its_options)
+                items = [(document["_id"], orjson.dumps(document)) for document in documents]
+                await database.create_documents(world.request(), name, collection, items, atomic=False)
+            await database.create_index(world.request(), name, "orders", {"name": "qty", "fields": {"qty": 1}})
+        yield world
+
+
+async def ask(
+    world: World,
+    node: str,
+    database: str,
+    path: str,
+    body: Body,
+    *,
+    request: Request | None = None,
+    after: Any = None,
+    pending: bytes | None = None,
+) -> Any:
+    """Return the answer to a request, such as `orders/find`."""
+    collection, _, kind = path.partition("/")
+    parse, make = KINDS[kind]
+    asked = replace(parse(body), pending=pending)
+    if after is not None:
+        asked = replace(asked, query=go_on(asked.query, after))
+    run = world.database(node).run_query
+    return await run(
+        request or world.request(), database, collection, PreparedRead.of(asked, make), max_time_ms=asked.max_time_ms
+    )
+
+
+def told(answer: Any) -> Any:
+    return list(map(orjson.loads, answer.documents)) if hasattr(answer, "documents") else answer.members
+
+
+READS: list[tuple[str, Body]] = [
+    ("orders/find", {"filter": {"qty": 3}, "limit": 20}),
+    ("orders/find", {"sort": {"qty": -1}, "skip": 30, "limit": 15, "projection": {"customer": 1}}),
+    ("orders/find", {"filter": {"_id": "o17"}}),
+    ("orders/count", {"filter": {"qty": {"$gt": 2}}}),
+    ("orders/count", {}),
+    ("orders/distinct", {"field": "customer"}),
+    ("orders/get_many", {"ids": ["o3", "o4", "none", "o1"]}),
+    (
+        "orders/aggregate",
+        {"pipeline": [{"$group": {"_id": "$customer", "n": {"$sum": "$qty"}, "ids": {"$push": "$_id"}}}]},
+    ),
+    (
+        "orders/aggregate",
+        {
+            "pipeline": [
+                {"$match": {"qty": 3}},
+                {"$lookup": {"from": "customers", "localField": "customer", "foreignField": "_id", "as": "who"}},
+                {"$lookup": {"from": "sizes", "localField": "qty", "foreignField": "_id", "as": "size"}},
+                {"$unionWith": "nothing"},
+            ]
+        },
+    ),
+    ("orders/aggregate", {"pipeline": [{"$facet": {"n": [{"$count": "n"}], "some": [{"$skip": 3}, {"$limit": 2}]}}]}),
+    ("sizes/find", {"sort": {"name": -1}, "limit": 3}),
+    ("sizes/aggregate", {"pipeline": [{"$unionWith": "customers"}]}),
+    ("carts/find", {"filter": {"_id": {"$in": ["3-8", "3-13", "1-6"]}}}),
+    ("carts/find", {"filter": {"_id": "4-9"}}),
+]
+
+
+async def test_every_node_answers_as_for_one_part(world: World) -> None:
+    for path, body in READS:
+        expected = told(await ask(world, "n1", "one", path, body))
+        assert expected
+        for node in world.ids:
+            assert told(await ask(world, node, "shop", path, body)) == expected, (node, path, body)
+
+
+def inserted(collection: str, id: Any, document: Body) -> tuple[str, Step]:
+    return collection, update_steps.insert(id, with_id(orjson.dumps(document), id))
+
+
+async def test_reads_see_pending_writes_as_in_one_part(world: World) -> None:
+    more, less = ({"$inc": {"qty": by}} for by in (1, -1))
+    writes = [
+        *[("orders", update_steps.update(id_key(f"o{n}"), change=n % 2)) for n in range(30)],
+        *[("orders", update_steps.delete(id_key(f"o{n}"))) for n in range(3, 20, 7)],
+        *[inserted("orders", f"new{n}", {"customer": "new", "qty": 3}) for n in range(9)],
+        inserted("customers", "new", {"name": "who was not there"}),
+        inserted("sizes", 7, {"name": "a size more"}),
+        inserted("carts", "3-100", {"n": 100}),
+        *[inserted("fresh", n, {"n": n}) for n in range(5)],
+    ]
+    changes = [update_steps.change(ChangeKind.UPDATE, update) for update in (more, less)]
+    pending = commands.transaction([], writes, changes)
+    fresh: list[tuple[str, Body]] = [("fresh/find", {}), ("fresh/find", {"filter": {"_id": 3}}), ("fresh/count", {})]
+    for path, body in [*READS, *fresh]:
+        expected = told(await ask(world, "n1", "one", path, body, pending=pending))
+        for node in ("n1", "n4"):
+            assert told(await ask(world, node, "shop", path, body, pending=pending)) == expected, (node, path, body)
+    assert told(await ask(world, "n2", "shop", "orders/count", {})) == {"count": 200}
+    with pytest.raises(NotFound, match="collection"):
+        await ask(world, "n2", "shop", "fresh/find", {})
+
+
+async def test_a_pending_write_that_cannot_be_done_is_named_by_its_place_among_all(world: World) -> None:
+    writes = [inserted("orders", f"new{n}", {}) for n in range(20)] + [inserted("orders", "o7", {})]
+    pending = commands.transaction([], writes)
+    for database in ("one", "shop"):
+        with pytest.raises(DuplicateKey) as refused:
+            await ask(world, "n1", database, "orders/get_many", {"ids": ["o7"]}, pending=pending)
+        assert refused.value.detail.startswith("pending write 21, document o7 of orders")
+        assert refused.value.pointer == "/pending/20"
+
+
+async def test_of_several_refused_pending_writes_the_first_is_named(world: World) -> None:
+    for first in range(6):
+        writes = [inserted("orders", f"o{n}", {}) for n in range(first, 20)]
+        for node in ("n1", "n4"):
+            with pytest.raises(DuplicateKey) as refused:
+                await ask(world, node, "shop", "orders/count", {}, pending=commands.transaction([], writes))
+            assert refused.value.pointer == "/pending/0"
+
+
+async def test_who_reads_a_collection_that_is_not_there_learns_that_of_every_part(world: World) -> None:
+    for node in ("n1", "n4"):
+        request = world.request()
+        with pytest.raises(NotFound, match="collection"):
+            await ask(world, node, "shop", "none/count", {}, request=request)
+        assert len(request.indexes) == SHARD_COUNT
+
+
+async def test_errors_are_those_of_one_part(world: World) -> None:
+    for node in ("n1", "n4"):
+        with pytest.raises(NotFound, match="collection"):
+            await ask(world, node, "shop", "none/find", {})
+        with pytest.raises(NotFound, match="database"):
+            await ask(world, node, "none", "orders/find", {})
+        with pytest.raises(IndexRequired):
+            await ask(world, node, "shop", "orders/find", {"filter": {"customer": "c1"}, "require_index": True})
+
+
+@pytest.mark.parametrize(
+    ("kind", "body", "pointer"),
+    [
+        ("get_many", {"ids": list(range(80))}, "/ids"),
+        ("aggregate", {"pipeline": []}, "/pipeline"),
+        ("aggregate", {"pipeline": [{"$sort": {"_id": -1}}]}, "/pipeline/0"),
+    ],
+)
+async def test_at_level_2_the_parts_of_a_node_stop_when_they_have_too_much_together(
+    monkeypatch: pytest.MonkeyPatch, kind: str, body: Body, pointer: str
+) -> None:
+    add, rows = Packer.add, []
+
+    def counted_add(packer: Packer, row: Any) -> None:
+        rows.append(row)
+        add(packer, row)
+
+    monkeypatch.setattr(Packer, "add", counted_add)
+    monkeypatch.setattr("raftdoc.query.reads.answers.LIST_BYTES_MAX", 20_000)
+    monkeypatch.setattr("raftdoc.query.sharded.rows.PIPELINE_BYTES_MAX", 20_000)
+    monkeypatch.setattr("raftdoc.query.sharded.rows.CHUNK_BYTES", 1000)
+    async with World(1, old=["n1"], old_level=2) as world:
+        database = world.database("n1")
+        await database.create_database(world.request(), "shop", {"parts": 8})
+        items = [(n, orjson.dumps({"_id": n, "text": "x" * 1000})) for n in range(80)]
+        await database.create_documents(world.request(), "shop", "notes", items, atomic=False)
+        with pytest.raises(QueryOverBudget, match="more than 20000 bytes") as refused:
+            await ask(world, "n1", "shop", f"notes/{kind}", body)
+    assert refused.value.pointer == pointer
+    assert len(rows) < 30
+
+
+async def test_any_node_goes_on_with_the_pages_of_another(world: World) -> None:
+    body = {"filter": {"qty": {"$gte": 2}}, "sort": {"qty": 1}, "limit": 17}
+    found, after = list[Any](), None
+    for turn in range(100):
+        page = await ask(world, f"n{turn % 4 + 1}", "shop", "orders/find", body, after=after)
+        found += told(page)
+        after = page.after
+        if after is None:
+            break
+    assert found == told(await ask(world, "n1", "one", "orders/find", {**body, "limit": 1000}))
+
+
+@pytest.mark.parametrize("body", [{"limit": 5}, {"limit": 5, "sort": {"n": 1}}])
+async def test_a_list_does_not_go_on_in_a_later_collection_of_its_name(world: World, body: Body) -> None:
+    """It would be taken for a whole one, with the beginning of one collection and the end of another."""
+    database = world.database("n1")
+    items = [(document["_id"], orjson.dumps(document)) for document in COLLECTIONS["carts"][1]]
+    for name in ("one", "shop"):
+        page = await ask(world, "n1", name, "carts/find", body)
+        assert len(told(await ask(world, "n4", name, "carts/find", body, after=page.after))) == 5
+        await database.drop_collection(world.request(), name, "carts")
+        await database.create_documents(world.request(), name, "carts", items, atomic=False)
+        with pytest.raises(InvalidCursor, match="was deleted since the last page"):
+            await ask(world, "n4", name, "carts/find", body, after=page.after)
+
+
+async def test_a_list_goes_on_in_a_collection_that_only_pending_writes_create(world: World) -> None:
+    pending = commands.transaction([], [inserted("later", f"a{n}", {}) for n in range(20)])
+    for name in ("one", "shop"):
+        page = await ask(world, "n1", name, "later/find", {"limit": 12}, pending=pending)
+        await world.database("n1").create_collection(world.request(), name, "between", {})
+        rest = await ask(world, "n1", name, "later/find", {"limit": 12}, pending=pending, after=page.after)
+        assert (len(told(rest)), rest.after) == (8, None)
+
+
+async def test_an_answer_says_which_state_of_each_part_it_is_of(world: World) -> None:
+    request = world.request()
+    await ask(world, "n1", "shop", "orders/count", {"filter": {"qty": 1}}, request=request)
+    assert (request.group, len(request.indexes)) == (None, SHARD_COUNT)
+    again = replace(world.request(), min_index=request.indexes, consistency="stale")
+    assert told(await ask(world, "n2", "shop", "orders/count", {"filter": {"qty": 1}}, request=again)) == {"count": 29}
+    assert again.staleness_ms is not None
+
+
+async def test_a_query_that_takes_too_long_ends_everywhere(world: World) -> None:
+    with pytest.raises(DeadlineExceeded):
+        await ask(
+            world, "n1", "shop", "orders/count", {"filter": {"customer": "c1"}}, request=world.request(timeout_ms=0)
+        )
+
+
+async def test_a_query_goes_on_when_a_node_dies(world: World) -> None:
+    leaders = {world.router("n1").seen(place)[0] for place in (await parts_of(world))}
+    await world.kill(max(leader for leader in leaders if leader not in (None, "n1")))
+    for node in world.processes:
+        counted = await ask(
+            world, node, "shop", "orders/count", {"filter": {"qty": {"$gt": 2}}}, request=world.request(timeout_ms=9000)
+        )
+        assert told(counted) == {"count": 113}
+
+
+async def parts_of(world: World) -> list[Any]:
+    return [part.group for part in (await world.database("n1").database_info(world.request(), "shop")).parts]
+
+
+async def test_a_join_goes_on_after_each_collection_that_it_needs(world: World) -> None:
+    by_customer = {"$group": {"_id": "$customer", "n": {"$sum": 1}, "qty": {"$max": "$qty"}}}
+    who = {"$lookup": {"from": "customers", "localField": "_id", "foreignField": "_id", "as": "who"}}
+    size = {"$lookup": {"from": "sizes", "localField": "qty", "foreignField": "_id", "as": "size"}}
+    rest = [{"$unwind": "$who"}, {"$unionWith": {"coll": "carts", "pipeline": [{"$match": {"n": 3}}]}}]
+    body = {"pipeline": [{"$match": {"qty": {"$lt": 5}}}, by_customer, who, size, *rest]}
+    found = told(await ask(world, "n3", "shop", "orders/aggregate", body))
+    assert found == told(await ask(world, "n1", "one", "orders/aggregate", body))
+    assert len(found) == 10
+
+
+async def test_a_query_of_a_collection_that_a_part_does_not_have_yet_ends_at_its_deadline(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its last state is read, for example, and the node is cut off."""
+
+    async def ask_each(*_: Any) -> None:
+        raise NotFound("collection", "orders")
+
+    async def is_missing(*_: Any) -> bool:
+        # If the other parts were asked, the deadline could pass on the way to them, with another message.
+        return False
+
+    monkeypatch.setattr(ShardedQueries, "_ask_each", ask_each)
+    monkeypatch.setattr(ShardedQueries, "_is_missing", is_missing)
+    with pytest.raises(DeadlineExceeded, match="orders"):
+        await ask(world, "n1", "shop", "orders/count", {}, request=world.request(timeout_ms=300))
+
+
+async def test_a_read_does_not_wait_for_the_state_of_parts_that_it_does_not_ask(world: World) -> None:
+    """They may have lost their leaders, and not come so far on this node."""
+    seen, body = world.request(), {"filter": {"_id": "o17"}}
+    found = await ask(world, "n1", "shop", "orders/find", body, request=seen)
+    ((group, index),) = seen.indexes
+    record = world.processes[world.ids[0]].directory.database("shop")
+    assert record is not None
+    token = tuple([(each, index if each == group else Index(1 << 40)) for each in record.parts])
+    again = replace(world.request(), min_index=token, consistency="stale")
+    assert told(await ask(world, "n1", "shop", "orders/find", body, request=again)) == told(found)
+
+
+async def test_a_node_works_on_one_part_of_a_query_at_a_time(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Else a query would get a turn for each part, and other requests would wait for all of them."""
+    items = [(n, orjson.dumps({"_id": n, "text": "x" * LARGE_DOCUMENT_BYTES})) for n in range(4 * SHARD_COUNT)]
+    await world.database("n1").create_documents(world.request(), "shop", "large", items, atomic=False)
+    finish = Queries.finish
+    working: list[Queries] = []
+    at_once: list[int] = []
+
+    async def counted(of_node: Queries, *arguments: Any) -> Any:
+        working.append(of_node)
+        at_once.append(working.count(of_node))
+        try:
+            return await finish(of_node, *arguments)
+        finally:
+            working.remove(of_node)
+
+    monkeypatch.setattr(Queries, "finish", counted)
+    for node in world.processes:
+        assert len(told(await ask(world, node, "shop", "large/find", {}))) == len(items)
+    assert max(at_once) == 1
+
+
+async def test_the_pipeline_of_a_cancelled_write_ends_after_the_parts_have_answered(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Nobody cancels the task of a `$merge` or an `$out`, so its pipeline has to notice by itself."""
+
+    def then_cancelling(method: Any) -> Any:
+        async def cancelling(self: ShardedQueries, request: Request, *arguments: Any) -> Any:
+            result = await method(self, request, *arguments)
+            request.cancel()
+            return result
+
+        return cancelling
+
+    monkeypatch.setattr("raftdoc.database.shards.queries.CHUNK_ON_LOOP_BYTES_MAX", 0)
+    for name, stage in ("_ask", {"$sort": {"customer": 1}}), ("_supply", {"$unionWith": "customers"}):
+        request = replace(world.request(), cancellation=Cancellation())
+        with monkeypatch.context() as patch:
+            patch.setattr(ShardedQueries, name, then_cancelling(getattr(ShardedQueries, name)))
+            with pytest.raises(Cancelled):
+                await ask(world, "n1", "shop", "orders/aggregate", {"pipeline": [stage]}, request=request)

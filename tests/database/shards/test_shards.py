@@ -1,0 +1,1173 @@
+"""A database with parts, on four nodes with three replicas each: every node does everything, wherever the parts are."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from itertools import combinations
+from typing import Any
+
+import orjson
+import pytest
+import pytest_asyncio
+
+from raftdoc.access.passwords import PasswordKeys
+from raftdoc.auth.accounts import UserChange
+from raftdoc.database import rpcs as calls
+from raftdoc.database.catalog import janitor
+from raftdoc.database.database import Database
+from raftdoc.database.shards.primary import PrimaryShard
+from raftdoc.database.transactions.cross_shard import CrossShardTransactions
+from raftdoc.database.transactions.spec import TransactionCheck, TransactionWrite
+from raftdoc.database.updates.plan import UpdateSpec
+from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult
+from raftdoc.document import JsonValue, id_key
+from raftdoc.document.shard_hash import hash_of, shard_of
+from raftdoc.errors import (
+    NOT_NOW,
+    DuplicateKey,
+    InvalidRequest,
+    KeyExpired,
+    KeyReused,
+    LoginRequired,
+    Moved,
+    NoLeader,
+    NotFound,
+    OnePartOnly,
+    PreconditionFailed,
+    UpgradeUnfinished,
+)
+from raftdoc.ids import GroupId, NodeId, timed_uuid
+from raftdoc.limits import MIB
+from raftdoc.query.indexes.definition import parse_index_definition
+from raftdoc.query.reads.answers import aggregate_work
+from raftdoc.query.reads.prepared import PreparedRead
+from raftdoc.query.reads.requests import parse_aggregate
+from raftdoc.routing.directory import database_machine
+from raftdoc.routing.dispatcher import RpcDispatcher
+from raftdoc.routing.requests import Request
+from raftdoc.routing.router import Router
+from raftdoc.statemachine import checks, commands, update_steps
+from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.statemachine.outcome import Idempotency
+from raftdoc.statemachine.update_steps import ChangeKind, Mode
+from tests.database.world import World
+
+SHARD_COUNT = 4
+IDS = [f"order-{number}" for number in range(24)]
+
+
+@pytest_asyncio.fixture
+async def world() -> AsyncIterator[World]:
+    async with World(4) as world:
+        await world.database("n1").create_database(world.request(), "shop", {"parts": SHARD_COUNT})
+        yield world
+
+
+async def put(world: World, node: str, id: str, request: Request | None = None, **conditions: Any) -> Any:
+    conditions = {"if_match": None, "if_none_match": False} | conditions
+    body = orjson.dumps({"_id": id, "n": 1})
+    return await world.database(node).put_document(request or world.request(), "shop", "orders", id, body, **conditions)
+
+
+async def get(world: World, node: str, id: str, request: Request | None = None) -> Any:
+    found = world.database(node).get_document(request or world.request(), "shop", "orders", id)
+    document = found if found is None or isinstance(found, tuple) else await found
+    return None if document is None else orjson.loads(document.body)
+
+
+def hosts(world: World) -> list[tuple[NodeId, ...]]:
+    catalog = world.processes[NodeId("n1")].directory.catalog
+    return [record.replicas for record in catalog.groups.values()]
+
+
+async def test_groups_are_spread_evenly_over_the_nodes(world: World) -> None:
+    info = await world.database("n2").database_info(world.request(), "shop")
+    assert (len(info.parts), info.options) == (SHARD_COUNT, {"parts": SHARD_COUNT})
+    counts = Counter(node for replicas in hosts(world) for node in replicas)
+    assert sum(counts.values()) == 3 * (1 + SHARD_COUNT)
+    assert max(counts.values()) - min(counts.values()) <= 1
+
+
+async def test_every_node_reads_and_writes_every_document(world: World) -> None:
+    nodes = [str(id) for id in world.ids]
+    with pytest.raises(NotFound, match="collection"):
+        await get(world, "n1", "none")
+    for number, id in enumerate(IDS):
+        request = world.request()
+        assert (await put(world, nodes[number % 4], id, request)).created
+        assert len(request.indexes) == 1
+    for node in nodes:
+        assert all([(await get(world, node, id)) == {"_id": id, "n": 1} for id in IDS])
+        assert await get(world, node, "none") is None
+    info = await world.database("n3").collection_info(world.request(), "shop", "orders")
+    assert info.document_count == len(IDS)
+    with pytest.raises(PreconditionFailed, match="it exists"):
+        await put(world, "n1", IDS[0], if_none_match=True)
+    await world.database("n4").delete_document(world.request(), "shop", "orders", IDS[0], if_match=None)
+    assert await get(world, "n1", IDS[0]) is None
+
+
+@pytest.mark.parametrize("change", ["create_collection", "create_database", "drop_database"])
+async def test_no_write_to_other_parts_goes_on_after_one_part_has_failed_a_change(
+    world: World, monkeypatch: pytest.MonkeyPatch, change: str
+) -> None:
+    """Nobody would wait for it, not even a node that stops."""
+    directory, write = world.processes[NodeId("n1")].directory, Router.write
+    request = world.request()
+    waiting: list[asyncio.Task[Any] | None] = []
+
+    async def fail_or_wait(router: Router, group: GroupId, command: bytes, deadline_ns: int, **terms: Any) -> Any:
+        record = directory.catalog.owner_of(group)
+        if record is None or group not in record.parts or deadline_ns != request.deadline_ns:
+            return await write(router, group, command, deadline_ns, **terms)
+        if group == record.parts[0]:
+            raise NoLeader("none")
+        waiting.append(asyncio.current_task())
+        return await asyncio.Event().wait()
+
+    monkeypatch.setattr(Router, "write", fail_or_wait)
+    arguments = {"create_collection": ("shop", "new", {}), "create_database": ("new", {"parts": 2})}
+    with pytest.raises(NoLeader):
+        await getattr(world.database("n1"), change)(request, *arguments.get(change, ("shop",)))
+    await asyncio.sleep(0)
+    assert waiting
+    assert all(task is not None and task.done() for task in waiting)
+
+
+async def test_who_asks_about_one_collection_has_no_group_list_all(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A backup and a restore ask about each collection: their time would grow with the square of the number."""
+    await put(world, "n1", "a")
+    listed: list[DatabaseMachine] = []
+    collections = DatabaseMachine.collections
+    monkeypatch.setattr(DatabaseMachine, "collections", lambda self: listed.append(self) or collections(self))
+    database = world.database("n2")
+    await database.create_collection(world.request(), "shop", "other", {})
+    assert (await database.collection_info(world.request(), "shop", "orders")).document_count == 1
+    assert await database.list_indexes(world.request(), "shop", "orders") == []
+    with pytest.raises(NotFound, match="collection"):
+        await database.collection_info(world.request(), "shop", "none")
+    assert not listed
+
+
+async def test_a_document_is_changed_where_it_is(world: World) -> None:
+    for node in ("n1", "n2", "n3", "n4"):
+        database = world.database(node)
+        await put(world, node, node)
+        patch = {"kind": ChangeKind.UPDATE, "body": {"$inc": {"n": 4}}, "if_match": None, "bytes_max": MIB}
+        await database.patch_document(world.request(), "shop", "orders", node, **patch)
+        wanted = UpdateSpec(filter={"_id": node, "n": 5}, update={"$inc": {"n": 1}})
+        changed = await database.change_documents(world.request(), "shop", "orders", wanted)
+        assert (changed.matched, changed.modified) == (1, 1)
+        made = UpdateSpec(filter={"_id": f"{node}+"}, update={"$set": {"n": 1}}, upsert=True)
+        assert (await database.change_documents(world.request(), "shop", "fresh", made)).upserted_id == f"{node}+"
+        assert await get(world, "n1", node) == {"_id": node, "n": 6}
+
+
+async def test_a_key_belongs_to_one_request_wherever_its_document_is(world: World) -> None:
+    for number, id in enumerate(IDS):
+        key, print_of = f"order {number // 2}", id.encode()
+        if number % 2:
+            with pytest.raises(KeyReused):
+                await put(world, "n1", id, world.request(key=key, print_of=print_of))
+            assert await get(world, "n1", id) is None
+            continue
+        first = await put(world, "n1", id, world.request(key=key, print_of=print_of))
+        again = await put(world, "n2", id, world.request(key=key, print_of=print_of))
+        assert (again.replayed, again.revision) == (True, first.revision)
+        request_status = await world.database("n3").request_outcome(world.request(), "shop", key)
+        assert request_status.outcome.revision == first.revision
+    with pytest.raises(NotFound, match="request"):
+        await world.database("n3").request_outcome(world.request(), "shop", "never used")
+
+
+async def test_a_refusal_is_remembered_under_the_key(world: World) -> None:
+    with pytest.raises(NotFound, match="collection"):
+        await world.database("n1").delete_document(world.request(key="k"), "shop", "none", "a", if_match=None)
+    request_status = await world.database("n2").request_outcome(world.request(), "shop", "k")
+    assert request_status.outcome.code == "collection_not_found"
+
+
+async def test_a_key_is_not_used_for_another_life_of_a_collection(world: World) -> None:
+    database = world.database("n1")
+
+    async def write(node: str) -> Any:
+        return await put(world, node, "ada", world.request(key="k"))
+
+    await write("n1")
+    await database.drop_collection(world.request(), "shop", "orders")
+    await database.create_collection(world.request(), "shop", "orders", {"whole": True})
+    for node in ("n2", "n3"):
+        with pytest.raises(KeyExpired, match="an earlier collection"):
+            await write(node)
+    await database.drop_collection(world.request(), "shop", "orders")
+    await database.create_collection(world.request(), "shop", "orders", {"near": "-"})
+    assert await get(world, "n4", "ada") is None
+
+
+@pytest.mark.parametrize("lives", [({}, {"whole": True}), ({"whole": True}, {})], ids=["whole", "spread"])
+async def test_all_or_nothing_is_not_repeated_in_another_life_of_a_collection(
+    world: World, epochs: tuple[dict[str, object], ...]
+) -> None:
+    """Home remembers it in another form, and each node that was asked again stopped."""
+    database, items = world.database("n1"), [(id, orjson.dumps({"_id": id})) for id in "abcdef"]
+    first, second = epochs
+    await database.create_collection(world.request(), "shop", "orders", first)
+    await database.create_documents(world.request(key="k"), "shop", "orders", items, atomic=True)
+    await database.drop_collection(world.request(), "shop", "orders")
+    await database.create_collection(world.request(), "shop", "orders", second)
+    with pytest.raises(KeyExpired, match="an earlier collection"):
+        await world.database("n2").create_documents(world.request(key="k"), "shop", "orders", items, atomic=True)
+
+
+async def test_a_first_write_that_made_a_collection_is_not_repeated_in_one_that_is_spread_in_another_way(
+    world: World,
+) -> None:
+    database = world.database("n1")
+    for id in ("ada-1", "ada-2", "ada-3"):
+        await put(world, "n1", id, world.request(key=id))
+        await database.drop_collection(world.request(), "shop", "orders")
+        await database.create_collection(world.request(), "shop", "orders", {"near": "-"})
+        with pytest.raises(KeyExpired, match="an earlier collection"):
+            await put(world, "n2", id, world.request(key=id))
+        assert await get(world, "n3", id) is None
+        await database.drop_collection(world.request(), "shop", "orders")
+
+
+@pytest.mark.parametrize("is_whole", [True, False])
+@pytest.mark.parametrize("kind", ["create", "upsert", "bulk", "atomic", "transaction"])
+async def test_a_retry_is_not_done_again_because_its_collection_was_dropped(
+    world: World, kind: str, is_whole: bool
+) -> None:
+    """Its key was made for this request alone, so only the group that did it knows the key. That was home, if the
+    collection was whole, and a part otherwise."""
+    items = [(id, orjson.dumps({"_id": id})) for id in IDS[: 4 if kind == "atomic" else 1]]
+    bulk = [BulkItem(id, update_steps.insert(id, text), None, 20) for id, text in items]
+    writes = [TransactionWrite("orders", item) for item in bulk]
+    upsert = UpdateSpec(filter={"_id": IDS[0]}, update={"$inc": {"n": 1}}, upsert=True)
+    acts: dict[str, Callable[[Database, Request], Awaitable[Any]]] = {
+        "create": lambda database, request: database.create_document(request, "shop", "orders", *items[0]),
+        "upsert": lambda database, request: database.change_documents(request, "shop", "orders", upsert),
+        "bulk": lambda database, request: database.write_bulk(
+            request, "shop", "orders", bulk, mode=Mode.UNORDERED, bytes_max=MIB
+        ),
+        "atomic": lambda database, request: database.create_documents(request, "shop", "orders", items, atomic=True),
+        "transaction": lambda database, request: database.commit_transaction(
+            request, "shop", [], writes, bytes_max=MIB, answer=None
+        ),
+    }
+
+    async def write(node: str) -> bool:
+        """Return whether the answer is that of an earlier attempt."""
+        request = world.request(key="k")
+        request.is_key_fresh = True
+        done = await acts[kind](world.database(node), request)
+        replayed: bool = (done[0] if kind == "atomic" else done).replayed
+        return replayed
+
+    await world.database("n1").create_collection(world.request(), "shop", "orders", {"whole": is_whole})
+    assert not await write("n1")
+    await world.database("n1").drop_collection(world.request(), "shop", "orders")
+    assert [await write(node) for node in ("n1", "n2", "n3", "n4")] == [True] * 4
+    assert sum(info.document_count for info in await world.database("n1").collections(world.request(), "shop")) == 0
+
+
+def away_from_near() -> str:
+    """Return an id that is in another part if its collection is `near`. The part of the near ones comes later."""
+    near = shard_of(hash_of(id_key(IDS[0]), "-"), SHARD_COUNT)
+    return next(id for id in IDS if shard_of(hash_of(id_key(id), None), SHARD_COUNT) < near)
+
+
+def with_fresh_key(world: World, key: str = "k") -> Request:
+    """Return a request whose key was made for it alone."""
+    request = world.request(key=key)
+    request.is_key_fresh = True
+    return request
+
+
+@pytest.mark.parametrize("options", [{"whole": True}, {"near": "-"}], ids=["whole", "near"])
+async def test_an_upsert_of_many_makes_a_collection_again_that_the_node_has_known_in_another_form(
+    world: World, options: dict[str, object]
+) -> None:
+    """The group that had the collection remembers under the key that nothing matched. That is not the whole write."""
+    database, id = world.database("n1"), away_from_near()
+    await database.create_collection(world.request(), "shop", "orders", options)
+    await put(world, "n1", id)
+    await database.drop_collection(world.request(), "shop", "orders")
+    wanted = UpdateSpec(filter={"_id": id}, update={"$inc": {"n": 1}}, multi=True, upsert=True)
+    assert (await database.change_documents(with_fresh_key(world), "shop", "orders", wanted)).upserted_id == id
+    request_status = await database.request_outcome(world.request(), "shop", "k")
+    assert (request_status.outcome.code, request_status.done) == ("ok", 1)
+
+
+@pytest.mark.parametrize("options", [{"whole": True}, {"near": "-"}], ids=["whole", "near"])
+async def test_a_retry_that_finds_no_collection_neither_denies_its_write_nor_does_it_again(
+    world: World, options: dict[str, object]
+) -> None:
+    """The retry goes to the part that would have the document of an ordinary collection. That does not know the key."""
+    id, text, change = away_from_near(), orjson.dumps({"_id": away_from_near()}), {"$inc": {"n": 1}}
+    where = "shop", "orders"
+    patch: dict[str, Any] = {"kind": ChangeKind.UPDATE, "body": change, "if_match": None, "bytes_max": MIB}
+    bulk: dict[str, Any] = {"mode": Mode.UNORDERED, "bytes_max": MIB}
+    insert = BulkItem(id, update_steps.insert(id, text), None, 20)
+    delete = BulkItem(id, update_steps.delete(id_key(id)), None, 20)
+    upsert = BulkItem(id, update_steps.replace(id_key(id), text, upsert=True), None, 20)
+    acts: dict[str, Callable[[Database, Request], Awaitable[Any]]] = {
+        "patch": lambda db, request: db.patch_document(request, *where, id, **patch),
+        "update": lambda db, request: db.change_documents(
+            request, *where, UpdateSpec(filter={"_id": id}, update=change)
+        ),
+        "delete": lambda db, request: db.delete_document(request, *where, id, if_match=None),
+        "insert in a bulk": lambda db, request: db.write_bulk(request, *where, [insert], **bulk),
+        "delete in a bulk": lambda db, request: db.write_bulk(request, *where, [delete], **bulk),
+        "create": lambda db, request: db.create_document(request, *where, id, text),
+        "transaction": lambda db, request: db.commit_transaction(
+            request, "shop", [], [TransactionWrite("orders", upsert)], bytes_max=MIB, answer=None
+        ),
+    }
+    await world.database("n1").create_collection(world.request(), *where, options)
+    await put(world, "n1", id)
+    for key, act in acts.items():
+        await act(world.database("n1"), with_fresh_key(world, key))
+    await world.database("n1").drop_collection(world.request(), *where)
+    for key, act in acts.items():
+        for node in ("n2", "n3"):
+            with suppress(KeyExpired):
+                assert (await act(world.database(node), with_fresh_key(world, key))).replayed, key
+        assert (await world.database("n4").request_outcome(world.request(), "shop", key)).outcome.is_ok, key
+    assert sum(info.document_count for info in await world.database("n1").collections(world.request(), "shop")) == 0
+    for node in ("n1", "n2"):
+        with pytest.raises(NotFound, match="collection") as missing:
+            await world.database(node).delete_document(with_fresh_key(world, node), "shop", "none", id, if_match=None)
+        assert not missing.value.replayed
+
+
+async def test_a_change_by_id_finds_its_document_on_a_node_that_does_not_know_that_the_collection_is_near(
+    world: World,
+) -> None:
+    """These changes search first. A search in the wrong part finds nothing, and so sends no id that it could refuse."""
+    id = away_from_near()
+    await world.database("n1").create_collection(world.request(), "shop", "orders", {"near": "-"})
+    await put(world, "n1", id)
+    changes = {
+        "n2": UpdateSpec(filter={"_id": id}, update={"$inc": {"n": 1}}, multi=True),
+        "n3": UpdateSpec(filter={"_id": id}, update={"$inc": {"n": 1}}, multi=True, atomic=True),
+        "n4": UpdateSpec(filter={"_id": id}, update=[{"$set": {"n": {"$add": ["$n", 1]}}}]),
+    }
+    done = [await world.database(on).change_documents(world.request(), "shop", "orders", changes[on]) for on in changes]
+    assert [changed.modified for changed in done] == [1, 1, 1]
+
+
+@pytest.mark.parametrize("mode", [Mode.UNORDERED, Mode.ORDERED])
+async def test_a_bulk_of_several_parts_is_not_done_again_in_one_after_its_collection_was_dropped(
+    world: World, mode: Mode
+) -> None:
+    """Only home and the parts of the `near` collection know the key. An ordinary one has both ids in a third part."""
+
+    def part(id: str, near: str | None) -> int:
+        return shard_of(hash_of(id_key(id), near), SHARD_COUNT)
+
+    ids = next(
+        pair
+        for pair in combinations([f"{number}-a" for number in range(24)], 2)
+        if part(pair[0], None) == part(pair[1], None)
+        and len({part(pair[0], None), *(part(id, "-") for id in pair)}) == 3
+    )
+    bulk = [BulkItem(id, update_steps.insert(id, orjson.dumps({"_id": id})), None, 20) for id in ids]
+    write = partial(world.database("n1").write_bulk, mode=mode, bytes_max=MIB)
+    await world.database("n1").create_collection(world.request(), "shop", "orders", {"near": "-"})
+    await write(with_fresh_key(world), "shop", "orders", bulk)
+    await world.database("n1").drop_collection(world.request(), "shop", "orders")
+    for _ in range(2):
+        with pytest.raises(KeyExpired, match="an earlier collection"):
+            await write(with_fresh_key(world), "shop", "orders", bulk)
+    assert await world.database("n1").collections(world.request(), "shop") == []
+
+
+async def test_a_change_of_many_is_repeated_by_a_node_that_still_takes_the_collection_for_whole(world: World) -> None:
+    """This node asks home, which has only claimed the key for the parts."""
+    await world.database("n1").create_collection(world.request(), "shop", "orders", {"whole": True})
+    await put(world, "n1", IDS[0])
+    await world.database("n2").drop_collection(world.request(), "shop", "orders")
+    await put(world, "n2", IDS[0])
+    wanted = UpdateSpec(filter={}, update={"$inc": {"n": 1}}, multi=True)
+    await world.database("n2").change_documents(world.request(key="k"), "shop", "orders", wanted)
+    again = await world.database("n1").change_documents(world.request(key="k"), "shop", "orders", wanted)
+    assert (again.modified, again.replayed) == (1, True)
+    assert await get(world, "n1", IDS[0]) == {"_id": IDS[0], "n": 2}
+
+
+async def test_a_retry_does_not_change_what_was_created_since_its_search_found_no_collection(world: World) -> None:
+    """The next statement of the same MongoDB command may create the document. The driver sends both again."""
+    update: JsonValue = [{"$set": {"n": {"$add": ["$n", 1]}}}]
+    by_id, by_filter = UpdateSpec(filter={"_id": IDS[0]}, update=update), UpdateSpec(filter={}, update=update)
+    database = world.database("n1")
+
+    async def refuse(key: str, wanted: UpdateSpec) -> None:
+        with pytest.raises(NotFound, match="collection"):
+            await database.change_documents(with_fresh_key(world, key), "shop", "orders", wanted)
+
+    # The node takes the collection for whole, so it searches in home.
+    await database.create_collection(world.request(), "shop", "orders", {"whole": True})
+    await put(world, "n1", IDS[0])
+    await world.database("n2").drop_collection(world.request(), "shop", "orders")
+    await refuse("by filter", by_filter)
+    await refuse("by id", by_id)
+    await put(world, "n1", IDS[0])
+    await refuse("by filter", by_filter)
+    await refuse("by id", by_id)
+
+
+@pytest.mark.parametrize("lives", [({}, {"near": "-"}), ({"near": "-"}, {})], ids=["near", "spread"])
+async def test_what_a_part_remembers_of_other_documents_does_not_answer_a_bulk(
+    world: World, epochs: tuple[dict[str, object], ...]
+) -> None:
+    """The retry is divided in another way, so a part gets more or fewer documents under the same key."""
+    database, items = world.database("n1"), [(id, orjson.dumps({"_id": id})) for id in IDS]
+    bulk = [BulkItem(id, update_steps.insert(id, text), None, 20) for id, text in items]
+
+    async def create() -> list[str]:
+        done = await database.create_documents(with_fresh_key(world, "c"), "shop", "orders", items, atomic=False)
+        return [outcome.code for outcome in done]
+
+    async def write() -> list[str]:
+        request = with_fresh_key(world, "w")
+        done = await database.write_bulk(request, "shop", "orders", bulk, mode=Mode.UNORDERED, bytes_max=MIB)
+        return [result.code for result in done.results]
+
+    first, second = epochs
+    await database.create_collection(world.request(), "shop", "orders", first)
+    await create()
+    await write()
+    await database.drop_collection(world.request(), "shop", "orders")
+    await database.create_collection(world.request(), "shop", "orders", second)
+    for retry in (write, create):
+        with pytest.raises(KeyExpired, match="an earlier collection"):
+            await retry()
+    assert (await database.collection_info(world.request(), "shop", "orders")).document_count == 0
+
+
+@pytest.mark.parametrize("is_insert", [True, False], ids=["inserts", "lines"])
+async def test_a_part_that_keeps_a_key_longer_than_home_does_not_answer_for_other_documents(
+    world: World, monkeypatch: pytest.MonkeyPatch, is_insert: bool
+) -> None:
+    """Home gets a key before the parts, so it expires there first. Then home cannot refuse the retry."""
+    claim = commands.claim
+    monkeypatch.setattr(commands, "claim", lambda id, key: claim(id, key._replace(retention_ms=0)))
+    database, items = world.database("n1"), [(id, orjson.dumps({"_id": id})) for id in IDS]
+    bulk = [BulkItem(id, update_steps.insert(id, text), None, 20) for id, text in items]
+
+    async def send() -> None:
+        place = world.request(key="k"), "shop", "orders"
+        if is_insert:
+            await database.create_documents(*place, items, atomic=False)
+        else:
+            await database.write_bulk(*place, bulk, mode=Mode.UNORDERED, bytes_max=MIB)
+
+    await send()
+    await database.drop_collection(world.request(), "shop", "orders")
+    await database.create_collection(world.request(), "shop", "orders", {"near": "-"})
+    with pytest.raises(KeyExpired, match="an earlier collection"):
+        await send()
+
+
+async def test_a_whole_collection_remembers_keys_at_home(world: World) -> None:
+    await world.database("n1").create_collection(world.request(), "shop", "orders", {"whole": True})
+    first = await put(world, "n2", "ada", world.request(key="k"))
+    again = await put(world, "n3", "ada", world.request(key="k"))
+    assert (again.replayed, again.revision) == (True, first.revision)
+    with pytest.raises(KeyReused):
+        await put(world, "n4", "bob", world.request(key="k", print_of=b"other"))
+
+
+async def test_a_bulk_is_divided_among_the_groups(world: World) -> None:
+    database = world.database("n2")
+    items = [(id, orjson.dumps({"_id": id, "n": 1})) for id in IDS]
+
+    def request() -> Request:
+        return world.request(key="bulk", print_of=b"1")
+
+    made = await database.create_documents(request(), "shop", "orders", items, atomic=False)
+    assert all(outcome.created for outcome in made)
+    again = await world.database("n3").create_documents(request(), "shop", "orders", items, atomic=False)
+    assert [(outcome.revision, outcome.replayed) for outcome in again] == [(one.revision, True) for one in made]
+    request_status = await database.request_outcome(world.request(), "shop", "bulk")
+    assert (request_status.is_finished, request_status.done, request_status.total) == (True, len(IDS), len(IDS))
+    deletions = [BulkItem(id, update_steps.delete(id_key(id)), None, 10) for id in [*IDS, "none"]]
+    bulk = await database.write_bulk(world.request(), "shop", "orders", deletions, mode=Mode.UNORDERED, bytes_max=MIB)
+    assert [result.code for result in bulk.results] == ["ok"] * len(IDS) + ["document_not_found"]
+
+
+async def test_a_bulk_over_several_groups_is_done_completely_or_not_at_all(world: World) -> None:
+    database = world.database("n2")
+    items = [(id, orjson.dumps({"_id": id, "n": 1})) for id in IDS]
+    made = await database.create_documents(world.request(key="k"), "shop", "orders", items, atomic=True)
+    again = await world.database("n1").create_documents(world.request(key="k"), "shop", "orders", items, atomic=True)
+    assert [(one.created, one.replayed) for one in (*made, *again)] == [(True, False)] * 24 + [(True, True)] * 24
+    more = [(f"new-{id}", document) for id, document in items[:5]]
+    with pytest.raises(DuplicateKey, match=f"the id {IDS[0]} exists"):
+        await database.create_documents(world.request(), "shop", "orders", [*more, items[0]], atomic=True)
+    assert (await database.collection_info(world.request(), "shop", "orders")).document_count == len(IDS)
+
+
+@pytest.mark.parametrize(
+    ("mode", "tried", "left"), [(Mode.ORDERED, 4, 21), (Mode.ORDERED_PAST_MISSING, 9, 17), (Mode.ATOMIC, None, 24)]
+)
+async def test_an_ordered_bulk_ends_with_the_line_that_is_refused(
+    world: World, mode: Mode, tried: int | None, left: int
+) -> None:
+    database = world.database("n2")
+    items = [(id, orjson.dumps({"_id": id})) for id in IDS]
+    await database.create_documents(world.request(), "shop", "orders", items, atomic=False)
+    lines = [BulkItem(id, update_steps.delete(id_key(id)), None, 10) for id in [*IDS[:3], "none", *IDS[3:7]]]
+    lines.append(BulkItem(IDS[9], update_steps.insert(IDS[9], items[9][1]), None, 10))
+    lines += [BulkItem(id, update_steps.delete(id_key(id)), None, 10) for id in IDS[10:12]]
+
+    async def write(node: str) -> BulkResult:
+        request = world.request(key="k")
+        return await world.database(node).write_bulk(request, "shop", "orders", lines, mode=mode, bytes_max=MIB)
+
+    if tried is None:
+        # It names the refusal of one group, not always the first line.
+        with pytest.raises((NotFound, DuplicateKey)):
+            await write("n1")
+    else:
+        first, again = await write("n1"), await write("n3")
+        codes = ["ok", "ok", "ok", "document_not_found", "ok", "ok", "ok", "ok", "duplicate_key"][:tried]
+        assert [result.code for result in first.results] == codes
+        assert (again.results, again.replayed, first.replayed) == (first.results, True, False)
+    assert (await database.collection_info(world.request(), "shop", "orders")).document_count == left
+
+
+@pytest.mark.parametrize("key", [None, "k"])
+async def test_missing_documents_do_not_make_an_ordered_bulk_prepare_again(
+    world: World, monkeypatch: pytest.MonkeyPatch, key: str | None
+) -> None:
+    for id in IDS[::2]:
+        await put(world, "n1", id)
+    lines = [BulkItem(id, update_steps.delete(id_key(id)), None, 10) for id in [*IDS, IDS[0]]]
+    prepared: list[int] = []
+    prepare = commands.prepare
+
+    def noting(id: bytes, part: commands.Part, *, bytes_max: int) -> bytes:
+        prepared.extend(part.numbers[1])
+        return prepare(id, part, bytes_max=bytes_max)
+
+    monkeypatch.setattr(commands, "prepare", noting)
+    database = world.database("n1")
+    done = await database.write_bulk(
+        world.request(key=key), "shop", "orders", lines, mode=Mode.ORDERED_PAST_MISSING, bytes_max=MIB
+    )
+    missing = update_steps.MISSING
+    assert [result.code for result in done.results] == ["ok", missing] * (len(IDS) // 2) + [missing]
+    assert sorted(prepared) == list(range(len(lines)))
+    assert (await database.collection_info(world.request(), "shop", "orders")).document_count == 0
+
+
+@pytest.mark.parametrize("key", [None, "k"])
+@pytest.mark.parametrize("mode", [Mode.ORDERED, Mode.ORDERED_PAST_MISSING])
+async def test_a_line_of_an_ordered_bulk_is_only_refused_after_those_before_it_are_done(
+    world: World, monkeypatch: pytest.MonkeyPatch, mode: Mode, key: str | None
+) -> None:
+    """The second line is refused at first. Then a rival writes, and the first line has another effect."""
+    await put(world, "n1", "x")
+
+    def line(step: update_steps.Step, update: JsonValue = None, guard: JsonValue = None) -> BulkItem:
+        return BulkItem("x", step, update_steps.change(ChangeKind.UPDATE, update or {}, guard=guard), 10)
+
+    if mode == Mode.ORDERED:
+        step = update_steps.update(id_key("x"))
+        lines = [line(step, {"$inc": {"n": 1}}), line(step, {"$set": {"n": 9}}, {"n": 3})]
+    else:
+        lines = [line(update_steps.delete(id_key("x"), change=0), guard={"n": 2})]
+        lines.append(BulkItem("x", update_steps.insert("x", b'{"_id":"x","n":9}'), None, 10))
+    lines += [BulkItem(id, update_steps.insert(id, orjson.dumps({"_id": id})), None, 10) for id in IDS]
+    commit = CrossShardTransactions.commit
+
+    async def overtaken(*arguments: Any, **options: Any) -> Any:
+        monkeypatch.setattr(CrossShardTransactions, "commit", commit)
+        outcome = await commit(*arguments, **options)
+        assert outcome.data["position"] == 1
+        rival = UpdateSpec(filter={"_id": "x"}, update={"$set": {"n": 2}})
+        await world.database("n2").change_documents(world.request(), "shop", "orders", rival)
+        return outcome
+
+    monkeypatch.setattr(CrossShardTransactions, "commit", overtaken)
+    database = world.database("n1")
+    done = await database.write_bulk(world.request(key=key), "shop", "orders", lines, mode=mode, bytes_max=MIB)
+    codes = [result.code for result in done.results]
+    assert (await get(world, "n1", "x"), codes) == ({"_id": "x", "n": 9}, ["ok"] * len(lines))
+
+
+async def test_an_ordered_bulk_whose_first_line_is_refused_does_nothing(world: World) -> None:
+    database = world.database("n1")
+    await put(world, "n1", IDS[0])
+    lines = [BulkItem(id, update_steps.delete(id_key(id)), None, 10) for id in ["none", *IDS]]
+
+    async def write(print_of: bytes) -> BulkResult:
+        request = world.request(key="k", print_of=print_of)
+        return await database.write_bulk(request, "shop", "orders", lines, mode=Mode.ORDERED, bytes_max=MIB)
+
+    assert [result.code for result in (await write(b"1")).results] == ["document_not_found"]
+    await put(world, "n1", "none")
+    assert [result.code for result in (await write(b"1")).results] == ["document_not_found"]
+    with pytest.raises(KeyReused):
+        await write(b"2")
+
+
+async def test_documents_of_one_near_part_are_written_all_or_nothing(world: World) -> None:
+    database = world.database("n2")
+    await database.create_collection(world.request(), "shop", "orders", {"near": "-"})
+    items = [(id, orjson.dumps({"_id": id})) for id in IDS]
+    made = await database.create_documents(world.request(), "shop", "orders", items, atomic=True)
+    assert all(outcome.created for outcome in made)
+
+
+async def test_first_writes_at_the_same_time_make_one_collection(world: World) -> None:
+    nodes = [str(id) for id in world.ids]
+    made = await asyncio.gather(*(put(world, nodes[number % 4], id) for number, id in enumerate(IDS)))
+    assert all(outcome.created for outcome in made)
+    (info,) = await world.database("n1").collections(world.request(), "shop")
+    assert info.document_count == len(IDS)
+
+
+async def test_collections_and_indexes_are_alike_in_every_part(world: World) -> None:
+    database, request = world.database("n2"), world.request
+    outcome, info = await database.create_collection(request(), "shop", "orders", {"near": "-"})
+    assert (outcome.created, info.options) == (True, {"near": "-"})
+    for id in IDS:
+        await put(world, "n1", id)
+    outcome, made = await database.create_index(request(), "shop", "orders", {"fields": {"n": 1}})
+    assert outcome.created
+
+    machines = [
+        replica.machine
+        for process in world.processes.values()
+        for group, replica in process.node.replicas.items()
+        if group
+    ]
+    await world.until("the index is built", lambda: not any(machine.index_builds() for machine in machines))
+    (status,) = await database.list_indexes(request(), "shop", "orders")
+    assert (status.info.entry_count, status.documents_total) == (len(IDS), len(IDS))
+    assert (await database.operation(request(), made.operation)).state == "done"
+    with pytest.raises(OnePartOnly, match="whole"):
+        await database.create_index(
+            request(), "shop", "users", {"fields": {"email": 1}, "unique": True, "sparse": True}
+        )
+    with pytest.raises(InvalidRequest, match="when the collection is created"):
+        await database.set_collection(request(), "shop", "orders", {"near": "/"})
+    await database.drop_index(request(), "shop", "orders", "n_1")
+    assert await database.list_indexes(request(), "shop", "orders") == []
+    await database.drop_collection(request(), "shop", "orders")
+    with pytest.raises(NotFound, match="collection"):
+        await get(world, "n3", IDS[0])
+    assert (await put(world, "n3", IDS[0])).created
+
+
+async def test_an_index_is_not_told_by_the_earlier_one_of_its_name_that_parts_still_have(world: World) -> None:
+    database, router = world.database("n1"), world.router("n1")
+    await database.create_index(world.request(), "shop", "orders", {"name": "x", "fields": {"a": 1}})
+    home = world.processes[NodeId("n1")].directory.catalog.databases["shop"].group
+    later = parse_index_definition({"name": "x", "fields": {"b": 1, "c": 1}})
+    for command in (commands.drop_index("orders", "x"), commands.create_index("orders", later)):
+        await router.write(home, command, world.request().deadline_ns, has_key=True)
+    (told,) = await database.list_indexes(world.request(), "shop", "orders")
+    assert told.info.definition.multikey_paths == (False, False)
+
+
+async def test_a_whole_collection_does_everything(world: World) -> None:
+    database, request = world.database("n2"), world.request
+    await database.create_collection(request(), "shop", "orders", {"whole": True})
+    await database.create_index(request(), "shop", "orders", {"fields": {"email": 1}, "unique": True, "sparse": True})
+    for node in ("n1", "n2", "n3", "n4"):
+        await put(world, node, node)
+        assert await get(world, node, node) == {"_id": node, "n": 1}
+    by_value = UpdateSpec(filter={"n": 1}, update={"$inc": {"n": 1}}, multi=True)
+    changed = await world.database("n4").change_documents(request(key="k"), "shop", "orders", by_value)
+    assert changed.modified == 4
+    assert (await world.database("n1").operation(request(), changed.operation)).state == "done"
+
+
+async def test_a_lost_node_loses_nothing(world: World) -> None:
+    for id in IDS:
+        await put(world, "n1", id)
+    await world.kill(NodeId("n2"))
+    for id in IDS:
+        assert await get(world, "n3", id) == {"_id": id, "n": 1}
+        assert not (await put(world, "n4", id)).created
+
+
+async def test_a_database_is_dropped_with_all_its_groups(world: World) -> None:
+    await put(world, "n1", "a")
+    await world.database("n3").drop_database(world.request(), "shop")
+    with pytest.raises(NotFound, match="database"):
+        await put(world, "n1", "a")
+    await world.until("no group is left", lambda: all(list(p.node.replicas) == [0] for p in world.processes.values()))
+
+
+async def test_what_a_join_has_read_can_be_checked_by_nodes_without_a_replica_of_every_part(world: World) -> None:
+    """It asks only the parts of the ids that it looks for, and the check is about all of them."""
+    database = world.database("n1")
+    for id in IDS:
+        await put(world, "n1", id)
+    await database.keep_changes(world.request(), "shop", old=True, keep_ms=None)
+    join = {"from": "orders", "localField": "_id", "foreignField": "_id", "as": "same"}
+    body = {"pipeline": [{"$match": {"_id": IDS[0]}}, {"$lookup": join}]}
+    replicas = [replica for process in world.processes.values() for replica in process.node.replicas.values()]
+    indexes = {replica.group: replica.machine.applied_index for replica in replicas if replica.is_leader}
+    for node in world.ids:
+        reached = world.router(node).reached
+        await world.until(
+            "it knows", lambda reached=reached: all(reached(group) >= indexes[group] for group in indexes)
+        )
+        seen = world.request()
+        asked = PreparedRead.of(parse_aggregate(body), aggregate_work)
+        await world.database(node).run_query(seen, "shop", "orders", asked, max_time_ms=None)
+        check = TransactionCheck("orders", None, checks.unchanged({}, seen.indexes))
+        write = TransactionWrite(
+            "log", BulkItem(node, update_steps.insert(node, b'{"_id":"%b"}' % node.encode()), None, 12)
+        )
+        await world.database(node).commit_transaction(world.request(), "shop", [check], [write], bytes_max=MIB)
+
+
+@pytest.mark.parametrize("parts", [0, 65, True, "8", 2.0])
+async def test_the_number_of_parts_is_checked(world: World, parts: Any) -> None:
+    with pytest.raises(InvalidRequest, match="from 1 to 64"):
+        await world.database("n1").create_database(world.request(), "other", {"parts": parts})
+
+
+async def test_parts_need_a_cluster_whose_upgrade_is_finished() -> None:
+    async with World(3, old=("n3",)) as world:
+        with pytest.raises(UpgradeUnfinished):
+            await world.database("n1").create_database(world.request(), "shop", {"parts": 2})
+        await world.create("shop")
+
+
+async def half_create(world: World, name: str) -> None:
+    """Create a collection as somebody does who dies when the first part has it."""
+    router, record = world.router("n1"), world.processes[NodeId("n1")].directory.catalog.databases["shop"]
+    created = await router.write(
+        record.group, commands.create_collection(name), world.request().deadline_ns, has_key=True
+    )
+    described = created.data, created.time_ms, b"{}", (), False
+    align = commands.align(created.entry_index, [(name, described)])
+    await router.write(record.parts[0], align, world.request().deadline_ns, has_key=True)
+
+
+@pytest.mark.parametrize("was_whole", [False, True])
+async def test_a_change_of_many_is_done_once_in_each_part_though_some_do_not_have_the_collection_yet(
+    world: World, was_whole: bool
+) -> None:
+    """Those that have it have done their share when the others refuse theirs."""
+    if was_whole:
+        await world.database("n1").create_collection(world.request(), "shop", "orders", {"whole": True})
+        home = world.processes[NodeId("n1")].directory.catalog.databases["shop"].group
+        drop = commands.drop_collection("orders")
+        await world.router("n1").write(home, drop, world.request().deadline_ns, has_key=True)
+    await half_create(world, "orders")
+    id = next(id for id in IDS if shard_of(hash_of(id_key(id)), SHARD_COUNT) == 0)
+    await put(world, "n1", id)
+    wanted = UpdateSpec(filter={}, update={"$inc": {"n": 1}}, multi=True)
+    changed = await world.database("n1").change_documents(world.request(), "shop", "orders", wanted)
+    assert (changed.modified, await get(world, "n2", id)) == (1, {"_id": id, "n": 2})
+
+
+async def test_what_other_groups_may_have_done_is_not_done_again(world: World) -> None:
+    attempts = 0
+
+    async def act() -> None:
+        nonlocal attempts
+        attempts += 1
+        refusal = Moved()
+        refusal.outcome = "unknown"
+        raise refusal
+
+    with pytest.raises(Moved):
+        await world.database("n1")._parts._home.follow(world.request(), "shop", "orders", act)
+    assert attempts == 1
+
+
+async def test_indexes_are_told_though_some_parts_do_not_have_the_collection_yet(world: World) -> None:
+    await half_create(world, "new")
+    assert await world.database("n1").list_indexes(world.request(), "shop", "new") == []
+
+
+async def test_a_bulk_waits_for_parts_that_do_not_have_its_collection_yet(world: World) -> None:
+    await half_create(world, "new")
+    items = [(id, orjson.dumps({"_id": id})) for id in IDS]
+    made = await world.database("n1").create_documents(world.request(), "shop", "new", items, atomic=False)
+    assert {outcome.code for outcome in made} == {"ok"}
+
+
+async def test_a_drop_does_nothing_while_a_part_has_no_leader() -> None:
+    """Else the cluster completed it later, and what was written to that part in between would go too."""
+    async with World(5) as world:
+        await world.database("n1").create_database(world.request(), "shop", {"parts": SHARD_COUNT})
+        for id in IDS:
+            await put(world, "n1", id)
+        _, lost = await world.lose_parts("shop")
+        with pytest.raises(NOT_NOW) as refused:
+            await world.database("n1").drop_collection(world.request(timeout_ms=500), "shop", "orders")
+        assert refused.value.outcome == "not_applied"
+        for node in lost:
+            await world.start(node)
+        assert [await get(world, "n1", id) for id in IDS] == [{"_id": id, "n": 1} for id in IDS]
+        await world.database("n1").drop_collection(world.request(), "shop", "orders")
+        with pytest.raises(NotFound, match="collection"):
+            await get(world, "n1", IDS[0])
+
+
+async def test_no_part_answers_for_a_whole_request_while_home_has_no_leader() -> None:
+    """A part knows only its share of a bulk, and may have refused a retry of what home has done."""
+    async with World(5) as world:
+        first = world.database("n1")
+        await first.create_database(world.request(), "shop", {"parts": SHARD_COUNT})
+        catalog = world.processes[NodeId("n1")].directory.catalog
+        record = catalog.databases["shop"]
+        lost = [node for node in record.replicas if node != "n1"][:2]
+        left = [not set(lost) <= set(catalog.groups[part].replicas) for part in record.parts]
+        id = next(id for id in IDS if left[shard_of(hash_of(id_key(id), None), SHARD_COUNT)])
+        await first.create_collection(world.request(), "shop", "orders", {"whole": True})
+        await put(world, "n1", id)
+        await first.delete_document(with_fresh_key(world, "deletion"), "shop", "orders", id, if_match=None)
+        await first.drop_collection(world.request(), "shop", "orders")
+        again = with_fresh_key(world, "deletion")
+        assert (await world.database("n2").delete_document(again, "shop", "orders", id, if_match=None)).replayed
+        items = [(id, orjson.dumps({"_id": id})) for id in IDS]
+        await first.create_documents(world.request(key="bulk"), "shop", "orders", items, atomic=False)
+        await put(world, "n1", id, with_fresh_key(world, "one"))
+        for node in lost:
+            await world.kill(node)
+        homes = [each.node.replicas.get(record.group) for each in world.processes.values()]
+        await world.until("home has no leader", lambda: not any(home and home.is_leader for home in homes))
+        await get(world, "n1", id)
+        asked = [
+            first.request_outcome(world.request(timeout_ms=1000), "shop", key) for key in ("one", "bulk", "deletion")
+        ]
+        one, *others = await asyncio.gather(*asked, return_exceptions=True)
+        assert all(isinstance(told, NOT_NOW) for told in others), others
+        assert not isinstance(one, BaseException)
+        assert one.outcome.is_ok
+
+
+async def test_a_bulk_that_begins_while_its_outcome_is_looked_up_is_not_told_by_one_share(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    database, do_in = world.database("n1"), RpcDispatcher.do_in
+    await put(world, "n1", "ada")
+    late = world.processes[NodeId("n1")].directory.catalog.databases["shop"].parts[0]
+    others: list[asyncio.Task[Any] | None] = []
+
+    async def ask_one_part_late(
+        dispatcher: RpcDispatcher, group: GroupId, kind: calls.Kind[Any], *arguments: Any
+    ) -> Any:
+        if kind is calls.REQUEST and group != late:
+            others.append(asyncio.current_task())
+        elif kind is calls.REQUEST:
+            await world.until(
+                "the others have answered", lambda: sum(bool(t and t.done()) for t in others) == SHARD_COUNT
+            )
+            items = [(id, orjson.dumps({"_id": id})) for id in IDS]
+            await database.create_documents(world.request(key="bulk"), "shop", "orders", items, atomic=False)
+        return await do_in(dispatcher, group, kind, *arguments)
+
+    monkeypatch.setattr(RpcDispatcher, "do_in", ask_one_part_late)
+    request_status = await database.request_outcome(world.request(timeout_ms=60_000), "shop", "bulk")
+    assert request_status.total == len(IDS)
+    assert request_status.is_finished == (request_status.done == len(IDS))
+
+
+@pytest.mark.parametrize("is_timed", [False, True], ids=["own", "UUIDv7"])
+async def test_an_idle_part_does_not_answer_for_a_request_that_home_has_forgotten(world: World, is_timed: bool) -> None:
+    """A group forgets keys only with its next entry."""
+    database, request = world.database("n1"), world.request()
+    await put(world, "n1", "ada")
+    key = timed_uuid(world.node("n1").time_ms(), 1) if is_timed else "bulk"
+    request.idempotency = Idempotency(key, bytes(16), retention_ms=0)
+    items = [(id, orjson.dumps({"_id": id})) for id in IDS]
+    await database.create_documents(request, "shop", "orders", items, atomic=False)
+    await put(world, "n1", "ada", world.request(key="other"))
+    with pytest.raises(KeyExpired if is_timed else NotFound):
+        await database.request_outcome(world.request(), "shop", key)
+
+
+async def test_an_idle_part_does_not_answer_for_a_later_request_with_the_same_key(world: World) -> None:
+    database, first = world.database("n1"), world.request()
+    first.idempotency = Idempotency("k", bytes(16), retention_ms=0)
+    places = {shard_of(hash_of(id_key(id), None), SHARD_COUNT): id for id in IDS}
+    await put(world, "n1", places[0], first)
+    with pytest.raises(NotFound, match="document"):
+        await database.delete_document(world.request(key="k"), "shop", "orders", places[1], if_match=None)
+    assert not (await database.request_outcome(world.request(), "shop", "k")).outcome.is_ok
+
+
+def lose_parts_when(world: World, monkeypatch: pytest.MonkeyPatch, is_due: Callable[[DatabaseMachine], object]) -> None:
+    """Have no part follow home while something is true of it."""
+    settle = PrimaryShard.settle
+
+    async def settle_if_reached(home: PrimaryShard, record: Any, deadline_ns: int) -> None:
+        if is_due(primary_of(world)):
+            raise NoLeader("the part has no leader now")
+        await settle(home, record, deadline_ns)
+
+    monkeypatch.setattr(PrimaryShard, "settle", settle_if_reached)
+
+
+def primary_of(world: World) -> DatabaseMachine:
+    """Return the newest state of the home group."""
+    group = world.processes[NodeId("n1")].directory.catalog.databases["shop"].group
+    replicas = [process.node.replicas.get(group) for process in world.processes.values()]
+    machines = [database_machine(replica) for replica in replicas if replica is not None]
+    return max(machines, key=lambda machine: machine.applied_index)
+
+
+async def test_a_drop_that_loses_a_part_on_its_way_does_nothing(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    for id in IDS:
+        await put(world, "n1", id)
+    lose_parts_when(world, monkeypatch, DatabaseMachine.closing)
+    with pytest.raises(NoLeader) as refused:
+        await world.database("n1").drop_collection(world.request(), "shop", "orders")
+    assert refused.value.outcome == "not_applied"
+    assert not any([(await put(world, "n2", id, world.request(timeout_ms=60_000))).created for id in IDS])
+
+
+async def test_no_document_is_lost_or_comes_back_though_parts_hear_late_of_a_drop(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for id in IDS:
+        await put(world, "n1", id)
+    lose_parts_when(world, monkeypatch, lambda home: not home.has_collection("orders"))
+    with pytest.raises(NoLeader) as late:
+        await world.database("n1").drop_collection(world.request(), "shop", "orders")
+    assert late.value.outcome == "applied"
+    acts: list[Callable[[Request], Awaitable[Any]]] = [
+        lambda request: put(world, "n2", IDS[0], request),
+        lambda request: world.database("n2").create_collection(request, "shop", "orders", {}),
+    ]
+    for act in acts:
+        with pytest.raises(NOT_NOW):
+            await act(world.request(timeout_ms=300))
+    monkeypatch.undo()
+    assert (await put(world, "n2", IDS[0], world.request(timeout_ms=60_000))).created
+    assert (await world.database("n3").collection_info(world.request(), "shop", "orders")).document_count == 1
+
+
+async def test_a_drop_that_finds_no_collection_is_answered_when_no_part_has_it_either(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Another drop was quicker, and has not reached the parts yet."""
+    await put(world, "n1", "ada")
+    lose_parts_when(world, monkeypatch, lambda home: not home.has_collection("orders"))
+    for outcome in ("applied", "not_applied"):
+        with pytest.raises(NoLeader) as late:
+            await world.database("n1").drop_collection(world.request(), "shop", "orders")
+        assert late.value.outcome == outcome
+    monkeypatch.undo()
+    with pytest.raises(NotFound, match="collection"):
+        await world.database("n1").drop_collection(world.request(), "shop", "orders")
+    with pytest.raises(NotFound, match="collection"):
+        await get(world, "n2", "ada")
+
+
+async def test_a_collection_is_opened_again_if_the_node_that_drops_it_is_lost(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(janitor, "CLOSED_MS_MAX", 0)
+    await put(world, "n1", "ada")
+    home = world.processes[NodeId("n1")].directory.catalog.databases["shop"].group
+    drop = commands.drop_collection("orders")
+    assert (await world.router("n1").write(home, drop, world.request().deadline_ns, has_key=True)).code == "moved"
+    await world.until("it is open", lambda: not primary_of(world).closing())
+    assert not (await put(world, "n2", "ada", world.request(timeout_ms=60_000))).created
+
+
+async def test_a_drop_that_is_repeated_says_that_it_was_done_while_a_part_has_no_leader() -> None:
+    async with World(5) as world:
+        await world.database("n1").create_database(world.request(), "shop", {"parts": SHARD_COUNT})
+        await put(world, "n1", IDS[0])
+        first = await world.database("n1").drop_collection(world.request(key="lost answer"), "shop", "orders")
+        await world.lose_parts("shop")
+        request = world.request(key="lost answer", timeout_ms=60_000)
+        again = await world.database("n1").drop_collection(request, "shop", "orders")
+        assert (first.replayed, again.replayed) == (False, True)
+
+
+async def test_a_part_that_has_lost_the_end_of_its_log_is_made_like_home_again(world: World) -> None:
+    """`raftdoc cluster recover` tells the part, and nobody else knows."""
+    await put(world, "n1", "before")
+    part = world.processes[NodeId("n1")].directory.catalog.databases["shop"].parts[0]
+    await world.router("n1").write(part, commands.begin_epoch(1000), world.request().deadline_ns, has_key=True)
+
+    def is_like_home() -> bool:
+        found = [world.node(id).replicas.get(part) for id in world.ids]
+        machines = [database_machine(replica) for replica in found if replica is not None]
+        return not any(machine.unsettled() for machine in machines)
+
+    await world.until("its leader has told home", is_like_home)
+    for id in IDS:
+        await put(world, "n2", id)
+    assert [await get(world, "n3", id) for id in ("before", *IDS)] == [{"_id": id, "n": 1} for id in ("before", *IDS)]
+
+
+async def test_a_database_that_is_dropped_during_a_request_is_told_as_missing(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Not as a bug, which stops the node, nor as a database without documents."""
+    database, directory = world.database("n1"), world.processes[NodeId("n1")].directory
+
+    def after_drop(method: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
+        async def act(*arguments: Any, **options: Any) -> Any:
+            if directory.database("shop") is not None:
+                await database.drop_database(world.request(), "shop")
+                await world.until("the node knows", lambda: directory.database("shop") is None)
+            return await method(*arguments, **options)
+
+        return act
+
+    monkeypatch.setattr(PrimaryShard, "follow", after_drop(PrimaryShard.follow))
+    monkeypatch.setattr(CrossShardTransactions, "_commit", after_drop(CrossShardTransactions._commit))
+    items = [(id, orjson.dumps({"_id": id})) for id in IDS]
+    found = PreparedRead.of(parse_aggregate({"pipeline": []}), aggregate_work)
+    wanted = UpdateSpec(filter={}, update={"$set": {"n": 1}}, multi=True)
+    writes = [TransactionWrite("orders", BulkItem(id, update_steps.insert(id, text), None, 12)) for id, text in items]
+    acts: list[Callable[[Request], Awaitable[Any]]] = [
+        lambda request: database.create_documents(request, "shop", "orders", items, atomic=False),
+        lambda request: database.run_query(request, "shop", "orders", found, max_time_ms=None),
+        lambda request: database.change_documents(request, "shop", "orders", wanted),
+        lambda request: database.commit_transaction(request, "shop", [], writes, bytes_max=MIB, answer=None),
+    ]
+    for act in acts:
+        with pytest.raises(NotFound, match="database"):
+            await act(world.request())
+        await database.create_database(world.request(), "shop", {"parts": SHARD_COUNT})
+
+
+async def test_what_is_written_all_or_nothing_stays_so_if_its_collection_is_made_anew_meanwhile(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """All documents were in one group when the request came, and are in several when they are written."""
+    database, claim, is_due = world.database("n1"), PrimaryShard.claim, True
+
+    async def claim_later(home: PrimaryShard, request: Request, name: str, collection: str, *rest: Any) -> None:
+        nonlocal is_due
+        if is_due:
+            is_due = False
+            await database.drop_collection(world.request(), "shop", "orders")
+            await put(world, "n2", IDS[5])
+        await claim(home, request, name, collection, *rest)
+
+    monkeypatch.setattr(PrimaryShard, "claim", claim_later)
+    items = [(id, orjson.dumps({"_id": id})) for id in IDS]
+    lines = [BulkItem(id, update_steps.insert(id, text), None, 12) for id, text in items]
+    acts: list[Callable[[Request], Awaitable[Any]]] = [
+        lambda request: database.create_documents(request, "shop", "orders", items, atomic=True),
+        lambda request: database.write_bulk(request, "shop", "orders", lines, mode=Mode.ATOMIC, bytes_max=MIB),
+    ]
+    for act in acts:
+        await database.create_collection(world.request(), "shop", "orders", {"whole": True})
+        is_due = True
+        with pytest.raises(DuplicateKey):
+            await act(world.request(timeout_ms=60_000))
+        assert (await database.collection_info(world.request(), "shop", "orders")).document_count == 1
+        await database.drop_collection(world.request(), "shop", "orders")
+
+
+async def test_a_write_is_done_in_a_database_that_is_made_anew_with_one_part_meanwhile(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    database, directory, claim = world.database("n1"), world.processes[NodeId("n1")].directory, PrimaryShard.claim
+
+    async def claim_later(home: PrimaryShard, *arguments: Any) -> None:
+        await database.drop_database(world.request(), "shop")
+        await database.create_database(world.request(), "shop", {})
+        await claim(home, *arguments)
+
+    monkeypatch.setattr(PrimaryShard, "claim", claim_later)
+    assert (await put(world, "n1", "ada", world.request(timeout_ms=60_000, key="k"))).created
+    record = directory.database("shop")
+    assert record is not None
+    assert not record.parts
+    assert await get(world, "n2", "ada") == {"_id": "ada", "n": 1}
+
+
+async def test_a_write_whose_sender_loses_his_rights_on_the_way_creates_no_collection(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    database, create = world.database("n1"), PrimaryShard._create
+
+    async def create_later(home: PrimaryShard, *arguments: Any) -> None:
+        root = UserChange(keys=PasswordKeys(b"s", 9, b"k", b"v"), roles=("root",))
+        await database.accounts.set_user(world.request(), "ada", root, must_exist=False)
+        await create(home, *arguments)
+
+    monkeypatch.setattr(PrimaryShard, "_create", create_later)
+    with pytest.raises(LoginRequired):
+        await put(world, "n1", "ada")
+    assert not await database.collections(database.own_step(world.request()), "shop")
+
+
+async def test_a_query_waits_for_a_part_that_lags_on_its_node() -> None:
+    async with World(3) as world:
+        await world.database("n1").create_database(world.request(), "shop", {"parts": 2})
+        asked = PreparedRead.of(parse_aggregate({"pipeline": [{"$match": {"n": 1}}]}), aggregate_work)
+
+        async def count(node: str) -> int:
+            page = await world.database(node).run_query(world.request(), "shop", "orders", asked, max_time_ms=None)
+            return len(page.documents)
+
+        written = world.request()
+        await put(world, "n1", IDS[0], written)
+        assert [await count(node) for node in world.ids] == [1, 1, 1]
+        (part,) = dict(written.indexes)
+        leader = world.processes[world.ids[0]].directory.replica_of(part).core.leader
+        lagging = next(node for node in world.ids if node != leader)
+        persister = world.processes[lagging].persister
+        persister.is_stuck = True
+        await world.database(leader).delete_document(world.request(), "shop", "orders", IDS[0], if_match=None)
+        counting = asyncio.ensure_future(count(lagging))
+        # A part that does not wait has answered before these have.
+        assert [await count(leader) for _ in range(20)] == [0] * 20
+        persister.flow()
+        assert await counting == 0
+
+
+async def test_a_read_as_of_one_moment_that_finds_no_collection_names_every_part(world: World) -> None:
+    """Else a transaction with that read could never be committed."""
+    request = world.request()
+    request.consistency = "snapshot"
+    asked = PreparedRead.of(parse_aggregate({"pipeline": []}), aggregate_work)
+    with pytest.raises(NotFound):
+        await world.database("n1").run_query(request, "shop", "orders", asked, max_time_ms=None)
+    parts = (await world.database("n1").database_info(world.request(), "shop")).parts
+    assert {part.group for part in parts} <= {group for group, _ in request.indexes}
+
+
+async def test_a_retry_of_a_bulk_gets_its_answer_if_the_first_attempt_creates_the_collection_meanwhile(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The retry has found no collection, and no key in home. Then the parts know the key, but nothing was dropped."""
+    items, remembered, first = [(id, orjson.dumps({"_id": id})) for id in IDS], PrimaryShard._remembered, []
+    requests = [with_fresh_key(world, "k") for _ in range(2)]
+
+    async def be_overtaken(home: PrimaryShard, *arguments: Any) -> Any:
+        request_status = await remembered(home, *arguments)
+        monkeypatch.undo()
+        first.extend(await world.database("n1").create_documents(requests[0], "shop", "orders", items, atomic=False))
+        return request_status
+
+    monkeypatch.setattr(PrimaryShard, "_remembered", be_overtaken)
+    second = await world.database("n2").create_documents(requests[1], "shop", "orders", items, atomic=False)
+    assert [(each.revision, each.replayed) for each in second] == [(each.revision, True) for each in first]
+
+
+async def test_a_drop_does_not_list_all_collections(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    await put(world, "n1", "a")
+    listed: list[DatabaseMachine] = []
+    monkeypatch.setattr(DatabaseMachine, "collections", lambda machine: listed.append(machine) or [])
+    assert (await world.database("n1").drop_collection(world.request(), "shop", "orders")).is_ok
+    assert not listed

@@ -1,0 +1,341 @@
+"""Updates of one document that a filter finds, in a database with parts: the home group decides which one it was."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from typing import Any
+
+import orjson
+import pytest
+import pytest_asyncio
+
+from raftdoc.access.caller import Caller, Identity
+from raftdoc.access.grants import Grant, Verb
+from raftdoc.access.rights import Rights
+from raftdoc.database.transactions.found import FoundChanges
+from raftdoc.database.updates import contention as rivals
+from raftdoc.database.updates.plan import Plan, UpdateSpec
+from raftdoc.database.updates.task import Changed
+from raftdoc.database.updates.updates import Updates
+from raftdoc.errors import AccessDenied, AnswerForgotten, DeadlineExceeded, DuplicateKey, NotFound, UpdateRefused
+from raftdoc.limits import TRANSACTION_ANSWER_BYTES_MAX
+from raftdoc.statemachine.outcome import Outcome
+from raftdoc.statemachine.update_steps import ReturnDocument
+from tests.database.world import DEADLINE_S, World
+
+JOBS = [f"job-{number}" for number in range(9)]
+TAKE = {"$set": {"state": "taken"}}
+FREE = {"state": "free"}
+
+
+@pytest_asyncio.fixture
+async def world() -> AsyncIterator[World]:
+    async with World(3) as world:
+        await world.database("n1").create_database(world.request(), "work", {"parts": 3})
+        items = [(id, orjson.dumps({"_id": id, "state": "free", "n": n})) for n, id in enumerate(JOBS)]
+        await world.database("n1").create_documents(world.request(), "work", "jobs", items, atomic=False)
+        yield world
+
+
+async def change(world: World, on: str, key: str | None = None, **wanted: Any) -> Changed:
+    request = world.request(key=key, timeout_ms=30_000)
+    return await world.database(on).change_documents(request, "work", "jobs", UpdateSpec(**wanted))
+
+
+async def states(world: World) -> list[str]:
+    found = []
+    for id in JOBS:
+        document = world.database("n1").get_document(world.request(), "work", "jobs", id)
+        stored = document if document is None or isinstance(document, tuple) else await document
+        found.append("gone" if stored is None else orjson.loads(stored.body)["state"])
+    return found
+
+
+async def test_the_first_document_in_the_order_of_the_sort_is_changed_wherever_it_is(world: World) -> None:
+    for n in reversed(range(len(JOBS))):
+        taken = await change(
+            world, f"n{n % 3 + 1}", filter=FREE, update=TAKE, sort={"n": -1}, answer=ReturnDocument.AFTER
+        )
+        assert taken.document is not None
+        assert orjson.loads(taken.document) == {"_id": JOBS[n], "state": "taken", "n": n}
+        assert (taken.matched, taken.modified) == (1, 1)
+    nothing = await change(world, "n1", filter=FREE, update=TAKE, answer=ReturnDocument.AFTER)
+    assert (nothing.matched, nothing.document) == (0, None)
+
+
+async def test_the_one_document_that_a_filter_has_drawn_is_changed(world: World) -> None:
+    items = [(n, orjson.dumps({"_id": n})) for n in range(200)]
+    await world.database("n1").create_documents(world.request(), "work", "jobs", items, atomic=False)
+    rare = {"$expr": {"$lt": [{"$rand": {}}, 0.01]}}
+    matched = [(await change(world, "n1", filter=rare, update=TAKE)).matched for _ in range(30)]
+    # About 26 find a document, with a standard deviation of 2. With a second draw, about 2 would.
+    assert sum(matched) > 10
+
+
+@pytest.mark.parametrize(("written", "refusal"), [({}, DuplicateKey), ({"of": "bob"}, AccessDenied)])
+async def test_an_upsert_is_refused_at_once_if_a_document_that_its_user_may_not_read_has_the_id(
+    world: World, written: dict[str, Any], refusal: type[Exception]
+) -> None:
+    """The error is the same as without parts."""
+    grants = [Grant("work", "*", {Verb.READ: {"of": "bob"}, Verb.WRITE: written})]
+    bob = Caller(Identity("bob", "password"), Rights("bob", grants), 0)
+    wanted = UpdateSpec(filter={"_id": {"$in": [JOBS[0]]}}, update=TAKE, upsert=True)
+    with pytest.raises(refusal):
+        await world.database("n1").change_documents(replace(world.request(), caller=bob), "work", "jobs", wanted)
+    assert set(await states(world)) == {"free"}
+
+
+async def test_a_repeat_under_the_same_key_changes_no_other_document(world: World) -> None:
+    """Also where it is sent to another node, and where there was nothing to change at first."""
+    sort = {"n": 1}
+    first = await change(world, "n1", "k", filter=FREE, update=TAKE, sort=sort, answer=ReturnDocument.BEFORE)
+    again = await change(world, "n2", "k", filter=FREE, update=TAKE, sort=sort, answer=ReturnDocument.BEFORE)
+    assert (again.document, again.revision, first.replayed, again.replayed) == (
+        first.document,
+        first.revision,
+        False,
+        True,
+    )
+    assert (await states(world)).count("taken") == 1
+    for _ in range(2):
+        assert (await change(world, "n3", "none", filter={"state": "late"}, update=TAKE)).matched == 0
+        await change(world, "n1", filter={"_id": JOBS[5]}, update={"$set": {"state": "late"}})
+
+
+async def test_a_repeat_has_the_first_answer_although_what_it_finds_would_be_refused(world: World) -> None:
+    """The first attempt has changed the only document that takes the change, or has made the one of an upsert."""
+    await change(world, "n1", filter={"_id": JOBS[8]}, update={"$set": {"n": "eight"}})
+    count = {"filter": {"n": {"$in": [0, "eight"]}}, "update": {"$inc": {"n": 100}}, "sort": {"n": 1}}
+    made = {"filter": {"n": 77}, "update": {"$set": {"n": 78}, "$setOnInsert": {"_id": "made"}}, "upsert": True}
+    for key, wanted in (("count", count), ("made", made)):
+        first = await change(world, "n1", key, **wanted)
+        again = await change(world, "n2", key, **wanted)
+        assert (again.modified, again.upserted_id, again.replayed) == (first.modified, first.upserted_id, True)
+
+
+async def test_a_repeat_has_the_first_answer_although_the_collection_is_gone(world: World) -> None:
+    first = await change(world, "n1", "k", filter=FREE, update=TAKE, sort={"n": 1}, answer=ReturnDocument.AFTER)
+    await world.database("n1").drop_collection(world.request(), "work", "jobs")
+    again = await change(world, "n2", "k", filter=FREE, update=TAKE, sort={"n": 1}, answer=ReturnDocument.AFTER)
+    assert (again.document, again.modified, again.replayed) == (first.document, 1, True)
+
+
+async def test_a_repeat_without_time_does_not_say_that_nothing_was_done(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def find(*_: Any) -> None:
+        raise DeadlineExceeded("the deadline passed during the search")
+
+    await change(world, "n1", "k", filter=FREE, update=TAKE)
+    # After this, the node's own replica has the outcome.
+    await world.database("n1").request_outcome(world.request(), "work", "k")
+    monkeypatch.setattr(FoundChanges, "_find", find)
+    for key, outcome in (("k", "unknown"), ("another", "not_applied")):
+        with pytest.raises(DeadlineExceeded) as late:
+            await change(world, "n1", key, filter=FREE, update=TAKE)
+        assert late.value.outcome == outcome
+
+
+async def test_a_refusal_is_the_answer_of_its_key(world: World) -> None:
+    """Else a repeat would do what the caller was told is not done."""
+    wanted = {"filter": FREE, "update": {"$inc": {"state": 1}}}
+    for node in ("n1", "n2"):
+        with pytest.raises(UpdateRefused, match="number"):
+            await change(world, node, "r", **wanted)
+        for id in JOBS:
+            await change(world, "n1", filter={"_id": id}, update={"$set": {"state": 5}})
+
+
+async def test_many_workers_take_each_document_once(world: World) -> None:
+    async def work(number: int) -> list[str]:
+        taken = []
+        while True:
+            key = f"{number}/{len(taken)}"
+            one = await change(world, f"n{number % 3 + 1}", key, filter=FREE, update=TAKE, answer=ReturnDocument.AFTER)
+            if one.document is None:
+                return taken
+            taken.append(orjson.loads(one.document)["_id"])
+
+    taken = [id for ids in await asyncio.gather(*map(work, range(3))) for id in ids]
+    assert sorted(taken) == sorted(JOBS)
+
+
+async def test_a_worker_that_has_lost_a_document_to_others_has_its_turn(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only the first try of another one can be in its way then, and each of these at most once."""
+    monkeypatch.setattr(rivals, "TURN_S", 600)
+    attempt, attempt_count = FoundChanges._attempt, 0
+
+    async def counted(changes: FoundChanges, *arguments: Any) -> Outcome:
+        nonlocal attempt_count
+        attempt_count += 1
+        return await attempt(changes, *arguments)
+
+    monkeypatch.setattr(FoundChanges, "_attempt", counted)
+    await asyncio.gather(*(change(world, "n1", filter=FREE, sort={"n": 1}, update=TAKE) for _ in JOBS))
+    assert await states(world) == ["taken"] * len(JOBS)
+    assert attempt_count <= 2 * len(JOBS)
+
+
+async def test_deletions_upserts_and_refusals(world: World) -> None:
+    gone = await change(world, "n1", "d", filter={"n": 3}, is_delete=True, answer=ReturnDocument.BEFORE)
+    assert (gone.modified, (await states(world))[3]) == (1, "gone")
+    with pytest.raises(UpdateRefused):
+        await change(world, "n2", filter={"n": 4}, update={"$inc": {"state": 1}})
+    made = {"filter": {"n": 77}, "update": TAKE, "upsert": True, "new_id": "made", "answer": ReturnDocument.AFTER}
+    for replayed in (False, True):
+        upserted = await change(world, "n3", "u", **made)
+        assert (upserted.upserted_id, upserted.matched, upserted.replayed) == ("made", 0, replayed)
+        assert upserted.document is not None
+        assert orjson.loads(upserted.document) == {"_id": "made", "n": 77, "state": "taken"}
+    with pytest.raises(NotFound, match="collection"):
+        await world.database("n1").change_documents(
+            world.request(), "work", "none", UpdateSpec(filter=FREE, update=TAKE)
+        )
+
+
+@pytest.mark.parametrize("nodes", [("n1", "n2"), ("n2", "n1")])
+@pytest.mark.parametrize(
+    "wanted",
+    [
+        {"filter": FREE, "update": TAKE},
+        {"filter": FREE, "update": TAKE, "answer": ReturnDocument.AFTER, "projection": {"n": {"$add": ["$n", 1]}}},
+        {"filter": FREE, "is_delete": True, "answer": ReturnDocument.BEFORE},
+        {"filter": {"n": 77}, "update": TAKE, "upsert": True, "new_id": "made", "answer": ReturnDocument.BEFORE},
+        {"filter": {"n": 77}, "update": TAKE},
+    ],
+    ids=["update", "shown", "deletion", "upsert", "nothing"],
+)
+async def test_a_repeat_in_a_whole_collection_has_the_first_answer_from_nodes_that_know_it_and_others(
+    world: World, nodes: tuple[str, str], wanted: dict[str, Any]
+) -> None:
+    """Only the first node has learned that the collection is whole, by writing there."""
+    database = world.database("n1")
+    await database.drop_collection(world.request(), "work", "jobs")
+    await database.create_collection(world.request(), "work", "jobs", {"whole": True})
+    for n in range(3):
+        job = orjson.dumps({"_id": JOBS[n], "state": "free", "n": n})
+        await database.create_document(world.request(), "work", "jobs", JOBS[n], job)
+    first, again = [await change(world, node, "k", **wanted) for node in nodes]
+    assert (first.replayed, again.replayed) == (False, True)
+    assert replace(again, replayed=False) == first
+
+
+async def test_upserts_at_once_all_count_on_nodes_that_do_not_know_yet_that_the_collection_is_whole(
+    world: World,
+) -> None:
+    database = world.database("n1")
+    await database.drop_collection(world.request(), "work", "jobs")
+    await database.create_collection(world.request(), "work", "jobs", {"whole": True})
+    await database.create_index(world.request(), "work", "jobs", {"fields": {"n": 1}, "unique": True})
+    async with asyncio.timeout(DEADLINE_S):
+        while True:
+            (index,) = await database.list_indexes(world.request(), "work", "jobs")
+            if index.info.definition.state == "ready":
+                break
+            await asyncio.sleep(0.01)
+    wanted: Any = {"filter": {"n": 77}, "update": {"$inc": {"hits": 1}}, "upsert": True, "answer": ReturnDocument.AFTER}
+    changes = await asyncio.gather(*(change(world, f"n{n % 2 + 2}", f"k{n}", new_id=n, **wanted) for n in range(4)))
+    assert sorted(orjson.loads(changed.document or b"")["hits"] for changed in changes) == [1, 2, 3, 4]
+
+
+@pytest.mark.parametrize("rival", [{"update": TAKE}, {"is_delete": True}], ids=["update", "deletion"])
+async def test_a_writer_that_loses_its_document_while_it_learns_that_the_collection_is_whole_takes_the_next(
+    world: World, monkeypatch: pytest.MonkeyPatch, rival: dict[str, Any]
+) -> None:
+    database = world.database("n1")
+    await database.drop_collection(world.request(), "work", "jobs")
+    await database.create_collection(world.request(), "work", "jobs", {"whole": True})
+    for id in JOBS[:2]:
+        await database.create_document(world.request(), "work", "jobs", id, orjson.dumps({"_id": id, **FREE}))
+    find = FoundChanges._find
+
+    async def find_and_lose(*arguments: Any) -> Any:
+        found = await find(*arguments)
+        await change(world, "n1", filter={"_id": JOBS[0]}, **rival)
+        return found
+
+    monkeypatch.setattr(FoundChanges, "_find", find_and_lose)
+    taken = await change(world, "n2", "k", filter=FREE, update=TAKE, sort={"_id": 1}, answer=ReturnDocument.AFTER)
+    assert orjson.loads(taken.document or b"") == {"_id": JOBS[1], "state": "taken"}
+
+
+async def test_a_document_that_is_due_only_since_the_request_began_is_taken(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The query finds it, so what judges it has to go by a time that is not earlier. Else it is found for ever."""
+
+    async def plan_before(_: Updates, __: Any, ___: str, ____: str, wanted: UpdateSpec) -> Plan:
+        return Plan(wanted, 1000)
+
+    await change(world, "n1", filter={"_id": JOBS[4]}, update={"$set": {"due": {"$date": "1970-01-01T00:00:02Z"}}})
+    monkeypatch.setattr(Updates, "plan", plan_before)
+    is_due = {"due": {"$exists": True}, "$expr": {"$lte": ["$due", "$$NOW"]}}
+    taken = await change(world, "n1", filter=is_due, update=TAKE, answer=ReturnDocument.AFTER)
+    assert taken.document is not None
+    assert orjson.loads(taken.document)["_id"] == JOBS[4]
+
+
+async def test_a_document_that_is_too_large_to_be_remembered_is_in_the_first_answer(world: World) -> None:
+    text = "x" * TRANSACTION_ANSWER_BYTES_MAX
+    await change(world, "n1", filter={"_id": JOBS[2]}, update={"$set": {"text": text}})
+    wanted: Any = {"filter": {"n": 2}, "update": TAKE, "answer": ReturnDocument.AFTER}
+    taken = await change(world, "n1", "k", **wanted)
+    assert taken.document is not None
+    assert orjson.loads(taken.document) == {"_id": JOBS[2], "state": "taken", "n": 2, "text": text}
+    with pytest.raises(AnswerForgotten) as repeated:
+        await change(world, "n2", "k", **wanted)
+    assert repeated.value.outcome == "applied"
+
+
+async def test_a_node_learns_that_a_collection_that_was_whole_was_made_anew_over_several_parts(world: World) -> None:
+    first, other = world.database("n1"), world.database("n2")
+    for options in ({"whole": True}, {}):
+        await first.create_collection(world.request(), "work", "again", options)
+        items = [(id, orjson.dumps({"_id": id, "state": "free"})) for id in JOBS]
+        await first.create_documents(world.request(), "work", "again", items, atomic=False)
+        changed = await other.change_documents(world.request(), "work", "again", UpdateSpec(filter=FREE, update=TAKE))
+        assert changed.modified == 1, options
+        await first.drop_collection(world.request(), "work", "again")
+
+
+@pytest.mark.parametrize("key", [None, "k"])
+async def test_the_answer_has_the_revision_of_the_changed_document(world: World, key: str | None) -> None:
+    """Without one, it says that the document does not exist."""
+    taken = await change(world, "n1", key, filter=FREE, update=TAKE, sort={"n": 1}, answer=ReturnDocument.AFTER)
+    document = world.database("n1").get_document(world.request(), "work", "jobs", JOBS[0])
+    stored = document if document is None or isinstance(document, tuple) else await document
+    assert stored is not None
+    assert taken.revision == stored.revision
+    deleted = await change(world, "n1", key and "other", filter=FREE, is_delete=True, answer=ReturnDocument.BEFORE)
+    assert (deleted.modified, deleted.revision) == (1, 0)
+
+
+async def test_the_outcome_counts_the_refusals_of_a_part_that_has_changed_nothing(world: World) -> None:
+    await change(world, "n1", filter={"_id": JOBS[0]}, update={"$set": {"state": 0}})
+    changed = await change(world, "n1", "k", filter={}, update={"$inc": {"state": 1}}, multi=True)
+    told = await world.database("n2").request_outcome(world.request(), "work", "k")
+    assert (told.outcome.code, told.done, told.refused) == ("ok", 1, len(JOBS) - 1)
+    assert (changed.modified, changed.refused) == (told.done, told.refused)
+
+
+@pytest.mark.parametrize("key", [None, "k"])
+async def test_the_answer_that_finds_no_document_tells_a_state_with_the_earlier_change(
+    world: World, key: str | None
+) -> None:
+    """Under a key it is the answer to a retry, with which the client reads its own write."""
+    wanted = UpdateSpec(filter={"n": 0, **FREE}, update=TAKE)
+    first, again = world.request(key=key), world.request(key=key)
+    for request in (first, again):
+        await world.database("n1").change_documents(request, "work", "jobs", wanted)
+    assert first.indexes
+    assert all(dict(again.indexes).get(group, 0) >= index for group, index in first.indexes)
+
+
+async def test_the_outcome_has_the_revision_of_the_changed_document(world: World) -> None:
+    taken = await change(world, "n1", "k", filter=FREE, update=TAKE, answer=ReturnDocument.AFTER)
+    told = await world.database("n2").request_outcome(world.request(), "work", "k")
+    assert (told.outcome.revision, told.entry) == (taken.revision, None)

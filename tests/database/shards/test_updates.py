@@ -1,0 +1,116 @@
+"""Updates and deletions by filter in a database with parts: each part changes its own documents, once."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import Any
+
+import orjson
+import pytest
+import pytest_asyncio
+
+from raftdoc.database.updates.plan import UpdateSpec
+from raftdoc.database.updates.task import UpdateTask
+from raftdoc.errors import KeyReused, NotFound, OnePartOnly, UpdateRefused
+from raftdoc.query.reads.answers import find_work
+from raftdoc.query.reads.prepared import PreparedRead
+from raftdoc.query.reads.requests import parse_find
+from tests.database.world import World
+
+SHARD_COUNT = 4
+COUNT = 60
+
+
+@pytest_asyncio.fixture
+async def world() -> AsyncIterator[World]:
+    async with World(4) as world:
+        database = world.database("n1")
+        await database.create_database(world.request(), "shop", {"parts": SHARD_COUNT})
+        items = [(f"o{n}", orjson.dumps({"_id": f"o{n}", "n": n, "text": "x" if n % 5 else 0})) for n in range(COUNT)]
+        await database.create_documents(world.request(), "shop", "orders", items, atomic=False)
+        yield world
+
+
+async def change(world: World, node: str, key: str | None = None, **wanted: Any) -> Any:
+    request = world.request(key=key, print_of=repr(wanted).encode()[-16:])
+    return await world.database(node).change_documents(request, "shop", "orders", UpdateSpec(multi=True, **wanted))
+
+
+async def numbers(world: World) -> list[int]:
+    asked = PreparedRead.of(parse_find({"sort": {"n": 1}, "limit": 1000}), find_work)
+    found = await world.database("n2").run_query(world.request(), "shop", "orders", asked, max_time_ms=None)
+    return [orjson.loads(document)["n"] for document in found.documents]
+
+
+async def test_all_documents_that_match_are_changed_wherever_they_are(world: World) -> None:
+    changed = await change(world, "n3", filter={"n": {"$gte": 30}}, update={"$inc": {"n": 1000}})
+    assert (changed.matched, changed.modified, changed.replayed) == (30, 30, False)
+    assert await numbers(world) == [*range(30), *range(1030, 1060)]
+    deleted = await change(world, "n4", filter={"n": {"$lt": 20}}, is_delete=True)
+    assert deleted.modified == 20
+    nothing = await change(world, "n1", filter={"n": -1}, update={"$set": {"n": 0}})
+    assert (nothing.matched, nothing.modified) == (0, 0)
+    with pytest.raises(NotFound, match="collection"):
+        await world.database("n1").change_documents(
+            world.request(), "shop", "none", UpdateSpec(multi=True, filter={}, is_delete=True)
+        )
+
+
+async def test_a_repetition_under_a_key_changes_nothing_more(world: World) -> None:
+    wanted = {"filter": {"n": {"$lt": 40}}, "update": {"$inc": {"n": 100}}}
+    first = await change(world, "n1", "k", **wanted)
+    again = await change(world, "n2", "k", **wanted)
+    assert (again.matched, again.modified, again.replayed) == (first.matched, first.modified, True) == (40, 40, True)
+    assert await numbers(world) == [*range(40, 60), *range(100, 140)]
+    request_status = await world.database("n3").request_outcome(world.request(), "shop", "k")
+    assert (request_status.is_finished, request_status.done) == (True, 40)
+    progress = await world.database("n4").operation(world.request(), first.operation)
+    assert (progress.state, progress.done) == ("done", 40)
+    with pytest.raises(KeyReused):
+        await change(world, "n2", "k", filter={}, update={"$inc": {"n": 7}})
+
+
+async def test_an_operation_is_not_found_by_the_beginning_of_its_id(world: World) -> None:
+    changed = await change(world, "n1", "k", filter={}, update={"$inc": {"n": 1}})
+    with pytest.raises(NotFound, match="operation"):
+        await world.database("n4").operation(world.request(), changed.operation.removesuffix("-k"))
+
+
+async def test_a_change_stays_in_its_database_though_another_one_gets_the_name_meanwhile(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    database, send = world.database("n1"), UpdateTask._send_chunk
+    await database.create_database(world.request(), "other", {})
+    items = [(f"o{n}", orjson.dumps({"_id": f"o{n}", "n": -1})) for n in range(COUNT)]
+    await database.create_documents(world.request(), "other", "orders", items, atomic=False)
+    all_have_searched, is_renamed = asyncio.Barrier(SHARD_COUNT), asyncio.Event()
+
+    async def send_later(task: UpdateTask, *arguments: Any) -> Any:
+        if not is_renamed.is_set():
+            if await all_have_searched.wait() == 0:
+                await database.rename_database(world.request(), "shop", "old")
+                await database.rename_database(world.request(), "other", "shop")
+                is_renamed.set()
+            await is_renamed.wait()
+        return await send(task, *arguments)
+
+    monkeypatch.setattr(UpdateTask, "_send_chunk", send_later)
+    changed = await change(world, "n1", filter={}, update={"$inc": {"n": 1}})
+    assert changed.modified == COUNT
+    assert await numbers(world) == [-1] * COUNT
+
+
+async def test_refusals_are_judged_over_all_parts(world: World) -> None:
+    changed = await change(world, "n1", filter={}, update={"$inc": {"text": 1}})
+    assert (changed.matched, changed.modified, changed.refused) == (60, 12, 48)
+    assert [each.id for each in changed.errors] == sorted([f"o{n}" for n in range(COUNT) if n % 5])[:16]
+    with pytest.raises(UpdateRefused):
+        await change(world, "n1", filter={"text": "x"}, update={"$inc": {"text": 1}})
+
+
+async def test_what_needs_all_parts_at_one_moment_is_refused(world: World) -> None:
+    for wanted in ({"atomic": True}, {"upsert": True}):
+        with pytest.raises(OnePartOnly, match=f"leave out {next(iter(wanted))},"):
+            await change(world, "n1", filter={"n": {"$gte": 0}}, update={"$inc": {"n": 1}}, **wanted)
+    assert await numbers(world) == [*range(60)]

@@ -1,0 +1,118 @@
+"""Planted faults of transactions over several groups: each breaks one rule, and `spread_world` has to find it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from importlib import import_module
+from typing import NamedTuple
+
+from tests.planting import Piece, replaced
+
+WORLD = "tests.database.sharded_world"
+COORDINATOR = "raftdoc.database.transactions.coordinator"
+SETTLER = "raftdoc.database.transactions.intent_resolver"
+READING = "raftdoc.database.transactions.reading"
+LOCKS = "raftdoc.statemachine.locks"
+PREPARE = "raftdoc.statemachine.prepare_commands"
+DECIDE = "raftdoc.statemachine.decide_commands"
+
+
+class Fault(NamedTuple):
+    name: str
+    piece: Piece
+    seed: int = 0
+    """The one to begin with: it found the fault when this was written, and a seed takes a second."""
+
+
+FAULTS = (
+    Fault(
+        "a commit is forgotten before all groups have finished it",
+        Piece(SETTLER, "deadline_ns) for group in groups])\n", "deadline_ns) for group in groups[:1]])\n"),
+        seed=10,
+    ),
+    Fault(
+        "an ended transaction is forgotten before its time is over",
+        Piece(LOCKS, "staged.time_ms.to_bytes(DEADLINE", "(1 << 62).to_bytes(DEADLINE"),
+        seed=11,
+    ),
+    Fault(
+        "no tombstone remains of a finished transaction",
+        Piece(
+            PREPARE,
+            "        progress.prepared_count -= 1\n        end(target, id, is_committed=is_committed)\n",
+            "        progress.prepared_count -= 1\n",
+        ),
+        seed=6,
+    ),
+    Fault(
+        "a refusal is answered without asking the home group for the key",
+        Piece(
+            COORDINATOR,
+            "                _check_decided(refused)\n",
+            "                _check_decided(refused)\n                return Decided(refused, {})\n",
+        ),
+        seed=3,
+    ),
+    Fault(
+        "a lock is released by time",
+        Piece(
+            SETTLER,
+            "    decision = await ask(home, commands.resolve(id), deadline_ns)\n",
+            "    decision = await ask(group, commands.finish(id, is_committed=False), deadline_ns)\n",
+        ),
+    ),
+    Fault(
+        "a question leaves the transaction undecided and calls it aborted",
+        Piece(DECIDE, "        end(target, id, is_committed=False)\n", "        pass\n"),
+    ),
+    Fault(
+        "a commit after its time",
+        Piece(PREPARE, "    return staged.time_ms > deadline_ms(id) or staged.get(", "    return staged.get("),
+        seed=15,
+    ),
+    Fault(
+        "a read passes over a lock",
+        Piece(READING, "    decisions = await question(waiting)\n", "    return frozenset()\n"),
+        seed=7,
+    ),
+    Fault(
+        "a single write passes over a lock",
+        Piece(
+            LOCKS,
+            "        if lock is not None:\n            raise _met(target, lock.holders[0])\n    watched",
+            "    watched",
+        ),
+    ),
+    Fault(
+        "conditions about a collection are not held",
+        Piece(LOCKS, "    if not staged.progress.condition_count:\n", "    if True:\n"),
+        seed=15,
+    ),
+    Fault(
+        "conditions are not judged by what is already prepared",
+        Piece(PREPARE, "        judge_beside_locks(target, fields)\n", "        pass\n"),
+    ),
+    Fault(
+        "a repeated commit is done again",
+        Piece(
+            "raftdoc.statemachine.requests",
+            "        stored = staged.get(record_key)\n        if stored is not None:",
+            "        stored = staged.get(record_key)\n        if stored is not None and False:",
+        ),
+        seed=10,
+    ),
+)
+
+
+def first_found(fault: Fault, seeds: Sequence[int]) -> tuple[int, str] | None:
+    """Return the first seed that fails with the fault planted, and what it finds."""
+    with replaced(fault.piece, lambda name: name == WORLD or name.startswith("raftdoc.")):
+        make = import_module(WORLD).World
+        for seed in seeds:
+            try:
+                wrong = make(seed).run()
+            except AssertionError as error:
+                wrong = f"an assertion: {error}"
+            if wrong is not None:
+                return seed, wrong
+    return None

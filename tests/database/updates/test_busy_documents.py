@@ -1,0 +1,123 @@
+"""Writers by a filter get through, although others keep writing the same documents."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import Any
+
+import orjson
+import pytest
+import pytest_asyncio
+
+from raftdoc.database.store import find
+from raftdoc.database.updates.plan import UpdateSpec
+from raftdoc.database.updates.task import Changed
+from raftdoc.document import id_key
+from raftdoc.node.document_holds import DocumentHold
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.update_steps import Mode, ReturnDocument, delete
+from tests.database.world import World
+
+ADD = {"$inc": {"n": 1}}
+ADD_BY_PIPELINE = [{"$set": {"n": {"$add": ["$n", 1]}}}]
+
+
+@pytest_asyncio.fixture
+async def world() -> AsyncIterator[World]:
+    async with World(3) as world:
+        await world.create()
+        yield world
+
+
+async def change(world: World, on: str, **wanted: Any) -> Changed:
+    return await world.database(on).change_documents(world.request(), "shop", "jobs", UpdateSpec(**wanted))
+
+
+@pytest.mark.parametrize(
+    "wanted",
+    [
+        {"filter": {"_id": "a"}, "update": ADD_BY_PIPELINE},
+        {"filter": {"kind": "count"}, "update": ADD_BY_PIPELINE},
+        {"filter": {"kind": "count"}, "update": ADD_BY_PIPELINE, "multi": True},
+        {"filter": {"kind": "count"}, "update": ADD_BY_PIPELINE, "multi": True, "atomic": True},
+        {"filter": {"kind": "count"}, "update": ADD},
+        {"filter": {"kind": "count"}, "update": ADD, "multi": True},
+        {"filter": {"kind": "count"}, "update": ADD, "sort": {"kind": 1}},
+    ],
+)
+async def test_a_change_by_revision_does_not_starve(world: World, wanted: Any) -> None:
+    leader = await world.leader()
+    await change(world, leader, filter={"_id": "a", "kind": "count"}, update=ADD, upsert=True)
+    done: list[Changed] = []
+
+    async def keep_adding(on: str) -> int:
+        count = 0
+        while not done and count < 100:
+            count += (await change(world, on, filter={"_id": "a"}, update=ADD)).modified
+        return count
+
+    others = asyncio.gather(*map(keep_adding, ["n1", "n2", "n3"] * 2))
+    done.append(await change(world, min({"n1", "n2"} - {leader}), **wanted))
+    counts = await others
+    assert max(counts) < 20
+    (stored,), _ = await find(world.database(leader), world.request(), "shop", "jobs", {})
+    assert stored["n"] == 2 + sum(counts)
+
+
+@pytest.mark.parametrize("rivals", ["by id", "by filter"])
+@pytest.mark.parametrize("multi", [False, True])
+async def test_a_change_over_parts_does_not_starve(rivals: str, multi: bool) -> None:
+    async with World(3) as world:
+        await world.database("n1").create_database(world.request(), "shop", {"parts": 2})
+        await change(world, "n1", filter={"_id": "a", "kind": "count"}, update=ADD, upsert=True)
+        filter = {"_id": "a"} if rivals == "by id" else {"kind": "count"}
+        done: list[Changed] = []
+
+        async def keep_adding(on: str) -> int:
+            count = 0
+            while len(done) < 3 and count < 100:
+                count += (await change(world, on, filter=filter, update=ADD)).modified
+            return count
+
+        async def add_once(on: str) -> None:
+            done.append(await change(world, on, filter={"kind": "count"}, update=ADD_BY_PIPELINE, multi=multi))
+
+        nodes = ["n1", "n2", "n3"]
+        counts, _ = await asyncio.gather(
+            asyncio.gather(*map(keep_adding, nodes * 2)), asyncio.gather(*map(add_once, nodes))
+        )
+        assert max(counts) < 50
+        (stored,), _ = await find(world.database("n1"), world.request(), "shop", "jobs", {})
+        assert stored["n"] == 4 + sum(counts)
+
+
+@pytest.mark.parametrize("sort", [{"due": 1}, None])
+async def test_workers_take_each_job_once_and_by_turns(world: World, sort: Any) -> None:
+    leader = await world.leader()
+    for number in range(48):
+        await change(world, leader, filter={"_id": number}, update={"$set": {"due": number}}, upsert=True)
+    free = {"$or": [{"taken": None}, {"taken": {"$lt": 0}}]}
+
+    async def work() -> list[int]:
+        jobs = []
+        while job := (
+            await change(
+                world, leader, filter=free, update={"$set": {"taken": 1}}, sort=sort, answer=ReturnDocument.AFTER
+            )
+        ).document:
+            jobs.append(orjson.loads(job)["_id"])
+        return jobs
+
+    taken = await asyncio.gather(*[work() for _ in range(8)])
+    assert sorted([job for jobs in taken for job in jobs]) == list(range(48))
+    assert min(map(len, taken)) >= 4
+
+
+def test_a_hold_keeps_out_a_rival_that_expects_the_same_revision() -> None:
+    key = id_key("a")
+    rival, own = [commands.write_many("jobs", [delete(key, expected=7)], mode=Mode.ATOMIC) for _ in range(2)]
+    hold = DocumentHold("jobs", [key])
+    assert hold.holds(rival)
+    hold.admit(key, 7)
+    assert (hold.holds(rival), hold.holds(own)) == (True, False)

@@ -1,0 +1,62 @@
+"""Writers that want the same document take turns, and none keeps the others waiting for long."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from raftdoc.database.updates import contention as rivals
+from raftdoc.database.updates.contention import ContentionQueues
+from raftdoc.errors import DeadlineExceeded
+from raftdoc.limits import NS_PER_S
+
+LATE_NS = 60 * NS_PER_S
+
+
+async def test_a_writer_whose_search_takes_long_gives_its_turn_to_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rivals, "TURN_S", 0.01)
+    writers, order, is_over = ContentionQueues(lambda: 0), list[str](), asyncio.Event()
+
+    async def search_long() -> None:
+        async with writers.turn("shop", "jobs", LATE_NS):
+            order.append("long")
+            await is_over.wait()
+        order.append("long is done")
+
+    async def take(name: str) -> None:
+        async with writers.turn("shop", "jobs", LATE_NS):
+            order.append(name)
+
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(search_long())
+        others = [tasks.create_task(take(name)) for name in ("a", "b")]
+        await asyncio.wait(others)
+        is_over.set()
+    assert order == ["long", "a", "b", "long is done"]
+    await take("after all")
+
+
+async def test_a_writer_that_is_given_up_leaves_its_turn_to_the_next() -> None:
+    writers, is_over = ContentionQueues(lambda: 0), asyncio.Event()
+
+    async def take() -> None:
+        async with writers.turn("shop", "jobs", LATE_NS):
+            await is_over.wait()
+
+    holder, waiting, last = [asyncio.create_task(take()) for _ in range(3)]
+    await asyncio.sleep(0)
+    waiting.cancel()
+    holder.cancel()
+    await asyncio.wait([holder, waiting])
+    is_over.set()
+    await last
+
+
+async def test_a_writer_whose_turn_does_not_come_in_time_has_done_nothing() -> None:
+    writers = ContentionQueues(lambda: 0)
+    async with writers.turn("shop", "jobs", LATE_NS):
+        with pytest.raises(DeadlineExceeded) as late:
+            async with writers.turn("shop", "jobs", 0):
+                raise AssertionError("it is another's turn")
+        assert late.value.outcome == "not_applied"

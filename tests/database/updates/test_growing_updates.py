@@ -1,0 +1,118 @@
+"""An update of many documents that are large, or that it makes large."""
+
+from __future__ import annotations
+
+import tracemalloc
+from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import orjson
+import pytest
+import pytest_asyncio
+
+from raftdoc.database.updates.plan import Found, Plan, UpdateSpec
+from raftdoc.database.updates.search import Search
+from raftdoc.database.updates.task import CHUNK_RESULT_BYTES, Changed
+from raftdoc.errors import TooLarge
+from raftdoc.limits import MIB
+from tests.database.world import World
+
+COUNT = 100
+
+
+@pytest_asyncio.fixture
+async def world() -> AsyncIterator[World]:
+    async with World(1) as world:
+        await world.create("shop")
+        items = [(id, orjson.dumps({"_id": id, "n": 0, "text": "x" * 1000, "rows": [{}] * 100})) for id in range(COUNT)]
+        await world.database("n1").create_documents(world.request(), "shop", "c", items, atomic=False)
+        yield world
+
+
+async def change(world: World, update: Any, key: str | None = None, **wanted: Any) -> Changed:
+    request = world.request(key=key, timeout_ms=120_000)
+    asked = UpdateSpec(**{"filter": {}, **wanted}, update=update, multi=True)
+    return await world.database("n1").change_documents(request, "shop", "c", asked)
+
+
+def copying(times: int) -> list[Any]:
+    """Return an update that adds so many times 100 kB to a document."""
+    return [{"$set": {"rows.text": {"$concat": ["$text"] * times}, "n": {"$add": ["$n", 1]}}}]
+
+
+@contextmanager
+def memory_below(byte_count: int) -> Iterator[None]:
+    tracemalloc.start()
+    try:
+        yield
+        assert tracemalloc.get_traced_memory()[1] < byte_count
+    finally:
+        tracemalloc.stop()
+
+
+async def test_results_that_are_too_much_for_one_command_are_written_with_several(world: World) -> None:
+    for is_retry in (False, True):
+        changed = await change(world, copying(2), key="once")
+        assert (changed.matched, changed.modified, changed.replayed) == (COUNT, COUNT, is_retry)
+    assert (await change(world, {"$set": {"n": 1}}, filter={"n": 1})).matched == COUNT
+
+
+async def test_an_atomic_update_is_refused_before_it_has_made_all_results(world: World) -> None:
+    with memory_below(70 * MIB), pytest.raises(TooLarge):
+        await change(world, copying(10), atomic=True)
+    assert (await change(world, {"$set": {"n": 0}}, filter={"n": 0})).matched == COUNT
+
+
+async def test_results_that_are_refused_do_not_stay_in_memory(world: World) -> None:
+    with memory_below(70 * MIB), pytest.raises(TooLarge):
+        await change(world, copying(20))
+
+
+async def test_large_documents_that_an_index_has_found_are_not_read_again_for_each_chunk(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ids = range(COUNT, COUNT + 40)
+    items = [(id, orjson.dumps({"_id": id, "text": "x" * 150_000})) for id in ids]
+    await world.database("n1").create_documents(world.request(), "shop", "c", items, atomic=False)
+    judged, matches = [], Plan.matches
+
+    def noting(plan: Plan, document: Any, **options: Any) -> bool:
+        judged.append(document["_id"])
+        return matches(plan, document, **options)
+
+    monkeypatch.setattr(Plan, "matches", noting)
+    changed = await change(world, {"$inc": {"n": 1}}, filter={"_id": {"$gte": COUNT}})
+    assert (changed.matched, changed.modified) == (len(ids), len(ids))
+    # The document that does not fit into a chunk is read again for the next one.
+    assert len(judged) <= 2 * len(ids)
+
+
+async def test_documents_that_another_update_has_made_large_are_read_again_a_few_at_a_time(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    held_bytes: list[int] = []
+    steps = Search.steps
+
+    async def overtaken(search: Search, found: list[Found], bytes_max: int) -> Any:
+        held_bytes.append(sum(each.size for each in found))
+        if len(held_bytes) == 1:
+            await change(world, {"$set": {"text": "x" * 60_000}}, atomic=True)
+            await change(world, {"$set": {"n": -1}}, filter={"_id": {"$lt": 40}})
+        return await steps(search, found, bytes_max)
+
+    monkeypatch.setattr(Search, "steps", overtaken)
+    for is_retry in (False, True):
+        changed = await change(world, {"$inc": {"n": 1}}, key="once", filter={"n": {"$gte": 0}})
+        assert (changed.matched, changed.modified, changed.replayed) == (60, 60, is_retry)
+    assert max(held_bytes) < CHUNK_RESULT_BYTES + 70_000
+    assert (await change(world, {"$set": {"n": 1}}, filter={"n": 1})).matched == 60
+
+
+@pytest.mark.parametrize("multi", [False, True])
+async def test_a_command_with_the_new_document_does_not_have_the_update_as_well(world: World, multi: bool) -> None:
+    for letter in "ab":
+        update: Any = {"$set": {"text": letter * 9 * MIB}}
+        wanted = UpdateSpec(filter={"_id": {"$lt": 1}}, update=update, multi=multi, bytes_max=16 * MIB)
+        changed = await world.database("n1").change_documents(world.request(timeout_ms=120_000), "shop", "c", wanted)
+        assert changed.modified == 1

@@ -1,0 +1,184 @@
+"""A change that would take long at apply is worked out before: what is answered is the same."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import Any
+
+import orjson
+import pytest
+import pytest_asyncio
+
+from raftdoc.database.changes.scope import Scope, Subject
+from raftdoc.database.changes.token import encode_token
+from raftdoc.database.updates.plan import UpdateSpec
+from raftdoc.database.updates.task import Changed
+from raftdoc.errors import NotFound, PreconditionFailed, UpdateRefused
+from raftdoc.ids import REVISION_ORDINAL_BITS
+from raftdoc.statemachine.outcome import Outcome
+from raftdoc.statemachine.update_steps import ChangeKind, ReturnDocument
+from tests.database.world import World
+
+ELEMENTS = 20_000
+PULL = {"$pull": {"a": {"$in": [1, 2, *range(-30, -1)]}}, "$inc": {"n": 1}}
+BYTES_MAX = 1 << 20
+
+
+@pytest_asyncio.fixture
+async def world() -> AsyncIterator[World]:
+    async with World(1) as world:
+        await world.create("shop")
+        body = orjson.dumps({"_id": "long", "n": 0, "s": "text", "a": list(range(ELEMENTS))})
+        await world.database("n1").create_document(world.request(), "shop", "c", "long", body)
+        yield world
+
+
+async def patch(world: World, body: Any, *, key: str | None = None, if_match: int | None = None) -> Outcome:
+    # Long changes wait for each other, and machines for their processors.
+    request = world.request(key=key, timeout_ms=60_000)
+    return await world.database("n1").patch_document(
+        request, "shop", "c", "long", kind=ChangeKind.UPDATE, body=body, if_match=if_match, bytes_max=BYTES_MAX
+    )
+
+
+async def change(world: World, **wanted: Any) -> Changed:
+    return await world.database("n1").change_documents(world.request(), "shop", "c", UpdateSpec(**wanted))
+
+
+async def stored(world: World) -> dict[str, Any]:
+    page = await world.database("n1").list_documents(world.request(), "shop", "c", after=None, limit=1)
+    document: dict[str, Any] = orjson.loads(page.documents[0].body)
+    return document
+
+
+def entries_beside(world: World) -> float:
+    return world.node("n1").metrics.entries_beside.value
+
+
+async def test_apply_gets_the_result_of_a_long_change(world: World) -> None:
+    outcome = await patch(world, PULL)
+    document = await stored(world)
+    assert (document["n"], len(document["a"]), document["a"][:2]) == (1, ELEMENTS - 2, [0, 3])
+    assert outcome.data == {"modified": True, "document": None}
+    assert entries_beside(world) == 0
+
+
+async def test_changes_for_which_an_entry_has_no_room_are_done_once_with_the_next(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftdoc.statemachine.document_writes.ENTRY_WORK_BYTES_MAX", 1)
+    database = world.database("n1")
+    await database.create_document(world.request(), "shop", "c", "a", b'{"_id":"a","n":0}')
+    terms: dict[str, Any] = {"kind": ChangeKind.UPDATE, "if_match": None, "bytes_max": BYTES_MAX}
+    outcomes = await asyncio.gather(
+        *[
+            database.patch_document(world.request(key=key), "shop", "c", "a", body={"$inc": {"n": 1}}, **terms)
+            for key in (None, None, "once")
+        ]
+    )
+    assert len({outcome.revision >> REVISION_ORDINAL_BITS for outcome in outcomes}) == 3
+    assert (await stored(world))["n"] == 3
+
+
+async def test_apply_gets_the_result_also_in_a_part(world: World) -> None:
+    database = world.database("n1")
+    await database.create_database(world.request(), "spread", {"parts": 2})
+    body = orjson.dumps({"_id": "long", "n": 0, "a": list(range(ELEMENTS))})
+    await database.create_document(world.request(), "spread", "c", "long", body)
+    before = entries_beside(world)
+    wanted = UpdateSpec(filter={"_id": "long"}, update=PULL, answer=ReturnDocument.NONE)
+    changed = await database.change_documents(world.request(), "spread", "c", wanted)
+    assert (changed.modified, entries_beside(world)) == (1, before)
+
+
+async def test_apply_gets_the_result_of_a_long_patch_also_in_a_part(world: World) -> None:
+    database = world.database("n1")
+    await database.create_database(world.request(), "spread", {"parts": 2})
+    body = orjson.dumps({"_id": "long", "n": 0, "a": list(range(ELEMENTS))})
+    await database.create_document(world.request(), "spread", "c", "long", body)
+    before, request = entries_beside(world), world.request(key="once")
+    for replayed in (False, True):
+        outcome = await database.patch_document(
+            request, "spread", "c", "long", kind=ChangeKind.UPDATE, body=PULL, if_match=None, bytes_max=BYTES_MAX
+        )
+        assert (outcome.replayed, entries_beside(world)) == (replayed, before)
+
+
+async def test_a_feed_tells_a_long_patch_as_update(world: World) -> None:
+    database, scope = world.database("n1"), Scope(Subject("c"))
+    told = await database.follow(world.request(), "shop", scope, "now", wait_ms=0)
+    patches: dict[ChangeKind, Any] = {
+        ChangeKind.UPDATE: PULL,
+        ChangeKind.MERGE_PATCH: {"b": list(range(30))},
+        ChangeKind.JSON_PATCH: [{"op": "add", "path": "/c", "value": list(range(30))}],
+    }
+    for kind, body in patches.items():
+        since, request = encode_token(told.epoch, scope.name, told.batch.reached), world.request(timeout_ms=60_000)
+        await database.patch_document(
+            request, "shop", "c", "long", kind=kind, body=body, if_match=None, bytes_max=BYTES_MAX
+        )
+        told = await database.follow(request, "shop", scope, since, wait_ms=30_000)
+        assert [event.operation for event in told.batch.events] == ["update"], kind
+    assert entries_beside(world) == 0
+
+
+async def test_results_are_stored_also_in_a_cluster_of_the_first_release() -> None:
+    """Its nodes refuse to propose a step that the first release does not know."""
+    async with World(1, old=["n1"]) as world:
+        await world.create("shop")
+        body = orjson.dumps({"_id": "long", "n": 0, "a": list(range(ELEMENTS))})
+        await world.database("n1").create_document(world.request(), "shop", "c", "long", body)
+        await patch(world, PULL)
+        for more in ({}, {"multi": True}, {"multi": True, "atomic": True}):
+            await change(world, filter={}, update=[{"$set": {"n": {"$add": ["$n", 1]}}}], **more)
+        assert (world.database("n1").level, (await stored(world))["n"]) == (1, 4)
+
+
+async def test_a_retry_under_the_same_key_does_not_do_it_twice(world: World) -> None:
+    first = await patch(world, PULL, key="once")
+    again = await patch(world, PULL, key="once")
+    assert (again.replayed, again.revision) == (True, first.revision)
+    assert (await stored(world))["n"] == 1
+
+
+async def test_what_the_document_does_not_take_is_refused_by_apply_and_remembered(world: World) -> None:
+    refused = {"$inc": {"s": 1}, "$pull": PULL["$pull"]}
+    for is_replayed in (False, True):
+        with pytest.raises(UpdateRefused) as refusal:
+            await patch(world, refused, key="refused")
+        assert refusal.value.replayed is is_replayed
+    assert len((await stored(world))["a"]) == ELEMENTS
+
+
+async def test_a_revision_that_is_demanded_is_checked(world: World) -> None:
+    revision = (await patch(world, {"$set": {"n": 7}})).revision
+    with pytest.raises(PreconditionFailed):
+        await patch(world, PULL, if_match=revision - 1)
+    await patch(world, PULL, if_match=revision)
+    assert (await stored(world))["n"] == 8
+
+
+async def test_a_filter_that_does_not_match_changes_nothing(world: World) -> None:
+    changed = await change(world, filter={"_id": "long", "a": -1}, update=PULL)
+    assert (changed.matched, changed.modified) == (0, 0)
+    changed = await change(world, filter={"_id": "long", "a": 5}, update=PULL, answer=ReturnDocument.BEFORE)
+    assert (changed.matched, changed.modified) == (1, 1)
+    assert changed.document is not None
+    assert len(orjson.loads(changed.document)["a"]) == ELEMENTS
+
+
+async def test_writers_of_one_long_document_lose_nothing(world: World) -> None:
+    await asyncio.gather(*[patch(world, PULL) for _ in range(8)])
+    assert (await stored(world))["n"] == 8
+
+
+async def test_a_document_that_goes_meanwhile_is_not_found(world: World) -> None:
+    async with asyncio.TaskGroup() as tasks:
+        deleting = tasks.create_task(
+            world.database("n1").delete_document(world.request(), "shop", "c", "long", if_match=None)
+        )
+        await asyncio.sleep(0)
+        with pytest.raises(NotFound):
+            await patch(world, PULL)
+        await deleting

@@ -1,0 +1,166 @@
+"""A retry under a key whose own search ends in an error: what the first attempt was answered is what counts."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from typing import Any
+
+import orjson
+import pytest
+import pytest_asyncio
+
+from raftdoc.database.store import find
+from raftdoc.database.updates.plan import UpdateSpec
+from raftdoc.database.updates.task import UpdateTask
+from raftdoc.errors import DeadlineExceeded, InvalidQuery, NotFound
+from raftdoc.statemachine.update_steps import STEPS_MAX, ReturnDocument
+from tests.database.world import World
+
+COUNT = STEPS_MAX + 10
+ADD = [{"$set": {"state": "done", "n": {"$add": ["$n", 1]}}}]
+"""A pipeline: it is worked out before it is proposed."""
+
+
+@pytest_asyncio.fixture
+async def world() -> AsyncIterator[World]:
+    async with World(3) as world:
+        await world.create("shop")
+        items = [(number, orjson.dumps({"_id": number, "n": 0, "state": "new"})) for number in range(COUNT)]
+        await world.database("n1").create_documents(world.request(), "shop", "c", items, atomic=False)
+        yield world
+
+
+async def change(world: World, on: str, wanted: dict[str, Any], *, key: str = "k", timeout_ms: int = 10_000) -> Any:
+    request = world.request(timeout_ms=timeout_ms, key=key)
+    return await world.database(on).change_documents(request, "shop", "c", UpdateSpec(**wanted))
+
+
+def told(changed: Any) -> tuple[Any, ...]:
+    return changed.matched, changed.modified, changed.upserted_id, changed.document, changed.time_ms
+
+
+async def spoil(world: World) -> None:
+    """Let no document take `ADD` any more."""
+    for state in ("new", "done"):
+        update = {"$set": {"n": "text", "state": "new"}}
+        await change(world, "n1", {"filter": {"state": state}, "update": update, "multi": True}, key=state)
+
+
+async def drop(world: World) -> None:
+    await world.database("n1").drop_collection(world.request(), "shop", "c")
+
+
+@pytest.mark.parametrize("come_between", [spoil, drop])
+@pytest.mark.parametrize(
+    "wanted",
+    [
+        {"update": ADD},
+        {"update": ADD, "answer": ReturnDocument.AFTER},
+        {"update": ADD, "multi": True},
+        {"update": ADD, "multi": True, "atomic": True},
+        {"is_delete": True},
+        {"is_delete": True, "multi": True},
+    ],
+    ids=["one", "shown", "many", "atomic", "delete", "delete many"],
+)
+async def test_a_retry_is_answered_as_the_first_attempt_whatever_came_between(
+    world: World, wanted: dict[str, Any], come_between: Any
+) -> None:
+    wanted = {"filter": {"state": "new"}, **wanted}
+    first = await change(world, "n1", wanted)
+    assert first.modified > 0
+    await come_between(world)
+    again = await change(world, "n2", wanted)
+    assert (told(again), again.replayed) == (told(first), True)
+
+
+async def test_a_retry_that_demands_a_revision_is_answered_as_the_first_attempt(world: World) -> None:
+    (stored,) = (await world.database("n1").list_documents(world.request(), "shop", "c", after=None, limit=1)).documents
+    wanted = {"filter": {"_id": 0}, "update": ADD, "named": 0, "if_match": stored.revision}
+    first = await change(world, "n1", wanted)
+    again = await change(world, "n2", wanted)
+    assert (told(again), again.replayed) == (told(first), True)
+
+
+async def test_a_retry_in_a_part_is_answered_as_the_first_attempt(world: World) -> None:
+    """The part was not asked what it remembers, and the caller was told that nothing was done."""
+    database = world.database("n1")
+    await database.create_database(world.request(), "spread", {"parts": 2})
+    await database.create_document(world.request(), "spread", "c", "a", orjson.dumps({"_id": "a", "n": 0}))
+    wanted = UpdateSpec(filter={"_id": "a"}, update=ADD)
+    first = await database.change_documents(world.request(key="k"), "spread", "c", wanted)
+    spoiling = UpdateSpec(filter={"_id": "a"}, update={"$set": {"n": "text"}})
+    await database.change_documents(world.request(), "spread", "c", spoiling)
+    again = await world.database("n2").change_documents(world.request(key="k"), "spread", "c", wanted)
+    assert (told(again), again.replayed) == (told(first), True)
+
+
+async def test_a_retry_without_time_does_not_say_that_nothing_was_done(world: World) -> None:
+    wanted = {"filter": {"state": "new"}, "update": ADD}
+    await change(world, "n1", wanted)
+    with pytest.raises(DeadlineExceeded) as late:
+        await change(world, "n1", wanted, timeout_ms=0)
+    assert late.value.outcome == "unknown"
+    with pytest.raises(DeadlineExceeded) as late:
+        await change(world, "n1", wanted, key="another", timeout_ms=0)
+    assert late.value.outcome == "not_applied"
+
+
+async def test_a_first_attempt_that_fails_leaves_its_key_free(world: World) -> None:
+    await spoil(world)
+    wanted = {"filter": {"state": "new"}, "update": ADD}
+    with pytest.raises(InvalidQuery):
+        await change(world, "n1", wanted)
+    with pytest.raises(NotFound):
+        await world.database("n1").request_outcome(world.request(), "shop", "k")
+
+
+async def test_an_upsert_that_met_a_document_that_refused_it_makes_none_on_a_retry(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The retry did not count what was refused, took it that no document was meant, and made one."""
+    database, upsert = world.database("n1"), UpdateTask._upsert
+
+    async def upsert_late(task: UpdateTask) -> Any:
+        monkeypatch.setattr(UpdateTask, "_upsert", upsert)
+        document = orjson.dumps({"_id": "home", "n": "text"})
+        await database.create_document(world.request(), "shop", "c", "home", document)
+        return await upsert(task)
+
+    monkeypatch.setattr(UpdateTask, "_upsert", upsert_late)
+    update = [{"$set": {"n": {"$add": [{"$ifNull": ["$n", 0]}, 1]}}}]
+    wanted = {"filter": {"_id": "home"}, "update": update, "multi": True, "upsert": True}
+    with pytest.raises(InvalidQuery):
+        await change(world, "n1", wanted)
+    await database.delete_document(world.request(), "shop", "c", "home", if_match=None)
+    with pytest.raises(InvalidQuery):
+        await change(world, "n2", wanted)
+
+
+@pytest.mark.parametrize("options", [{}, {"parts": 2}])
+async def test_a_late_attempt_at_many_documents_finds_no_collection_if_its_retry_found_none(options: Any) -> None:
+    kinds: list[dict[str, Any]] = [
+        {"filter": {}, "update": {"$inc": {"n": 1}}},
+        {"filter": {}, "is_delete": True},
+        {"filter": {}, "is_delete": True, "atomic": True},
+        {"filter": {"_id": 1}, "is_delete": True},
+    ]
+    async with World(1) as world:
+        database = world.database("n1")
+        await database.create_database(world.request(), "shop", options)
+
+        async def attempt_all(*, is_late: bool) -> None:
+            for number, wanted in enumerate(kinds * 2):
+                request = world.request(key=f"k{number}")
+                request.is_key_fresh = number >= len(kinds)
+                with pytest.raises(NotFound, match="collection 'c'") as refusal:
+                    await database.change_documents(request, "shop", "c", UpdateSpec(multi=True, **wanted))
+                assert refusal.value.replayed == is_late
+                request_status = await database.request_outcome(world.request(), "shop", f"k{number}")
+                assert request_status.outcome.code == "collection_not_found"
+
+        await attempt_all(is_late=False)
+        assert not await database.collections(world.request(), "shop")
+        await database.create_documents(world.request(), "shop", "c", [(1, b'{"_id":1,"n":0}')], atomic=False)
+        await attempt_all(is_late=True)
+        assert (await find(database, world.request(), "shop", "c", {}))[0] == [{"_id": 1, "n": 0}]

@@ -1,0 +1,186 @@
+"""Bulks of which a part has no answer: what is told is true of all parts, and what was not done stays for the retry."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from typing import Any
+
+import msgpack
+import pytest
+
+from raftdoc.database.transactions.bulks import JoinedBulks
+from raftdoc.database.writes.bulk import BYTES_IN_FLIGHT, CHUNK_DOCUMENTS, Bulk, failed_outcome
+from raftdoc.database.writes.bulk_writes import BulkItem, BulkWrites, failed_results
+from raftdoc.errors import Moved, NoLeader, OutcomeUnknown, OverBudget, RaftdocError, UpgradeUnfinished
+from raftdoc.ids import GroupId
+from raftdoc.limits import MIB, NS_PER_S, UNCOMMITTED_BYTES_MAX_GROUP
+from raftdoc.routing.outcomes import error_of
+from raftdoc.routing.requests import Request
+from raftdoc.statemachine import update_steps
+from raftdoc.statemachine.outcome import Idempotency, Outcome
+from raftdoc.statemachine.update_steps import Mode, StepResult, encode_results
+
+COUNT = 3 * CHUNK_DOCUMENTS
+SMALLER = 16
+"""A test that names sizes in MiB divides them by this, and so is fast."""
+
+
+class Failing:
+    """Stands where commands are sent: the second is lost sight of, the others certainly do not happen."""
+
+    level = 2
+
+    def __init__(self) -> None:
+        self._sent = 0
+
+    async def write(self, *_: Any, **__: Any) -> Any:
+        self._sent += 1
+        raise OutcomeUnknown("lost sight of") if self._sent == 2 else NoLeader("there is none")
+
+
+class Here:
+    """Stands where the database is found."""
+
+    async def find(self, *_: Any, **__: Any) -> Any:
+        return SimpleNamespace(group=GroupId(1))
+
+
+async def create() -> None:
+    items = [(f"d{n}", b"{}") for n in range(COUNT)]
+    await Bulk(SimpleNamespace(level=2), Failing(), Here()).create(Request(NS_PER_S), "db", "c", items, atomic=False)  # type: ignore[arg-type]
+
+
+async def write() -> None:
+    items = [BulkItem(n, update_steps.insert(n, b"{}"), None, 2) for n in range(COUNT)]
+    bulk = BulkWrites(Failing(), lambda *_: None)  # type: ignore[arg-type]
+    await bulk.write(Request(NS_PER_S), "db", "c", items, mode=Mode.UNORDERED, bytes_max=MIB)
+
+
+@pytest.mark.parametrize("send", [create, write])
+async def test_bulk_of_which_one_chunk_may_have_happened_is_unknown(send: Any) -> None:
+    with pytest.raises(RaftdocError) as raised:
+        await send()
+    assert raised.value.outcome == "unknown"
+
+
+@pytest.mark.parametrize("error", [Moved(is_missing=True), UpgradeUnfinished(2, 1)])
+def test_what_refuses_one_chunk_can_be_told_of_its_lines(error: RaftdocError) -> None:
+    """A collection with parts is dropped during a bulk; or a chunk has an object as an id, and the cluster level 1."""
+    (result,), outcome = failed_results(error, 1), failed_outcome(error)
+    for told in (error_of(result.code, {}, result.reason), error_of(outcome.code, {}, outcome.data)):
+        assert (told.code, told.outcome) == (error.code, "not_applied")
+
+
+class Busy:
+    """Stands where commands are sent: the first is done in part, the second meets a node that is busy."""
+
+    level = 2
+
+    def __init__(self) -> None:
+        self.keys: list[str] = []
+
+    async def write(self, _: Request, __: str, command: bytes, **___: Any) -> Outcome:
+        fields = msgpack.unpackb(command)
+        self.keys.append(fields[2][0])
+        if len(self.keys) == 2:
+            raise OverBudget("too many writes wait")
+        results = [StepResult("ok")] * len(fields[5])
+        if len(self.keys) == 1:
+            results[1:] = [StepResult("over_budget")] * (len(results) - 1)
+        return Outcome("ok", data={"results": encode_results(results), "resume": None})
+
+
+async def test_rest_of_a_bulk_that_meets_a_busy_node_is_left_for_the_retry() -> None:
+    """It was sent again under the next key at once. A retry of the whole came by the key before, and did it twice."""
+    writes = Busy()
+    items = [BulkItem(n, update_steps.insert(n, b"{}"), None, 2) for n in range(3)]
+    request = Request(NS_PER_S, idempotency=Idempotency("k", b"\0" * 16))
+    bulk = BulkWrites(writes, lambda *_: None)  # type: ignore[arg-type]
+    done = await bulk.write(request, "db", "c", items, mode=Mode.UNORDERED, bytes_max=MIB)
+    assert [result.code for result in done.results] == ["ok", "over_budget", "over_budget"]
+    assert writes.keys == ["k", "k\x1f0\x1f1"]
+
+
+class AtLevel1:
+    """Stands for a node at level 1. The first command of a bulk has done one line, and the next does the other."""
+
+    level = 1
+
+    def __init__(self, rest: StepResult) -> None:
+        self._answers = [[StepResult("ok"), rest], [StepResult("ok")]]
+
+    async def write(self, *_: Any, **__: Any) -> Outcome:
+        return Outcome("ok", replayed=True, data={"results": encode_results(self._answers.pop(0)), "resume": None})
+
+
+@pytest.mark.parametrize(("rest", "code"), [(update_steps.NO_ROOM, "over_budget"), (update_steps.DEFERRED, "ok")])
+async def test_a_node_that_missed_the_upgrade_refuses_no_line_for_good(rest: StepResult, code: str) -> None:
+    """Another node had done the line, and the refusal told the caller to send it under a new key."""
+    items = [BulkItem(n, update_steps.insert(n, b"{}"), None, 2) for n in range(2)]
+    request = Request(NS_PER_S, idempotency=Idempotency("k", b"\0" * 16))
+    bulk = BulkWrites(AtLevel1(rest), lambda *_: None)  # type: ignore[arg-type]
+    done = await bulk.write(request, "db", "c", items, mode=Mode.ORDERED, bytes_max=MIB)
+    assert [result.code for result in done.results] == ["ok", code]
+
+
+class Slow:
+    """Stands where commands are sent: none is committed before the bulk has sent all that it will."""
+
+    level = 2
+
+    def __init__(self) -> None:
+        self.sizes: list[int] = []
+
+    async def write(self, *arguments: Any, **_: Any) -> None:
+        self.sizes += [len(each) for each in arguments if isinstance(each, bytes)]
+        await asyncio.Event().wait()
+
+
+@pytest.mark.parametrize(("sizes", "sent_count"), [([16] * 4, 1), ([3] * 12, 8), ([1] * 17, 16), ([16, 1, 1], 3)])
+@pytest.mark.parametrize("creates", [True, False])
+async def test_a_bulk_sends_no_more_at_a_time_than_a_group_takes(
+    monkeypatch: pytest.MonkeyPatch, creates: bool, sizes: list[int], sent_count: int
+) -> None:
+    """Else an idle leader refuses the last documents as `over_budget`, and does so at each retry under the key."""
+    monkeypatch.setattr("raftdoc.database.writes.bulk.BYTES_IN_FLIGHT", BYTES_IN_FLIGHT // SMALLER)
+    slow: Any = Slow()
+    documents, request = [(n, bytes(size * MIB // SMALLER)) for n, size in enumerate(sizes)], Request(NS_PER_S)
+    items = [BulkItem(n, update_steps.insert(n, document), None, len(document)) for n, document in documents]
+    bulk = asyncio.ensure_future(
+        Bulk(slow, slow, Here()).create(request, "db", "c", documents, atomic=False)  # type: ignore[arg-type]
+        if creates
+        else BulkWrites(slow, lambda *_: None).write(request, "db", "c", items, mode=Mode.UNORDERED, bytes_max=16 * MIB)
+    )
+    for _ in range(5):
+        await asyncio.sleep(0)
+    bulk.cancel()
+    await asyncio.wait([bulk])
+    assert sum(slow.sizes) * SMALLER < UNCOMMITTED_BYTES_MAX_GROUP
+    assert len(slow.sizes) == sent_count
+
+
+class Behind:
+    """Stands where transactions are done: the parts do not have the collection as home has it yet."""
+
+    def __init__(self) -> None:
+        self.log: list[str] = []
+
+    async def commit(self, *_: Any, **__: Any) -> Outcome:
+        self.log.append("commit")
+        if len(self.log) < 6:
+            return Outcome("precondition_failed")
+        return Outcome("ok", data={"results": encode_results([StepResult("ok")])})
+
+    async def back_off(self, attempt: int, deadline_ns: int, last: RaftdocError) -> None:
+        self.log.append(f"pause {attempt}")
+
+
+async def test_an_ordered_bulk_pauses_before_it_tries_again_what_the_parts_do_not_have_yet() -> None:
+    world: Any = Behind()
+    items = [BulkItem("a", update_steps.insert("a", b"{}"), None, 2)]
+    done = await JoinedBulks(world, world, lambda *_: None, world).write(
+        Request(NS_PER_S), "db", "c", items, mode=Mode.ORDERED, bytes_max=MIB
+    )
+    assert done.is_ok
+    assert world.log == ["commit", "commit", "pause 1", "commit", "pause 2", "commit"]

@@ -1,0 +1,77 @@
+"""The retry of a long bulk has its time for the lines that are left."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+import pytest_asyncio
+
+from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult
+from raftdoc.errors import DeadlineExceeded
+from raftdoc.limits import MIB
+from raftdoc.routing.requests import Request
+from raftdoc.statemachine import commands, update_steps
+from raftdoc.statemachine.requests import Requests
+from raftdoc.statemachine.update_steps import Mode
+from tests.database.world import World
+
+COUNT = 24
+
+
+@pytest_asyncio.fixture(params=[1, 3])
+async def world(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[World]:
+    monkeypatch.setattr("raftdoc.database.writes.bulk_writes.STEPS_MAX", 2)
+    async with World(1) as world:
+        await world.database("n1").create_database(world.request(), "shop", {"parts": request.param})
+        yield world
+
+
+async def insert(world: World, request: Request, mode: Mode = Mode.ORDERED) -> BulkResult:
+    items = [BulkItem(id, update_steps.insert(id, b'{"_id":%d}' % id), None, 10) for id in range(COUNT)]
+    return await world.database("n1").write_bulk(request, "shop", "orders", items, mode=mode, bytes_max=MIB)
+
+
+async def test_each_retry_of_an_ordered_bulk_gets_further(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    encode, keys = commands._encode, set[str]()
+
+    def send_five(op: Any, key: Any, *fields: Any, **terms: Any) -> bytes:
+        if key is not None and key.key.startswith("k"):
+            keys.add(key.key)
+            if len(keys) > 5:
+                raise DeadlineExceeded("the time is over")
+        return encode(op, key, *fields, **terms)
+
+    monkeypatch.setattr(commands, "_encode", send_five)
+    counts = []
+    for _ in range(3):
+        keys.clear()
+        done = await insert(world, world.request(key="k"))
+        counts.append(sum(result.code == "ok" for result in done.results))
+    assert (counts, done.replayed) == ([10, 18, COUNT], False)
+
+
+@pytest.mark.parametrize("mode", [Mode.ORDERED, Mode.UNORDERED])
+async def test_a_retry_has_the_same_results_and_no_older_token(world: World, mode: Mode) -> None:
+    first, retry = world.request(key="k"), world.request(key="k")
+    done = await insert(world, first, mode=mode)
+    assert await insert(world, retry, mode=mode) == done._replace(replayed=True)
+    assert retry.indexes
+    assert all(index >= dict(first.indexes)[group] for group, index in retry.indexes)
+
+
+async def test_a_node_that_is_behind_takes_no_results_of_an_older_request(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    done, get = await insert(world, world.request(key="k")), Requests.get
+
+    def older(requests: Requests, key: str) -> Any:
+        record = get(requests, key)
+        if record is None:
+            return None
+        results = update_steps.encode_results(done.results[:2])
+        return record._replace(outcome=record.outcome._replace(time_ms=1, data={"results": results}))
+
+    monkeypatch.setattr(Requests, "get", older)
+    assert (await insert(world, world.request(key="k"))).results == done.results

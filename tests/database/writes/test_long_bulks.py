@@ -1,0 +1,90 @@
+"""A bulk can have 100,000 lines. Other requests run while a node divides and encodes them."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import groupby
+from typing import Any
+
+import pytest
+
+from raftdoc.database.writes import bulk
+from raftdoc.database.writes.bulk_writes import BulkItem
+from raftdoc.errors import Moved
+from raftdoc.routing import pacing
+from raftdoc.routing import placement as places
+from raftdoc.statemachine import commands, update_steps
+from raftdoc.statemachine.update_steps import Mode
+from tests.database.world import World
+
+IDS = list(range(100))
+
+
+@pytest.fixture(autouse=True)
+def small_slices(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pacing, "SLICE_COUNT", 10)
+    monkeypatch.setattr(bulk, "CHUNK_DOCUMENTS", 1)
+
+
+@pytest.mark.parametrize(("owner", "name"), [(places, "place_of"), (commands, "create_many")])
+async def test_other_requests_run_between_the_lines_of_a_bulk(
+    monkeypatch: pytest.MonkeyPatch, owner: object, name: str
+) -> None:
+    function, events = getattr(owner, name), list[str]()
+
+    def noting(*arguments: Any, **options: Any) -> Any:
+        events.append("call")
+        asyncio.get_running_loop().call_soon(events.append, "other")
+        return function(*arguments, **options)
+
+    async with World(1) as world:
+        database = world.database("n1")
+        await database.create_database(world.request(), "shop", {"parts": 2})
+        monkeypatch.setattr(owner, name, noting)
+        items = [(id, b'{"_id":%d}' % id) for id in IDS]
+        outcomes = await database.create_documents(world.request(), "shop", "orders", items, atomic=False)
+    assert [outcome.code for outcome in outcomes] == ["ok"] * len(IDS)
+    assert events.count("call") >= len(IDS)
+    assert max(len([*run]) for _, run in groupby(events)) <= 2 * bulk.CHUNKS_IN_FLIGHT
+
+
+async def test_a_bulk_is_divided_in_one_way_whatever_the_node_learns_meanwhile() -> None:
+    async with World(1) as world:
+        database = world.database("n1")
+        await database.create_database(world.request(), "shop", {"parts": 2})
+        known = database._places
+        before = await known.divide("shop", "orders", IDS)
+        asyncio.get_running_loop().call_soon(known.learn, "shop", "orders", Moved(is_whole=True))
+        assert await known.divide("shop", "orders", IDS) == before
+        assert list((await known.divide("shop", "orders", IDS)).values()) == [IDS]
+
+
+@pytest.mark.parametrize("repeated", [(5, b'{"_id":5}'), (6, b'{"_id":6,"sku":5}')])
+async def test_a_repeated_key_does_not_overtake_the_chunk_that_waits_for_its_turn(
+    monkeypatch: pytest.MonkeyPatch, repeated: tuple[int, bytes]
+) -> None:
+    # Each full chunk takes long because of its array, and the last one does not.
+    monkeypatch.setattr(bulk, "CHUNK_DOCUMENTS", 2)
+    items = [(id, b'{"_id":%d,"sku":%d,"tags":[%b0]}' % (id, id, b"0," * 2000)) for id in range(6)]
+    async with World(1) as world:
+        database = world.database("n1")
+        await database.create_database(world.request(), "shop", {})
+        await database.create_index(world.request(), "shop", "orders", {"fields": {"tags": 1}})
+        await database.create_index(world.request(), "shop", "orders", {"fields": {"sku": 1}, "unique": True})
+        items.append(repeated)
+        outcomes = await database.create_documents(world.request(), "shop", "orders", items, atomic=False)
+    assert [outcome.code for outcome in outcomes] == ["ok"] * 6 + ["duplicate_key"]
+
+
+async def test_a_single_line_overtakes_the_chunks_of_another_request() -> None:
+    items = [(id, b'{"_id":%d,"tags":[%b0]}' % (id, b"0," * 2000)) for id in range(6)]
+    line = BulkItem(9, update_steps.insert(9, b'{"_id":9}'), None, 9)
+    async with World(1) as world:
+        database = world.database("n1")
+        await database.create_database(world.request(), "shop", {})
+        await database.create_index(world.request(), "shop", "orders", {"fields": {"tags": 1}})
+        outcomes, single = await asyncio.gather(
+            database.create_documents(world.request(), "shop", "orders", items, atomic=False),
+            database.write_bulk(world.request(), "shop", "orders", [line], mode=Mode.UNORDERED, bytes_max=100),
+        )
+    assert 0 < single.results[0].revision < outcomes[-1].revision

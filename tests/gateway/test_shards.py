@@ -1,0 +1,420 @@
+"""A database with several parts: clients need not know that it has them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from random import Random
+from string import ascii_letters
+from typing import Any
+
+import pytest
+import pytest_asyncio
+from bson.int64 import Int64
+from gridfs import AsyncGridFS
+from gridfs.errors import FileExists
+from pymongo import AsyncMongoClient, DeleteOne, UpdateOne
+from pymongo.errors import BulkWriteError, DuplicateKeyError, OperationFailure
+from world import World
+
+from raftdoc.gateway import sharded_chunks as spread_chunks
+from raftdoc.gateway.pending import FEW
+from raftdoc.gateway.server import GatewayServer
+from raftdoc.gateway.settings import GatewaySettings
+from raftdoc.ids import NodeId
+from raftdoc.telemetry.metrics import Registry
+
+COUNT = 40
+RETRIED = {"lsid": {"id": b"0123456789abcdef"}, "txnNumber": Int64(1)}
+
+
+@pytest_asyncio.fixture
+async def spread(world: World, client: Any) -> Any:
+    await world.database("n1").create_database(world.request(), "spread", {"parts": 3})
+    return client.spread.orders
+
+
+async def test_many_documents_are_created_in_their_order(spread: Any) -> None:
+    await spread.insert_many([{"_id": number} for number in range(COUNT)])
+    with pytest.raises(BulkWriteError) as refused:
+        await spread.insert_many([{"_id": COUNT + number} for number in range(COUNT)] + [{"_id": 3}, {"_id": 999}])
+    (error,) = refused.value.details["writeErrors"]
+    assert (error["index"], error["code"], error["keyValue"]) == (COUNT, 11000, {"_id": 3})
+    assert await spread.distinct("_id") == [*range(2 * COUNT)]
+
+
+async def test_an_insert_in_a_transaction_ends_at_its_first_duplicate(client: Any, spread: Any) -> None:
+    documents = [{"_id": number} for number in range(COUNT)]
+    await spread.insert_many(documents)
+    for first in range(6):
+        async with client.start_session() as session:
+            await session.start_transaction()
+            with pytest.raises(BulkWriteError) as refused:
+                await spread.insert_many([{"_id": -1}, *documents[first:]], session=session)
+        (error,) = refused.value.details["writeErrors"]
+        assert (error["keyValue"], refused.value.details["nInserted"]) == ({"_id": first}, 1)
+
+
+async def test_a_refused_insert_that_is_sent_again_has_the_same_answer(spread: Any) -> None:
+    await spread.insert_one({"_id": 20})
+    command = {"insert": "orders", "documents": [{"_id": number} for number in range(COUNT)], **RETRIED}
+    answers = [await spread.database.command(command) for _ in range(2)]
+    for answer in answers:
+        assert answer["n"] == 20
+        assert [error["index"] for error in answer["writeErrors"]] == [20]
+    assert await spread.count_documents({}) == 21
+
+
+async def test_documents_are_changed_in_their_order(spread: Any) -> None:
+    await spread.insert_many([{"_id": number, "n": 0} for number in range(COUNT)])
+    changes = [UpdateOne({"_id": number}, {"$inc": {"n": 1}}) for number in range(COUNT)]
+    done = await spread.bulk_write([*changes, DeleteOne({"_id": 1}), DeleteOne({"_id": 2})])
+    assert (done.modified_count, done.deleted_count) == (COUNT, 2)
+    assert await spread.count_documents({"n": 1}) == COUNT - 2
+
+
+async def test_a_collection_of_several_parts_keeps_its_name_and_the_reason_is_told(spread: Any) -> None:
+    await spread.insert_one({"_id": 1})
+    with pytest.raises(OperationFailure, match="several parts cannot be renamed: copy its documents") as refused:
+        await spread.rename("old")
+    assert refused.value.code == 115
+    assert await spread.database.list_collection_names() == ["orders"]
+
+
+async def test_what_does_not_work_there_is_refused_by_a_number_of_its_own(spread: Any) -> None:
+    await spread.insert_one({"_id": 1})
+    with pytest.raises(OperationFailure, match="several parts") as refused:
+        await spread.create_index("email", unique=True)
+    assert refused.value.code == 115
+
+
+async def test_only_a_unique_index_creates_its_collection_as_whole(spread: Any) -> None:
+    users = spread.database.users
+    await users.create_index("email", unique=True)
+    await users.insert_one({"email": "ada"})
+    with pytest.raises(DuplicateKeyError):
+        await users.insert_one({"email": "ada"})
+    await spread.create_index("customer")
+    with pytest.raises(OperationFailure, match="several parts: it needs a new collection, created over HTTP"):
+        await spread.create_index("number", unique=True)
+
+
+async def test_databases_are_listed_though_one_has_a_part_without_a_leader() -> None:
+    async with World(5) as world:
+        await world.database("n1").create_database(world.request(), "spread", {"parts": 6})
+        server = GatewayServer(
+            world.database("n1"), GatewaySettings(), Registry(), Random(1), world.members["n1"].fatal.append
+        )
+        await server.start("127.0.0.1", 0)
+        async with AsyncMongoClient[Any]("127.0.0.1", server.port) as client:
+            await client.spread.create_collection("orders")
+            lost, _ = await world.lose_parts("spread")
+            left = [each for id in world.processes for each in world.node(id).replicas.values() if each.group in lost]
+            await world.until("a part has no leader", lambda: not any(each.is_leader for each in left))
+            listed = await client.admin.command("listDatabases", maxTimeMS=60_000)
+        await server.close(drain_s=5)
+    # A program may drop a database that is told as empty, so only its leaders can say that.
+    assert listed["databases"] == [{"name": "spread", "sizeOnDisk": 0, "empty": False}]
+
+
+async def test_a_full_node_lists_no_old_sizes() -> None:
+    async with World() as world:
+        await world.create()
+        await world.database("n3").databases(world.request())
+        full, member = world.node("n3"), world.members["n3"]
+        member.files.capacity_bytes = 0
+        await world.until("it is full", lambda: full.health.is_disk_full)
+        await world.until("another leads", lambda: world.leader_of("shop") in ("n1", "n2"))
+        await world.database("n1").create_document(world.request(), "shop", "orders", "a", b'{"_id":"a"}')
+        server = GatewayServer(world.database("n3"), GatewaySettings(), Registry(), Random(1), member.fatal.append)
+        await server.start("127.0.0.1", 0)
+        async with AsyncMongoClient[Any]("127.0.0.1", server.port) as client:
+            with pytest.raises(OperationFailure, match="the disk of this node is full"):
+                await client.admin.command("listDatabases")
+        await server.close(drain_s=5)
+
+
+async def test_a_change_stream_tells_every_change_and_goes_on_behind_any(spread: Any) -> None:
+    async with await spread.watch() as stream:
+        await spread.insert_many([{"_id": number} for number in range(COUNT)])
+        events = []
+        async with asyncio.timeout(60):
+            while len(events) < COUNT:
+                events.append(await stream.next())
+    assert sorted(event["documentKey"]["_id"] for event in events) == [*range(COUNT)]
+    async with await spread.watch(resume_after=events[COUNT // 2]["_id"]) as stream, asyncio.timeout(60):
+        later = [await stream.next() for _ in range(COUNT // 2 - 1)]
+    known = [event["documentKey"] for event in events[: COUNT // 2 + 1]]
+    assert not any(event["documentKey"] in known for event in later)
+
+
+async def test_transactions_read_and_write_in_all_parts(client: Any, spread: Any) -> None:
+    await spread.insert_many([{"_id": number, "n": number % 3} for number in range(COUNT)])
+    carts = spread.database.carts
+    async with client.start_session() as session, await session.start_transaction():
+        assert await carts.find_one({"_id": 1}, session=session) is None
+        await carts.insert_many([{"_id": number} for number in range(9)], session=session)
+        assert await carts.distinct("_id", session=session) == [*range(9)]
+        assert (await spread.update_many({"n": 1}, {"$set": {"n": 5}}, session=session)).modified_count == 13
+        assert (await spread.delete_one({"_id": 3}, session=session)).deleted_count == 1
+        assert await spread.count_documents({"n": 5}, session=session) == 13
+        assert await spread.find_one({"_id": 4}, session=session) == {"_id": 4, "n": 5}
+        assert await spread.count_documents({}) == COUNT
+        assert await carts.count_documents({}) == 0
+    assert await spread.count_documents({"n": 5}) == 13
+    assert await spread.count_documents({}) == COUNT - 1
+    assert await carts.count_documents({}) == 9
+
+
+async def test_a_duplicate_in_any_part_is_told_by_its_own_command(client: Any, spread: Any) -> None:
+    await spread.insert_many([{"_id": number} for number in range(COUNT)])
+    for taken in range(5):
+        async with client.start_session() as session:
+            await session.start_transaction()
+            await spread.insert_one({"_id": COUNT + taken}, session=session)
+            with pytest.raises(DuplicateKeyError) as refused:
+                await spread.insert_one({"_id": taken}, session=session)
+            assert (refused.value.details or {})["keyValue"] == {"_id": taken}
+    assert await spread.count_documents({}) == COUNT
+
+
+@pytest.mark.parametrize("filter", [{"_id": 1}, {"_id": 1, "name": {"$regex": "a"}}, {"n": {"$gte": 9}}], ids=str)
+async def test_who_has_read_what_was_changed_meanwhile_begins_again(client: Any, spread: Any, filter: Any) -> None:
+    await spread.insert_many([{"_id": number, "name": "a", "n": 0} for number in range(COUNT)])
+    runs = []
+
+    async def copy(session: Any) -> None:
+        found = await spread.find_one(filter, session=session)
+        runs.append(found)
+        if len(runs) == 1:
+            await spread.update_one({"_id": 1}, {"$set": {"n": 9}})
+        await spread.update_one({"_id": 2}, {"$set": {"n": -1, "seen": found}}, session=session)
+
+    async with client.start_session() as session:
+        await session.with_transaction(copy)
+    assert len(runs) == 2
+    assert (await spread.find_one({"_id": 2}))["seen"] == {"_id": 1, "name": "a", "n": 9}
+
+
+async def test_the_total_of_a_bank_stays_while_many_move_money_and_a_node_is_lost() -> None:
+    async with World(3) as world:
+        await world.database("n1").create_database(world.request(), "bank", {"parts": 3})
+        server = GatewayServer(
+            world.database("n1"), GatewaySettings(), Registry(), Random(1), world.members["n1"].fatal.append
+        )
+        await server.start("127.0.0.1", 0)
+        async with AsyncMongoClient[Any]("127.0.0.1", server.port) as client:
+            accounts = client.bank.accounts
+            await accounts.insert_many([{"_id": number, "sum": 100} for number in range(6)])
+            moved = asyncio.Event()
+
+            async def move(worker: int) -> None:
+                async def work(session: Any) -> None:
+                    source, target = ({"_id": (worker + step) % 4} for step in (0, 1))
+                    left = (await accounts.find_one(source, session=session))["sum"] - 7
+                    await accounts.update_one(source, {"$set": {"sum": left}}, session=session)
+                    await accounts.update_one(target, {"$inc": {"sum": 7}}, session=session)
+
+                async with client.start_session() as session:
+                    for _ in range(3):
+                        await session.with_transaction(work)
+                        moved.set()
+
+            async def lose() -> None:
+                await moved.wait()
+                await world.stop(NodeId("n2"))
+
+            await asyncio.gather(lose(), *map(move, range(4)))
+            assert [each["sum"] async for each in accounts.find({})] == [100] * 6
+        await server.close(drain_s=5)
+
+
+async def test_an_id_that_no_document_can_have_finds_nothing(spread: Any) -> None:
+    await spread.insert_one({"_id": 1})
+    assert await spread.find_one({"_id": ""}) is None
+
+
+@pytest.mark.parametrize("command", ["find", "hint", "aggregate", "delete"])
+async def test_a_query_that_fails_in_a_transaction_is_no_conflict(world: World, client: Any, command: str) -> None:
+    await world.database("n1").create_database(world.request(), "wide", {"parts": 8})
+    orders = client.wide.orders
+    await orders.insert_many([{"_id": number, "n": 0} for number in range(COUNT)])
+    by_zero = {"$divide": [1, "$n"]}
+    async with client.start_session() as session:
+        ask = {
+            "find": lambda: orders.find_one({"$expr": by_zero}, session=session),
+            "hint": lambda: orders.find_one({}, hint="missing", session=session),
+            "aggregate": lambda: orders.aggregate([{"$set": {"share": by_zero}}], session=session),
+            "delete": lambda: orders.delete_many({"$expr": by_zero}, session=session),
+        }[command]
+        await session.start_transaction()
+        with pytest.raises(OperationFailure) as refused:
+            await ask()
+    assert refused.value.code == 2
+    assert not refused.value.has_error_label("TransientTransactionError")
+
+
+@pytest.mark.parametrize("bucket", ["fs", "pictures"])
+async def test_a_second_file_with_the_same_id_leaves_the_first_one_readable(spread: Any, bucket: str) -> None:
+    files = AsyncGridFS(spread.database, bucket)
+    await files.put(b"first", _id=7, chunk_size=2)
+    with pytest.raises(FileExists):
+        await files.put(b"second", _id=7, chunk_size=2)
+    assert await (await files.get(7)).read() == b"first"
+
+
+@pytest_asyncio.fixture
+async def with_spread_chunks(world: World, spread: Any) -> Any:
+    """A database whose first file has come over HTTP."""
+
+    async def content() -> AsyncIterator[bytes]:
+        yield b"logo"
+
+    await world.database("n1").files.write(world.request(), "spread", "logo", content(), media_type="image/png")
+    return spread.database
+
+
+async def test_spread_chunks_refuse_a_second_file_with_the_same_id(with_spread_chunks: Any) -> None:
+    files = AsyncGridFS(with_spread_chunks)
+    await files.put(b"first", _id=7, chunk_size=2)
+    logo = await with_spread_chunks.fs.files.find_one({"filename": "logo"})
+    for id, content in ((7, b"first"), (logo["_id"], b"logo")):
+        with pytest.raises(FileExists):
+            await files.put(b"a longer one", _id=id, chunk_size=2)
+        assert await (await files.get(id)).read() == content
+        await files.delete(id)
+        await files.put(b"again", _id=id)
+        assert await (await files.get(id)).read() == b"again"
+
+
+@pytest.mark.parametrize(("is_ordered", "count"), [(True, 1), (False, 2)])
+async def test_spread_chunks_that_are_sent_again_have_the_same_answer(
+    with_spread_chunks: Any, is_ordered: bool, count: int
+) -> None:
+    await with_spread_chunks.fs.chunks.insert_one({"files_id": 1, "n": 0})
+    chunks = [{"_id": file, "files_id": file, "n": 0} for file in range(3)]
+    async with with_spread_chunks.client.start_session() as session:
+        command = {"insert": "fs.chunks", "documents": chunks, "ordered": is_ordered, "txnNumber": Int64(99)}
+        for _ in range(2):
+            answer = await with_spread_chunks.command(command, session=session)
+            assert (answer["n"], [error["index"] for error in answer["writeErrors"]]) == (count, [1])
+    assert await with_spread_chunks.fs.chunks.count_documents({"_id": {"$lt": 3}}) == count
+
+
+@pytest.mark.parametrize("is_ordered", [True, False])
+@pytest.mark.parametrize("was_taken", [True, False])
+async def test_the_answer_to_a_retry_stays_though_spread_chunks_have_changed(
+    with_spread_chunks: Any, is_ordered: bool, was_taken: bool
+) -> None:
+    stored, other = with_spread_chunks.fs.chunks, {"files_id": 1, "n": 1}
+    if was_taken:
+        await stored.insert_one(other)
+    chunks = [{"_id": id, "files_id": id // 2, "n": id % 2} for id in range(6)]
+    command = {"insert": "fs.chunks", "documents": chunks, "ordered": is_ordered, "txnNumber": Int64(99)}
+    async with with_spread_chunks.client.start_session() as session:
+        first = await with_spread_chunks.command(command, session=session)
+        await stored.delete_many({"files_id": 1})
+        if not was_taken:
+            await stored.insert_one(other)
+        before = await stored.distinct("_id")
+        again = await with_spread_chunks.command(command, session=session)
+    assert (again["n"], again.get("writeErrors")) == (first["n"], first.get("writeErrors"))
+    assert all(error["keyValue"] == {"files_id": 1, "n": 1} for error in again.get("writeErrors", ()))
+    assert await stored.distinct("_id") == before
+
+
+@pytest.mark.parametrize("field", ["files_id", "_id"])
+async def test_spread_chunks_can_have_ids_with_many_members(with_spread_chunks: Any, field: str) -> None:
+    chunks = [{"files_id": 1, "n": n, field: dict.fromkeys(ascii_letters[:30], n)} for n in range(100)]
+    await with_spread_chunks.fs.chunks.insert_many(chunks)
+    with pytest.raises(DuplicateKeyError):
+        await with_spread_chunks.fs.chunks.insert_one(chunks[-1] | {"_id": "other"})
+
+
+@pytest.mark.parametrize("level", [1, 2])
+async def test_a_plain_index_of_chunks_refuses_a_second_file_without_parts(
+    world: World, client: Any, level: int
+) -> None:
+    """A restore of spread chunks into one group keeps their index."""
+    await client.joined.fs.chunks.create_index([("files_id", 1), ("n", 1)])
+    files = AsyncGridFS(client.joined)
+    await files.put(b"first", _id=7, chunk_size=2)
+    world.processes[NodeId("n1")].node.level = level
+    with pytest.raises(FileExists):
+        await files.put(b"second", _id=7, chunk_size=2)
+    assert await (await files.get(7)).read() == b"first"
+
+
+async def test_a_unique_index_that_is_not_valid_leaves_no_whole_collection(spread: Any) -> None:
+    with pytest.raises(OperationFailure):
+        await spread.create_index("email", unique=True, partialFilterExpression={"email": {"$typo": 1}})
+    assert await spread.database.list_collection_names() == []
+
+
+async def test_the_filter_of_an_inner_join_fails_only_at_a_document_that_is_joined(spread: Any) -> None:
+    await spread.insert_many([{"_id": number} for number in range(4)])
+    inner = [{"$match": {"$expr": {"$eq": [{"$divide": [2, "$_id"]}, 1]}}}]
+    join = {"$lookup": {"from": "orders", "localField": "_id", "foreignField": "_id", "pipeline": inner, "as": "j"}}
+    stages = [{"$match": {"_id": {"$gte": 2}}}, join]
+    joined = [{"_id": 2, "j": [{"_id": 2}]}, {"_id": 3, "j": []}]
+    assert await (await spread.aggregate([{"$facet": {"f": stages}}])).to_list() == [{"f": joined}]
+    union = [{"$limit": 1}, {"$unionWith": {"coll": "orders", "pipeline": stages}}]
+    assert await (await spread.aggregate(union)).to_list() == [{"_id": 0}, *joined]
+    with pytest.raises(OperationFailure, match=r"at /pipeline/0/\$facet/f/0/\$lookup/pipeline/0/\$match"):
+        await spread.aggregate([{"$facet": {"f": [join]}}])
+
+
+@pytest.mark.parametrize("chunk_bytes", [100, 100_000], ids=["a part refuses", "the merge refuses"])
+async def test_an_inner_join_that_cannot_read_the_whole_collection_ends_with_the_error_of_its_filter(
+    spread: Any, monkeypatch: pytest.MonkeyPatch, chunk_bytes: int
+) -> None:
+    await spread.insert_many([{"_id": number, "text": "x" * 100} for number in range(COUNT)])
+    monkeypatch.setattr("raftdoc.query.sharded.rows.PIPELINE_BYTES_MAX", 1000)
+    monkeypatch.setattr("raftdoc.query.sharded.rows.CHUNK_BYTES", chunk_bytes)
+    inner = [{"$match": {"$expr": {"$eq": [{"$divide": [2, "$_id"]}, 1]}}}]
+    join = {"from": "orders", "pipeline": inner, "as": "j"}
+    pipeline, by_id = (
+        [{"$match": {"_id": 2}}, {"$facet": {"f": [{"$lookup": join | fields}, {"$project": {"j._id": 1}}]}}]
+        for fields in ({}, {"localField": "_id", "foreignField": "_id"})
+    )
+    assert await (await spread.aggregate(by_id)).to_list() == [{"f": [{"_id": 2, "j": [{"_id": 2}]}]}]
+    with pytest.raises(OperationFailure, match=r"division by zero, in the \$match of a join .* \(at /pipeline\)"):
+        await spread.aggregate(pipeline)
+    await spread.delete_one({"_id": 0})
+    assert await (await spread.aggregate(pipeline)).to_list() == [{"f": [{"_id": 2, "j": [{"_id": 2}]}]}]
+
+
+async def test_other_requests_run_between_the_checks_of_spread_chunks(
+    with_spread_chunks: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    events = list[str]()
+
+    async def find_at_once(*_: Any) -> tuple[list[Any], bool]:
+        events.append("check")
+        asyncio.get_running_loop().call_soon(events.append, "other")
+        return [], False
+
+    monkeypatch.setattr(spread_chunks, "find", find_at_once)
+    monkeypatch.setattr(spread_chunks, "IDS_PER_QUERY", 1)
+    await with_spread_chunks.fs.chunks.insert_many([{"files_id": id, "n": 0} for id in range(3)])
+    assert events == ["check", "other"] * 3
+
+
+async def test_a_transaction_with_many_writes_needs_only_the_parts_of_its_documents() -> None:
+    async with World(5) as world:
+        database = world.database("n1")
+        await database.create_database(world.request(), "spread", {"parts": 6})
+        server = GatewayServer(database, GatewaySettings(), Registry(), Random(1), world.members["n1"].fatal.append)
+        await server.start("127.0.0.1", 0)
+        async with AsyncMongoClient[Any]("127.0.0.1", server.port) as client, client.start_session() as session:
+            orders = await client.spread.create_collection("orders")
+            await session.with_transaction(lambda _: orders.insert_one({}, session=session))
+            lost, _ = await world.lose_parts("spread")
+            left = [each for id in world.processes for each in world.node(id).replicas.values() if each.group in lost]
+            await world.until("a part has no leader", lambda: not any(each.is_leader for each in left))
+            ids = [id for id in range(200) if database._places.of_document("spread", "orders", id).group not in lost]
+            assert len(ids) > FEW
+            async with await session.start_transaction():
+                await orders.insert_many([{"_id": id} for id in ids], session=session)
+            assert len(await orders.find({"_id": {"$in": ids}}).to_list()) == len(ids)
+        await server.close(drain_s=5)

@@ -1,0 +1,224 @@
+"""Requests are found in any stream of bytes, however it is cut, and are those that another parser finds."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Iterator
+
+import pytest
+from aiohttp.http import HttpRequestParser
+from aiohttp.http_exceptions import HttpProcessingError
+
+from raftdoc.errors import HeadersTooLarge, MalformedHttp, RaftdocError
+from raftdoc.http.bodies import Body
+from raftdoc.http.requests import BODY_BYTES_WAITING_MAX, RequestHead, RequestParser
+from raftdoc.limits import HTTP_HEADER_KEPT_BYTES_MAX
+
+PUT = b"PUT /a HTTP/1.1\r\nHost: t\r\nContent-Length: 2\r\n\r\n{}"
+CHUNKS = b"PUT /a HTTP/1.1\r\nHost: t\r\nTransfer-Encoding: chunked\r\n\r\n3;x=y\r\nabc\r\n1\r\nd\r\n0\r\nA: b\r\n\r\n"
+GET = b"GET /b?c=d HTTP/1.1\r\nhost:t \r\nX: 1\r\nX: 2\r\n\r\n"
+Whole = tuple[str, str, dict[bytes, bytes], bytes]
+
+
+class Wire:
+    """A connection that notes whether it is read."""
+
+    def __init__(self) -> None:
+        self.is_read = True
+        self.connected = True
+
+    def pause_reading(self) -> None:
+        self.is_read = False
+
+    def resume_reading(self, resume_parser: bool = True) -> None:
+        self.is_read = True
+
+    def create_future(self) -> asyncio.Future[None]:
+        return asyncio.get_running_loop().create_future()
+
+
+def parsed(*pieces: bytes) -> tuple[RequestParser, list[tuple[RequestHead, Body]]]:
+    parser = RequestParser(Wire())
+    return parser, [request for piece in pieces for request in parser.feed(piece)]
+
+
+def whole(request: RequestHead, body: Body) -> Whole:
+    assert body.is_whole
+    return request.method, request.target, request.header.fields, body.take()
+
+
+@pytest.mark.parametrize("size", [1, 2, 7, 1000])
+def test_requests_are_the_same_however_the_stream_is_cut(size: int) -> None:
+    stream = PUT + b"\r\n" + CHUNKS + GET + GET + PUT
+    parser, found = parsed(*(stream[at : at + size] for at in range(0, len(stream), size)))
+    put: Whole = ("PUT", "/a", {b"host": b"t", b"content-length": b"2"}, b"{}")
+    get: Whole = ("GET", "/b?c=d", {b"host": b"t", b"x": b"1, 2"}, b"")
+    chunked: Whole = ("PUT", "/a", {b"host": b"t", b"transfer-encoding": b"chunked"}, b"abcd")
+    assert [whole(*request) for request in found] == [put, chunked, get, get, put]
+    assert (parser.is_over, parser.fault) == (False, None)
+
+
+def test_a_header_that_is_repeated_is_read_once() -> None:
+    _, found = parsed(PUT, PUT.replace(b"/a", b"/other"), GET, PUT)
+    first, second, _, last = [request.header for request, _ in found]
+    assert second is first
+    assert last is not first
+
+
+def test_a_long_header_is_not_kept() -> None:
+    long = GET.replace(b"X: 1", b"X: " + b"1" * HTTP_HEADER_KEPT_BYTES_MAX)
+    _, ((first, _), (second, _)) = parsed(long, long)
+    assert first.header is not second.header
+    assert first.header == second.header
+
+
+def test_chunks_of_http_1_0_are_the_last_request() -> None:
+    old = CHUNKS.replace(b"HTTP/1.1\r\n", b"HTTP/1.0\r\nConnection: keep-alive\r\n")
+    parser, found = parsed(old + GET)
+    assert ([head.is_last for head, _ in found], parser.is_over) == ([True], True)
+
+
+@pytest.mark.parametrize("option", [b"Connection: close\r\n", b"Connection: Upgrade\r\nUpgrade: websocket\r\n"])
+def test_nothing_is_read_behind_the_last_request(option: bytes) -> None:
+    parser, found = parsed(GET.replace(b"X: 1\r\n", option) + GET)
+    assert [request.is_last for request, _ in found] == [True]
+    assert (parser.is_over, parser.fault) == (True, None)
+
+
+def test_an_offer_to_speak_another_protocol_is_passed_over() -> None:
+    upgrade = b"Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nContent-Length"
+    _, found = parsed(PUT.replace(b"Content-Length", upgrade) + GET)
+    assert [body.take() for _, body in found] == [b"{}", b""]
+
+
+@pytest.mark.parametrize(
+    "bad",
+    [
+        b"\x16\x03\x01",
+        b"nonsense\r\n",
+        b"GET /a\x00",
+        b"GET a HTTP/1.1\r\nHost: t\r\n\r\n",
+        b"GET / HTTP/1.1\nHost: t\r\n\r\n",
+        b"GET / HTTP/1.1\r\nHost : t\r\n\r\n",
+        b"GET / HTTP/1.1\r\nHost: t\r\n: x\r\n\r\n",
+        b"GET / HTTP/1.1\r\nHost: t\rX: y\r\n\r\n",
+        b"GET / HTTP/1.1\r\nHost: t\r\n" + b"X: 1\r\n" * 130,
+        b"GET / HTTP/1.1\r\nHost\r\n\r\n",
+        b"PUT / HTTP/1.1\r\nHost: t\r\nContent-Length: +2\r\n\r\n{}",
+        b"PUT / HTTP/1.1\r\nHost: t\r\nContent-Length: 2, 2\r\n\r\n{}",
+        b"PUT / HTTP/1.1\r\nHost: t\r\nTransfer-Encoding: chunked, chunked\r\n\r\n0\r\n\r\n",
+        b"PUT / HTTP/1.1\r\nHost: t\r\nTransfer-Encoding:\r\n\r\n",
+        b"PUT / HTTP/1.1\r\nHost: t\r\nTransfer-Encoding: ,\r\n\r\n",
+        b"PUT / HTTP/1.1\r\nHost: t\r\nContent-Length: 2\r\nTransfer-Encoding:\r\n\r\n{}",
+        b"PUT / HTTP/1.1\r\nHost: t\r\nTransfer-Encoding: gzip\r\n\r\n0\r\n\r\n",
+        b"PUT / HTTP/1.1\r\nHost: t\r\nContent-Length: 2\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
+    ],
+)
+def test_what_can_become_no_request_is_refused_at_once(bad: bytes) -> None:
+    parser, found = parsed(GET + bad)
+    assert len(found) == 1
+    assert (parser.is_over, type(parser.fault)) == (True, MalformedHttp)
+    assert parser.feed(GET) == []
+
+
+@pytest.mark.parametrize(
+    ("rest", "kind"),
+    [
+        (b"zz", MalformedHttp),
+        (b"1\r\nab", MalformedHttp),
+        (b"1\nab", MalformedHttp),
+        (b"0\r\nno field\r\n", MalformedHttp),
+        (b"1;" + b"x" * 9000, HeadersTooLarge),
+    ],
+)
+def test_a_body_with_a_fault_fails_its_request_alone(rest: bytes, kind: type[RaftdocError]) -> None:
+    parser, ((_, body),) = parsed(CHUNKS[: CHUNKS.index(b"3;x")] + rest)
+    assert (parser.is_over, parser.fault, type(body.fault)) == (True, None, kind)
+    with pytest.raises(kind):
+        body.take()
+
+
+async def test_a_body_that_nobody_reads_stops_its_connection_until_it_is_read() -> None:
+    wire = Wire()
+    parser = RequestParser(wire)
+    size = 3 * BODY_BYTES_WAITING_MAX
+    ((_, body),) = parser.feed(PUT.replace(b": 2", b": %d" % size)[:-2])
+    reading = asyncio.ensure_future(body.next_piece())
+    await asyncio.sleep(0)
+    parser.feed(b"x" * (size - 1))
+    assert not wire.is_read
+    assert len(await reading) == size - 1
+    assert wire.is_read
+    parser.feed(b"x")
+    assert [await body.next_piece(), await body.next_piece(), body.is_read] == [b"x", b"", True]
+
+
+# Beside the parser of aiohttp ---------------------------------------------------------------------
+
+FIELDS = [
+    b"Content-Length: 2\r\n",
+    b"Content-Length: 0\r\n",
+    b"Transfer-Encoding: chunked\r\n",
+    b"Transfer-Encoding: gzip, chunked\r\n",
+    b"Connection: keep-alive\r\n",
+    b"X: \xff y\t\r\n",
+]
+BODIES = [b"", b"{}", b"2\r\n{}\r\n0\r\n\r\n", b"2;a=b\r\n{}\r\n0\r\n\r\n"]
+"""Without trailers: aiohttp takes the last one for a field of the next request."""
+SPLINTERS = [b"", b"\r", b"\n", b" ", b"\t", b":", b",", b"0", b"\r\n", b"\x00", b"\xff"]
+
+
+def streams(seed: int) -> Iterator[bytes]:
+    """Yield requests one behind the other, most of them damaged."""
+    chance = random.Random(seed)
+    for _ in range(400):
+        data = bytearray()
+        for _ in range(chance.randint(1, 3)):
+            fields = [b"Host: t\r\n", *chance.choices(FIELDS, k=chance.randint(0, 2))]
+            line = chance.choice([b"GET / ", b"PUT /a?b ", b"POST http://x/y "]) + b"HTTP/1.1\r\n"
+            data += line + b"".join(chance.sample(fields, len(fields))) + b"\r\n" + chance.choice(BODIES)
+        for _ in range(chance.randint(0, 2)):
+            at = chance.randrange(len(data))
+            data[at : at + chance.randint(0, 2)] = chance.choice(SPLINTERS)
+        yield bytes(data)
+
+
+def read_by_aiohttp(data: bytes) -> list[Whole]:
+    """Return the requests before the first fault; byte by byte, because a fault loses what came with it."""
+    parser = HttpRequestParser(Wire(), asyncio.get_running_loop(), 1 << 20, auto_decompress=False)  # type: ignore[arg-type]
+    found = []
+    try:
+        for at in range(len(data)):
+            found += parser.feed_data(data[at : at + 1])[0]
+    except HttpProcessingError:
+        pass  # the requests before it count
+    requests: list[Whole] = []
+    for head, body in found:
+        fields: dict[bytes, bytes] = {}
+        for name, value in head.raw_headers:
+            before = fields.get(name.lower())
+            fields[name.lower()] = value if before is None else before + b", " + value
+        if body.is_eof():
+            requests.append((head.method, head.path, fields, body.read_nowait()))
+    return requests
+
+
+@pytest.mark.parametrize("seed", range(5))
+async def test_where_two_parsers_read_a_request_it_is_the_same_one(seed: int) -> None:
+    """A proxy that saw another end of a request than this node could be made to smuggle one in."""
+    both = 0
+    for data in streams(seed):
+        _, found = parsed(data)
+        ours = [whole(*request) for request in found if request[1].is_whole]
+        for own, other in zip(ours, read_by_aiohttp(data), strict=False):
+            assert own == other, data
+            both += 1
+    assert both > 200
+
+
+@pytest.mark.parametrize("size", [1, 1000])
+def test_the_size_of_a_chunk_may_be_padded_with_zeros(size: int) -> None:
+    stream = CHUNKS.replace(b"3;x", b"%016x;x" % 3).replace(b"\n0\r", b"\n%016x\r" % 0)
+    _, ((_, body),) = parsed(*(stream[at : at + size] for at in range(0, len(stream), size)))
+    assert (body.take(), body.is_whole) == (b"abcd", True)

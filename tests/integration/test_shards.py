@@ -1,0 +1,44 @@
+"""A database with parts on real nodes: created, written while a node dies, read on all others, dropped."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+from processes import FAST, Cluster, wait_until
+from test_failover import Writers, etags, listed
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
+
+SHARD_COUNT = 4
+
+
+async def test_writers_of_all_parts_lose_nothing_when_a_node_dies(tmp_path: Path) -> None:
+    async with Cluster.plan(tmp_path, extra=FAST) as cluster:
+        first = cluster.nodes[0]
+        await cluster.create_database("shop", parts=SHARD_COUNT)
+        writers = Writers(cluster, 8)
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(writers.run())
+            await writers.reach(300)
+            first.kill()
+            await writers.reach(900)
+            writers.stop()
+        first.start()
+        await cluster.ready()
+        for node in cluster.nodes:
+            # A write that had been done twice under its key would have moved the document to another revision.
+            assert await etags(cluster, node, writers.acknowledged) == writers.acknowledged, node.id
+            assert await listed(cluster, node) == set(writers.acknowledged), node.id
+        status, shop, _ = await cluster.request(first, "GET", "/v1/dbs/shop")
+        counts = [part["document_count"] for part in shop["parts"]]
+        assert (sum(counts), min(counts) > 0) == (len(writers.acknowledged), True)
+        status, _, _ = await cluster.request(first, "DELETE", "/v1/dbs/shop")
+        assert status == 204
+
+        async def is_gone() -> bool:
+            _, shown, _ = await cluster.request(first, "GET", "/v1/cluster")
+            return [group["id"] for group in shown["groups"]] == [0]
+
+        await wait_until("all groups are gone", is_gone)

@@ -1,0 +1,268 @@
+"""A node whose disk is full keeps nobody from using the others."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from raftdoc.access.caller import Identity
+from raftdoc.auth.accounts import UserChange
+from raftdoc.database.changes.scope import Scope, Subject
+from raftdoc.database.changes.token import encode_token
+from raftdoc.database.updates.plan import UpdateSpec
+from raftdoc.errors import DiskFull, QuorumAtRisk, Unavailable
+from raftdoc.ids import CATALOG_GROUP, NodeId
+from raftdoc.routing.callers import Callers
+from raftdoc.routing.outcomes import applied
+from tests.database.virtual_time import let_pass
+from tests.database.world import World
+
+
+@pytest.fixture(autouse=True)
+def _disks_are_looked_at_in_every_tick(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftdoc.node.health.DISK_CHECK_INTERVAL_NS", 0)
+
+
+async def fill(world: World, id: NodeId) -> None:
+    world.members[id].files.capacity_bytes = 0
+    await world.until("it is known to be full", lambda: world.node(id).health.is_disk_full)
+
+
+async def test_a_full_node_that_lacks_writes_refuses_reads_at_once_and_is_not_ready() -> None:
+    async with World() as world:
+        await world.create()
+        leader = await world.leader()
+        leads_catalog = world.node(leader).replicas[CATALOG_GROUP].core.leader
+        full = next(id for id in world.ids if id not in (leader, leads_catalog))
+        database, had = world.database(full), world.members[full].files.capacity_bytes
+        assert await database.collections(world.request(), "shop") == []
+        await fill(world, full)
+        assert await database.collections(world.request(), "shop") == []
+
+        write, session = world.request(), world.request()
+        await database.put_document(write, "shop", "orders", "a", b"{}", if_match=None, if_none_match=False)
+        session.consistency, session.min_index = "stale", write.indexes
+        with pytest.raises(Unavailable, match="the disk of this node is full"):
+            await database.collections(session, "shop")
+        with pytest.raises(Unavailable, match="the disk of this node is full"):
+            await database.collections(world.request(), "shop")
+        await world.until("it is not ready", lambda: "the disk of this node is full" in database.readiness())
+
+        world.members[full].files.capacity_bytes = had
+        await world.until("it is ready", lambda: not database.readiness())
+        assert len(await database.collections(world.request(), "shop")) == 1
+
+
+async def test_a_full_node_that_lacks_a_change_of_access_refuses_writes_before_their_deadline() -> None:
+    async with World() as world:
+        await world.create()
+        leader = await world.leader()
+        leads_catalog = world.node(leader).replicas[CATALOG_GROUP].core.leader
+        full = next(id for id in world.ids if id not in (leader, leads_catalog))
+        await world.database(full).collections(world.request(), "shop")
+        await fill(world, full)
+        ada = UserChange(password="correct horse", roles=("root",))
+        await world.database(leader).accounts.set_user(world.request(), "ada", ada, must_exist=False)
+        with pytest.raises(Unavailable, match="the disk of this node is full") as caught:
+            await world.database(full).delete_document(world.request(), "shop", "orders", "a", if_match=None)
+        assert caught.value.outcome == "not_applied"
+
+
+async def test_a_full_node_that_lacks_a_change_of_access_is_not_taken_for_gone() -> None:
+    async with World() as world:
+        leader = world.node("n1").replicas[CATALOG_GROUP].core.leader
+        full = next(id for id in world.ids if id != leader)
+        await world.database(full).databases(world.request())
+        await fill(world, full)
+        ada = UserChange(password="correct horse", roles=("root",))
+        await world.database(leader).accounts.set_user(world.request(), "ada", ada, must_exist=False)
+        request, diagnostics = world.request(), world.database(leader).diagnostics
+        callers = Callers(world.processes[leader].directory, world.node(leader).clock.wall_ms)
+        request.caller = callers.of(Identity("ada", "certificate"))
+
+        health = await diagnostics.health.look(request)
+        codes = {finding.code for finding in health.findings if finding.node == full}
+        assert codes & {"disk_full", "node_gone"} == {"disk_full"}
+        assert (await diagnostics.past(request, 0, only=None)).unreachable == ()
+        # It cannot tell which requests ada may see.
+        assert (await diagnostics.slow.requests(request, only=None)).unreachable == (full,)
+        assert (await diagnostics.activity.requests(request, only=None)).unreachable == (full,)
+
+
+async def test_what_one_request_has_done_does_not_change_the_error_of_another() -> None:
+    async with World() as world:
+        await world.create()
+        leads_catalog = world.node("n1").replicas[CATALOG_GROUP].core.leader
+        full = next(id for id in world.ids if id != leads_catalog)
+        database = world.database(full)
+        await database.databases(world.request())
+        await fill(world, full)
+        # The first has created its database when it reads again, in one round with those that have not begun.
+        first = asyncio.ensure_future(database.create_database(world.request(), "first", {}))
+        others = []
+        while not first.done():
+            others.append(asyncio.ensure_future(database.databases(world.request())))
+            await asyncio.sleep(0)
+        answers = await asyncio.gather(first, *others, return_exceptions=True)
+        outcomes = [answer.outcome for answer in answers if isinstance(answer, Unavailable)]
+        assert (outcomes[0], set(outcomes[1:])) == ("applied", {"not_applied"})
+
+
+async def test_writes_that_are_refused_together_have_outcomes_of_their_own() -> None:
+    async with World(count=1) as world:
+        await world.create()
+        await fill(world, world.ids[0])
+
+        async def write() -> None:
+            await world.database("n1").delete_document(world.request(), "shop", "orders", "a", if_match=None)
+
+        async def last_step() -> None:
+            with applied():
+                await write()
+
+        errors = await asyncio.gather(write(), last_step(), return_exceptions=True)
+        assert [error.outcome for error in errors if isinstance(error, DiskFull)] == ["not_applied", "applied"]
+
+
+async def test_a_full_node_that_was_elected_again_hands_over_when_a_quorum_has_room() -> None:
+    async with World() as world:
+        # Full followers could not take a late entry of the founding.
+        await let_pass(2)
+        cores = {id: world.node(id).replicas[CATALOG_GROUP].core for id in world.ids}
+        full, other, last = sorted(world.ids, key=lambda id: cores[id].leader != id)
+        had, term = world.members[other].files.capacity_bytes, cores[full].term
+        await world.until("all have the whole log", lambda: len({core.last_index for core in cores.values()}) == 1)
+        for id in (other, last):
+            await fill(world, id)
+            # So it refuses to take over, and does not campaign: the leader steps down, and is elected again.
+            world.node(id).is_draining = True
+        await fill(world, full)
+        await world.until("it leads again", lambda: cores[full].leader == full and cores[full].term > term)
+        for id in (other, last):
+            world.node(id).is_draining = False
+
+        def has_handed_over() -> bool:
+            for id in (last, other):
+                world.node(id).tell_loads([full])
+            return cores[other].leader in (other, last)
+
+        told, loads = world.node(full).staleness, world.node(full).loads
+        await world.until(
+            "it has caught up", lambda: told.applied_index(other, CATALOG_GROUP) == cores[full].last_index
+        )
+        await world.until("it is known to be full", lambda: has_handed_over() or not loads.free_bytes(other))
+        world.members[other].files.capacity_bytes = had
+        await world.until("it is known to have room", lambda: has_handed_over() or loads.free_bytes(other))
+        # A leader with room would take the write into its log, and nobody else could.
+        with pytest.raises(DiskFull):
+            await world.database(full).create_database(world.request(timeout_ms=1000), "shop", {})
+
+        world.members[last].files.capacity_bytes = had
+        await world.until("a node with room leads", has_handed_over, timeout_s=5)
+
+
+@pytest.mark.parametrize("options", [{}, {"parts": 2}], ids=["whole", "parts"])
+async def test_a_full_node_does_not_deny_an_update_that_it_knows_of(options: dict[str, object]) -> None:
+    async with World() as world:
+        healthy, full = world.database("n1"), world.database("n3")
+        wanted = UpdateSpec(filter={}, update={"$inc": {"n": 1}})
+
+        async def put(ids: range) -> None:
+            items = [(id, b'{"_id":%d}' % id) for id in ids]
+            await healthy.create_documents(world.request(), "shop", "orders", items, atomic=False)
+
+        await healthy.create_database(world.request(), "shop", options)
+        await put(range(8))
+        await full.change_documents(world.request(key="k"), "shop", "orders", wanted)
+        await full.request_outcome(world.request(), "shop", "k")
+        await fill(world, NodeId("n3"))
+        replicas = [replica for id in world.ids for replica in world.node(id).replicas.values()]
+        await world.until("the others lead", lambda: all(each.core.leader in ("n1", "n2") for each in replicas))
+        await put(range(8, 16))
+        with pytest.raises(Unavailable) as caught:
+            await full.change_documents(world.request(key="k"), "shop", "orders", wanted)
+        assert caught.value.outcome == "unknown"
+
+
+async def test_no_node_leaves_if_the_majority_would_then_need_a_full_one() -> None:
+    async with World() as world:
+        leader = world.node("n1").replicas[CATALOG_GROUP].core.leader
+        full, other = (id for id in world.ids if id != leader)
+        await fill(world, full)
+        await world.until("the leader knows it", lambda: not world.node(leader).can_lead(full))
+        with pytest.raises(QuorumAtRisk, match=f"full disk do not count: {full}"):
+            await world.database(leader).remove_member(world.request(), other)
+        await world.remove(full, via=leader)
+
+
+async def test_no_node_leaves_if_the_majority_would_then_need_a_disk_that_hangs() -> None:
+    async with World() as world:
+        leader = world.node("n1").replicas[CATALOG_GROUP].core.leader
+        hung, other = (id for id in world.ids if id != leader)
+        world.processes[hung].persister.is_stuck = True
+        await world.database(leader).drain_member(world.request(), other, undo=True)
+        await world.until("the leader knows it", lambda: not world.node(leader).can_lead(hung))
+        with pytest.raises(QuorumAtRisk, match=f"do not count: {hung}"):
+            await world.database(leader).remove_member(world.request(), other)
+        world.processes[hung].persister.flow()
+
+
+@pytest.mark.parametrize("options", [{}, {"parts": 2}], ids=["whole", "parts"])
+async def test_a_full_node_that_lacks_changes_sends_their_readers_away(options: dict[str, object]) -> None:
+    async with World() as world:
+        healthy, full, scope = world.database("n1"), world.database("n3"), Scope(Subject("orders"))
+        await healthy.create_database(world.request(), "shop", options)
+        await healthy.put_document(world.request(), "shop", "orders", "a", b"{}", if_match=None, if_none_match=False)
+        told = await full.follow(world.request(), "shop", scope, "now", wait_ms=0)
+        token = encode_token(told.epoch, scope.name, told.batch.reached)
+        await fill(world, NodeId("n3"))
+        replicas = [replica for id in world.ids for replica in world.node(id).replicas.values()]
+        await world.until("the others lead", lambda: all(each.core.leader in ("n1", "n2") for each in replicas))
+        write = world.request()
+        await healthy.delete_document(write, "shop", "orders", "a", if_match=None)
+        applied_index = world.node("n3").staleness.applied_index
+        await world.until(
+            "it hears of the write",
+            lambda: all((applied_index(id, group) or 0) >= at for id in world.ids[:2] for group, at in write.indexes),
+        )
+        with pytest.raises(Unavailable, match="the disk of this node is full"):
+            await full.follow(world.request(), "shop", scope, token, wait_ms=0)
+
+
+async def test_a_node_that_stays_behind_and_does_not_know_its_age_does_not_say_that_nothing_changes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("raftdoc.database.changes.feeds.SILENT_MS_MAX", 0)
+    async with World() as world:
+        await world.create()
+        leader, scope = await world.leader(), Scope(Subject("orders"))
+        hung = next(id for id in world.ids if id != leader)
+        told = await world.database(hung).follow(world.request(), "shop", scope, "now", wait_ms=0)
+        token = encode_token(told.epoch, scope.name, told.batch.reached)
+        world.processes[hung].persister.is_stuck = True
+        write, staleness = world.request(), world.node(hung).staleness
+        await world.database(leader).put_document(
+            write, "shop", "orders", "a", b"{}", if_match=None, if_none_match=False
+        )
+        replica = world.node(hung).replicas[write.indexes[0][0]]
+        await world.until("it stays behind", lambda: staleness.behind_ms(replica, world.node(hung).clock.now_ns()))
+        staleness.forget_group(replica.group)
+        await world.until("it hears that again", lambda: staleness.behind_ms(replica, world.node(hung).clock.now_ns()))
+        told = await world.database(hung).follow(world.request(), "shop", scope, token, wait_ms=3000)
+        assert [event.operation for event in told.batch.events] == ["insert"]
+        world.processes[hung].persister.flow()
+
+
+async def test_a_full_node_hands_out_the_token_that_the_others_have_stored() -> None:
+    async with World() as world:
+        leader = world.node("n1").replicas[CATALOG_GROUP].core.leader
+        full = next(id for id in world.ids if id != leader)
+        accounts, ada = world.database(full).accounts, UserChange(password="correct horse", roles=("root",))
+        await accounts.set_user(world.request(), "ada", ada, must_exist=False)
+        await fill(world, full)
+        request = world.request()
+        request.caller = Callers(world.processes[full].directory, world.node(full).clock.wall_ms).own()
+        token, change = await accounts.add_token(request, "web", "ada", roles=None, expires_ms=None)
+        assert token is not None
+        assert full in change.pending

@@ -1,0 +1,246 @@
+"""Log space and restart time are bounded: the state is flushed, and the log below it let go of (P8)."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftdoc.errors import DiskFull, StateCorrupt
+from raftdoc.limits import FLUSH_DELETION_WEIGHT, KIB, MIB, NS_PER_S
+from raftdoc.node.maintenance import COMPACTION_ROOM_BYTES, Maintenance
+from raftdoc.node.replica import Replica
+from raftdoc.storage.memory import MemoryEngine
+from tests.database.world import CACHE_BYTES_MAX, SteadyClock, World
+
+DB, COLLECTION = "shop", "orders"
+
+
+class FullEngine(MemoryEngine):
+    flush_count = 0
+
+    def flush(self) -> None:
+        self.flush_count += 1
+        raise DiskFull("no space left")
+
+
+class LargeEngine(MemoryEngine):
+    def statistics(self) -> dict[str, int]:
+        return {"sst_bytes": 1000 * MIB}
+
+
+async def put_many(world: World, first: int, stop: int) -> None:
+    items = [(f"d{n}", b'{"_id":"d%d","pad":"%b"}' % (n, b"x" * 400)) for n in range(first, stop)]
+    await world.database("n1").create_documents(world.request(), DB, COLLECTION, items, atomic=False)
+
+
+def replicas(world: World) -> list[Replica]:
+    return replicas_of(world, DB)
+
+
+def replicas_of(world: World, database: str) -> list[Replica]:
+    found = [process.directory.replica(database) for process in world.processes.values()]
+    assert all(found)
+    return [replica for replica in found if replica is not None]
+
+
+async def write_until_cut(world: World) -> int:
+    """Write until the log is cut everywhere; return how many documents there are.
+
+    A flush lets go of what every member was known to have by then: the last entries wait for the next one.
+    """
+    count = 0
+    while not all(replica.core.log.compacted_index > 0 for replica in replicas(world)):
+        await put_many(world, count, count + 1000)
+        count += 1000
+    return count
+
+
+async def test_p8_log_is_truncated_to_what_is_durably_applied_and_what_every_member_has() -> None:
+    async with World(flush_bytes=256 * KIB) as world:
+        await world.create()
+        await write_until_cut(world)
+        for replica in replicas(world):
+            assert replica.core.log.compacted_index <= replica.durable_applied_index
+            assert replica.core.log.compacted_index <= replica.matched_everywhere
+        await world.until(
+            "segments are released", lambda: all(p.log.segment_count <= 4 for p in world.processes.values())
+        )
+
+
+async def test_p8_log_is_kept_for_a_member_that_is_away() -> None:
+    async with World(flush_bytes=256 * KIB) as world:
+        await world.create()
+        leader = await world.leader(DB)
+        away = next(id for id in world.ids if id != leader)
+        await put_many(world, 0, 10)
+        lagging = world.processes[away].directory.replica(DB)
+        assert lagging is not None
+        reached = lagging.core.last_index
+        await world.stop(away)
+        on = next(iter(world.processes))
+        items = [(f"e{n}", b'{"_id":"e%d","pad":"%b"}' % (n, b"x" * 400)) for n in range(4000)]
+        await world.database(on).create_documents(world.request(), DB, COLLECTION, items, atomic=False)
+        for replica in replicas(world):
+            assert replica.core.log.compacted_index <= reached
+        await world.start(away)
+        await world.until(
+            "the member has caught up",
+            lambda: len({r.machine.applied_index for r in replicas(world)}) == 1 and len(replicas(world)) == 3,
+        )
+
+
+async def test_a_restart_goes_on_from_a_truncated_log() -> None:
+    async with World(flush_bytes=128 * KIB) as world:
+        await world.create()
+        count = await write_until_cut(world)
+        for id in list(world.ids):
+            await world.stop(id)
+        for id in world.ids:
+            await world.start(id)
+        await put_many(world, count, count + 500)
+        info = await world.database("n2").collection_info(world.request(), DB, COLLECTION)
+        assert info.document_count == count + 500
+
+
+async def test_a_node_ends_though_its_state_cannot_be_flushed() -> None:
+    """What is not flushed is in the log: a full disk keeps nobody from closing it."""
+    async with World(1) as world:
+        process = world.processes[world.ids[0]]
+        await Maintenance(process.node, process.log, FullEngine(), world.members[world.ids[0]].fatal.append).close()
+
+
+async def test_damage_that_a_flush_finds_stops_the_node() -> None:
+    class DamagedEngine(MemoryEngine):
+        def flush(self) -> None:
+            raise StateCorrupt("block checksum mismatch")
+
+    async with World(1) as world:
+        process = world.processes[world.ids[0]]
+        fatal: list[BaseException] = []
+        caretaker = Maintenance(process.node, process.log, DamagedEngine(), fatal.append, flush_keys=0)
+        caretaker.tick()
+        await caretaker.close(is_flushing=False)
+        assert [type(error) for error in fatal] == [StateCorrupt]
+
+
+async def test_logs_of_many_groups_share_what_a_node_may_hold_in_memory() -> None:
+    async with World() as world:
+        names = [f"d{number}" for number in range(6)]
+        for name in names:
+            await world.create(name)
+        away = next(id for id in world.ids if id != "n1")
+        await world.stop(away)
+        items = [(f"d{n}", b'{"_id":"d%d","pad":"%b"}' % (n, b"x" * 4000)) for n in range(200)]
+        for name in names:
+            await world.database("n1").create_documents(world.request(), name, COLLECTION, items, atomic=False)
+        logs = [replica.core.log for replica in world.node("n1").replicas.values()]
+        assert sum(log.last_index - log.compacted_index for log in logs) > 6 * 3
+        await world.until("they fit", lambda: sum(log.cached_bytes for log in logs) <= CACHE_BYTES_MAX)
+        await world.start(away)
+        await world.until(
+            "who was away has all of it",
+            lambda: {r.machine.applied_index for r in replicas_of(world, names[0])} == {logs[1].last_index},
+        )
+
+
+async def test_nodes_flush_at_different_times_though_they_apply_the_same() -> None:
+    async with World(1) as world:
+        process, member = world.processes[world.ids[0]], world.members[world.ids[0]]
+        await world.create()
+        flushes = process.node.metrics.flushes
+        for bound in ("flush_bytes", "flush_keys"):
+            await put_many(world, 0, 50)
+            applied_bytes = sum(replica.applied_bytes for replica in process.node.replicas.values())
+            bounds = {"flush_bytes": 2 * applied_bytes, "flush_keys": 2 * member.engine.unflushed_key_count()}
+            flushes.value = 0
+            for phase, expected in ((0.4, 0), (0.6, 1)):
+                caretaker = Maintenance(
+                    process.node, process.log, member.engine, member.fatal.append, phase=phase, **{bound: bounds[bound]}
+                )
+                caretaker.tick()
+                await caretaker.close(is_flushing=False)
+                assert flushes.value == expected
+
+
+async def test_deletions_are_flushed_sooner_as_searches_go_over_them() -> None:
+    async with World(1) as world:
+        process, flushes = world.processes[world.ids[0]], world.node("n1").metrics.flushes
+        for last, expected in (({b"new": b"value"}, 0), ({b"key0": None}, 1)):
+            engine = MemoryEngine()
+            engine.write({b"key%d" % number: b"value" for number in range(9)})
+            engine.write(last)
+            flushes.value, bound = 0, 9 + FLUSH_DELETION_WEIGHT
+            fatal = world.members[world.ids[0]].fatal.append
+            caretaker = Maintenance(process.node, process.log, engine, fatal, flush_keys=bound)
+            caretaker.tick()
+            await caretaker.close(is_flushing=False)
+            assert flushes.value == expected
+
+
+@pytest.mark.parametrize("deleted", ["documents", "collection", "database"])
+@pytest.mark.parametrize(("size", "has_room", "expected"), [(KIB, True, 0), (40 * KIB, True, 1), (40 * KIB, False, 0)])
+async def test_a_few_deletions_are_flushed_if_searches_would_read_many_bytes_under_them(
+    deleted: str, size: int, has_room: bool, expected: int
+) -> None:
+    async with World(1) as world:
+        await world.create()
+        process, member, database = world.processes[world.ids[0]], world.members[world.ids[0]], world.database("n1")
+        items = [(f"d{n}", b'{"_id":"d%d","pad":"%b"}' % (n, b"x" * size)) for n in range(3)]
+        await database.create_documents(world.request(), DB, COLLECTION, items, atomic=False)
+        # After a restart, as after a flush, the bytes of these writes no longer count.
+        replicas(world)[0].applied_bytes = 0
+        stored = [key for key, value in member.engine.scan(b"", b"\xff") if b'"pad"' in value]
+        if deleted == "documents":
+            for id, _ in items:
+                await database.delete_document(world.request(), DB, COLLECTION, id, if_match=None)
+        elif deleted == "collection":
+            await database.drop_collection(world.request(), DB, COLLECTION)
+        else:
+            await database.drop_database(world.request(), DB)
+        await world.until("the documents are gone", lambda: not any(member.engine.get_many(stored)))
+        if not has_room:
+            member.files.capacity_bytes = COMPACTION_ROOM_BYTES
+        flushes = process.node.metrics.flushes
+        flushes.value = 0
+        caretaker = Maintenance(process.node, process.log, member.engine, member.fatal.append, flush_bytes=100 * KIB)
+        for _ in range(2):
+            caretaker.tick()
+            await world.until("the flush has ended", lambda: caretaker._running is None)
+        await caretaker.close(is_flushing=False)
+        assert flushes.value == expected
+
+
+async def test_scattered_deletions_do_not_rewrite_a_large_state_again_and_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with World(1) as world:
+        process, engine = world.processes[world.ids[0]], LargeEngine()
+        flushes, start_ns = process.node.metrics.flushes, process.node.clock.now_ns()
+        flushes.value = 0
+        caretaker = Maintenance(process.node, process.log, engine, world.members[world.ids[0]].fatal.append)
+        for at_s, freed_mib, expected in [(0, 40, 1), (10, 40, 1), (20, 210, 2), (30, 40, 2), (300, 0, 3), (900, 1, 3)]:
+            engine.freed_bytes += freed_mib * MIB
+            with monkeypatch.context() as patch:
+                patch.setattr(SteadyClock, "now_ns", lambda _, at_s=at_s: start_ns + at_s * NS_PER_S)
+                caretaker.tick()
+            await world.until("the flush has ended", lambda: caretaker._running is None)
+            assert flushes.value == expected, at_s
+        await caretaker.close(is_flushing=False)
+
+
+async def test_a_flush_that_finds_no_space_is_tried_again_after_as_many_keys() -> None:
+    async with World(1) as world:
+        process, engine = world.processes[world.ids[0]], FullEngine()
+        caretaker = Maintenance(
+            process.node, process.log, engine, world.members[world.ids[0]].fatal.append, flush_keys=8
+        )
+        for write_count, expected in ((8, 1), (7, 1), (1, 2)):
+            for number in range(write_count):
+                engine.write({b"key%d" % number: b"value"})
+            for _ in range(3):
+                caretaker.tick()
+                # One thread flushes: what the tick began has ended when this has.
+                with pytest.raises(DiskFull):
+                    await caretaker.flush()
+                engine.flush_count -= 1
+            assert engine.flush_count == expected
+        await caretaker.close()

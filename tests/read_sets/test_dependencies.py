@@ -1,0 +1,39 @@
+"""A transaction checks what its reads went by: nothing that a read may have seen is left out."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from raftdoc.query.aggregate import STAGES
+from raftdoc.query.stages import joins
+from raftdoc.read_sets.dependencies import JOINS, read_by
+
+
+@pytest.mark.parametrize(
+    ("body", "seen"),
+    [
+        ({}, [("orders", {})]),
+        ({"ids": [1, 2]}, [("orders", {"_id": {"$in": [1, 2]}})]),
+        ({"filter": {"a": 1}}, [("orders", {"a": 1})]),
+        ({"pipeline": []}, [("orders", {})]),
+        ({"pipeline": [{"$match": {"a": 1}}, {"$limit": 1}]}, [("orders", {"a": 1})]),
+        ({"pipeline": [{"$unionWith": "old"}]}, [("orders", {}), ("old", {})]),
+        (
+            {
+                "pipeline": [
+                    {"$facet": {"f": [{"$lookup": {"from": "stock", "pipeline": [{"$unionWith": {"coll": "old"}}]}}]}}
+                ]
+            },
+            [("orders", {}), ("stock", {}), ("old", {})],
+        ),
+    ],
+)
+def test_a_read_names_all_that_it_went_by(body: dict[str, Any], seen: list[Any]) -> None:
+    assert [*read_by("orders", body)] == seen
+
+
+def test_every_stage_that_reads_another_collection_is_known() -> None:
+    """Else a transaction would not notice that the documents there have changed."""
+    assert JOINS.keys() == {name for name, build in STAGES.items() if build.__module__ == joins.__name__}

@@ -1,0 +1,17 @@
+"""Each id is in one list, in its order, and no list is empty."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftdoc.read_sets.id_lists import LISTED_BYTES_MAX, id_lists
+
+HALF = b"1" * (LISTED_BYTES_MAX // 2)
+
+
+@pytest.mark.parametrize(
+    "lists",
+    [[], [[b"1", b"2", b"3"], [b"4"]], [[HALF, HALF], [b"1", HALF], [HALF]], [[HALF * 3], [b"1"]]],
+)
+def test_a_list_ends_where_the_next_id_does_not_fit(lists: list[list[bytes]]) -> None:
+    assert [*id_lists((id for some in lists for id in some), 3)] == lists

@@ -1,0 +1,90 @@
+"""A write that is cancelled ends before its next step, wherever it is done."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import orjson
+import pytest
+
+from raftdoc.database.updates import task
+from raftdoc.database.updates.plan import UpdateSpec
+from raftdoc.database.updates.task import UpdateTask
+from raftdoc.errors import Cancelled
+from raftdoc.query.reads.answers import count_work
+from raftdoc.query.reads.prepared import PreparedRead
+from raftdoc.query.reads.requests import parse_count
+from raftdoc.routing.cancellation import Cancellation
+from tests.database.world import World
+
+COUNT = 200
+CHUNK = 5
+
+
+async def filled(world: World, parts: int) -> None:
+    options = {"parts": parts} if parts > 1 else {}
+    await world.database("n1").create_database(world.request(), "shop", options)
+    items = [(f"o{n}", orjson.dumps({"_id": f"o{n}"})) for n in range(COUNT)]
+    await world.database("n1").create_documents(world.request(), "shop", "orders", items, atomic=False)
+
+
+async def changed_count(world: World) -> int:
+    asked = PreparedRead.of(parse_count({"filter": {"done": True}}), count_work)
+    found = await world.database("n1").run_query(world.request(), "shop", "orders", asked, max_time_ms=None)
+    return int(found.members["count"])
+
+
+@pytest.mark.parametrize("parts", [1, 4])
+async def test_an_update_ends_on_the_nodes_that_do_it(parts: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(task, "CHUNK", task.CHUNK._replace(documents=CHUNK))
+    async with World(4) as world:
+        await filled(world, parts)
+        here = next(id for id in world.ids if parts > 1 or world.processes[id].directory.replica("shop") is None)
+        request = world.request()
+        request.cancellation = cancellation = Cancellation()
+        send = UpdateTask._send_chunk
+
+        async def send_and_cancel(self: UpdateTask, *arguments: Any) -> Any:
+            sent = await send(self, *arguments)
+            cancellation.want()
+            own = self._request.cancellation
+            assert own is not None
+            async with asyncio.timeout(30):
+                while not own.is_wanted:  # noqa: ASYNC110  # what is waited for is not told by an event
+                    await asyncio.sleep(0)
+            return sent
+
+        monkeypatch.setattr(UpdateTask, "_send_chunk", send_and_cancel)
+        wanted = UpdateSpec(filter={}, update={"$set": {"done": True}}, multi=True)
+        with pytest.raises(Cancelled) as caught:
+            await world.database(here).change_documents(request, "shop", "orders", wanted)
+        changed = await changed_count(world)
+        assert 0 < changed <= CHUNK * parts
+        assert caught.value.outcome == "unknown"
+        assert f"; at least {changed} documents were already changed" in caught.value.detail
+
+
+async def test_a_bulk_begins_no_more_chunks() -> None:
+    async with World(1) as world:
+        await filled(world, 1)
+        request = world.request()
+        request.cancellation = Cancellation()
+        request.cancellation.want()
+        items = [(f"p{n}", orjson.dumps({"_id": f"p{n}", "done": True})) for n in range(COUNT)]
+        with pytest.raises(Cancelled):
+            await world.database("n1").create_documents(request, "shop", "orders", items, atomic=False)
+        assert await changed_count(world) == 0
+
+
+async def test_a_search_for_the_document_to_change_ends() -> None:
+    async with World(1) as world:
+        await filled(world, 1)
+        request = world.request()
+        request.cancellation = Cancellation()
+        request.cancellation.want()
+        # An expression runs in a thread, in slices.
+        wanted = UpdateSpec(filter={"$expr": {"$eq": ["$done", "never"]}}, update={"$set": {"done": True}})
+        with pytest.raises(Cancelled) as caught:
+            await world.database("n1").change_documents(request, "shop", "orders", wanted)
+        assert caught.value.outcome == "not_applied"

@@ -1,0 +1,327 @@
+"""A node without a replica of a database does everything that one with a replica does."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import Any
+
+import orjson
+import pytest
+import pytest_asyncio
+
+from raftdoc.database.updates.plan import UpdateSpec
+from raftdoc.errors import (
+    DuplicateKey,
+    InvalidQuery,
+    NotFound,
+    NotHosted,
+    OutcomeUnknown,
+    PreconditionFailed,
+    RaftdocError,
+)
+from raftdoc.ids import NodeId
+from raftdoc.limits import MIB
+from raftdoc.query.reads.answers import aggregate_work, count_work, find_work
+from raftdoc.query.reads.prepared import PreparedRead
+from raftdoc.query.reads.requests import parse_aggregate, parse_count, parse_find
+from raftdoc.raft import CatchUp
+from raftdoc.routing import leaders
+from raftdoc.routing.requests import Request
+from raftdoc.statemachine.update_steps import ChangeKind, ReturnDocument
+from tests.database.world import World
+
+
+class Elsewhere:
+    """The database `shop`, seen from a node that has no replica of it."""
+
+    def __init__(self, world: World, node: NodeId) -> None:
+        self.world = world
+        self.node = node
+        self.database = world.database(node)
+
+    def request(self, **terms: Any) -> Request:
+        return self.world.request(**terms)
+
+    def leader(self) -> NodeId:
+        """Return who leads the group of the database, as a replica of it knows."""
+        replicas = (process.directory.replica("shop") for process in self.world.processes.values())
+        leader = next(replica.core.leader for replica in replicas if replica is not None)
+        assert leader is not None
+        return leader
+
+    async def put(self, id: str, value: int, request: Request | None = None, **conditions: Any) -> Any:
+        body = orjson.dumps({"_id": id, "n": value})
+        conditions = {"if_match": None, "if_none_match": False} | conditions
+        return await self.database.put_document(request or self.request(), "shop", "c", id, body, **conditions)
+
+    async def get(self, id: str, request: Request | None = None) -> dict[str, Any] | None:
+        found = self.database.get_document(request or self.request(), "shop", "c", id)
+        document = found if found is None or isinstance(found, tuple) else await found
+        return None if document is None else orjson.loads(document.body)
+
+
+@pytest_asyncio.fixture
+async def elsewhere() -> AsyncIterator[Elsewhere]:
+    async with World(4) as world:
+        await world.database("n1").create_database(world.request(), "shop", {})
+        hosts = world.processes[NodeId("n1")].directory.database("shop").replicas
+        (node,) = set(world.ids) - set(hosts)
+        yield Elsewhere(world, node)
+
+
+async def test_documents_are_written_and_read_by_their_ids(elsewhere: Elsewhere) -> None:
+    request = elsewhere.request()
+    made = await elsewhere.put("a", 1, request)
+    assert made.created
+    ((group, index),) = request.indexes
+    read = elsewhere.request()
+    assert await elsewhere.get("a", read) == {"_id": "a", "n": 1}
+    assert (read.group, read.indexes[0][0], read.indexes[0][1] >= index) == (group, group, True)
+    assert read.leader in elsewhere.world.ids
+    assert await elsewhere.get("none") is None
+    with pytest.raises(PreconditionFailed):
+        await elsewhere.put("a", 2, if_none_match=True)
+    with pytest.raises(DuplicateKey, match="id a exists"):
+        await elsewhere.database.create_document(elsewhere.request(), "shop", "c", "a", b'{"_id":"a"}')
+    patch = {"kind": ChangeKind.UPDATE, "body": {"$inc": {"n": 4}}, "if_match": made.revision, "bytes_max": MIB}
+    await elsewhere.database.patch_document(elsewhere.request(), "shop", "c", "a", **patch)
+    assert await elsewhere.get("a") == {"_id": "a", "n": 5}
+    await elsewhere.database.delete_document(elsewhere.request(), "shop", "c", "a", if_match=None)
+    assert await elsewhere.get("a") is None
+
+
+async def test_queries_and_changes_by_filter_are_done_where_the_documents_are(elsewhere: Elsewhere) -> None:
+    database, request = elsewhere.database, elsewhere.request
+    items = [(n, orjson.dumps({"_id": n, "qty": n % 5, "text": "x" * 1000})) for n in range(1000)]
+    outcomes = await database.create_documents(request(), "shop", "c", items, atomic=False)
+    assert all(outcome.created for outcome in outcomes)
+
+    async def run(parse: Any, work: Any, body: dict[str, Any]) -> Any:
+        return await database.run_query(request(), "shop", "c", PreparedRead.of(parse(body), work), max_time_ms=None)
+
+    assert (await run(parse_count, count_work, {"filter": {"qty": 3}})).members == {"count": 200}
+    page = await run(parse_find, find_work, {"limit": 1000, "sort": {"_id": -1}})
+    assert [orjson.loads(body)["_id"] for body in page.documents] == list(range(999, -1, -1))
+    long = {"filter": {"_id": {"$in": list(range(3000))}}}
+    assert (await run(parse_count, count_work, long)).members == {"count": 1000}
+    grouped = await run(parse_aggregate, aggregate_work, {"pipeline": [{"$group": {"_id": "$qty"}}]})
+    assert len(grouped.documents) == 5
+    wanted = UpdateSpec(filter={"qty": {"$in": [1, 2]}}, update={"$set": {"seen": True}}, multi=True)
+    changed = await database.change_documents(request(key="k"), "shop", "c", wanted)
+    assert (changed.matched, changed.modified) == (400, 400)
+    told = await database.operation(request(), changed.operation)
+    assert (told.state, told.done) == ("done", 400)
+    first = UpdateSpec(
+        filter={"qty": 4}, update={"$set": {"qty": 9}}, answer=ReturnDocument.AFTER, projection={"qty": 1}
+    )
+    shown = await database.change_documents(request(), "shop", "c", first)
+    assert orjson.loads(shown.document) == {"_id": 4, "qty": 9}
+    refused = UpdateSpec(filter={"_id": {"$lt": 2}}, update={"$inc": {"text": 1}}, multi=True)
+    with pytest.raises(RaftdocError) as caught:
+        await database.change_documents(request(), "shop", "c", refused)
+    assert caught.value.code == "update_refused"
+
+
+async def test_collections_and_indexes_are_made_and_told_of(elsewhere: Elsewhere) -> None:
+    database, request = elsewhere.database, elsewhere.request
+    outcome, info = await database.create_collection(request(), "shop", "c", {})
+    assert (outcome.created, info.name) == (True, "c")
+    partial = {"name": "by_n", "fields": {"n": 1, "m": -1}, "partial": {"n": {"$in": [1, 2]}}, "unique": True}
+    outcome, made = await database.create_index(request(), "shop", "c", partial)
+    (listed,) = await database.list_indexes(request(), "shop", "c")
+    assert (outcome.created, made.info.definition.specification()) == (True, listed.info.definition.specification())
+    assert (await database.get_index(request(), "shop", "c", "by_n")).operation == made.operation
+    assert (await database.operation(request(), made.operation)).kind == "build_index"
+    with pytest.raises(NotFound, match="index 'none'"):
+        await database.get_index(request(), "shop", "c", "none")
+    with pytest.raises(InvalidQuery) as caught:
+        await database.create_index(request(), "shop", "c", {"fields": {"a": 2}})
+    assert (caught.value.pointer, caught.value.mongo_code > 0) == ("/fields/a", True)
+    await database.drop_index(request(), "shop", "c", "by_n")
+    assert [info.name for info in await database.collections(request(), "shop")] == ["c"]
+    await database.drop_collection(request(), "shop", "c")
+    with pytest.raises(NotFound, match="collection"):
+        await database.collection_info(request(), "shop", "c")
+
+
+async def test_a_key_means_the_same_on_every_node(elsewhere: Elsewhere) -> None:
+    request = elsewhere.request(key="k1", print_of=b"p")
+    made = await elsewhere.put("a", 1, request)
+    again = await elsewhere.put("a", 1, elsewhere.request(key="k1", print_of=b"p"))
+    assert (again.revision, again.replayed) == (made.revision, True)
+    host = next(id for id in elsewhere.world.ids if id != elsewhere.node)
+    record = await elsewhere.world.database(host).request_outcome(elsewhere.request(), "shop", "k1")
+    assert await elsewhere.database.request_outcome(elsewhere.request(), "shop", "k1") == record
+
+
+async def test_a_database_that_does_not_exist_is_not_found(elsewhere: Elsewhere) -> None:
+    for act in (elsewhere.database.collections, elsewhere.database.drop_database):
+        with pytest.raises(NotFound, match="database 'none'"):
+            await act(elsewhere.request(), "none")
+    with pytest.raises(NotFound, match="database 'none'"):
+        await elsewhere.database.create_document(elsewhere.request(), "none", "c", "a", b'{"_id":"a"}')
+
+
+async def test_a_name_that_is_another_database_by_now_leads_there(elsewhere: Elsewhere) -> None:
+    world, database = elsewhere.world, elsewhere.database
+    for round_ in range(3):
+        await elsewhere.put("a", round_)
+        assert await elsewhere.get("a") == {"_id": "a", "n": round_}
+        host = next(id for id in world.ids if id != elsewhere.node)
+        await world.database(host).drop_database(world.request(), "shop")
+        await world.database(host).create_database(world.request(), "shop", {})
+        with pytest.raises(NotFound, match="collection"):
+            await database.collection_info(world.request(), "shop", "c")
+
+
+async def test_a_read_goes_on_where_a_node_is_gone(elsewhere: Elsewhere) -> None:
+    await elsewhere.put("a", 1)
+    leader = elsewhere.leader()
+    readers = [asyncio.ensure_future(elsewhere.get("a")) for _ in range(20)]
+    await elsewhere.world.kill(leader)
+    assert await asyncio.gather(*readers) == [{"_id": "a", "n": 1}] * 20
+    assert await elsewhere.get("a") == {"_id": "a", "n": 1}
+
+
+async def test_below_level_2_requests_are_left_to_be_handed_on_by_http(elsewhere: Elsewhere) -> None:
+    await elsewhere.put("a", 1)
+    assert elsewhere.database.elsewhere("shop") == ()
+    elsewhere.world.node(elsewhere.node).level = 1
+    urls = elsewhere.database.elsewhere("shop")
+    assert urls[0] == f"http://{elsewhere.leader()}"
+    assert len(urls) == 3
+    with pytest.raises(NotHosted):
+        await elsewhere.get("a")
+    with pytest.raises(NotHosted):
+        await elsewhere.database.collections(elsewhere.request(), "shop")
+
+
+async def test_a_call_that_was_sent_on_goes_no_further(elsewhere: Elsewhere) -> None:
+    request = elsewhere.request()
+    request.is_sent_on = True
+    with pytest.raises(NotHosted):
+        await elsewhere.database.collections(request, "shop")
+
+
+async def test_a_write_whose_answer_is_lost_is_unknown_and_done_once(elsewhere: Elsewhere) -> None:
+    world, here = elsewhere.world, elsewhere.node
+    await elsewhere.put("a", 1)
+    hosts = [id for id in world.ids if id != here]
+    for host in hosts:
+        world.hub.cut_one_way(host, here)
+    add = UpdateSpec(filter={"n": {"$gte": 1}}, update={"$inc": {"n": 1}})
+    changing = asyncio.ensure_future(elsewhere.database.change_documents(elsewhere.request(), "shop", "c", add))
+
+    async def stored() -> Any:
+        found = world.database(hosts[0]).get_document(world.request(), "shop", "c", "a")
+        document = found if isinstance(found, tuple) else await found
+        return orjson.loads(document.body)["n"]
+
+    async with asyncio.timeout(30):
+        while await stored() == 1:  # noqa: ASYNC110  # what is waited for is not told by an event
+            await asyncio.sleep(0)
+    for host in hosts:
+        world.hub.cut(here, host)
+    with pytest.raises(OutcomeUnknown):
+        await changing
+    world.hub.heal()
+    await elsewhere.put("b", 0)
+    assert await stored() == 2
+
+
+async def test_a_group_that_moves_is_followed(elsewhere: Elsewhere) -> None:
+    """Every replica goes elsewhere once, the last to the node that asks."""
+    world = elsewhere.world
+    await elsewhere.put("a", 0)
+    for number, host in enumerate([id for id in world.ids if id != elsewhere.node], 1):
+        await world.database(elsewhere.node).drain_member(world.request(), host, undo=False)
+
+        def has_moved(host: NodeId = host) -> bool:
+            return world.processes[host].directory.replica("shop") is None
+
+        while not has_moved():
+            assert (await elsewhere.get("a")) == {"_id": "a", "n": number - 1}
+        await elsewhere.put("a", number)
+        for id in world.ids:
+            found = world.database(id).get_document(world.request(), "shop", "c", "a")
+            document = found if isinstance(found, tuple) else await found
+            assert orjson.loads(document.body)["n"] == number
+        await world.database(elsewhere.node).drain_member(world.request(), host, undo=True)
+
+
+async def test_node_whose_copy_is_catching_up_has_others_answer() -> None:
+    """Before, what it did not have yet was not found, or was waited for."""
+    async with World() as world:
+        await world.create()
+        new = NodeId("n4")
+        old = Elsewhere(world, NodeId("n1"))
+        await old.put("a", 1)
+        await world.join(new)
+        leaving = next(id for id in ("n2", "n3") if id != old.leader())
+        await world.database("n1").drain_member(world.request(), NodeId(leaving), undo=False)
+        process = world.processes[new]
+        group = process.directory.catalog.databases["shop"].group
+        await world.until("the copy is begun", lambda: group in process.node.replicas)
+        process.persister.is_stuck = True
+        assert process.node.replicas[group].machine.applied_index == 0
+        elsewhere = Elsewhere(world, new)
+        for consistency in ("linearizable", "stale"):
+            request = world.request()
+            request.consistency = consistency
+            assert await elsewhere.get("a", request) == {"_id": "a", "n": 1}
+        await elsewhere.put("b", 2)
+        assert await elsewhere.get("b") == {"_id": "b", "n": 2}
+        assert process.directory.replica("shop") is None
+        process.persister.flow()
+        await world.until("it is complete", lambda: process.directory.replica("shop") is not None)
+        assert await elsewhere.get("b") == {"_id": "b", "n": 2}
+
+
+async def test_copy_gets_no_vote_before_it_has_applied_the_log(caplog: pytest.LogCaptureFixture) -> None:
+    """A log that arrives in a second can take minutes to apply, and a copy with a vote answers by itself."""
+    caplog.set_level("DEBUG", "raftdoc.database")
+    async with World() as world:
+        await world.create()
+        new = NodeId("n4")
+        await Elsewhere(world, NodeId("n1")).put("a", 1)
+        leader = await world.leader()
+        await world.join(new)
+        leaving = next(id for id in ("n2", "n3") if id != leader)
+        await world.database("n1").drain_member(world.request(), NodeId(leaving), undo=False)
+        process = world.processes[new]
+        group = process.directory.catalog.databases["shop"].group
+        await world.until("the copy is begun", lambda: group in process.node.replicas)
+        copy, core = process.node.replicas[group], world.node(leader).replicas[group].core
+        copy.is_working_out = True
+        await world.until("it has the log", lambda: core.catch_up(new) is CatchUp.CAUGHT_UP)
+        caplog.clear()
+        await world.until(
+            "the conductor has looked again",
+            lambda: caplog.text.count("n4 is catching up") >= 2 or process.directory.serves(copy),
+        )
+        assert copy.machine.applied_index == 0
+        for consistency in ("stale", "linearizable"):
+            request = world.request()
+            request.consistency = consistency
+            assert await Elsewhere(world, new).get("a", request) == {"_id": "a", "n": 1}
+        copy.is_working_out = False
+        process.node.touch(copy)
+        await world.until("it has its vote", lambda: process.directory.serves(copy))
+
+
+async def test_reads_do_not_stay_with_an_earlier_leader_whose_disk_is_full(
+    elsewhere: Elsewhere, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its refusals name no leader, and a node whose clients only read gets no other answers."""
+    world, request = elsewhere.world, elsewhere.request()
+    await elsewhere.put("a", 1)
+    await elsewhere.get("a", request)
+    ((group, _),), full = request.indexes, request.leader
+    assert full is not None
+    world.members[full].files.capacity_bytes = 0
+    known = world.processes[elsewhere.node].leaders
+    await world.until("another node leads", lambda: known.shown(group) not in (None, full))
+    await Elsewhere(world, min(set(world.ids) - {full, elsewhere.node})).put("a", 2)
+    monkeypatch.setattr(leaders, "HEARD_NS", 0)
+    assert await elsewhere.get("a") == {"_id": "a", "n": 2}

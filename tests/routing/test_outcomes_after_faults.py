@@ -1,0 +1,62 @@
+"""The answer to a write is lost, and then a later step fails. The request neither denies the write nor begins again.
+
+Only a write that was sent twice makes a node look up what its key has done, so one fault does not reach those steps.
+"""
+
+from __future__ import annotations
+
+import broken_requests
+import pytest
+import test_swaps_at_any_step as swaps
+
+from tests.database.broken_requests import IMPLIED, ORDERS, Ask, Case, Layout
+from tests.long import long
+from tests.routing.test_true_outcomes import CASES, DOCUMENTS, INCREASE, OF_DATA
+
+STEPS = 5
+"""The second fault meets each of this many steps behind the loss."""
+UPSERT = INCREASE | {"filter": {"_id": "z"}, "upsert": True}
+MORE = {
+    "create_documents one": Case(Ask("POST", f"{ORDERS}/docs", {"_id": "z"})),
+    "create_documents first": Case(Ask("POST", f"{IMPLIED}/docs", DOCUMENTS)),
+    "update_documents upsert": Case(Ask("POST", f"{ORDERS}/update", UPSERT)),
+    "delete_documents one": Case(Ask("POST", f"{ORDERS}/delete", {"filter": {"n": 1}})),
+    "find_and_modify sorted": Case(Ask("POST", f"{ORDERS}/find-and-modify", INCREASE | {"sort": {"_id": -1}})),
+}
+SWEPT = {name: case for name, case in (CASES | MORE).items() if name != "transfer_leader"}
+"""A transfer writes nothing."""
+OF_ONE_GROUP = ("rename_collection", "update_documents atomic")
+ALWAYS = {("delete_file", 1, True), ("aggregate_documents merge", 1, True), ("rename_collection", 1, True)}
+"""The other cases run with `--long`."""
+
+
+def takes_key(name: str) -> bool:
+    return SWEPT[name].ask.path.startswith("/v1/dbs/") and not any(
+        word in name for word in ("batch", "backup", "restore")
+    )
+
+
+def variants(*names: str) -> list[object]:
+    found = [
+        (name, parts, has_key)
+        for name in names
+        for parts in (1, 2)
+        for has_key in (False, True)
+        if (parts == 1 or name in OF_DATA | MORE) and (not has_key or takes_key(name))
+    ]
+    return [each if each in ALWAYS else long(*each) for each in found]
+
+
+@pytest.mark.parametrize(("name", "parts", "has_key"), variants(*SWEPT))
+def test_a_request_that_is_late_after_a_lost_answer_tells_its_true_outcome(
+    name: str, parts: int, has_key: bool
+) -> None:
+    found = [*broken_requests.untruths(SWEPT[name], Layout(parts=parts, has_key=has_key), "late", after_loss=STEPS)]
+    assert not found, "\n".join(found)
+
+
+@pytest.mark.parametrize(("name", "parts", "has_key"), variants(*swaps.CASES, *MORE, *OF_ONE_GROUP))
+def test_a_swap_after_a_lost_answer_changes_one_database(name: str, parts: int, has_key: bool) -> None:
+    headers = {"Idempotency_Key": "k"} if has_key else {}
+    found = [*swaps.untruths(SWEPT[name], (parts, parts), headers, after_loss=STEPS)]
+    assert not found, "\n".join(found)

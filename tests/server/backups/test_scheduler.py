@@ -1,0 +1,232 @@
+"""All nodes read the same schedules: a bug there stops none of them, and the health of the cluster tells it."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import orjson
+import pytest
+
+from raftdoc.database.backups.options import Status
+from raftdoc.node.background_tasks import BackgroundTasks
+from raftdoc.server.backups import scheduler as backups
+from raftdoc.server.backups.scheduler import ScheduledBackups
+from raftdoc.server.config import load_settings
+from raftdoc.statemachine.access_records import AccessState, UserRecord
+from raftdoc.statemachine.backup_schedules import BackupSchedule
+from raftdoc.telemetry.metrics import Registry
+
+
+async def test_a_bug_in_the_work_for_a_schedule_ends_one_attempt() -> None:
+    schedule = BackupSchedule("shop", "/nowhere", b"{}", 0, status_json=b"[]")
+    node: Any = SimpleNamespace(
+        catalog=SimpleNamespace(backups={"shop": schedule}),
+        database=lambda _: SimpleNamespace(group=1),
+        replica_of=lambda _: SimpleNamespace(is_leader=True),
+        wall_ms=lambda: 0,
+        is_current=True,
+    )
+    bugs: asyncio.Queue[Exception] = asyncio.Queue()
+    chores = BackgroundTasks(lambda: 0, Registry(), bugs.put_nowait)
+    settings = load_settings({"node": "n1", "cluster_id": "c", "data": "d"})
+    running = asyncio.create_task(ScheduledBackups(settings, node, node, Registry(), chores).run())
+    async with asyncio.timeout(5):
+        for _ in range(2):
+            assert "'list' object has no attribute" in str(await bugs.get())
+    assert [work for _, work in chores.failing()] == ["measuring backups", "writing backups of shop"]
+    assert running.cancel()
+    await asyncio.wait([running])
+
+
+async def test_no_schedule_begins_before_the_catalog_is_current(monkeypatch: pytest.MonkeyPatch) -> None:
+    """`raftdoc cluster recover` may have ended it: what is left of the database must not become its newest backup."""
+    node: Any = SimpleNamespace(
+        catalog=SimpleNamespace(backups={"shop": BackupSchedule("shop", "/nowhere", b"{}", 0)}),
+        database=lambda _: SimpleNamespace(group=1),
+        replica_of=lambda _: SimpleNamespace(is_leader=True),
+        wall_ms=lambda: 0,
+        is_current=False,
+    )
+    begun: list[str] = []
+
+    async def write(_: ScheduledBackups, schedule: BackupSchedule) -> None:
+        begun.append(schedule.database)
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(ScheduledBackups, "_write", write)
+    monkeypatch.setattr(backups, "LOOK_S", 0)
+    chores = BackgroundTasks(lambda: 0, Registry(), pytest.fail)
+    settings = load_settings({"node": "n1", "cluster_id": "c", "data": "d"})
+    running = asyncio.create_task(ScheduledBackups(settings, node, node, Registry(), chores).run())
+    for is_current, expected in ((False, []), (True, ["shop"])):
+        node.is_current = is_current
+        for _ in range(10):
+            await asyncio.sleep(0)
+        assert begun == expected
+    assert running.cancel()
+    await asyncio.wait([running])
+
+
+async def test_a_node_does_other_work_between_the_starts_of_two_processes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each start holds the loop. After many in a row the node leads nothing, and the next leader starts them all."""
+    events: asyncio.Queue[str] = asyncio.Queue()
+
+    async def start(*_: object) -> None:
+        events.put_nowait("start")
+        asyncio.get_running_loop().call_soon(events.put_nowait, "other work")
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(ScheduledBackups, "_run_process", start)
+    node: Any = SimpleNamespace()
+    settings = load_settings({"node": "n1", "cluster_id": "c", "data": "d"})
+    scheduled = ScheduledBackups(settings, node, node, Registry(), BackgroundTasks(lambda: 0, Registry(), pytest.fail))
+    writers = [scheduled._writer(BackupSchedule(name, "/nowhere", b"{}", 0)) for name in ("shop", "blog")]
+    seen = [await events.get() for _ in range(4)]
+    await scheduled._end(writers)
+    assert seen == ["start", "other work"] * 2
+
+
+async def _run_once(
+    monkeypatch: pytest.MonkeyPatch, status_json: bytes, end: int | OSError = 0, /, **values: str
+) -> tuple[list[dict[str, Any]], list[Status]]:
+    """Return the tasks that a node gives to processes, and what it notes itself. `end`: of the process."""
+    schedule = BackupSchedule("shop", "s3://bucket/b", b"{}", 0, status_json)
+    node: Any = SimpleNamespace(
+        catalog=SimpleNamespace(backups={"shop": schedule}), nodes=dict, access=SimpleNamespace(prove=str)
+    )
+    tasks: list[dict[str, Any]] = []
+    noted: list[Status] = []
+
+    async def write(task: dict[str, Any], *_: object) -> int:
+        tasks.append(task)
+        if isinstance(end, OSError):
+            raise end
+        return end
+
+    async def take(status: Status) -> None:
+        noted.append(status)
+
+    monkeypatch.setattr(backups, "write_backups", write)
+    settings = load_settings({"node": "n1", "cluster_id": "c", "data": "d", **values})
+    scheduled = ScheduledBackups(settings, node, node, Registry(), BackgroundTasks(lambda: 0, Registry(), pytest.fail))
+    notes: Any = SimpleNamespace(take=take)
+    await scheduled._run_process(schedule, notes)
+    return tasks, noted
+
+
+async def test_a_node_without_a_key_does_not_go_on_with_encrypted_backups(monkeypatch: pytest.MonkeyPatch) -> None:
+    tasks, (status,) = await _run_once(monkeypatch, b'{"is_encrypted": true}')
+    assert not tasks
+    assert "set backup_key_file" in (status.fault or "")
+    assert status.is_encrypted, "the next attempt is refused as well"
+    assert (await _run_once(monkeypatch, b'{"is_encrypted": true}', backup_key_file="key"))[0]
+    assert (await _run_once(monkeypatch, b"{}"))[0]
+
+
+async def test_backups_reach_their_node_whatever_port_its_container_publishes(monkeypatch: pytest.MonkeyPatch) -> None:
+    (task,), _ = await _run_once(monkeypatch, b"{}", http="0.0.0.0:8101", http_advertise="http://h:9101", insecure="1")
+    assert task["urls"] == ["http://127.0.0.1:8101"]
+
+
+@pytest.mark.parametrize(("end", "told"), [(1, "exit code 1"), (-9, "signal 9"), (OSError("no memory"), "no memory")])
+async def test_a_process_that_crashes_is_a_fault(
+    monkeypatch: pytest.MonkeyPatch, end: int | OSError, told: str
+) -> None:
+    _, (status,) = await _run_once(monkeypatch, b'{"until_ms": 7}', end)
+    assert told in (status.fault or "")
+    assert status.until_ms == 7
+
+
+async def test_the_fault_stays_that_a_process_has_told_before_it_gave_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    _, noted = await _run_once(monkeypatch, b'{"fault": "there is no folder"}')
+    assert not noted
+
+
+@pytest.mark.parametrize(
+    ("fault", "line", "ends"),
+    [("denied", "KEY=new", True), ("denied", "KEY", False), ("denied", "KEY=old", False), (None, "KEY=new", False)],
+)
+async def test_a_process_that_fails_ends_when_its_credentials_have_changed(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, fault: str | None, line: str, ends: bool
+) -> None:
+    file = tmp_path / "credentials"
+    file.write_text("KEY=old")
+    node: Any = SimpleNamespace(catalog=SimpleNamespace(backups={}, access=AccessState()))
+
+    async def write(_task: object, _environment: object, tell: Any, news: Any) -> int:
+        lines = news()
+        await anext(lines)
+        await tell(Status(fault=fault))
+        file.write_text(line)
+        node.catalog.access = AccessState(1, {"bob": UserRecord("bob", (), (), b"[]", 0, 1)})
+        assert (await anext(lines, None) is None) == ends, "a process ends with its input"
+        return 0
+
+    monkeypatch.setattr(backups, "write_backups", write)
+    monkeypatch.setattr(backups, "LOOK_S", 0)
+    monkeypatch.setattr(ScheduledBackups, "_task", lambda *_: {})
+    settings = load_settings({"node": "n1", "cluster_id": "c", "data": "d", "backup_credentials": str(file)})
+    scheduled = ScheduledBackups(settings, node, node, Registry(), BackgroundTasks(lambda: 0, Registry(), pytest.fail))
+    noted: asyncio.Queue[Status] = asyncio.Queue()
+    notes: Any = SimpleNamespace(take=noted.put)
+    await scheduled._run_process(BackupSchedule("shop", "s3://bucket/b", b"{}", 0), notes)
+    assert noted.get_nowait().fault == fault
+
+
+async def test_the_users_are_encoded_once_for_all_schedules() -> None:
+    schedule = BackupSchedule("shop", "/one", b"{}", 0)
+    node: Any = SimpleNamespace(catalog=SimpleNamespace(backups={"shop": schedule}, access=AccessState()))
+    settings = load_settings({"node": "n1", "cluster_id": "c", "data": "d"})
+    scheduled = ScheduledBackups(settings, node, node, Registry(), BackgroundTasks(lambda: 0, Registry(), pytest.fail))
+    first = await anext(scheduled._news())
+    node.catalog.backups["shop"] = schedule._replace(status_json=b'{"until_ms":7}')
+    assert await anext(scheduled._news()) is first
+    node.catalog.backups["shop"] = schedule._replace(place="/two")
+    assert orjson.loads(await anext(scheduled._news()))["schedules"] == [{"database": "shop", "to": "/two"}]
+    node.catalog.access = AccessState(1, {"bob": UserRecord("bob", (), (), b"[]", 0, 1)})
+    assert orjson.loads(await anext(scheduled._news()))["users"] == [{"name": "bob", "roles": [], "grants": []}]
+
+
+@pytest.mark.parametrize(
+    ("place", "status", "values", "lacking"),
+    [
+        ("s3://bucket", b"{}", {}, []),
+        ("/nas/shop", b'{"is_encrypted":true}', {}, ["backup_folder", "backup_key_file"]),
+        ("/nas/shop", b"{}", {"backup_folder": "/other"}, ["backup_folder"]),
+        ("/nas/shop", b'{"is_encrypted":true}', {"backup_folder": "/nas", "backup_key_file": "key"}, []),
+    ],
+)
+def test_a_node_warns_once_of_each_setting_that_a_schedule_needs(
+    caplog: pytest.LogCaptureFixture, place: str, status: bytes, values: dict[str, str], lacking: list[str]
+) -> None:
+    node: Any = None
+    settings = load_settings({"node": "n1", "cluster_id": "c", "data": "d", **values})
+    scheduled = ScheduledBackups(settings, node, node, Registry(), BackgroundTasks(lambda: 0, Registry(), pytest.fail))
+    for _ in range(2):
+        scheduled._warn_of_lacks([BackupSchedule("shop", place, b"{}", 0, status)])
+    assert [message.rpartition("=")[2] for message in caplog.messages] == lacking
+
+
+async def test_the_fault_of_a_process_that_fails_has_its_cause(tmp_path: Path) -> None:
+    """With a real process. Another node advertises what no client takes."""
+    schedule = BackupSchedule("shop", str(tmp_path), b"{}", 0, b'{"until_ms": 7}')
+    node: Any = SimpleNamespace(
+        catalog=SimpleNamespace(backups={"shop": schedule}, access=AccessState()),
+        nodes=lambda: {"n2": SimpleNamespace(http="http://127.0.0.1:99999")},
+        access=SimpleNamespace(prove=lambda _: "rdc_x"),
+    )
+    settings = load_settings({"node": "n1", "cluster_id": "c", "data": "d", "backup_folder": str(tmp_path)})
+    scheduled = ScheduledBackups(settings, node, node, Registry(), BackgroundTasks(lambda: 0, Registry(), pytest.fail))
+    noted: list[Status] = []
+
+    async def take(status: Status) -> None:
+        noted.append(status)
+
+    notes: Any = SimpleNamespace(take=take)
+    await scheduled._run_process(schedule, notes)
+    assert "exit code 1" in str(noted[-1].fault)
+    assert "an address must be" in str(noted[-1].fault)
+    assert {status.until_ms for status in noted} == {7}

@@ -1,0 +1,90 @@
+"""Small archives, written without a cluster."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import orjson
+
+from raftdoc.document import check_id, id_key
+from raftdoc.statemachine.collection import document_share
+from raftdoc.tools.backup.archive import Archive
+from raftdoc.tools.backup.contents import Totals
+from raftdoc.tools.backup.manifest import Manifest, StoredCollection
+from raftdoc.tools.backup.target import Folder, Target
+from raftdoc.tools.backup.writer import BackupWriter
+
+DATABASE: Final = "shop"
+
+
+class SmallArchive(Archive):
+    """One document is written at each position, which is its id as well. `step_ms` lies between two."""
+
+    def __init__(
+        self, target: Target, step_ms: int = 1, cluster: str = "x", *, origin: str = "", rank_ms: int = 0
+    ) -> None:
+        super().__init__(target, DATABASE)
+        self._step_ms = step_ms
+        self._cluster = cluster
+        self._origin = origin
+        self._rank_ms = rank_ms
+
+    def add(
+        self,
+        after: int,
+        until: int,
+        *,
+        base: Manifest | None = None,
+        options: dict[str, Any] | None = None,
+        begun_ms: int | None = None,
+        is_manual: bool = False,
+    ) -> Manifest:
+        """Write what came behind one position, up to another. The history is the same for all who write."""
+        until_ms = until * self._step_ms
+        writer = BackupWriter(
+            self.target, DATABASE, begun_ms or until_ms, base=None if base is None else base.base_name
+        )
+        for position in range(after + 1, until + 1):
+            writer.add(self._line(position))
+        return writer.finish(
+            cluster=self._cluster,
+            origin=self._origin,
+            rank_ms=self._rank_ms,
+            release="1",
+            after=after,
+            from_ms=until_ms if base is None else after * self._step_ms,
+            until_ms=until_ms,
+            position=until,
+            revision=0,
+            token=str(until),
+            collections=(self._collection(until, options or {}),),
+            is_manual=is_manual,
+        )
+
+    def restored(self, until_ms: int | None = None) -> list[object]:
+        """Return the ids that come back."""
+        moment = self.moment_at(until_ms)
+        return [record.id for _, records in self.records(moment.chain, moment) for record in records]
+
+    def _line(self, position: int) -> bytes:
+        head = {"op": "insert", "at": f"0:{position}", "time_ms": position * self._step_ms, "collection": "c"}
+        return orjson.dumps({**head, "_id": position, "document": {"_id": position}})
+
+    def _collection(self, until: int, options: dict[str, Any]) -> StoredCollection:
+        totals = Totals()
+        for position in range(1, until + 1):
+            document = orjson.dumps({"_id": position})
+            share = document_share(0, id_key(check_id(position)), 0, position * self._step_ms, document)
+            totals.count_in(share, document)
+        return StoredCollection("c", 0, options, [], totals.count, totals.byte_count, str(totals))
+
+
+class Failing(Folder):
+    """Gives no answer for the files whose names have `lost` in them."""
+
+    lost = ""
+
+    def read(self, name: str) -> bytes:
+        if self.lost and self.lost in name:
+            raise OSError("no answer in 30 s")
+        return super().read(name)

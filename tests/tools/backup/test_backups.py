@@ -1,0 +1,543 @@
+"""Backups of a real cluster: what was there comes back, at each moment, and damage is named."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Collection, Iterator, Sequence
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftdoc.cli.copy_database import fill
+from raftdoc.cli.main import main
+from raftdoc.client.blocking import Client, Database
+from raftdoc.client.client import AsyncClient
+from raftdoc.client.errors import InvalidRequest, OutcomeUnknown
+from raftdoc.client.operations import ReplaceOne
+from raftdoc.limits import DOCUMENT_BYTES_MAX, NAME_LENGTH_MAX
+from raftdoc.testing.cluster import LocalCluster
+from raftdoc.tools.backup.archive import Archive
+from raftdoc.tools.backup.manifest import ArchiveFault, StoredCollection, shown_time
+from raftdoc.tools.backup.new_database import NewDatabase
+from raftdoc.tools.backup.records import Record
+from raftdoc.tools.backup.restore import put_back
+from raftdoc.tools.backup.take import definition_of, read_checksums
+from raftdoc.tools.backup.target import Folder
+from raftdoc.tools.progress import Progress
+from tests.cli.dev_process import wait_until
+
+pytestmark = pytest.mark.one_node
+Run = Callable[..., tuple[int, str, str]]
+
+
+@pytest.fixture
+def run(raftdoc_cluster: LocalCluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Run:
+    """Return `run("create", "shop")`: the exit code, and what `raftdoc backup` printed."""
+
+    def run(action: str, *arguments: str) -> tuple[int, str, str]:
+        url = ["--url", raftdoc_cluster.urls[0]] if action in ("create", "restore") else []
+        code = main(["backup", action, *url, *arguments])
+        return code, *capsys.readouterr()
+
+    return run
+
+
+@pytest.fixture
+def shop(raftdoc_database: Database) -> Database:
+    orders = raftdoc_database["orders"]
+    orders.insert_many([{"_id": number, "qty": number, "ratio": number / 3} for number in range(300)])
+    orders.create_index({"qty": 1})
+    raftdoc_database["notes"].insert_one({"_id": "ä/1", "text": 'says "document": {"x": 1}'})
+    return raftdoc_database
+
+
+def contents(database: Any) -> dict[str, list[Any]]:
+    names = sorted(database.list_collection_names())
+    return {name: sorted(database[name].find(), key=str) for name in names}
+
+
+@pytest.fixture
+def copies(raftdoc_cluster: LocalCluster) -> Iterator[Client]:
+    with Client(raftdoc_cluster.urls) as client:
+        yield client
+
+
+def test_a_stored_index_comes_back_though_a_new_one_like_it_is_refused(
+    run: Run, shop: Database, copies: Client, tmp_path: Path
+) -> None:
+    name, partial = f"{shop.name}-again", {"qty": {"$gt": {"$numberLong": "0"}}}
+    with pytest.raises(InvalidRequest, match="plain number"):
+        shop["orders"].create_index({"a": 1}, unique=True, partial=partial)
+    with pytest.MonkeyPatch.context() as patch:
+        # Only an older release can store such an index.
+        patch.setattr(
+            "raftdoc.tools.backup.take.definition_of", lambda index: definition_of(index) | {"partial": partial}
+        )
+        assert run("create", shop.name, str(tmp_path))[0] == 0
+    assert run("restore", shop.name, str(tmp_path), "--as", name)[0] == 0
+    assert [index["partial"] for index in copies[name]["orders"].indexes()] == [partial]
+
+
+def test_each_moment_comes_back(run: Run, shop: Database, copies: Client, tmp_path: Path) -> None:
+    folder = str(tmp_path)
+    shop.keep_changes("7d")
+    assert run("create", shop.name, folder)[0] == 0
+    shop["drafts"].insert_one({"_id": 1, "at": 1})
+    shop["drafts"].create_index({"at": 1})
+    before = contents(shop)
+    assert run("create", shop.name, folder)[0] == 0
+    moment = shown_time(Archive(Folder(tmp_path), shop.name).listing().chains[0].until_ms)
+    shop["orders"].update_many({"qty": {"$lt": 10}}, {"$set": {"seen": True}})
+    shop["orders"].delete_many({"qty": {"$gte": 290}})
+    shop["notes"].rename("remarks")
+    shop["notes"].insert_one({"_id": 7})
+    shop["remarks"].insert_one({"_id": 8})
+    shop["drafts"].drop()
+    shop["drafts"].insert_one({"_id": 2})
+    code, printed, _ = run("create", shop.name, folder)
+    assert (code, "what has changed" in printed) == (0, True)
+    code, printed, faults = run("verify", folder)
+    assert (code, "backups verified" in printed, faults) == (0, True, "")
+    code, printed, faults = run("restore", shop.name, folder, "--as", f"{shop.name}-now")
+    assert code == 0, faults
+    assert contents(copies[f"{shop.name}-now"]) == contents(shop)
+    assert copies[f"{shop.name}-now"].info()["changes"]["keep"] == "7d"
+    assert [index["name"] for index in copies[f"{shop.name}-now"]["orders"].indexes()] == ["qty_1"]
+    assert run("restore", shop.name, folder, "--at", moment, "--as", f"{shop.name}-then")[0] == 0
+    assert contents(copies[f"{shop.name}-then"]) == before
+    assert [index["name"] for index in copies[f"{shop.name}-then"]["drafts"].indexes()] == ["at_1"]
+    code, _, faults = run("restore", shop.name, folder)
+    assert (code, "choose another name" in faults) == (1, True)
+    code, _, faults = run("restore", shop.name, folder, "--at", "2001-01-01T00:00:00Z", "--as", "x")
+    assert (code, "the nearest is" in faults) == (1, True)
+
+
+def test_a_moment_before_the_first_backup_is_not_made_up(run: Run, shop: Database, tmp_path: Path) -> None:
+    """A document that was deleted since is in no backup."""
+    moment = shown_time(time.time_ns() // 1_000_000)
+    shop["notes"].delete_one({"_id": "ä/1"})
+    assert run("create", shop.name, str(tmp_path))[0] == 0
+    code, _, faults = run("restore", shop.name, str(tmp_path), "--at", moment, "--as", "x")
+    assert (code, "the nearest is" in faults) == (1, True)
+    code, printed, _ = run("show", str(tmp_path), shop.name)
+    assert (code, "all documents" in printed, "orders" in printed, "qty_1" in printed) == (0, True, True, True)
+
+
+def test_documents_that_an_index_does_not_take_come_back_without_it(
+    run: Run, shop: Database, copies: Client, tmp_path: Path
+) -> None:
+    """The index was created after the moment that comes back, between two backups."""
+    assert run("create", shop.name, str(tmp_path))[0] == 0
+    shop["notes"].insert_many([{"_id": number, "text": "twice"} for number in range(2)])
+    before, moment_ms = contents(shop), time.time_ns() // 1_000_000
+    while time.time_ns() // 1_000_000 == moment_ms:
+        pass
+    shop["notes"].delete_one({"_id": 1})
+    shop["notes"].create_index({"text": 1}, unique=True)
+    assert run("create", shop.name, str(tmp_path))[0] == 0
+    name = f"{shop.name}-then"
+    code, _, told = run("restore", shop.name, str(tmp_path), "--at", shown_time(moment_ms), "--as", name)
+    assert (code, "the index text_1 of notes cannot be built: " in told) == (0, True), told
+    assert contents(copies[name]) == before
+    states = {index["name"]: index["state"] for each in ("notes", "orders") for index in copies[name][each].indexes()}
+    assert states == {"text_1": "failed", "qty_1": "ready"}
+
+
+def test_an_index_of_a_later_moment_deletes_nothing_that_comes_back(
+    run: Run, raftdoc_database: Database, copies: Client, tmp_path: Path
+) -> None:
+    """An index with `expire_after_s` that was created by mistake is a reason to restore."""
+    shop, name = raftdoc_database, f"{raftdoc_database.name}-then"
+    shop["orders"].insert_one({"_id": 1, "at": {"$date": "2020-01-01T00:00:00Z"}})
+    shop["orders"].create_index({"left": 1}, expire_after_s=60)
+    assert run("create", shop.name, str(tmp_path))[0] == 0
+    # Within the next backup: at the end of this one, the indexes are known.
+    moment_ms = Archive(Folder(tmp_path), shop.name).listing().chains[0].until_ms + 1
+    shop["orders"].create_index({"at": 1}, expire_after_s=60)
+    wait_until(lambda: shop["orders"].get(1) is None, "the order expires")
+    assert run("create", shop.name, str(tmp_path))[0] == 0
+    code, _, told = run("restore", shop.name, str(tmp_path), "--at", shown_time(moment_ms), "--as", name)
+    assert [index["name"] for index in copies[name]["orders"].indexes()] == ["left_1"]
+    assert (code, "the index at_1 of orders is left out" in told) == (0, True), told
+    assert copies[name]["orders"].get(1) is not None
+    assert run("restore", shop.name, str(tmp_path), "--as", f"{shop.name}-now")[0] == 0
+    assert len(copies[f"{shop.name}-now"]["orders"].indexes()) == 2
+
+
+def _moment_now() -> str:
+    """Return a time behind all writes and backups so far, and before all later ones."""
+    moment_ms = time.time_ns() // 1_000_000 + 1
+    wait_until(lambda: time.time_ns() // 1_000_000 > moment_ms, "the moment is over")
+    return shown_time(moment_ms)
+
+
+@pytest.mark.parametrize("is_dropped", [False, True])
+def test_an_index_that_was_gone_at_the_moment_deletes_nothing_that_comes_back(
+    run: Run, raftdoc_database: Database, copies: Client, tmp_path: Path, is_dropped: bool
+) -> None:
+    shop, name = raftdoc_database, f"{raftdoc_database.name}-then"
+    shop["orders"].create_index({"at": 1}, expire_after_s=60)
+    assert run("create", shop.name, str(tmp_path))[0] == 0
+    shop["orders"].drop_index("at_1")
+    shop["orders"].insert_one({"_id": 1, "at": {"$date": "2020-01-01T00:00:00Z"}})
+    moment = _moment_now()
+    if is_dropped:
+        shop["orders"].drop()
+    else:
+        shop["orders"].create_index({"at": 1}, expire_after_s=60)
+    assert run("create", shop.name, str(tmp_path))[0] == 0
+    code, _, told = run("restore", shop.name, str(tmp_path), "--at", moment, "--as", name)
+    assert not copies[name]["orders"].indexes()
+    assert (code, "the index at_1 of orders is left out" in told) == (0, True), told
+    assert copies[name]["orders"].get(1) is not None
+    end = shown_time(Archive(Folder(tmp_path), shop.name).listing().chains[0].from_ms)
+    assert run("restore", shop.name, str(tmp_path), "--at", end, "--as", f"{shop.name}-end")[0] == 0
+    assert copies[f"{shop.name}-end"]["orders"].indexes(), "at the end of a backup, the indexes are known"
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_a_restore_names_a_collection_whose_settings_no_backup_has(
+    run: Run, shop: Database, copies: Client, tmp_path: Path, is_replaced: bool
+) -> None:
+    name = f"{shop.name}-then"
+    assert run("create", shop.name, str(tmp_path))[0] == 0
+    for collection in ("brief", "lasting"):
+        shop[collection].create_index({"mail": 1}, unique=True)
+        shop[collection].insert_one({"_id": 1})
+    moment, before = _moment_now(), contents(shop)
+    shop["brief"].drop()
+    if is_replaced:
+        shop["brief"].create_index({"other": 1}, unique=True)
+    assert run("create", shop.name, str(tmp_path))[0] == 0
+    code, _, told = run("restore", shop.name, str(tmp_path), "--at", moment, "--as", name)
+    assert contents(copies[name]) == before
+    assert [len(copies[name][each].indexes()) for each in ("brief", "lasting")] == [0, 1]
+    assert (code, "brief comes back without" in told, told.count("comes back without")) == (0, True, 1), told
+
+
+def test_damage_is_named(run: Run, shop: Database, tmp_path: Path) -> None:
+    folder = tmp_path / "backups"
+    assert run("create", shop.name, str(folder))[0] == 0
+    shop["orders"].insert_one({"_id": "later"})
+    assert run("create", shop.name, str(folder))[0] == 0
+    files = [path for path in folder.rglob("*") if path.is_file()]
+    assert len(files) == 4
+    for path in files:
+        whole = path.read_bytes()
+        for damaged in (whole[:-1], whole[:50] + bytes([whole[50] ^ 1]) + whole[51:], None):
+            path.unlink() if damaged is None else path.write_bytes(damaged)
+            code, _, faults = run("verify", str(folder), shop.name)
+            if damaged is None and path.name == "manifest.json" and path.parent.name.endswith("more"):
+                # Without its manifest the last backup was never finished.
+                assert code == 0
+            else:
+                assert (code, path.parent.name in faults) == (1, True), (path, faults)
+            path.write_bytes(whole)
+    assert run("verify", str(folder))[0] == 0
+
+
+def test_one_damaged_backup_keeps_no_other_from_being_verified(run: Run, shop: Database, tmp_path: Path) -> None:
+    for _ in range(2):
+        assert run("create", shop.name, str(tmp_path), "--full")[0] == 0
+    damaged = sorted(tmp_path.rglob("*.zst"))[0]
+    whole = damaged.read_bytes()
+    damaged.write_bytes(whole[:50] + bytes([whole[50] ^ 1]) + whole[51:])
+    code, printed, faults = run("verify", str(tmp_path))
+    assert (code, damaged.parent.name in faults, printed.count("1 backup verified")) == (1, True, 1), (printed, faults)
+
+
+def test_single_documents_come_back_into_the_living_database(run: Run, shop: Database, tmp_path: Path) -> None:
+    assert run("create", shop.name, str(tmp_path))[0] == 0
+    wanted = shop["orders"].get(7), shop["notes"].get("ä/1")
+    shop["orders"].delete_many({"qty": {"$lt": 10}})
+    shop["notes"].replace_one({"_id": "ä/1"}, {"text": "overwritten"})
+    code, _, faults = run("restore", shop.name, str(tmp_path), "--only", "orders/7", "--only", "notes/ä/1")
+    assert code == 0, faults
+    assert (shop["orders"].get(7), shop["notes"].get("ä/1")) == wanted
+    assert shop["orders"].get(8) is None
+    code, _, faults = run("restore", shop.name, str(tmp_path), "--only", "orders/none")
+    assert (code, "orders/none" in faults) == (1, True)
+    assert '{"$oid": ' in faults, "the backup may have the document under an id that is not text"
+
+
+def test_documents_that_came_back_before_a_refused_one_are_named(run: Run, shop: Database, tmp_path: Path) -> None:
+    assert run("create", shop.name, str(tmp_path))[0] == 0
+    shop["notes"].replace_one({"_id": "ä/1"}, {"text": "overwritten"})
+    shop["notes"].insert_one({"_id": 2, "text": 'says "document": {"x": 1}'})
+    shop["notes"].create_index({"text": 1}, unique=True)
+    only = ["--only=orders/7", "--only=notes/ä/1", "--only=orders/8"]
+    code, printed, faults = run("restore", shop.name, str(tmp_path), *only)
+    assert (code, printed, "ä/1 of notes" in faults) == (1, f"{shop.name}: orders/7 as in the backup\n", True)
+
+
+@pytest.mark.parametrize("error", [KeyboardInterrupt(), OutcomeUnknown("no answer")], ids=["ctrl-c", "no-answer"])
+def test_a_document_that_may_have_come_back_is_named(
+    run: Run, shop: Database, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: BaseException
+) -> None:
+    async def break_off(client: AsyncClient, database: str, record: Record) -> None:
+        await put_back(client, database, record)
+        if record.collection == "notes":
+            raise error
+
+    assert run("create", shop.name, str(tmp_path))[0] == 0
+    monkeypatch.setattr("raftdoc.tools.backup.restore.put_back", break_off)
+    only = ["--only=orders/7", "--only=notes/ä/1", "--only=orders/8"]
+    _, printed, faults = run("restore", shop.name, str(tmp_path), *only)
+    assert printed == f"{shop.name}: orders/7 as in the backup\n"
+    assert "notes/ä/1 may have been written" in faults
+
+
+def test_a_single_document_is_named_by_the_json_of_an_id_that_is_no_text(
+    run: Run, shop: Database, tmp_path: Path
+) -> None:
+    ids = [{"$oid": "65f0c0ffee65f0c0ffee65f0"}, {"city": "Ulm", "street": "A"}]
+    shop["places"].insert_many([{"_id": id} for id in ids])
+    assert run("create", shop.name, str(tmp_path))[0] == 0
+    shop["places"].delete_many({})
+    names = [f"places/{json.dumps(id)}" for id in ids]
+    code, _, faults = run("restore", shop.name, str(tmp_path), "--only", names[0], "--only", names[1])
+    assert code == 0, faults
+    assert sorted(document["_id"] == ids[0] for document in shop["places"].find().to_list()) == [False, True]
+
+
+def test_encrypted_backups_need_their_key(run: Run, shop: Database, copies: Client, tmp_path: Path) -> None:
+    key, other, folder = str(tmp_path / "key"), str(tmp_path / "other"), str(tmp_path / "backups")
+    assert run("key", key)[0] == run("key", other)[0] == 0
+    assert run("key", key)[0] == 2, "a key is never overwritten"
+    assert run("create", shop.name, folder, "--key-file", key)[0] == 0
+    assert not [path for path in Path(folder).rglob("*") if path.is_file() and b"ratio" in path.read_bytes()]
+    for wrong in ([], ["--key-file", other]):
+        code, _, faults = run("verify", folder, *wrong)
+        assert (code, "encrypted" in faults) == (1, True), faults
+    for full in ([], ["--full"]):
+        code, _, faults = run("create", shop.name, folder, *full)
+        assert (code, "is encrypted: give its key" in faults) == (1, True)
+    assert run("verify", folder, "--key-file", key)[0] == 0
+    assert run("restore", shop.name, folder, "--key-file", key, "--as", f"{shop.name}-copy")[0] == 0
+    assert contents(copies[f"{shop.name}-copy"]) == contents(shop)
+
+
+def test_a_database_with_the_longest_name_comes_back(run: Run, shop: Database, copies: Client, tmp_path: Path) -> None:
+    name = "n" * NAME_LENGTH_MAX
+    assert run("create", shop.name, str(tmp_path))[0] == 0
+    assert run("restore", shop.name, str(tmp_path), "--as", name)[0] == 0
+    assert contents(copies[name]) == contents(shop)
+
+
+def test_keeping_writes_verifies_and_tells(raftdoc_cluster: LocalCluster, shop: Database, tmp_path: Path) -> None:
+    metrics = tmp_path / "raftdoc.prom"
+    command = [sys.executable, "-m", "raftdoc", "backup", "keep", "--url", raftdoc_cluster.urls[0], shop.name]
+    command += [str(tmp_path / "backups"), "--every", "1s", "--metrics", str(metrics)]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        assert process.stdout is not None
+        assert "up to" in process.stdout.readline()
+        assert "verified up to" in process.stdout.readline()
+        assert "up to" in process.stdout.readline()
+        process.terminate()  # as a service manager ends it
+    values = [line.rpartition(" ")[2] for line in metrics.read_text(encoding="utf-8").splitlines() if line[0] != "#"]
+    assert len(values) == 2
+    assert "0" not in values
+
+
+def test_a_copy_follows_its_database(raftdoc_cluster: LocalCluster, shop: Database, copies: Client) -> None:
+    name = f"{shop.name}-copy"
+    command = [sys.executable, "-m", "raftdoc", "copy", "--url", raftdoc_cluster.urls[0], shop.name, name, "--follow"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        assert process.stdout is not None
+        assert "301 documents" in process.stdout.readline()
+        assert process.stdout.readline().startswith("up to date as of ")
+        shop["orders"].delete_many({"qty": {"$lt": 100}})
+        shop["notes"].insert_one({"_id": 8, "text": "new"})
+        shop["notes"].rename("remarks")
+        shop["notes"].insert_one({"_id": 9})
+        assert process.stdout.readline().startswith("up to date as of ")
+        assert name not in copies.list_database_names()
+        shop["notes"].insert_one({"_id": "the last write"})
+        process.terminate()  # as a service manager ends it
+        assert process.wait() == 0
+    assert _is_like(copies[name], shop)
+
+
+def test_large_documents_are_copied_a_few_at_a_time(
+    raftdoc_cluster: LocalCluster, shop: Database, copies: Client
+) -> None:
+    """A node takes no request that has thousands of them, and the copy has no room for so many."""
+    sizes = []
+
+    class Measured(NewDatabase):
+        async def take(self, records: Sequence[Record]) -> None:
+            sizes.append(sum(len(record.line) for record in records))
+            await super().take(records)
+
+    async def copy() -> None:
+        async with AsyncClient(raftdoc_cluster.urls) as client:
+            await fill(client, shop.name, Measured(client, f"{shop.name}-copy"), Progress("records"))
+
+    shop["pictures"].insert_many([{"_id": number, "pixels": "x" * 900_000} for number in range(12)])
+    asyncio.run(copy())
+    assert max(sizes) < 6_000_000
+    assert contents(copies[f"{shop.name}-copy"]) == contents(shop)
+
+
+def test_a_document_that_is_too_large_for_this_cluster_is_named_with_the_setting(
+    raftdoc_cluster: LocalCluster, raftdoc_database: Database
+) -> None:
+    """The cluster that it comes from had a higher limit. The command only named a line of its own request."""
+    small = Record("insert", "pictures", 1, 0, "0", 1, 1, b'{"_id":1}', b"")
+    large = small._replace(id="big", document=b'{"_id":"big","pixels":"%b"}' % (b"x" * DOCUMENT_BYTES_MAX))
+    told = r"document 'big' of pictures: .* limit of 1048576 bytes.* Raise document_bytes_max"
+
+    async def write() -> None:
+        async with AsyncClient(raftdoc_cluster.urls) as client, NewDatabase(client, raftdoc_database.name) as new:
+            await new.create(0, {}, [], 1)
+            await new.add([small, large])
+            with pytest.raises(ArchiveFault, match=told):
+                await new.settle()
+            with pytest.raises(ArchiveFault, match=told):
+                await new.send([large])
+            await new.give_up()
+            with pytest.raises(ArchiveFault, match=told):
+                await put_back(client, raftdoc_database.name, large)
+
+    asyncio.run(write())
+
+
+def _at_once() -> asyncio.Event:
+    ended = asyncio.Event()
+    ended.set()
+    return ended
+
+
+def test_a_copy_that_is_to_follow_gets_its_name_with_what_changed_while_it_was_made(
+    raftdoc_cluster: LocalCluster, shop: Database, copies: Client
+) -> None:
+    """Else nodes would delete what is due by old documents in it, or by an index that the database has dropped."""
+
+    class Slow(NewDatabase):
+        async def complete(self, collections: Collection[StoredCollection], progress: Progress) -> None:
+            if "notes" in [each.name for each in collections]:
+                await asyncio.to_thread(shop["notes"].insert_one, {"_id": "written while indexes are built"})
+                await asyncio.to_thread(shop["notes"].rename, "remarks")
+                await asyncio.to_thread(shop["orders"].drop_index, "qty_1")
+            await super().complete(collections, progress)
+
+    async def copy() -> None:
+        async with AsyncClient(raftdoc_cluster.urls) as client:
+            await fill(client, shop.name, Slow(client, f"{shop.name}-copy"), Progress("records"), follow_until=_at_once)
+
+    asyncio.run(copy())
+    assert contents(copies[f"{shop.name}-copy"]) == contents(shop)
+    assert _forms(copies[f"{shop.name}-copy"]) == _forms(shop)
+
+
+def test_nothing_is_due_in_a_copy_while_it_follows(
+    raftdoc_cluster: LocalCluster, raftdoc_database: Database, copies: Client
+) -> None:
+    """The database drops an index, and keeps what that would delete. The note of an upload is copied as it is."""
+    shop, name, old = raftdoc_database, f"{raftdoc_database.name}-copy", {"$date": "2020-01-01T00:00:00Z"}
+    later = {"$date": f"{datetime.now(UTC) + timedelta(minutes=10):%FT%TZ}"}
+    shop["sessions"].create_index({"at": 1}, expire_after_s=1)
+    shop["sessions"].insert_one({"_id": 1, "at": later})
+    shop["fs.upkeep"].insert_one({"_id": 1, "files_id": 1, "delete_after": later})
+
+    def stall() -> asyncio.Event:
+        # tests/database/backups/test_restores.py shows that nodes delete nothing in such a database.
+        assert "restoring" in copies[f"{name}.restoring"].info()["options"]
+        shop["sessions"].drop_index("at_1")
+        shop["sessions"].put(1, {"at": old})
+        return _at_once()
+
+    async def copy() -> None:
+        async with AsyncClient(raftdoc_cluster.urls) as client:
+            await fill(client, shop.name, NewDatabase(client, name), Progress("records"), follow_until=stall)
+
+    asyncio.run(copy())
+    assert _is_like(copies[name], shop)
+    assert copies[name].info()["options"] == {}
+
+
+def test_a_copy_that_follows_has_the_rules_and_indexes_of_its_database(
+    raftdoc_cluster: LocalCluster, shop: Database, copies: Client
+) -> None:
+    """Also where a unique value goes from one document to another, and where the earlier rules refuse documents."""
+    name = f"{shop.name}-copy"
+    users = shop.create_collection("users", {"schema": {"required": ["mail"]}})
+    users.create_index({"mail": 1}, unique=True)
+    users.insert_many([{"_id": number, "mail": number} for number in range(200)])
+    shop.keep_changes("7d", old=True)
+    command = [sys.executable, "-m", "raftdoc", "copy", "--url", raftdoc_cluster.urls[0], shop.name, name, "--follow"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        assert process.stdout is not None
+        assert "501 documents" in process.stdout.readline()
+        # One after the other takes the value of the one before.
+        users.bulk_write([ReplaceOne({"_id": n}, {"mail": n - 1}) for n in range(200)], atomic=True)
+        while not _follows(raftdoc_cluster, name, shop):
+            assert process.poll() is None
+        users.drop_index("mail_1")
+        users.set_schema({"required": ["name"]})
+        shop["orders"].drop()
+        shop["orders"].create_index({"state": 1}, partial={"state": "open"})
+        shop.create_collection("empty")
+        users.insert_many([{"_id": number, "name": "Ada"} for number in ("a", "b")])
+        while not _follows(raftdoc_cluster, name, shop):
+            assert process.poll() is None
+        process.send_signal(signal.SIGINT)
+        assert process.wait() == 0
+    assert _is_like(copies[name], shop)
+    changes = copies[name].info()["changes"]
+    assert (changes["keep"], changes["old"], changes["always"]) == ("7d", True, True)
+
+
+def _follows(cluster: LocalCluster, name: str, shop: Database) -> bool:
+    """Return whether a copy that has no name yet has the documents of its database."""
+
+    async def are_equal() -> bool:
+        async with AsyncClient(cluster.urls) as client:
+            one, other = [await read_checksums(client, each) for each in (shop.name, f"{name}.restoring")]
+        return one.object() == other.object()
+
+    return asyncio.run(are_equal())
+
+
+def _is_like(copy: Database, shop: Database) -> bool:
+    """Return whether a copy has come to what its database has: documents, indexes and options."""
+    return contents(copy) == contents(shop) and _forms(copy) == _forms(shop)
+
+
+def _forms(database: Database) -> dict[str, object]:
+    """Return the options and the indexes of all collections."""
+    return {
+        info.name: (info.options, list(map(definition_of, database[info.name].indexes())))
+        for info in database.collections()
+    }
+
+
+@pytest.mark.parametrize("more", [[], ["--only", "orders/42"]])
+def test_a_restore_refuses_an_empty_name(tmp_path: Path, capsys: pytest.CaptureFixture[str], more: list[str]) -> None:
+    """A script gives it if a variable is not set. It must not stand for the living database."""
+    with pytest.raises(SystemExit, match="2"):
+        main(["backup", "restore", "shop", str(tmp_path), "--as", "", *more])
+    assert "--as: it is empty" in capsys.readouterr().err
+
+
+def test_an_index_that_has_failed_deletes_nothing_in_a_restore_or_a_copy(
+    run: Run, raftdoc_cluster: LocalCluster, raftdoc_database: Database, copies: Client, tmp_path: Path
+) -> None:
+    shop, orders = raftdoc_database, raftdoc_database["orders"]
+    orders.insert_many([{"_id": 1, "at": {"$date": "2020-01-01T00:00:00Z"}}, {"_id": 2, "at": "x" * 3000}])
+    orders.create_index({"at": 1}, expire_after_s=60, wait=False)
+    wait_until(lambda: orders.index("at_1")["state"] == "failed", "the build fails")
+    orders.delete_one({"_id": 2})
+    assert run("create", shop.name, str(tmp_path))[0] == 0
+    assert run("restore", shop.name, str(tmp_path), "--as", f"{shop.name}-restored")[0] == 0
+    assert main(["copy", "--url", raftdoc_cluster.urls[0], shop.name, f"{shop.name}-copied"]) == 0
+    for name in (f"{shop.name}-restored", f"{shop.name}-copied"):
+        assert not copies[name]["orders"].indexes()
+        assert contents(copies[name]) == contents(shop)

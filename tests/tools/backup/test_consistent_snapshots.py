@@ -1,0 +1,132 @@
+"""Backups of a database with parts, without a cluster: they only bring back moments over all parts."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import orjson
+
+from raftdoc.tools.backup.archive import Archive
+from raftdoc.tools.backup.chains import chain_to
+from raftdoc.tools.backup.compaction import HOUR_MS, merge, mergeable
+from raftdoc.tools.backup.manifest import ConsistentSnapshot, Manifest
+from raftdoc.tools.backup.target import Folder
+from raftdoc.tools.backup.writer import BackupWriter
+
+from .archives import Failing
+
+SECOND_MS = 1000
+
+
+class SpreadArchive(Archive):
+    """Each second a document is written in both parts, and then a backup: the names say part and second."""
+
+    home: int | None = None
+    """Where home stands, if nothing is written there."""
+    origin = ""
+
+    def add(self, second: int, base: Manifest | None = None, after: int | None = None) -> Manifest:
+        """`after`: the second of the backup that it follows, if that is not the one before."""
+        after = after or second - 1
+        writer = BackupWriter(self.target, "shop", second * SECOND_MS, base=None if base is None else base.base_name)
+        for place in ("0", "9"):
+            # The clock of the second part is ahead.
+            time_ms = second * SECOND_MS + (400 if place == "9" else 0)
+            head = {"op": "insert", "at": f"{place}:{second}", "time_ms": time_ms, "collection": "c"}
+            writer.add(orjson.dumps({**head, "_id": f"{place}-{second}", "document": {"_id": f"{place}-{second}"}}))
+        time_ms = second * SECOND_MS + 500
+        return writer.finish(
+            cluster="x",
+            origin=self.origin,
+            release="1",
+            after=self.home or after,
+            from_ms=time_ms if base is None else time_ms - SECOND_MS,
+            until_ms=time_ms,
+            position=self.home or second,
+            revision=0,
+            token="",
+            collections=(),
+            behind=None if base is None else {"home": self.home or after, "0": after, "9": after},
+            cuts=(ConsistentSnapshot(time_ms, {"home": self.home or second, "0": second, "9": second}),),
+        )
+
+    def at(self, time_ms: int | None) -> tuple[int, set[object]]:
+        moment = self.moment_at(time_ms)
+        return moment.time_ms, {record.id for _, records in self.records(moment.chain, moment) for record in records}
+
+
+def _documents(last: int) -> set[str]:
+    return {f"{place}-{second}" for place in ("0", "9") for second in range(1, last + 1)}
+
+
+def test_a_time_means_the_last_moment_over_all_parts_before_it(tmp_path: Path) -> None:
+    archive = SpreadArchive(Folder(tmp_path), "shop")
+    base = archive.add(1)
+    for second in range(2, 6):
+        archive.add(second, base)
+    # The document of this second is there in one part, and not yet in the other.
+    assert archive.at(4 * SECOND_MS + 100) == (3500, _documents(3))
+    assert archive.at(4 * SECOND_MS + 500) == (4500, _documents(4))
+    assert archive.at(None) == (5500, _documents(5))
+
+
+def test_no_moment_is_lost_because_a_store_fails_to_answer_before_the_next_backup(tmp_path: Path) -> None:
+    """A backup that follows an earlier one takes the place of all behind that, and has only the moment of its end."""
+    target = Failing(tmp_path)
+    archive = SpreadArchive(target, "shop")
+    base = archive.add(1)
+    backups = [archive.add(second, base) for second in range(2, 6)]
+    target.lost = backups[1].name
+    chain, _ = archive.to_go_on()
+    target.lost = ""
+    follows = None if chain is None else chain.backups[-1]
+    archive.add(6, follows, None if follows is None else follows.position)
+    assert archive.at(5500) == (5500, _documents(5))
+
+
+def test_of_the_moments_of_an_hour_one_for_each_minute_is_left(tmp_path: Path) -> None:
+    archive = SpreadArchive(Folder(tmp_path), "shop")
+    base = archive.add(1)
+    for second in range(2, 200):
+        archive.add(second, base)
+    (chain,), _ = archive.listing()[:2]
+    assert mergeable(chain, 2 * HOUR_MS - 1) == [], "the last moment of the hour is not an hour old"
+    (run,) = mergeable(chain, 2 * HOUR_MS)
+    merged = merge(archive, run)
+    assert [cut.time_ms for cut in merged.cuts] == [59_500, 119_500, 179_500, 199_500]
+    assert archive.listing()[:2] == ([chain._replace(backups=(base, merged))], [])
+    assert archive.at(100 * SECOND_MS) == (59_500, _documents(59))
+    assert archive.at(50 * SECOND_MS) == (1500, _documents(1))
+    assert archive.at(None) == (199_500, _documents(199))
+
+
+def test_a_backup_that_is_missing_is_noticed_also_if_nothing_was_written_at_home(tmp_path: Path) -> None:
+    archive = SpreadArchive(Folder(tmp_path), "shop")
+    archive.home = 7
+    base = archive.add(1)
+    _, missing, _ = [archive.add(second, base) for second in range(2, 5)]
+    assert archive.at(None) == (4500, _documents(4))
+    archive.delete(missing)
+    assert archive.at(2500) == (2500, _documents(2))
+    (fault,) = archive.listing().faults
+    assert "what comes before it is missing" in fault
+
+
+def test_a_restore_goes_on_with_all_that_was_written_also_if_nothing_was_at_home(tmp_path: Path) -> None:
+    archive = SpreadArchive(Folder(tmp_path), "shop")
+    archive.home = 7
+    base = archive.add(1)
+    later = [archive.add(second, base) for second in range(2, 5)]
+    chain = chain_to(archive.listing().backups, base.name, later[1].positions)
+    assert chain is not None
+    assert chain.backups == (base, *later[:2])
+
+
+def test_the_moment_of_a_base_counts_though_an_earlier_chain_goes_on_past_it(tmp_path: Path) -> None:
+    archive = SpreadArchive(Folder(tmp_path), "shop")
+    archive.origin = "1:1"
+    archive.add(9, archive.add(1), after=1)
+    archive.add(5)
+    archive.origin = "2:2"
+    archive.add(7)
+    assert [archive.at(time_ms)[0] for time_ms in (5499, 5500, 9499, 9500)] == [1500, 5500, 5500, 9500]

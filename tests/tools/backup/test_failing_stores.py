@@ -1,0 +1,209 @@
+"""Each call to the store fails in turn. No backup is lost, and nobody is told of success or damage falsely."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from argparse import Namespace
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Final, NamedTuple, cast
+
+import pytest
+
+from raftdoc.cli.backup import main as backup
+from raftdoc.client.client import AsyncClient
+from raftdoc.database.backups.options import Schedule, Status
+from raftdoc.tools.backup import continuous as backup_keeping
+from raftdoc.tools.backup.compaction import HOUR_MS, merge, prune
+from raftdoc.tools.backup.continuous import NEWS, PROOF, ContinuousBackup
+from raftdoc.tools.backup.manifest import ArchiveFault, Manifest
+from raftdoc.tools.backup.target import Target
+
+from .archives import DATABASE, SmallArchive
+
+STEP_MS: Final = HOUR_MS // 2
+SINCE, END, NOW = 6, 13, 60
+"""Positions: the first one that is to be kept, the last one in a backup, and that of the database."""
+KEEP_MS: Final = (NOW - SINCE) * STEP_MS
+DAMAGE: Final = re.compile("is missing|damaged|no backup|nothing back")
+
+
+class Call(NamedTuple):
+    """Threads call the store in any order, so a call is known by its file."""
+
+    kind: str
+    name: str
+    number: int
+    is_done: bool
+    """It has taken effect, and only its answer is to come."""
+
+
+class Store:
+    """Has its files in memory, and fails at one call."""
+
+    def __init__(self, stored: dict[str, bytes], failing: Call | None = None) -> None:
+        self.stored = dict(stored)
+        self.calls: list[Call] = []
+        self._failing = failing
+        self._counts = Counter[tuple[str, str]]()
+
+    def files(self, prefix: str) -> dict[str, int]:
+        with self._call("list", prefix):
+            return {name: len(data) for name, data in sorted(self.stored.items()) if name.startswith(prefix)}
+
+    def read(self, name: str) -> bytes:
+        with self._call("get", name):
+            if name not in self.stored:
+                raise FileNotFoundError(f"{name} is missing")
+            return self.stored[name]
+
+    def write(self, name: str, data: bytes) -> None:
+        with self._call("put", name):
+            self.stored[name] = data
+
+    def delete(self, name: str) -> None:
+        with self._call("delete", name):
+            self.stored.pop(name, None)
+
+    @contextmanager
+    def _call(self, kind: str, name: str) -> Iterator[None]:
+        name = re.sub("Z-[0-9a-f]{6}", "", name)
+        self._counts[kind, name] += 1
+        call = Call(kind, name, self._counts[kind, name], is_done=False)
+        self._pass(call)
+        yield
+        if kind in ("put", "delete"):
+            self._pass(call._replace(is_done=True))
+
+    def _pass(self, call: Call) -> None:
+        self.calls.append(call)
+        if call == self._failing:
+            raise OSError("no answer in 30 s")
+
+
+def _add(archive: SmallArchive, follows: Manifest | None, until: int) -> Manifest:
+    after = 0 if follows is None else follows.position
+    return archive.add(after, until, base=follows, begun_ms=until * STEP_MS - 1)
+
+
+def _archives() -> Iterator[SmallArchive]:
+    """Yield an archive whose store works, and then the same once for each call that it got: this call fails.
+
+    Its first chain is too old. The second has short backups that have become one, and the third has some that will.
+    """
+    first = Store({})
+    archive = SmallArchive(first, STEP_MS)
+    _add(archive, _add(archive, None, 1), 2)
+    short = _add(archive, _add(archive, None, 3), 4)
+    merged = merge(archive, (short, _add(archive, short, 5)))
+    _add(archive, merged, 10)
+    _add(archive, _add(archive, _add(archive, None, 11), 12), END)
+    working = Store(first.stored)
+    yield SmallArchive(working, STEP_MS)
+    for call in working.calls:
+        store = Store(first.stored, call)
+        yield SmallArchive(store, STEP_MS)
+        assert call in store.calls
+
+
+def _check_whole(archive: SmallArchive, end: int) -> None:
+    """Check what is left with a store that works."""
+    archive = SmallArchive(Store(cast(Store, archive.target).stored), STEP_MS)
+    # Of a chain that is too old, the backup that could not be read may be left.
+    prune(archive, archive.listing(), NOW * STEP_MS, KEEP_MS)
+    assert archive.listing().faults == []
+    assert archive.restored(SINCE * STEP_MS) == list(range(1, SINCE + 1))
+    assert archive.restored(END * STEP_MS) == list(range(1, END + 1))
+    restored = archive.restored()
+    assert restored == list(range(1, max(end, len(restored)) + 1))
+
+
+def test_prune_leaves_all_that_is_to_be_kept() -> None:
+    for archive in _archives():
+        with suppress(OSError):
+            prune(archive, archive.listing(), NOW * STEP_MS, KEEP_MS)
+        _check_whole(archive, END)
+
+
+@pytest.mark.parametrize("position", [None, SINCE, END])
+def test_a_restore_reads_its_moment_or_names_the_failure(position: int | None) -> None:
+    for archive in _archives():
+        try:
+            restored = archive.restored(position and position * STEP_MS)
+        except (ArchiveFault, OSError) as error:
+            told = str(error)
+        else:
+            assert restored == list(range(1, (position or END) + 1))
+            continue
+        assert "no answer" in told
+        assert not DAMAGE.search(told), told
+
+
+def test_verify_names_the_failure(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    codes = []
+    for archive in _archives():
+        monkeypatch.setattr(backup, "_target", lambda _, target=archive.target: target)
+        codes.append(backup.run(Namespace(action="verify", database=DATABASE)))
+        told = capsys.readouterr().err
+        assert ("no answer" in told) == (codes[-1] != 0)
+        assert not DAMAGE.search(told), told
+    assert codes[0] == 0
+    assert all(codes[1:])
+
+
+def test_prune_by_hand_deletes_nothing_unless_the_newest_backups_are_verified(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    store = Store({})
+    monkeypatch.setattr(backup, "_target", lambda _: store)
+    archive, arguments = SmallArchive(store), Namespace(action="prune", database=DATABASE, keep=1)
+    archive.add(0, 1)
+    last = archive.add(0, 2)
+    name = f"{DATABASE}/{last.name}/{last.files[0].name}"
+    store.stored[name] = bytes(len(store.stored[name]))
+    assert backup.run(arguments) == 1
+    assert "nothing was deleted" in capsys.readouterr().err
+    assert archive.restored(1) == [1]
+    whole = archive.add(0, 3)
+    assert backup.run(arguments) == 0
+    assert archive.listing().backups == [whole]
+
+
+class Growing:
+    """A database that gets a document whenever it is looked at."""
+
+    def __init__(self, archive: SmallArchive) -> None:
+        self._archive = archive
+        self.position = NOW
+
+    async def take(self, _: Target, follows: Manifest | None) -> Manifest:
+        self.position += 1
+        return _add(self._archive, follows, self.position)
+
+    async def take_news(self, target: Target, follows: Manifest) -> tuple[Manifest, int]:
+        written = await self.take(target, follows)
+        return written, written.until_ms
+
+
+async def _keep(archive: SmallArchive, monkeypatch: pytest.MonkeyPatch) -> list[Status]:
+    """Write, merge, verify, prune and write again, as a schedule does. Return what it tells."""
+    database, told = Growing(archive), list[Status]()
+    monkeypatch.setattr(backup_keeping, "Taking", lambda *_: database)
+    monkeypatch.setattr(backup_keeping, "_now_ms", lambda: NOW * STEP_MS)
+    keeping = ContinuousBackup(cast(AsyncClient, None), archive, Schedule(keep_ms=KEEP_MS), tell=told.append)
+    for what, step in ((NEWS, keeping._write), (PROOF, keeping._verify), (NEWS, keeping._write)):
+        with keeping._told(what):
+            await step()
+    if keeping._next is not None:
+        await asyncio.wait({keeping._next})
+    return told
+
+
+async def test_a_schedule_has_what_it_tells_and_writes_no_new_base(monkeypatch: pytest.MonkeyPatch) -> None:
+    for archive in _archives():
+        told = await _keep(archive, monkeypatch)
+        _check_whole(archive, max([status.until_ms or 0 for status in told]) // STEP_MS)
+        assert not [status.fault for status in told if DAMAGE.search(status.fault or "")]
+        assert not [call for call in cast(Store, archive.target).calls if call.kind == "put" and "base" in call.name]

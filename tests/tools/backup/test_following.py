@@ -1,0 +1,487 @@
+"""`raftdoc copy --follow` does what changes soon, also where changes come without a pause."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import redirect_stderr, redirect_stdout, suppress
+from pathlib import Path
+from typing import Any, TextIO, cast
+
+import orjson
+import pytest
+
+from raftdoc.cli import copy_database
+from raftdoc.cli.main import main
+from raftdoc.client.call import Answer
+from raftdoc.client.client import AsyncClient
+from raftdoc.client.errors import InvalidRequest, LoginRequired, NotFound, Unreachable
+from raftdoc.tools.backup import new_database
+from raftdoc.tools.backup.archive import Archive
+from raftdoc.tools.backup.manifest import ArchiveFault, StoredCollection, shown_time
+from raftdoc.tools.backup.new_database import NewDatabase, Refused
+from raftdoc.tools.backup.records import ORDINAL_MAX, Record, parse_record
+from raftdoc.tools.backup.restore import restore
+from raftdoc.tools.backup.take import Taking
+from raftdoc.tools.backup.target import Folder
+from raftdoc.tools.progress import Progress
+
+CHANGES = [parse_record(b'{"op":"delete","at":"0:%d","collection":"orders","_id":%d}' % (at, at)) for at in range(5)]
+DOCUMENTS = [change._replace(operation="insert", document=b'{"_id":%d}' % change.id) for change in CHANGES]
+EXPIRING = {"name": "old", "fields": {"day": 1}, "expire_after_s": 60}
+
+
+class Source:
+    """A cluster with a database. Each time that it is asked for an end, it has had one more round of changes.
+
+    The user ends the copy at the last round but one.
+    """
+
+    def __init__(self, *rounds: Sequence[str], parts: int = 1, indexed_until: int = 0) -> None:
+        self.rounds = rounds
+        """The operations of each."""
+        self.parts = parts
+        self.indexed_until = indexed_until
+        """The last round in which `orders` has an index with `expire_after_s`."""
+        self.round = 0
+        self.ended = asyncio.Event()
+
+    async def call(self, method: str, path: str, options: Any, *_: Any, **__: Any) -> Answer:
+        if path.endswith("/collections") and options.consistency == "snapshot":
+            self.round += 1
+            if self.round == len(self.rounds) - 1:
+                self.ended.set()
+        # Over parts, home does not change when documents do.
+        state = f"1:{self.round}" if self.parts == 1 else f"1:1,2:{self.round},3:1"
+        orders = {"name": "orders", "id": 1, "options": {}, "document_count": 0, "document_bytes": 0, "digest": ""}
+        orders["created_ms"] = 1
+        info = {
+            "cluster_id": "old",
+            "groups": [],
+            "group": 1,
+            "parts": [] if self.parts == 1 else [{"group": 2}, {"group": 3}],
+            "created_ms": 1,
+            "collections": [orders],
+            "indexes": [{**EXPIRING, "created_ms": 1}] if self.round <= self.indexed_until else [],
+            "checksums": {},
+        }
+        fields = {"Raftdoc-Index": state, "Date": f"Thu, 01 Jan 1970 00:00:{self.round:02} GMT"}
+        return Answer(200, fields, orjson.dumps(info))
+
+    async def stream(self, method: str, path: str, *_: Any, **__: Any) -> AsyncIterator[bytes]:
+        assert "until=" in path, "without an end, the feed does not say when every part has told all"
+        for operation in [*self.rounds[self.round - 1], "end"]:
+            rest = {"delete": {"_id": 1}, "rename": {"to": "sales"}}.get(operation, {})
+            line = {"op": operation, "at": "0:1", "collection": "orders", **rest, "token": f"{operation}-{self.round}"}
+            yield orjson.dumps(line) + b"\n"
+
+
+class Target:
+    """A new database that has all documents from an earlier attempt, and lists what is done to it."""
+
+    name, stored_name, has_lifted = "shop", "shop.restoring", False
+
+    def __init__(self) -> None:
+        self.done: list[str] = []
+
+    async def __aenter__(self) -> None:
+        pass
+
+    async def __aexit__(self, *_: object) -> None:
+        pass
+
+    async def left(self) -> dict[str, Any]:
+        return copy_database.State("old", "shop", None, "first", has_all=True)._asdict()
+
+    async def take(self, records: Sequence[Record]) -> None:
+        self.done += [record.operation for record in records]
+
+    async def note(self, note: dict[str, Any]) -> None:
+        self.done.append(f"note {note['token']}")
+
+    async def align(self, collections: Sequence[StoredCollection]) -> None:
+        self.done.append(f"align {sum(len(each.indexes) for each in collections)}")
+
+    def __getattr__(self, name: str) -> Callable[..., Awaitable[None]]:
+        async def step(*_: Any) -> None:
+            self.done.append(name)
+
+        return step
+
+    def steps(self, *kinds: str) -> list[str]:
+        return [step for step in self.done if step.split()[0] in kinds]
+
+
+@pytest.fixture(autouse=True)
+def _no_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(copy_database, "ROUND_S", 0)
+
+
+async def _followed(source: Source, target: Target | None = None) -> Target:
+    target = target or Target()
+    client, new = cast("AsyncClient", source), cast("NewDatabase", target)
+    await copy_database.fill(client, "shop", new, Progress("records"), follow_until=lambda: source.ended)
+    return target
+
+
+async def test_a_copy_gets_its_name_only_when_it_has_the_last_changes_and_indexes() -> None:
+    """With a name, its nodes delete what is due: by an index that the database has dropped, by a date that it has
+    renewed, and the chunks of an upload that goes on there."""
+    target = await _followed(Source([], ["delete"], ["delete"], indexed_until=2))
+    steps = target.steps("delete", "check", "complete", "publish")
+    assert steps == ["check", "complete", "delete", "delete", "check", "complete", "publish"]
+
+
+async def test_a_copy_that_loses_its_database_gets_no_name_and_can_go_on(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    class Lost(Source):
+        async def call(self, *others: Any, **named: Any) -> Answer:
+            if self.ended.is_set() and others[1].endswith("/checksums"):
+                raise Unreachable("no node answers")
+            return await super().call(*others, **named)
+
+    monkeypatch.setattr(copy_database, "NOTE_S", 0)
+    target = Target()
+    with pytest.raises(Unreachable):
+        await _followed(Lost([], ["delete"], []), target)
+    assert target.steps("delete", "note", "publish") == ["note end-1", "delete", "note end-2"]
+    assert "the copy is still shop.restoring" in capsys.readouterr().err
+
+
+async def test_a_copy_that_follows_says_that_its_database_was_replaced() -> None:
+    class Replaced(Source):
+        async def call(self, *others: Any, **named: Any) -> Answer:
+            answer = await super().call(*others, **named)
+            return Answer(200, {**answer.fields, "Raftdoc-Index": "9:1"}, answer.body) if self.round > 1 else answer
+
+    with pytest.raises(InvalidRequest, match="another database has got the name shop"):
+        await _followed(Replaced([], [], [], []))
+
+
+class Left(NewDatabase):
+    """What an earlier attempt has left."""
+
+    def __init__(self, state: copy_database.State) -> None:
+        super().__init__(cast("AsyncClient", None), "shop")
+        self._state = state
+
+    async def left(self) -> dict[str, Any]:
+        return self._state._asdict()
+
+    async def create(self, *_: Any) -> None:
+        raise ArchiveFault("it was deleted")
+
+
+@pytest.mark.parametrize("has_all", [True, False])
+@pytest.mark.parametrize(
+    ("origin", "code", "reason"),
+    [
+        (("old", "shop", None), "database_replaced", "shop was created again"),
+        (("old", "shop", None), "invalid_cursor", "shop was created again"),
+        (("lost", "shop", None), "", "in the cluster lost"),
+        (("old", "sales", None), "", "of the database sales"),
+        (("old", "shop", 2), "", "--parts 2"),
+        (("old", "shop", None), "compacted", None),
+    ],
+)
+async def test_a_copy_with_all_documents_gives_way_only_to_the_database_that_it_has_them_from(
+    origin: tuple[str, str, int | None], code: str, reason: str | None, *, has_all: bool
+) -> None:
+    """The old cluster was wiped, the application has created its database again, and a supervisor starts the copy."""
+
+    class Other(Source):
+        def stream(self, *_: Any, **__: Any) -> AsyncIterator[bytes]:
+            raise InvalidRequest("begin again", code=code)
+
+    new = Left(copy_database.State(*origin, "first", has_all=has_all))
+    told = f"stays as it is.*{reason}.*/v1/dbs/shop.restoring/rename" if has_all and reason else "it was deleted"
+    with pytest.raises(ArchiveFault, match=told):
+        await copy_database.fill(cast("AsyncClient", Other()), "shop", new, Progress("records"))
+
+
+async def test_a_restore_does_not_delete_a_copy_with_all_documents(tmp_path: Path) -> None:
+    new = Left(copy_database.State("old", "shop", None, "first", has_all=True))
+    with pytest.raises(ArchiveFault, match="it may be newer than the backup"):
+        await restore(Archive(Folder(tmp_path), "shop"), None, new, Progress("records"))
+
+
+def _pipe_without_reader() -> TextIO:
+    reader, writer = os.pipe()
+    os.close(reader)
+    return os.fdopen(writer, "w")
+
+
+async def test_a_copy_gets_its_name_though_the_reader_of_its_output_has_gone() -> None:
+    """Ctrl-C ends a `tee` too. The command ended with exit code 0, without the last changes and without a name."""
+    with _pipe_without_reader() as pipe, redirect_stdout(pipe):
+        target = await _followed(Source([], [], ["delete"]))
+    assert target.steps("delete", "publish") == ["delete", "publish"]
+
+
+def test_a_copy_that_fails_has_exit_code_1_though_nobody_reads_its_message(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def fail(*_: Any) -> None:
+        raise Unreachable("no node answers")
+
+    monkeypatch.setattr(copy_database, "_copy", fail)
+    with _pipe_without_reader() as out, _pipe_without_reader() as err, redirect_stdout(out), redirect_stderr(err):
+        assert main(["copy", "shop", "shop-test"]) == 1
+
+
+async def test_a_note_behind_the_last_document_says_that_the_copy_has_all(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The feed says `ready` only once. The next attempt waited for that word for ever."""
+    notes = []
+
+    class Ready(Source):
+        async def stream(self, method: str, path: str, *_: Any, **__: Any) -> AsyncIterator[bytes]:
+            if "until=" in path:
+                raise Unreachable("no node answers")
+            yield b'{"op":"insert","at":"0:1","collection":"orders","_id":1,"document":{"_id":1},"token":"one"}\n'
+            yield b'{"op":"ready","at":"0:1","token":"ready"}\n'
+
+    class Empty(Target):
+        async def left(self) -> dict[str, Any]:
+            return {}
+
+        async def note(self, note: dict[str, Any]) -> None:
+            notes.append((note["token"], note["has_all"]))
+
+    monkeypatch.setattr(copy_database, "NOTE_S", 0)
+    monkeypatch.setattr("raftdoc.tools.backup.take.LOST_S_MAX", 0)
+    with pytest.raises(Unreachable):
+        await _followed(Ready(), Empty())
+    assert notes == [("ready", True)]
+
+
+@pytest.mark.parametrize(("parts", "noted"), [(1, ["1", "2"]), (2, [])])
+async def test_a_copy_notes_its_last_document_only_if_the_database_has_no_parts(
+    monkeypatch: pytest.MonkeyPatch, parts: int, noted: list[str]
+) -> None:
+    """The next attempt deletes what is behind that document, and other parts do not send theirs again.
+
+    The first part has the same place as a database without parts.
+    """
+
+    class BrokenOff(Source):
+        async def stream(self, *_: Any, **__: Any) -> AsyncIterator[bytes]:
+            for id in (1, 2, 3):
+                head = {"op": "insert", "at": f"0:{ORDINAL_MAX}", "collection": "orders", "_id": id}
+                yield orjson.dumps({**head, "document": {"_id": id}, "token": str(id)}) + b"\n"
+            raise InvalidRequest("the command is broken off")
+
+    class Empty(Target):
+        async def left(self) -> dict[str, Any]:
+            return {}
+
+    monkeypatch.setattr(copy_database, "NOTE_S", 0)
+    monkeypatch.setattr(copy_database, "BATCH_RECORDS", 1)
+    target = Empty()
+    with pytest.raises(InvalidRequest):
+        await _followed(BrokenOff(parts=parts), target)
+    assert target.steps("note") == [f"note {token}" for token in noted]
+
+
+async def test_a_copy_does_not_look_for_a_rename_in_a_database_with_parts() -> None:
+    """It may have read the drop already, and a quiet feed never comes to the position of the first part."""
+
+    class Dropped(Source):
+        async def call(self, method: str, path: str, options: Any, *_: Any, **__: Any) -> Answer:
+            if path.endswith("/collections/gone"):
+                raise NotFound("there is no collection gone", code="collection_not_found")
+            answer = await super().call(method, path, options)
+            return Answer(200, answer.fields, answer.body.replace(b'"options":{}', b'"options":{"whole":true}'))
+
+        def stream(self, *_: Any, **__: Any) -> AsyncIterator[bytes]:
+            raise AssertionError("the feed is read")
+
+    assert await Taking(cast("AsyncClient", Dropped(parts=2)), "shop").options_of("gone") == {}
+
+
+async def test_no_attempt_repeats_a_rename_or_what_came_before_the_rules() -> None:
+    """Another collection may have the name by then, and a schema may refuse the old documents."""
+    target = await _followed(Source(["delete"], ["delete", "rename"], []))
+    steps = target.steps("delete", "rename", "note", "complete")
+    assert steps[:7] == ["delete", "note end-1", "complete", "delete", "note delete-2", "rename", "note end-2"]
+
+
+@pytest.mark.parametrize("parts", [1, 2])
+async def test_changes_and_indexes_follow_though_changes_come_without_a_pause(
+    capsys: pytest.CaptureFixture[str], parts: int
+) -> None:
+    """The changes do not wait for a pause, or for the build of an index."""
+    target = await _followed(Source([], ["delete"], ["delete"], ["delete"], [], parts=parts, indexed_until=3))
+    steps = target.steps("delete", "align", "complete")
+    assert steps == ["complete", "delete", "align 1", "delete", "delete", "align 0", "complete"]
+    assert "up to date" not in "".join(capsys.readouterr())
+
+
+async def test_a_rule_that_was_taken_away_comes_back() -> None:
+    """The database has the same rules before and after: it was without one for a moment."""
+    target = Target()
+    target.has_lifted = True
+    await _followed(Source([], [], ["delete"], []), target)
+    assert target.steps("delete", "align") == ["align 0", "delete", "align 0"]
+
+
+@pytest.mark.parametrize("parts", [1, 2])
+async def test_a_copy_is_up_to_date_as_of_a_moment_after_the_last_write_of_every_part(
+    capsys: pytest.CaptureFixture[str], parts: int
+) -> None:
+    """Moments may be whole seconds, and a script waits for a later one. Indexes are built by then."""
+    target = await _followed(Source([], ["delete"], [], [], ["delete"], [], [], parts=parts))
+    told = [line for line in capsys.readouterr().out.splitlines() if line.startswith("up to date")]
+    # The moment of a state is the end of its second.
+    assert told == [f"up to date as of {shown_time(ms)}" for ms in (4000, 7000)]
+    assert target.steps("delete", "complete") == ["complete", "delete", "complete", "delete", "complete"]
+
+
+class Strict:
+    """A cluster whose collection refuses each document for the first of some errors, until its rule is taken away."""
+
+    def __init__(self, *errors: dict[str, str]) -> None:
+        self.errors = list(errors)
+        self.changed: list[str] = []
+
+    async def call(self, method: str, path: str, *_: Any, body: bytes = b"", **__: Any) -> Answer:
+        if method == "GET":
+            return Answer(200, {}, b'{"indexes":[{"name":"mail"},{"name":"other"}]}')
+        if method != "POST":
+            self.changed.append(f"{method} {path.partition('/collections/')[2]} {body.decode()}".strip())
+            del self.errors[:1]
+        if self.errors and b"replace" in body:
+            return Answer(200, {}, orjson.dumps({"status": 422, "error": self.errors[0] | {"title": "refused"}}))
+        return Answer(200, {}, b'{"status":200}')
+
+
+async def test_a_copy_takes_away_only_the_rules_that_refuse_what_its_database_took() -> None:
+    """The rules that the database has by now do not help: it may have the same ones again."""
+    cluster = Strict({"code": "schema_violation"}, {"code": "duplicate_key", "index": "mail"})
+    new = NewDatabase(cast("AsyncClient", cluster), "shop")
+    await new.take(DOCUMENTS[:1])
+    assert cluster.changed == ['PATCH orders {"schema":null}', "DELETE orders/indexes/mail"]
+    assert new.has_lifted
+
+
+@pytest.mark.parametrize("code", ["invalid_document", "schema_violation"])
+async def test_a_copy_ends_if_a_document_is_still_refused(code: str) -> None:
+    new = NewDatabase(cast("AsyncClient", Strict({"code": code}, {"code": code})), "shop")
+    with pytest.raises(Refused, match="document 0 of orders: refused"):
+        await new.take(DOCUMENTS[:1])
+
+
+def test_a_copy_names_the_cluster_whose_login_has_ended(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    ended = []
+
+    async def databases(_: AsyncClient) -> None:
+        if ended:
+            raise LoginRequired("the session has ended")
+
+    async def fill(*_: Any, **__: Any) -> None:
+        ended.append(True)
+        raise LoginRequired("the session has ended")
+
+    monkeypatch.setattr(AsyncClient, "databases", databases)
+    monkeypatch.setattr(copy_database, "fill", fill)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    monkeypatch.setenv("RAFTDOC_TOKEN", "rdt_valid")
+    assert main(["copy", "shop", "shop", "--url=http://127.0.0.1:7298", "--to=http://127.0.0.1:7299"]) != 0
+    assert "raftdoc login --url=http://127.0.0.1:7299" in capsys.readouterr().err
+
+
+class ChangingLeaders:
+    """A cluster that loses sight of the second document of each bulk, some times in a row."""
+
+    def __init__(self, count: int) -> None:
+        self.count = count
+        self.sent: list[int] = []
+        """How many lines each bulk had."""
+
+    async def call(self, *_: Any, body: bytes = b"", **__: Any) -> Answer:
+        lines = body.splitlines()
+        self.sent.append(len(lines))
+        lost = {"status": 504, "error": {"code": "outcome_unknown", "title": "The outcome is unknown", "status": 504}}
+        results = [lost if b'"_id":1' in line and len(self.sent) <= self.count else {"status": 200} for line in lines]
+        return Answer(200, {}, b"\n".join(map(orjson.dumps, results)))
+
+
+async def test_documents_that_a_change_of_the_leader_left_in_doubt_are_sent_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(new_database, "PAUSE_S", 0)
+    cluster = ChangingLeaders(3)
+    async with NewDatabase(cast("AsyncClient", cluster), "shop") as new:
+        await new.add(DOCUMENTS)
+        await new.settle()
+        assert cluster.sent == [5, 1, 1, 1]
+        cluster.sent.clear()
+        await new.send(DOCUMENTS[1:2])
+        assert cluster.sent == [1, 1, 1, 1]
+
+
+async def test_a_copy_that_goes_on_repeats_the_deletions_that_failed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A document that the source has deleted since would stay, and the whole copy would fail at its end."""
+
+    class Filled(ChangingLeaders):
+        async def call(self, *arguments: Any, **details: Any) -> Answer:
+            if "/bulk" in arguments[1]:
+                return await super().call(**details)
+            return Answer(200, {}, b'{"collections":[{"name":"orders"}],"documents":[{"_id":2},{"_id":1},{"_id":0}]}')
+
+    monkeypatch.setattr(new_database, "PAUSE_S", 0)
+    cluster = Filled(1)
+    await NewDatabase(cast("AsyncClient", cluster), "shop").cut_back("orders", 0)
+    assert cluster.sent == [2, 1]
+
+
+async def test_a_document_that_stays_in_doubt_ends_a_restore(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(new_database, "CALL_TIMEOUT_S", 1e-9)
+    async with NewDatabase(cast("AsyncClient", ChangingLeaders(100)), "shop") as new:
+        await new.add(DOCUMENTS)
+        with pytest.raises(Refused, match="document 1 of orders: The outcome is unknown"):
+            await new.settle()
+
+
+async def test_a_restore_that_fails_takes_the_errors_of_all_its_requests() -> None:
+    """Else asyncio prints a traceback for each behind the message of the command."""
+
+    class Lost:
+        async def call(self, *_: Any, **__: Any) -> Answer:
+            # A timeout that comes together with the cancellation takes its place.
+            with suppress(asyncio.CancelledError):
+                await asyncio.Event().wait()
+            raise Unreachable("no node answers")
+
+    unheard: list[str] = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: unheard.append(context["message"]))
+    async with NewDatabase(cast("AsyncClient", Lost()), "shop") as new:
+        await new.add(DOCUMENTS)
+        (task,) = new._under_way
+        await asyncio.sleep(0)
+    # That is what happens when it is collected.
+    task.__del__()
+    assert unheard == []
+
+
+@pytest.mark.parametrize(
+    ("digest", "told"),
+    [("", None), ("later", "the copy may lack changes: orders of shop changed"), (None, "no node answers")],
+)
+async def test_a_copy_tells_if_its_database_has_changed_before_it_got_its_name(
+    capsys: pytest.CaptureFixture[str], digest: str | None, told: str | None
+) -> None:
+    target = Target()
+
+    class Written(Source):
+        async def call(self, *others: Any, **named: Any) -> Answer:
+            if not target.steps("publish"):
+                return await super().call(*others, **named)
+            if digest is None:
+                raise Unreachable("no node answers")
+            return Answer(200, {}, orjson.dumps({"collections": [{"name": "orders", "digest": digest}]}))
+
+    await _followed(Written([], [], []), target)
+    said = capsys.readouterr().err
+    assert told in said if told else "may lack" not in said

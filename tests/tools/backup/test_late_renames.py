@@ -1,0 +1,65 @@
+"""A collection is renamed while a backup is taken."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from pathlib import Path
+
+import pytest
+
+from raftdoc.cli.main import main
+from raftdoc.client.blocking import Client
+from raftdoc.testing import LocalCluster
+from raftdoc.tools.backup.take import Taking
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
+
+
+def test_a_backup_by_hand_begins_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    read = Taking._pieces
+
+    async def rename_on_the_way(self: Taking, until: str, node: str | None) -> AsyncGenerator[list[bytes], None]:
+        """End the first stream behind its first document, so that the node cannot have read ahead."""
+        monkeypatch.undo()
+        async with aclosing(read(self, until, node)) as pieces:
+            async for lines in pieces:
+                if found := [line for line in lines if b'"orders"' in line]:
+                    await self._client["shop"]["tmp"].rename("articles")
+                    yield found[:1]
+                    return
+
+    with LocalCluster(nodes=1) as cluster, Client(cluster.urls) as client:
+        shop = client.create_database("shop")
+        shop["orders"].put("42", {})
+        shop["tmp"].put("ink", {})
+        monkeypatch.setattr(Taking, "_pieces", rename_on_the_way)
+        where = ["shop", str(tmp_path), "--url", cluster.urls[0]]
+        assert main(["backup", "create", *where]) == 0
+        assert "tmp was renamed to articles" in capsys.readouterr().err
+        assert main(["backup", "restore", *where, "--as", "back"]) == 0
+        found = {name: client["back"][name].find().to_list() for name in client["back"].list_collection_names()}
+        assert found == {"articles": [{"_id": "ink"}], "orders": [{"_id": "42"}]}
+
+
+def test_documents_do_not_get_the_indexes_of_the_collection_that_takes_their_name(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def rename_first(self: Taking, collection: str) -> list[dict[str, object]]:
+        monkeypatch.undo()
+        shop = self._client["shop"]
+        await shop["tmp"].put("new", {"sku": 1})
+        await shop["tmp"].create_index("sku", unique=True)
+        await shop["articles"].drop()
+        await shop["tmp"].rename("articles")
+        return await self._indexes(collection)
+
+    with LocalCluster(nodes=1) as cluster, Client(cluster.urls) as client:
+        client.create_database("shop")["articles"].insert_many([{"sku": 1}, {"sku": 1}])
+        monkeypatch.setattr(Taking, "_indexes", rename_first)
+        where = ["shop", str(tmp_path), "--url", cluster.urls[0]]
+        assert main(["backup", "create", *where]) == 0
+        assert main(["backup", "restore", *where, "--as", "back"]) == 0
+        assert client["back"]["articles"].find().to_list() == [{"_id": "new", "sku": 1}]

@@ -1,0 +1,175 @@
+"""Records read backwards come to the same documents as forwards."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from random import Random
+from typing import Any, cast
+
+import pytest
+
+from raftdoc.client.client import AsyncClient
+from raftdoc.tools.backup import restore as backup_restoring
+from raftdoc.tools.backup.latest import Latest
+from raftdoc.tools.backup.manifest import WHOLE
+from raftdoc.tools.backup.new_database import NewDatabase
+from raftdoc.tools.backup.records import ORDINAL_MAX, Record, parse_record
+from raftdoc.tools.backup.restore import Goal
+from raftdoc.tools.backup.target import Folder
+from raftdoc.tools.progress import Progress
+
+from .archives import SmallArchive
+
+
+def _record(operation: str, collection: str, id: int | None, position: int) -> Record:
+    line = b'{"op":"%b","at":"0:%d","collection":"%b"' % (operation.encode(), position, collection.encode())
+    if id is not None:
+        line += b',"_id":%d' % id
+    if operation not in ("delete", "drop"):
+        line += b',"document":{"_id":%d,"at":%d}' % (id or 0, position)
+    return parse_record(line + b"}")
+
+
+def test_an_id_may_have_a_member_of_any_name() -> None:
+    id, document = {"a": 1, "document": 2}, b'{"_id":{"a":1,"document":2},"b":3}'
+    head = b'{"op":"insert","at":"0:1","_id":{"a":1,"document":2}'
+    created, deleted = parse_record(head + b',"document":%b}' % document), parse_record(head + b"}")
+    assert (created.id, created.document) == (id, document)
+    assert (deleted.id, deleted.document) == (id, None)
+
+
+def _history(random: Random) -> list[Record]:
+    """Return what a feed tells: documents in the order of ids, with changes of those that it has told, then more."""
+    told: list[Record] = []
+    index = 0
+
+    def change(below: int) -> None:
+        nonlocal index
+        index += 1
+        operation = random.choice(["insert", "update", "replace", "delete", "delete", "drop"])
+        if operation == "drop" and random.random() < 0.8:
+            operation = "update"
+        id = None if operation == "drop" else random.randrange(below)
+        told.append(_record(operation, random.choice("ab") if below == 20 else "a", id, index << 20))
+
+    for id in range(20):
+        if random.random() < 0.7:
+            told.append(_record("insert", "a", id, index << 20 | ORDINAL_MAX))
+        if random.random() < 0.3:
+            change(id + 1)
+    for _ in range(random.randrange(30)):
+        change(20)
+    return told
+
+
+@pytest.mark.parametrize("seed", range(200))
+def test_each_document_is_found_once_as_it_is_at_the_end(seed: int) -> None:
+    random = Random(seed)
+    history = _history(random)
+    documents: dict[tuple[str, object], bytes] = {}
+    for record in history:
+        if record.operation == "drop":
+            documents = {place: each for place, each in documents.items() if place[0] != record.collection}
+        elif record.document is None:
+            documents.pop((record.collection, record.id), None)
+        else:
+            documents[record.collection, record.id] = record.document
+    found: list[Record] = []
+    backwards = history[::-1]
+    with Latest() as latest:
+        while backwards:
+            size = random.randrange(1, 9)
+            found += latest.of(backwards[:size])
+            del backwards[:size]
+    assert {(record.collection, record.id): record.document for record in found} == documents
+    assert len(found) == len(documents)
+
+
+class Noted(NewDatabase):
+    """Keeps what would be sent."""
+
+    written: tuple[Record, ...] = ()
+
+    async def _write(self, collection: str, records: list[Record]) -> list[tuple[Record, dict[str, Any]]]:
+        self.written += tuple(records)
+        return []
+
+
+async def test_changes_that_write_one_id_in_two_ways_are_of_one_document() -> None:
+    """The deletion told the date in another form than the new document, and could be done behind it."""
+    deleted = b'{"op":"delete","at":"0:1","collection":"a","_id":{"at":{"$date":{"$numberLong":"0"}}}}'
+    created = b'{"op":"insert","at":"0:2","collection":"a","_id":{"at":{"$date":"1970-01-01T00:00:00Z"}},"document":{}}'
+    async with AsyncClient(["http://127.0.0.1:9"]) as client:
+        new = Noted(client, "copy")
+        await new.send([parse_record(deleted), parse_record(created)])
+    assert new.written == (parse_record(created),)
+
+
+class Sent(NewDatabase):
+    """Keeps the ids of the documents that would be sent, and the notes."""
+
+    def __init__(self) -> None:
+        super().__init__(cast(AsyncClient, None), "copy")
+        self.ids: list[Any] = []
+        self.notes: list[int] = []
+
+    async def add(self, records: Sequence[Record]) -> None:
+        self.ids += [record.id for record in records]
+
+    async def note(self, note: Mapping[str, Any]) -> None:
+        self.notes.append(note["changes"][WHOLE])
+
+
+async def test_who_restores_from_a_place_of_two_clusters_is_told_whose_documents_they_are(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    class Created(Exception):
+        pass
+
+    class New(Sent):
+        async def left(self) -> None:
+            pass
+
+        async def create(self, *_: Any) -> None:
+            raise Created
+
+    production, staging = (SmallArchive(Folder(tmp_path), cluster=name) for name in ("production", "staging"))
+    production.add(5, 10, base=production.add(0, 5))
+    staging.add(6, 11, base=staging.add(0, 6))
+    with pytest.raises(Created):
+        await backup_restoring.restore(production, None, New(), Progress("records"))
+    assert "write to one place: give each its own. This is what staging had" in capsys.readouterr().err
+
+
+async def test_a_restore_that_goes_on_sends_only_what_is_missing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It had sent all changes again but those of the newest file."""
+    monkeypatch.setattr(backup_restoring, "NOTE_S", 0)
+    archive = SmallArchive(Folder(tmp_path))
+    base = archive.add(0, 5)
+    for end in (10, 15, 20):
+        archive.add(end - 5, end, base=base)
+    moment, new = archive.moment_at(None), Sent()
+    goal = Goal("shop", None, base.name, dict(moment.positions), None, moment.time_ms, {WHOLE: 8})
+    await backup_restoring._fill(archive, moment, goal, new, Progress("records"))
+    assert sorted(new.ids) == [1, 2, 3, 4, 5, 6, 7]
+    assert new.notes == [8, 8, 6, 6, 6]
+
+
+async def test_a_restore_that_has_all_documents_sends_none_again(tmp_path: Path) -> None:
+    """The next attempt finds the schemas and indexes there, and they may refuse old documents."""
+
+    class Noting(Sent):
+        async def note(self, note: Mapping[str, Any]) -> None:
+            goals.append(Goal(**note))
+
+    archive = SmallArchive(Folder(tmp_path))
+    base = archive.add(0, 5)
+    archive.add(5, 10, base=base)
+    moment, again = archive.moment_at(None), Sent()
+    goals = [Goal("shop", None, base.name, dict(moment.positions), None, moment.time_ms, {WHOLE: backup_restoring.END})]
+    for new in (Noting(), again):
+        await backup_restoring._fill(archive, moment, goals[-1], new, Progress("records"))
+    assert again.ids == []

@@ -1,0 +1,93 @@
+"""A database that gets the documents of another one."""
+
+from __future__ import annotations
+
+from typing import Any, ClassVar, cast
+
+import orjson
+import pytest
+
+from raftdoc.client.call import Answer
+from raftdoc.client.client import AsyncClient
+from raftdoc.tools.backup.manifest import StoredCollection
+from raftdoc.tools.backup.new_database import NewDatabase
+from raftdoc.tools.backup.records import Record
+from raftdoc.tools.progress import Progress
+
+
+async def test_documents_of_collections_that_were_written_in_turns_are_sent_together() -> None:
+    sent = []
+
+    class Cluster:
+        async def call(self, _: str, path: str, *__: Any, body: bytes = b"", **___: Any) -> Answer:
+            sent.append((path.split("/")[-2], [orjson.loads(line)["_id"] for line in body.splitlines()]))
+            return Answer(200, {}, body)
+
+    records = [
+        Record("insert", name, id, 0, "1", id, id, orjson.dumps({"_id": id}), b"", "")
+        for id, name in enumerate(["orders", "lines"] * 3)
+    ]
+    new = NewDatabase(cast(AsyncClient, Cluster()), "shop")
+    await new.add(records)
+    await new.settle()
+    assert sorted(sent) == [("lines", [1, 3, 5]), ("orders", [0, 2, 4])]
+
+
+async def test_an_index_whose_fields_have_another_order_is_another_one() -> None:
+    """It may have the same name, if a person has chosen it."""
+
+    class Cluster:
+        sent: ClassVar[list[tuple[str, bytes]]] = []
+
+        async def call(self, method: str, path: str, *_: Any, body: bytes = b"", **__: Any) -> Answer:
+            if method != "GET":
+                self.sent.append((method, body))
+            index = {"name": "by", "fields": {"day": 1, "customer": 1}, "state": "ready"}
+            return Answer(200, {}, orjson.dumps({"options": {}, "indexes": [index]}))
+
+    new = NewDatabase(cast(AsyncClient, Cluster()), "shop")
+    for fields in ({"day": 1, "customer": 1}, {"customer": 1, "day": 1}):
+        wanted = {"name": "by", "fields": fields}
+        await new.align([StoredCollection("orders", 1, {}, [wanted], 0, 0, "")])
+    assert [method for method, _ in Cluster.sent] == ["PUT", "PUT", "DELETE", "POST"]
+    assert Cluster.sent[-1][1] == orjson.dumps(wanted)
+
+
+@pytest.mark.parametrize(
+    ("there", "wanted", "is_named"),
+    [
+        ({}, {"near": "/"}, True),
+        ({}, {"whole": True}, True),
+        ({"near": "/"}, {}, True),
+        ({"near": "/"}, {"near": "/"}, False),
+        # A unique index needs that in a database with parts.
+        ({"whole": True}, {"near": "/"}, False),
+    ],
+)
+async def test_a_collection_that_is_spread_in_another_way_is_named(
+    capsys: pytest.CaptureFixture[str], there: dict[str, Any], wanted: dict[str, Any], *, is_named: bool
+) -> None:
+    """Another collection may have had its name when the copy asked for the options."""
+
+    class Cluster:
+        async def call(self, *_: Any, **__: Any) -> Answer:
+            return Answer(200, {}, orjson.dumps({"options": there, "indexes": []}))
+
+    new = NewDatabase(cast(AsyncClient, Cluster()), "shop")
+    await new.complete([StoredCollection("lines", 1, wanted, [], 0, 0, "")], Progress("records"))
+    assert ("lines has other options near and whole" in capsys.readouterr().err) == is_named
+
+
+@pytest.mark.parametrize(("value", "is_sent"), [(1, False), (True, True)])
+async def test_a_schema_for_true_is_not_that_for_1(value: int, *, is_sent: bool) -> None:
+    methods = []
+
+    class Cluster:
+        async def call(self, method: str, *_: Any, **__: Any) -> Answer:
+            methods.append(method)
+            return Answer(200, {}, b'{"options":{"schema":{"properties":{"paid":{"const":1}}}},"indexes":[]}')
+
+    options = {"schema": {"properties": {"paid": {"const": value}}}}
+    new = NewDatabase(cast(AsyncClient, Cluster()), "shop")
+    await new.align([StoredCollection("orders", 1, options, [], 0, 0, "")])
+    assert ("PATCH" in methods) == is_sent

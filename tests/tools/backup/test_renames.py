@@ -1,0 +1,174 @@
+"""Collections are renamed and dropped between and within backups: each moment comes back with those that it had."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from random import Random
+from typing import Any, Final
+
+import orjson
+import pytest
+
+from raftdoc.document import id_key
+from raftdoc.statemachine.collection import document_share
+from raftdoc.tools.backup.archive import Archive
+from raftdoc.tools.backup.compaction import HOUR_MS, merge, mergeable
+from raftdoc.tools.backup.contents import Totals
+from raftdoc.tools.backup.latest import Latest
+from raftdoc.tools.backup.manifest import Manifest, StoredCollection
+from raftdoc.tools.backup.records import in_batches, parse_record
+from raftdoc.tools.backup.renames import Rename, named_before
+from raftdoc.tools.backup.restore import newest_of
+from raftdoc.tools.backup.target import Folder
+from raftdoc.tools.backup.verify import verify
+from raftdoc.tools.backup.writer import BackupWriter
+from tests.long import sampled
+
+NAMES: Final = "abc"
+STEP_MS: Final = HOUR_MS // 40
+
+
+class Shop:
+    """A database whose history is random: one change at each position."""
+
+    def __init__(self, random: Random, target: Folder) -> None:
+        self._random = random
+        self._target = target
+        self.position = 0
+        self.collections: dict[str, tuple[int, dict[int, tuple[int, bytes]]]] = {}
+        """By name: the id, and of each document the position of its last change, and itself."""
+        self.past: dict[int, dict[str, tuple[int, dict[int, bytes]]]] = {0: {}}
+        self._lines: list[bytes] = []
+        self._renames: list[Rename] = []
+        self._next_id = 1
+        self._written = 0
+        self._base: Manifest | None = None
+
+    def change(self) -> None:
+        random, name = self._random, self._random.choice(NAMES)
+        kind = random.choices(["put", "delete", "rename", "drop"], [8, 2, 3, 1])[0]
+        if kind in ("rename", "drop") and name in self.collections:
+            to = random.choice(NAMES)
+            if kind == "drop" or (to != name and to in self.collections):
+                dropped = name if kind == "drop" else to
+                del self.collections[dropped]
+                self._tell("drop", dropped)
+            if kind == "rename" and to != name:
+                self.collections[to] = self.collections.pop(name)
+                self._tell("rename", name, to=to)
+                self._renames.append(Rename(self.position, self.position * STEP_MS, name, to))
+            return
+        if name not in self.collections:
+            self.collections[name] = self._next_id, {}
+            self._next_id += 1
+        documents, id = self.collections[name][1], random.randrange(4)
+        if kind == "put":
+            body = orjson.dumps({"_id": id, "n": self.position})
+            self._tell("insert", name, _id=id, document=orjson.Fragment(body))
+            documents[id] = self.position, body
+            self._remember()
+        elif documents.pop(id, None) is not None:
+            self._tell("delete", name, _id=id)
+
+    def _tell(self, operation: str, name: str, **members: Any) -> None:
+        self.position += 1
+        document = members.pop("document", None)
+        line = {"op": operation, "at": f"0:{self.position}", "collection": name, "time_ms": self.position * STEP_MS}
+        line |= members | ({} if document is None else {"document": document})
+        self._lines.append(orjson.dumps(line))
+        self._remember()
+
+    def _remember(self) -> None:
+        self.past[self.position] = {
+            name: (id, {number: body for number, (_, body) in documents.items()})
+            for name, (id, documents) in self.collections.items()
+        }
+
+    def back_up(self) -> None:
+        """Write what changed since the last backup."""
+        until_ms = self.position * STEP_MS
+        writer = BackupWriter(self._target, "shop", until_ms, base=self._base and self._base.name)
+        for line in self._lines:
+            writer.add(line)
+        written = writer.finish(
+            cluster="x",
+            release="1",
+            after=self._written,
+            from_ms=until_ms if self._base is None else self._written * STEP_MS,
+            until_ms=until_ms,
+            position=self.position,
+            revision=0,
+            token="",
+            collections=tuple(map(self._stored, self.collections)),
+            renames=tuple(self._renames),
+        )
+        self._base = self._base or written
+        self._written = self.position
+        self._lines, self._renames = [], []
+
+    def _stored(self, name: str) -> StoredCollection:
+        id, documents = self.collections[name]
+        totals = Totals()
+        for number, (position, body) in documents.items():
+            totals.count_in(document_share(id, id_key(number), 0, position * STEP_MS, body), body)
+        return StoredCollection(name, id, {}, [], totals.count, totals.byte_count, str(totals))
+
+
+def restored(archive: Archive, time_ms: int) -> tuple[dict[str, dict[Any, bytes]], dict[str, int]]:
+    """Return the documents that come back by collection, and the id of each collection by its name."""
+    moment = archive.moment_at(time_ms)
+    found: dict[str, dict[Any, bytes]] = {}
+    with Latest() as latest:
+        for _, _, records in archive.newest_first(moment):
+            for batch in in_batches(records):
+                for record in latest.of(batch):
+                    assert record.document is not None
+                    documents = found.setdefault(record.collection, {})
+                    assert record.id not in documents, "each document comes once"
+                    documents[record.id] = record.document
+    return found, {collection.name: collection.id for collection in archive.collections_at(moment)}
+
+
+@pytest.mark.parametrize("seed", sampled(range(30), every=6))
+def test_each_moment_has_its_names_and_the_backups_are_what_the_cluster_had(tmp_path: Path, seed: int) -> None:
+    random = Random(seed)
+    shop, archive = Shop(random, Folder(tmp_path)), Archive(Folder(tmp_path), "shop")
+    for _ in range(8):
+        for _ in range(random.randrange(1, 12)):
+            shop.change()
+        shop.back_up()
+    (chain,), faults = archive.listing()[:2]
+    assert faults == []
+    verify(archive, chain)
+    for run in mergeable(chain, 1000 * HOUR_MS):
+        merge(archive, run)
+    (shorter,), _ = archive.listing()[:2]
+    verify(archive, shorter)
+    told = {collection.id for backup in chain.backups for collection in backup.collections}
+    for position in range(chain.backups[0].position, shop.position + 1):
+        documents, ids = restored(archive, position * STEP_MS)
+        then = shop.past[position]
+        assert documents == {name: each for name, (_, each) in then.items() if each}
+        for name, (id, _) in then.items():
+            # What was created and dropped between two backups is in no manifest.
+            if id in told:
+                assert ids[name] == id
+
+
+def test_a_single_document_is_named_by_what_its_collection_was_called_at_the_moment() -> None:
+    lines = (
+        b'{"op":"insert","at":"0:1","collection":"a","_id":1,"document":{"_id":1}}',
+        b'{"op":"insert","at":"0:2","collection":"b","_id":1,"document":{"_id":1,"of":"b"}}',
+        b'{"op":"drop","at":"0:3","collection":"b"}',
+        b'{"op":"rename","at":"0:4","collection":"a","to":"b"}',
+    )
+    found = newest_of([(None, iter(map(parse_record, lines)))], ["a/1", "b/1"])  # type: ignore[list-item]
+    assert found["a/1"] is None
+    assert found["b/1"] is not None
+    assert (found["b/1"].collection, found["b/1"].document) == ("b", b'{"_id":1}')
+
+
+def test_what_was_created_under_a_name_that_became_free_is_not_there_before() -> None:
+    renames = [Rename(1, 1, "a", "b"), Rename(2, 2, "b", "c")]
+    assert named_before({"c": 1, "a": 2, "b": 3}, renames) == {"a": 1}
+    assert named_before({"c": 1, "a": 2, "b": 3}, renames[1:]) == {"b": 1, "a": 2}

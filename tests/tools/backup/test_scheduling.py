@@ -1,0 +1,61 @@
+"""`raftdoc backup schedule` says whether the first backup works."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftdoc.cli.backup import schedule as backup_scheduling
+from raftdoc.cli.main import main
+from raftdoc.client.blocking import Client
+
+NOTHING = {"database": "shop", "until_ms": None, "fault": None}
+FAILS = NOTHING | {"fault": "there is no folder /b"}
+WORKS = NOTHING | {"until_ms": 5}
+
+
+@pytest.mark.parametrize(
+    ("told", "code", "says"),
+    [
+        pytest.param([NOTHING, NOTHING, FAILS], 1, "backups fail: there is no folder /b", id="fails"),
+        pytest.param([NOTHING, NOTHING, WORKS], 0, "the cluster writes backups to /b", id="works"),
+        pytest.param([FAILS, FAILS, WORKS], 0, "the cluster writes backups to /b", id="was mended"),
+        pytest.param([FAILS], 1, "backups fail: there is no folder /b", id="still fails"),
+        pytest.param([NOTHING], 0, "the first one is not complete yet", id="takes long"),
+    ],
+)
+def test_a_new_schedule_is_not_told_to_work_before_it_does(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    told: list[dict[str, Any]],
+    code: int,
+    says: str,
+) -> None:
+    answers = iter(told)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    monkeypatch.setattr(Client, "schedule_backup", lambda *_: next(answers))
+    monkeypatch.setattr(Client, "backups", lambda _: [FAILS | {"database": "other"}, next(answers, told[-1])])
+    monkeypatch.setattr(backup_scheduling, "LOOK_S", 0)
+    assert main(["backup", "schedule", "--url=http://127.0.0.1:9", "shop", "/b"]) == code
+    assert says in "".join(capsys.readouterr())
+
+
+def test_an_empty_place_does_not_only_show_the_schedules(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    monkeypatch.setattr(Client, "backups", lambda _: [])
+    with pytest.raises(SystemExit, match="2"):
+        main(["backup", "schedule", "shop", ""])
+
+
+@pytest.mark.parametrize(("database", "code"), [("shop", 0), ("nosuch", 1)])
+def test_to_show_the_schedule_of_an_unknown_database_fails(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], database: str, code: int
+) -> None:
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    monkeypatch.setattr(Client, "backups", lambda _: [])
+    monkeypatch.setattr(Client, "list_database_names", lambda _: ["shop"])
+    assert main(["backup", "schedule", database]) == code
+    assert ("there is no database" in capsys.readouterr().err) == bool(code)

@@ -1,0 +1,246 @@
+"""Backups of databases with parts: as of one moment over all of them, restored into as many parts as one likes."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import threading
+from collections.abc import Callable, Iterator
+from itertools import count
+from pathlib import Path
+from typing import Any
+from urllib.request import Request, urlopen
+
+import pytest
+
+from raftdoc.cli.main import main
+from raftdoc.client.blocking import Client, Database
+from raftdoc.client.client import AsyncClient
+from raftdoc.testing import LocalCluster
+from raftdoc.tools.backup.archive import Archive
+from raftdoc.tools.backup.compaction import SPARE_MS, prune
+from raftdoc.tools.backup.manifest import Manifest, shown_time
+from raftdoc.tools.backup.take import Taking
+from raftdoc.tools.backup.target import Folder
+from tests.cli.dev_process import wait_until
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
+
+ACCOUNTS = 60
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return tmp_path_factory.mktemp("backups")
+
+
+@pytest.fixture(scope="module")
+def cluster(folder: Path) -> Iterator[LocalCluster]:
+    with LocalCluster(settings={"backup-folder": str(folder)}) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def client(cluster: LocalCluster) -> Iterator[Client]:
+    with Client(cluster.urls) as client:
+        yield client
+        # Each group that stays costs the later tests its heartbeats.
+        for name in client.list_database_names():
+            client.drop_database(name)
+
+
+@pytest.fixture
+def run(cluster: LocalCluster) -> Callable[..., None]:
+    def run(*arguments: str) -> None:
+        url = ["--url", cluster.urls[0]] if arguments[1:2] != ("verify",) else []
+        assert main([*arguments, *url]) == 0
+
+    return run
+
+
+def _made(client: Client, name: str, parts: int) -> Database:
+    shop = client.create_database(name, {"parts": parts})
+    shop.create_collection("users", {"whole": True})
+    shop["users"].create_index({"mail": 1}, unique=True)
+    shop.create_collection("lines", {"near": "/"})
+    shop["users"].insert_many([{"_id": number, "mail": f"{number}@x"} for number in range(50)])
+    shop["lines"].insert_many([{"_id": f"{number % 9}/{number}"} for number in range(200)])
+    shop["orders"].insert_many([{"_id": number, "n": 0} for number in range(2000)])
+    shop["orders"].create_index({"n": 1})
+    return shop
+
+
+def _contents(database: Any) -> dict[str, list[Any]]:
+    return {name: sorted(database[name].find(), key=str) for name in sorted(database.list_collection_names())}
+
+
+def test_what_was_there_comes_back_in_any_number_of_parts(
+    client: Client, run: Callable[..., None], tmp_path: Path
+) -> None:
+    shop, place = _made(client, "shop", 4), str(tmp_path)
+    run("backup", "create", "shop", place)
+    before = _contents(shop)
+    moment = shown_time(Archive(Folder(tmp_path), "shop").listing().chains[0].until_ms)
+    shop["orders"].update_many({"_id": {"$lt": 300}}, {"$set": {"n": 1}})
+    shop["orders"].delete_many({"_id": {"$gte": 1900}})
+    shop.drop_collection("lines")
+    shop["new"].insert_many([{"_id": number} for number in range(100)])
+    run("backup", "create", "shop", place)
+    run("backup", "verify", place)
+    for parts in (1, 3, 4):
+        run("backup", "restore", "shop", place, "--as", f"shop-{parts}", "--parts", str(parts))
+        assert _contents(client[f"shop-{parts}"]) == _contents(shop)
+        assert [index["name"] for index in client[f"shop-{parts}"]["users"].indexes()] == ["mail_1"]
+    run("backup", "restore", "shop", place, "--as", "shop-then", "--at", moment)
+    assert _contents(client["shop-then"]) == before
+    (info,) = [info for info in client.databases() if info.name == "shop-then"]
+    assert info.options == {"parts": 4}, "as many as the earlier one had"
+
+
+@pytest.mark.parametrize("parts", [1, 2])
+def test_the_token_of_a_renamed_database_serves_backups_copies_and_transactions(
+    cluster: LocalCluster, client: Client, run: Callable[..., None], tmp_path: Path, parts: int
+) -> None:
+    name = f"renamed-{parts}"
+    client.create_database("draft", {"parts": parts})["c"].insert_many([{"_id": number} for number in range(9)])
+    body, fields = f'{{"to": "{name}"}}'.encode(), {"Content-Type": "application/json"}
+    urlopen(Request(f"{cluster.urls[0]}/v1/dbs/draft/rename", body, fields)).close()
+    with urlopen(f"{cluster.urls[0]}/v1/dbs/{name}/collections") as answer:
+        assert ",0:" in answer.headers["Raftdoc-Index"]
+    run("backup", "create", name, str(tmp_path))
+    client[name].transaction(lambda txn: txn["c"].put("count", {"n": txn["c"].count_documents({})}))
+    run("backup", "create", name, str(tmp_path))
+    run("backup", "restore", name, str(tmp_path), "--as", f"{name}-back")
+    run("copy", name, f"{name}-copy")
+    assert client[name]["c"].get("count") == {"_id": "count", "n": 9}
+    assert _contents(client[f"{name}-back"]) == _contents(client[f"{name}-copy"]) == _contents(client[name])
+
+
+def test_one_part_becomes_several(client: Client, run: Callable[..., None], tmp_path: Path) -> None:
+    notes = client.create_database("notes")
+    notes["texts"].create_index({"name": 1}, unique=True)
+    notes["texts"].insert_many([{"_id": number, "name": str(number)} for number in range(100)])
+    notes["others"].insert_many([{"_id": number} for number in range(1000)])
+    run("backup", "create", "notes", str(tmp_path))
+    run("backup", "restore", "notes", str(tmp_path), "--as", "notes-3", "--parts", "3")
+    run("copy", "notes", "notes-2", "--parts", "2")
+    for name in ("notes-3", "notes-2"):
+        assert _contents(client[name]) == _contents(notes)
+        assert [index["name"] for index in client[name]["texts"].indexes()] == ["name_1"]
+
+
+def test_a_copy_says_that_it_is_neither_backed_up_nor_spread(
+    cluster: LocalCluster, client: Client, run: Callable[..., None], folder: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    users = client.create_database("club")["users"]
+    users.create_index({"mail": 1}, unique=True)
+    users.insert_many([{"mail": number, "text": "x" * 1000} for number in range(50)])
+    client.schedule_backup("club", str(folder))
+    run("copy", "club", "club-2", "--parts", "2")
+    told = capfd.readouterr().err
+    assert "in one group, because of a unique index: users" in told
+    assert f"club-2 has no schedule of backups. That of club (to {folder})" in told
+    with urlopen(f"{cluster.urls[0]}/v1/diagnostics/health") as answer:
+        found = {(each["code"], each["database"]) for each in json.load(answer)["findings"]}
+    assert found >= {("not_backed_up", "club-2"), ("not_spread", "club-2")}
+
+
+def test_every_moment_is_one_over_all_parts(
+    cluster: LocalCluster, run: Callable[..., None], client: Client, folder: Path
+) -> None:
+    """Money is moved between accounts in any parts all the time: the sum is the same in each backup."""
+    bank = client.create_database("bank", {"parts": 3})
+    bank["accounts"].insert_many([{"_id": number, "balance": 100} for number in range(ACCOUNTS)])
+    is_over = threading.Event()
+
+    def move() -> None:
+        with Client(cluster.urls) as own:
+            for number in count():
+                if is_over.is_set():
+                    return
+                one, other = number % ACCOUNTS, (number * 31 + 1) % ACCOUNTS
+
+                def pay(txn: Any, one: int = one, other: int = other) -> None:
+                    accounts = txn["accounts"]
+                    accounts.update_one({"_id": one}, {"$inc": {"balance": -1}})
+                    accounts.update_one({"_id": other}, {"$inc": {"balance": 1}})
+
+                if one != other:
+                    own["bank"].transaction(pay)
+
+    mover = threading.Thread(target=move)
+    mover.start()
+    try:
+        client.schedule_backup("bank", str(folder), every="1s")
+        archive = Archive(Folder(folder), "bank")
+        wait_until(lambda: any(len(chain.backups) >= 4 for chain in archive.listing().chains), "some backups")
+        client.end_backup("bank")
+        run("copy", "bank", "bank-copy")
+    finally:
+        is_over.set()
+        mover.join()
+    run("backup", "verify", str(folder), "bank")
+    (chain,), faults = archive.listing()[:2]
+    assert faults == []
+    for number, backup in enumerate(chain.backups):
+        run("backup", "restore", "bank", str(folder), "--as", f"bank-{number}", "--at", shown_time(backup.until_ms))
+    for name in ("bank-copy", *[f"bank-{number}" for number in range(len(chain.backups))]):
+        balances = [account["balance"] for account in client[name]["accounts"].find()]
+        assert (len(balances), sum(balances)) == (ACCOUNTS, 100 * ACCOUNTS), name
+
+
+@pytest.mark.parametrize("flags", [[], ["--full"]])
+@pytest.mark.parametrize("parts", [1, 3])
+def test_a_manual_backup_comes_back_without_the_migration_that_a_schedule_has_seen(
+    cluster: LocalCluster, run: Callable[..., None], client: Client, tmp_path: Path, parts: int, flags: list[str]
+) -> None:
+    name = f"migrated-{parts}-{len(flags)}"
+    shop, archive = _made(client, name, parts), Archive(Folder(tmp_path), name)
+
+    async def scheduled(follows: Manifest | None) -> Manifest:
+        async with AsyncClient(cluster.urls) as reader:
+            return await Taking(reader, name).take(archive.target, follows)
+
+    base = asyncio.run(scheduled(None))
+    shop["lines"].insert_many([{"_id": f"{number}/late"} for number in range(9)])
+    shop["orders"].create_index({"late": 1})
+    run("backup", "create", name, str(tmp_path), *flags)
+    before, time_ms = _contents(shop), archive.moment_at(None).time_ms
+    shop.drop_collection("lines")
+    shop["orders"].drop_index("late_1")
+    shop["orders"].delete_many({"_id": {"$gte": 1900}})
+    shop["new"].insert_one({})
+    asyncio.run(scheduled(base))
+    prune(archive, archive.listing(), time_ms + 2 * SPARE_MS, 30 * SPARE_MS)
+    run("backup", "restore", name, str(tmp_path), "--as", f"{name}-then", "--at", shown_time(time_ms))
+    then = client[f"{name}-then"]
+    assert _contents(then) == before
+    assert {index["name"] for index in then["orders"].indexes()} == {"n_1", "late_1"}
+
+
+@pytest.mark.parametrize("parts", [1, 2])
+def test_a_manual_backup_has_a_time_of_its_own_while_the_time_stands_still(
+    cluster: LocalCluster,
+    run: Callable[..., None],
+    client: Client,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    parts: int,
+) -> None:
+    name = f"still-{parts}"
+    shop, archive = client.create_database(name, {"parts": parts}), Archive(Folder(tmp_path), name)
+    monkeypatch.setattr("raftdoc.tools.backup.take._time_of", lambda *_: 4 * 10**12)
+
+    async def scheduled(follows: Manifest) -> None:
+        async with AsyncClient(cluster.urls) as reader:
+            await Taking(reader, name).take(archive.target, follows)
+
+    ends: list[Manifest] = []
+    for step in ("create", "create", "schedule", "create --full", "create --full", "create"):
+        shop["orders"].insert_one({})
+        if step == "schedule":
+            asyncio.run(scheduled(ends[-1]))
+        else:
+            run("backup", *step.split(), name, str(tmp_path))
+        ends.append(archive.moment_at(None).chain.end)
+    assert [archive.moment_at(end.until_ms).covered_by.name for end in ends] == [end.name for end in ends]

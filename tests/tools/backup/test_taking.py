@@ -1,0 +1,524 @@
+"""Which node a backup is read from, and how it goes on behind an earlier one."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import AsyncIterator
+from email.utils import formatdate
+from pathlib import Path
+from typing import Any, cast
+
+import orjson
+import pytest
+
+from raftdoc.client.call import Answer
+from raftdoc.client.client import AsyncClient
+from raftdoc.client.errors import NotFound, RaftdocError
+from raftdoc.client.options import CallOptions
+from raftdoc.ids import REVISION_ORDINAL_BITS
+from raftdoc.tools.backup import take as backup_taking
+from raftdoc.tools.backup.chains import Chain
+from raftdoc.tools.backup.compaction import prune
+from raftdoc.tools.backup.manifest import MANIFEST, ArchiveFault, Manifest
+from raftdoc.tools.backup.take import BEHIND_MAX, End, Taking, follower_of
+from raftdoc.tools.backup.target import Folder
+
+from .archives import Failing, SmallArchive
+
+
+def _cluster(**applied: int | None) -> dict[str, Any]:
+    """Return what is told of a database that n1 leads."""
+    replicas = [
+        {"node": node, "role": "leader" if node == "n1" else "follower", "applied_index": index}
+        for node, index in applied.items()
+    ]
+    other = {"database": "other", "replicas": [{"node": "n9", "role": "follower", "applied_index": 9_000_000}]}
+    return {"groups": [{"database": None, "replicas": []}, other, {"database": "shop", "replicas": replicas}]}
+
+
+@pytest.mark.parametrize(
+    ("applied", "wanted"),
+    [
+        ({"n1": 9000, "n2": 8990, "n3": 8999}, "n3"),
+        ({"n1": 9000, "n2": 9000 - BEHIND_MAX, "n3": None}, "n2"),
+        ({"n1": 9000, "n2": 8999 - BEHIND_MAX, "n3": 5}, None),
+        ({"n1": 9000}, None),
+        ({}, None),
+    ],
+)
+def test_a_backup_reads_the_follower_that_is_furthest_and_the_leader_only_if_all_are_behind(
+    applied: dict[str, int | None], wanted: str | None
+) -> None:
+    assert follower_of(_cluster(**applied), "shop") == wanted
+
+
+def test_a_backup_does_not_read_a_follower_that_hangs() -> None:
+    members = [{"id": "n2", "alive": True}, {"id": "n3", "alive": False}]
+    assert follower_of(_cluster(n1=9000, n2=8990, n3=8999) | {"members": members}, "shop") == "n2"
+
+
+class _Another:
+    """A cluster where the database is not what was backed up, but has as many entries."""
+
+    def __init__(self, created_ms: int) -> None:
+        self._created_ms = created_ms
+
+    async def call(self, method: str, path: str, *_: Any, **__: Any) -> Answer:
+        fields = {"Raftdoc-Index": "7:0", "Date": "Thu, 01 Jan 1970 00:20:00 GMT"}
+        info = {
+            "group": 7,
+            "changes": False,
+            "created_ms": self._created_ms,
+            "collections": [],
+            "groups": [],
+        }
+        return Answer(200, fields, orjson.dumps(info))
+
+    async def stream(self, *_: Any, **__: Any) -> AsyncIterator[bytes]:
+        yield b'{"$error":{"status":410,"code":"database_replaced","outcome":"not_applied"}}\n'
+
+
+@pytest.mark.parametrize("created_ms", [1_100_000, 900_000], ids=["created again", "lost the end of its log"])
+async def test_a_database_that_is_another_one_is_not_taken_for_the_earlier_one(tmp_path: Path, created_ms: int) -> None:
+    earlier = SmallArchive(Folder(tmp_path)).add(0, 2)
+    earlier = earlier._replace(position=(1 << REVISION_ORDINAL_BITS) - 1, until_ms=1_000_000)
+    taking = Taking(cast(AsyncClient, _Another(created_ms)), "shop")
+    with pytest.raises(RaftdocError) as raised:
+        await taking.take_news(Folder(tmp_path), earlier)
+    assert raised.value.code == "database_replaced"
+
+
+class _Ahead:
+    """A cluster that writes a document after each backup. The clock of the node that is asked is 2 s ahead of the
+    leader's."""
+
+    def __init__(self, *written_ms: int) -> None:
+        self._written_ms = written_ms
+        self._count = 0
+
+    async def call(self, method: str, path: str, *_: Any, **__: Any) -> Answer:
+        if path.endswith("/collections"):
+            self._count += 1
+        ended_s = self._written_ms[self._count - 1] // 1000 + 2
+        fields = {"Raftdoc-Index": f"7:{self._count}", "Date": formatdate(ended_s, usegmt=True)}
+        info = {
+            "group": 7,
+            "changes": False,
+            "created_ms": 0,
+            "collections": [],
+            "groups": [],
+            "cluster_id": "x",
+        }
+        return Answer(200, fields, orjson.dumps(info))
+
+    async def stream(self, *_: Any, **__: Any) -> AsyncIterator[bytes]:
+        at, time_ms = self._count << REVISION_ORDINAL_BITS, self._written_ms[self._count - 1]
+        told = f'"collection":"c","_id":{at},"time_ms":{time_ms},"document":{{"_id":{at}}}'
+        yield f'{{"op":"insert","at":"0:{at}",{told},"token":"1"}}\n{{"op":"end","at":"0:{at}","token":"2"}}\n'.encode()
+
+
+async def test_a_moment_has_all_that_was_written_before_it_whatever_the_clock_of_the_node_that_was_asked(
+    tmp_path: Path,
+) -> None:
+    archive = SmallArchive(Folder(tmp_path), step_ms=1_200_000)
+    last, taking = archive.add(0, 1), Taking(cast(AsyncClient, _Ahead(1_210_000, 1_211_500)), "shop")
+    for _ in range(2):
+        written, _ = await taking.take_news(archive.target, last)
+        assert written is not None
+        last = written
+    assert archive.restored(1_211_700) == [1, 1 << REVISION_ORDINAL_BITS, 2 << REVISION_ORDINAL_BITS]
+
+
+class _Answering(Folder):
+    """A place that takes its time with a manifest, or whose answer to it is lost."""
+
+    def __init__(self, path: Path, *, is_lost: bool) -> None:
+        super().__init__(path)
+        self._is_lost = is_lost
+        self.is_asked, self.moves, self.has_it = threading.Event(), threading.Event(), threading.Event()
+
+    def write(self, name: str, data: bytes) -> None:
+        if not name.endswith(MANIFEST):
+            super().write(name, data)
+            return
+        self.is_asked.set()
+        self.moves.wait()
+        super().write(name, data)
+        self.has_it.set()
+        if self._is_lost:
+            raise OSError("no answer")
+
+
+@pytest.mark.parametrize("is_lost", [False, True], ids=["cancelled", "answer lost"])
+async def test_a_backup_that_breaks_off_at_its_end_is_whole_or_gone(tmp_path: Path, is_lost: bool) -> None:
+    """Else it is a damaged one, and nobody can restore the last moment without `--at`."""
+    archive, place = SmallArchive(Folder(tmp_path), step_ms=1_200_000), _Answering(tmp_path, is_lost=is_lost)
+    taking = Taking(cast(AsyncClient, _Ahead(1_210_000)), "shop")
+    task = asyncio.create_task(taking.take_news(place, archive.add(0, 1)))
+    await asyncio.to_thread(place.is_asked.wait)
+    if not is_lost:
+        task.cancel()
+        await asyncio.wait({task})
+    place.moves.set()
+    await asyncio.to_thread(place.has_it.wait)
+    await asyncio.wait({task})
+    assert task.cancelled() or isinstance(task.exception(), OSError)
+    assert archive.listing().faults == []
+    assert archive.restored() == ([1] if is_lost else [1, 1 << REVISION_ORDINAL_BITS])
+
+
+class _Dropping:
+    """A cluster where a collection is dropped just after it was listed."""
+
+    def __init__(self) -> None:
+        self.names = ["old", "orders"]
+        self.index = 0
+
+    async def call(self, method: str, path: str, *_: Any, **__: Any) -> Answer:
+        fields = {"Raftdoc-Index": f"7:{self.index}", "Date": "Thu, 01 Jan 1970 00:20:00 GMT"}
+        body: dict[str, Any] = {"group": 7, "created_ms": 1_100_000, "indexes": []}
+        if path.endswith("/collections"):
+            info = {"id": 1, "created_ms": 1, "options": {}, "document_count": 0, "document_bytes": 0, "digest": ""}
+            body["collections"] = [{"name": name, **info} for name in self.names]
+        elif path.endswith("/old/indexes"):
+            self.names.remove("old")
+            self.index += 1
+            raise NotFound("there is no collection old", code="collection_not_found")
+        return Answer(200, fields, orjson.dumps(body))
+
+
+async def test_a_collection_that_is_dropped_at_the_end_of_a_backup_does_not_break_it() -> None:
+    end = await Taking(cast(AsyncClient, _Dropping()), "shop").end()
+    assert ([each.name for each in end.collections], end.state) == (["orders"], "7:1")
+
+
+class _Slow:
+    """A cluster that leaves the settings of the change log out of its first answers."""
+
+    def __init__(self, slow_count: int) -> None:
+        self._slow_count = slow_count
+
+    async def call(self, method: str, path: str, *_: Any, **__: Any) -> Answer:
+        body: dict[str, Any] = {"group": 7, "created_ms": 1, "collections": []}
+        self._slow_count -= path.endswith("/shop")
+        if self._slow_count < 0:
+            body["changes"] = {"always": True, "keep": "7d", "old": True}
+        return Answer(200, {"Raftdoc-Index": "7:0", "Date": formatdate(1, usegmt=True)}, orjson.dumps(body))
+
+
+async def test_a_backup_has_the_settings_of_the_change_log_although_the_database_is_slow_to_tell_them() -> None:
+    end = await Taking(cast(AsyncClient, _Slow(2)), "shop").end()
+    assert end.changes == {"keep": "7d", "old": True}
+
+
+async def test_a_backup_goes_on_without_these_settings_and_says_so(capsys: pytest.CaptureFixture[str]) -> None:
+    end = await Taking(cast(AsyncClient, _Slow(backup_taking.INFOS_MAX)), "shop").end()
+    assert end.changes is None
+    assert "change log" in capsys.readouterr().err
+
+
+class _Interrupted:
+    """A cluster whose piece of a feed arrives at the moment at which the reader is cancelled."""
+
+    def __init__(self) -> None:
+        self.reading: asyncio.Task[None] | None = None
+
+    async def call(self, *_: Any, **__: Any) -> Answer:
+        return Answer(200, {}, orjson.dumps(_cluster()))
+
+    async def stream(self, *_: Any, **__: Any) -> AsyncIterator[bytes]:
+        assert self.reading is not None
+        asyncio.get_running_loop().call_soon(self.reading.cancel)
+        yield b'{"op":"token","at":"home:1","token":"a"}\n'
+        await asyncio.sleep(0)
+        yield b'{"$error":{"status":410,"code":"database_replaced","outcome":"not_applied"}}\n'
+
+
+async def test_a_reader_that_is_cancelled_while_a_piece_arrives_ends() -> None:
+    cluster = _Interrupted()
+
+    async def read() -> None:
+        async for _ in Taking(cast(AsyncClient, cluster), "shop").records():
+            pass
+
+    cluster.reading = asyncio.create_task(read())
+    with pytest.raises(asyncio.CancelledError):
+        await cluster.reading
+
+
+class _Behind:
+    """A database without documents, whose time is behind the end of the backups that are there."""
+
+    def __init__(self, index: int, *, now_s: int = 1, created_ms: int = 0) -> None:
+        self._index = index
+        self._now_s = now_s
+        self._created_ms = created_ms
+
+    async def call(self, method: str, path: str, *_: Any, **__: Any) -> Answer:
+        fields = {"Raftdoc-Index": f"7:{self._index}", "Date": formatdate(self._now_s, usegmt=True)}
+        info = {
+            "group": 7,
+            "changes": False,
+            "created_ms": self._created_ms,
+            "collections": [],
+            "groups": [],
+            "cluster_id": "x",
+        }
+        return Answer(200, fields, orjson.dumps(info))
+
+    async def stream(self, *_: Any, **__: Any) -> AsyncIterator[bytes]:
+        yield b'{"op":"ready","at":"0:0","token":"1"}\n{"op":"end","at":"0:0","token":"2"}\n'
+
+
+async def test_all_documents_that_were_written_last_come_back_whatever_the_time_of_earlier_backups(
+    tmp_path: Path,
+) -> None:
+    """The clocks were ahead for the first one. Where the index goes back, the database was created again."""
+    archive = SmallArchive(Folder(tmp_path), step_ms=1_000_000)
+    archive.add(0, 2)
+    for index in (5, 6, 3, 2):
+        last = await Taking(cast(AsyncClient, _Behind(index)), "shop").take(archive.target, None)
+        assert archive.moment_at(None).chain.backups == (last,)
+
+
+async def test_an_earlier_chain_that_goes_on_comes_back_also_while_the_time_stands_still(tmp_path: Path) -> None:
+    """A schedule goes on with its own chain, after somebody has written all documents by hand."""
+    archive = SmallArchive(Folder(tmp_path), step_ms=1_000_000)
+    base = archive.add(0, 2)._replace(origin="7:0")
+    archive.target.write(f"shop/{base.name}/{MANIFEST}", base.encode())
+    await Taking(cast(AsyncClient, _Behind(5)), "shop").take(archive.target, None)
+    last = await Taking(cast(AsyncClient, _Behind(6)), "shop").take(archive.target, base)
+    assert archive.moment_at(None).chain.backups == (base, last)
+
+
+@pytest.mark.parametrize(
+    ("now_ms", "end_ms"),
+    [(1700, 1700), (2100, 2100), (900, 2000), (60_000, 2000)],
+    ids=["right clock", "late date", "clock behind", "clock ahead"],
+)
+async def test_all_documents_do_not_come_back_for_a_time_before_they_were_read(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, now_ms: int, end_ms: int
+) -> None:
+    """They lack what was deleted in between, and the node names only the second."""
+    monkeypatch.setattr(backup_taking, "_now_ms", lambda: now_ms)
+    archive = SmallArchive(Folder(tmp_path))
+    base = await Taking(cast(AsyncClient, _Behind(5)), "shop").take(archive.target, None)
+    await Taking(cast(AsyncClient, _Behind(6)), "shop").take(archive.target, base)
+    with pytest.raises(ArchiveFault, match=rf"the nearest is 1970-01-01T00:00:0{end_ms / 1000:.3f}Z"):
+        archive.moment_at(1000)
+    assert archive.moment_at(end_ms).time_ms == end_ms
+
+
+async def _take(archive: SmallArchive, cluster: _Behind, follows: Manifest | None = None) -> Manifest:
+    return await Taking(cast(AsyncClient, cluster), "shop").take(archive.target, follows)
+
+
+async def test_a_chain_that_ends_by_a_clock_that_was_ahead_does_not_hide_one_that_goes_on(tmp_path: Path) -> None:
+    """Somebody writes all documents by hand, and asks a node whose clock is wrong."""
+    archive = SmallArchive(Folder(tmp_path))
+    base = await _take(archive, _Behind(5, now_s=10))
+    await _take(archive, _Behind(6, now_s=20), await _take(archive, _Behind(6, now_s=9000)))
+    last = await _take(archive, _Behind(7, now_s=30), base)
+    assert archive.to_go_on()[0] == archive.moment_at(None).chain == Chain((base, last))
+    prune(archive, archive.listing(), now_ms=60_000, keep_ms=1)
+    assert archive.moment_at(None).chain.backups == (base, last)
+
+
+async def test_a_new_base_passes_the_backups_that_could_not_be_read_when_it_began(tmp_path: Path) -> None:
+    """The database has lost the end of its log, and only these backups tell that."""
+    place = Failing(tmp_path)
+    archive = SmallArchive(place)
+    place.lost = (await _take(archive, _Behind(9, now_s=10))).name
+    last = await _take(archive, _Behind(5, now_s=20))
+    place.lost = ""
+    assert archive.moment_at(None).chain.backups == (last,)
+
+
+async def test_a_time_that_two_chains_cover_comes_from_the_one_that_is_further(tmp_path: Path) -> None:
+    """The other one ends by a clock that was ahead, and lacks the changes up to this time."""
+    archive = SmallArchive(Folder(tmp_path))
+    base = await _take(archive, _Behind(5, now_s=10))
+    await _take(archive, _Behind(6, now_s=9000), await _take(archive, _Behind(5, now_s=15)))
+    last = await _take(archive, _Behind(7, now_s=30), base)
+    assert archive.moment_at(25_000).chain.backups == (base, last)
+
+
+async def test_a_database_that_was_created_again_comes_back_also_if_it_has_come_just_as_far(tmp_path: Path) -> None:
+    archive = SmallArchive(Folder(tmp_path))
+    await _take(archive, _Behind(5, now_s=9000))
+    last = await _take(archive, _Behind(5, created_ms=1))
+    assert archive.moment_at(None).chain.backups == (last,)
+
+
+async def test_a_recovered_database_comes_back_also_if_it_has_come_just_as_far(tmp_path: Path) -> None:
+    """The clocks were ahead before it lost the end of its log. Only its documents tell of the loss."""
+    archive = SmallArchive(Folder(tmp_path), step_ms=1_000_000, origin="7:0")
+    lost = archive.add(0, 2)._replace(position=(6 << REVISION_ORDINAL_BITS) - 1)
+    archive.target.write(f"shop/{lost.name}/{MANIFEST}", lost.encode())
+    last = await _take(archive, _Behind(5))
+    assert last.positions == lost.positions
+    assert archive.moment_at(None).chain.backups == (last,)
+
+
+def test_positions_do_not_decide_between_chains_that_do_not_name_their_database(tmp_path: Path) -> None:
+    """The later one is of a database that was created again."""
+    SmallArchive(Folder(tmp_path)).add(0, 5)
+    archive = SmallArchive(Folder(tmp_path), step_ms=1000)
+    archive.add(0, 2)
+    assert archive.restored() == [1, 2]
+
+
+async def test_a_fuller_database_of_before_is_named_also_if_its_clocks_were_ahead(tmp_path: Path) -> None:
+    archive = SmallArchive(Folder(tmp_path), step_ms=1_000_000)
+    full = archive.add(0, 2)
+    await _take(archive, _Behind(5))
+    assert archive.listing().fuller_before(archive.moment_at(None).chain) == Chain((full,))
+
+
+@pytest.mark.parametrize("lost", ["last backup", "later base", "base of another database"])
+async def test_damage_is_noticed_also_if_the_clock_of_the_writer_has_gone_back(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lost: str
+) -> None:
+    archive = SmallArchive(Folder(tmp_path))
+    monkeypatch.setattr(backup_taking, "_now_ms", lambda: 9_000_000)
+    base = await _take(archive, _Behind(5, now_s=9000))
+    monkeypatch.setattr(backup_taking, "_now_ms", lambda: 1000)
+    if lost == "last backup":
+        damaged = await _take(archive, _Behind(6), base)
+    else:
+        index = 6 if lost == "later base" else 2
+        damaged = await _take(archive, _Behind(index))
+        await _take(archive, _Behind(index + 1), damaged)
+    archive.target.write(f"shop/{damaged.name}/{MANIFEST}", b"{}")
+    with pytest.raises(ArchiveFault, match="may have later changes"):
+        archive.moment_at(None)
+
+
+async def test_a_backup_asks_the_leader_for_the_state_so_that_a_node_that_is_behind_does_not_stop_it() -> None:
+    routes = set()
+
+    class Routed(_Another):
+        async def call(self, method: str, path: str, *_: Any, **details: Any) -> Answer:
+            if path.startswith("/v1/dbs/"):
+                routes.add(details.get("database"))
+            return await super().call(method, path)
+
+    await Taking(cast(AsyncClient, Routed(0)), "shop").end()
+    assert routes == {"shop"}
+
+
+class _Late:
+    """A cluster that is first asked at 1.5 s. Its first answers with a state take 8 s each, and indexes take 1 s."""
+
+    def __init__(self, late_count: int, *, collection_ms: int = 0, index_ms: int = 0) -> None:
+        self.now_ms = 1500
+        self.state_count = 0
+        self._late_count = late_count
+        info = {"name": "c", "id": 1, "options": {}, "document_count": 0, "document_bytes": 0, "digest": ""}
+        self._body = {
+            "group": 7,
+            "changes": False,
+            "created_ms": 0,
+            "collections": [info | {"created_ms": collection_ms}],
+            "indexes": [{"name": "at_1", "expire_after_s": 1, "created_ms": index_ms}],
+        }
+
+    async def call(self, _: str, path: str, options: CallOptions, **__: Any) -> Answer:
+        if options.consistency == "snapshot":
+            self.state_count += 1
+            self.now_ms += 8000 if self.state_count <= self._late_count else 0
+        elif path.endswith("/indexes"):
+            self.now_ms += 1000
+        fields = {"Raftdoc-Index": f"7:{self.state_count}", "Date": formatdate(self.now_ms // 1000, usegmt=True)}
+        return Answer(200, fields, orjson.dumps(self._body))
+
+    async def end_ms(self, monkeypatch: pytest.MonkeyPatch, ahead_ms: int = 0) -> int:
+        monkeypatch.setattr(backup_taking, "_now_ms", lambda: self.now_ms + ahead_ms)
+        return (await Taking(cast(AsyncClient, self), "shop").end()).time_ms
+
+
+@pytest.mark.parametrize(
+    ("collection_ms", "index_ms", "end_ms"),
+    [(0, 0, 9500), (12_000, 0, 12_000), (0, 13_000, 18_500), (60_000, 0, 17_000)],
+    ids=["nothing new", "new collection", "new expiry", "time ahead"],
+)
+async def test_a_backup_does_not_claim_the_time_for_which_its_state_was_under_way(
+    monkeypatch: pytest.MonkeyPatch, collection_ms: int, index_ms: int, end_ms: int
+) -> None:
+    """It lacks what was written meanwhile. The questions are at 1.5 s, 9.5 s and, for a new expiry, 18.5 s."""
+    assert await _Late(2, collection_ms=collection_ms, index_ms=index_ms).end_ms(monkeypatch) == end_ms
+
+
+@pytest.mark.parametrize("ahead_ms", [-60_000, 6000, 60_000])
+async def test_a_writer_with_a_wrong_clock_does_not_claim_that_time_either(
+    monkeypatch: pytest.MonkeyPatch, ahead_ms: int
+) -> None:
+    cluster = _Late(2)
+    assert (await cluster.end_ms(monkeypatch, ahead_ms), cluster.state_count) == (10_000, 2)
+
+
+@pytest.mark.parametrize(("late_count", "end_ms"), [(0, 1500), (1, 9500)])
+async def test_a_late_state_is_asked_for_again_because_its_rules_may_be_later_than_the_question(
+    monkeypatch: pytest.MonkeyPatch, late_count: int, end_ms: int
+) -> None:
+    cluster = _Late(late_count)
+    assert (await cluster.end_ms(monkeypatch), cluster.state_count) == (end_ms, late_count + 1)
+
+
+@pytest.mark.parametrize("index_ms", [2000, 60_000], ids=["after the state", "time ahead"])
+async def test_a_backup_ends_after_its_indexes_with_expiry_were_created(
+    monkeypatch: pytest.MonkeyPatch, index_ms: int
+) -> None:
+    cluster = _Late(0, index_ms=index_ms)
+    assert (await cluster.end_ms(monkeypatch), cluster.state_count) == (2500, 2)
+
+
+@pytest.mark.parametrize(("tokens", "wanted"), [("aaa", ["n2", None]), ("a", ["n2"]), ("abc", ["n2"])])
+async def test_a_backup_leaves_a_follower_that_comes_no_nearer_to_the_end(tokens: str, wanted: list[Any]) -> None:
+    nodes = []
+
+    class CutOff:
+        async def call(self, *_: Any, **__: Any) -> Answer:
+            return Answer(200, {}, orjson.dumps(_cluster(n1=1, n2=1)))
+
+        async def stream(self, *_: Any, node: str | None, **__: Any) -> AsyncIterator[bytes]:
+            nodes.append(node)
+            for token in tokens:
+                yield f'{{"op":"token","at":"0:1","token":"{token}"}}\n'.encode()
+            yield b'{"op":"end","at":"0:2","token":"z"}\n'
+
+    taking = Taking(cast(AsyncClient, CutOff()), "shop", token="a")
+    assert [each async for each in taking.records_until(End("7:2", {}, 0, ()))] == []
+    assert (nodes, taking.token) == (wanted, "z")
+
+
+@pytest.mark.parametrize("how", ["take", "take_news"])
+@pytest.mark.parametrize("index", [4, 5], ids=["behind", "as far, with other documents"])
+async def test_no_backup_follows_a_state_that_the_database_has_lost(tmp_path: Path, how: str, index: int) -> None:
+    """All disks were put back from images. The feed does not know that, and takes the token."""
+    archive = SmallArchive(Folder(tmp_path))
+    last = archive.add(0, 2)._replace(position=(6 << REVISION_ORDINAL_BITS) - 1)
+    with pytest.raises(RaftdocError) as raised:
+        await getattr(Taking(cast(AsyncClient, _Behind(index)), "shop"), how)(archive.target, last)
+    assert raised.value.code == "database_replaced"
+    assert len(archive.listing().backups) == 1
+
+
+@pytest.mark.parametrize(("now_ms", "told_ms"), [(9000, 5000), (3000, 3000), (500, 2000)])
+async def test_a_schedule_tells_the_end_of_its_backup_unless_that_is_in_the_future(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, now_ms: int, told_ms: int
+) -> None:
+    """The state was asked for at 2000, and has a write from 5000."""
+    archive = SmallArchive(Folder(tmp_path))
+    last = archive.add(0, 1)
+
+    class Slow(Taking):
+        async def end(self, *_: Any, **__: Any) -> End:
+            return End("", {}, 2000, ())
+
+        async def _take(self, *_: Any, **__: Any) -> Any:
+            return last._replace(until_ms=5000)
+
+    monkeypatch.setattr("raftdoc.tools.backup.take._now_ms", lambda: now_ms)
+    assert (await Slow(cast(AsyncClient, None), "shop").take_news(archive.target, last))[1] == told_ms

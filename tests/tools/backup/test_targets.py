@@ -1,0 +1,287 @@
+"""A target that is full or slow: that is told, nothing half-written counts, and the users notice nothing."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import stat
+import threading
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import TypeAlias
+
+import pytest
+
+from raftdoc.client.blocking import Database
+from raftdoc.client.client import AsyncClient
+from raftdoc.database.backups.options import Schedule, Status
+from raftdoc.testing.cluster import LocalCluster
+from raftdoc.tools.backup.archive import Archive
+from raftdoc.tools.backup.continuous import ContinuousBackup
+from raftdoc.tools.backup.encryption import make_key
+from raftdoc.tools.backup.manifest import ArchiveFault
+from raftdoc.tools.backup.take import Taking
+from raftdoc.tools.backup.target import Folder
+from raftdoc.tools.backup.verify import verify
+
+Until: TypeAlias = Callable[[Callable[[Status], bool]], Awaitable[Status]]
+SCHEDULE = Schedule(every_ms=100)
+
+
+class Place(Folder):
+    """A folder with little room, on a device that can stand still."""
+
+    def __init__(self, path: Path, room: int = 1 << 40) -> None:
+        super().__init__(path)
+        self.room = room
+        self.moves = threading.Event()
+        self.moves.set()
+        self.is_asked = threading.Event()
+
+    def write(self, name: str, data: bytes) -> None:
+        self.is_asked.set()
+        self.moves.wait()
+        if sum(self.files("").values()) + len(data) > self.room:
+            raise OSError(errno.ENOSPC, "there is no room left", str(self.path))
+        super().write(name, data)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can work on the files of another user")
+def test_a_backup_by_root_belongs_to_the_owner_of_the_folder(tmp_path: Path) -> None:
+    """The schedule of a node has to read it, to write beside it, and to delete it."""
+    os.chown(tmp_path, 12345, 54321)
+    Folder(tmp_path).write("shop/first/000001.ndjson.zst", b"x")
+    assert {(path.stat().st_uid, path.stat().st_gid) for path in tmp_path.rglob("*")} == {(12345, 54321)}
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root gives files away")
+def test_root_writes_a_backup_to_a_share_that_changes_no_owner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*_: object, **__: object) -> None:
+        raise PermissionError
+
+    os.chown(tmp_path, 12345, 54321)
+    monkeypatch.setattr(os, "chown", refuse)
+    Folder(tmp_path).write("shop/first/manifest.json", b"x")
+    assert Folder(tmp_path).read("shop/first/manifest.json") == b"x"
+
+
+def test_a_file_and_a_key_are_durable_with_the_names_of_all_new_folders(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    synced = set[int]()
+    monkeypatch.setattr(os, "fsync", lambda descriptor: synced.add(os.fstat(descriptor).st_ino))
+    target = Folder(tmp_path)
+    target.write("shop/first/000001.ndjson.zst", b"x")
+    make_key(tmp_path / "shop" / "key")
+    assert {path.stat().st_ino for path in (tmp_path, *tmp_path.rglob("*"))} == synced
+
+
+@pytest.mark.parametrize("fails_for", [stat.S_ISREG, stat.S_ISDIR])
+def test_a_key_that_cannot_be_stored_leaves_no_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fails_for: Callable[[int], bool]
+) -> None:
+    def sync(descriptor: int) -> None:
+        if fails_for(os.fstat(descriptor).st_mode):
+            raise OSError(errno.ENOSPC, "no room")
+
+    monkeypatch.setattr(os, "fsync", sync)
+    (tmp_path / "old").write_text("kept")
+    for name in ("new", "old"):
+        with pytest.raises(OSError, match=r"no room|exists"):
+            make_key(tmp_path / name)
+    assert [path.read_text() for path in tmp_path.iterdir()] == ["kept"]
+
+
+def test_a_share_whose_folders_cannot_be_synced_takes_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def sync(descriptor: int) -> None:
+        if stat.S_ISDIR(os.fstat(descriptor).st_mode):
+            raise OSError(errno.EINVAL, "Invalid argument")
+
+    monkeypatch.setattr(os, "fsync", sync)
+    Folder(tmp_path).write("shop/first/manifest.json", b"x")
+    assert Folder(tmp_path).read("shop/first/manifest.json") == b"x"
+
+
+def test_a_share_that_goes_away_in_the_middle_of_a_file_is_told_as_one_that_is_not_there(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    share = tmp_path / "share"
+    share.mkdir()
+    monkeypatch.setattr(os, "fsync", lambda _: share.rename(tmp_path / "gone"))
+    with pytest.raises(FileNotFoundError, match="there is no folder"):
+        Folder(share).write("shop/first/manifest.json", b"x")
+    assert not share.exists()
+
+
+def test_backups_of_two_databases_never_mix_where_capital_letters_do_not_count(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Else the folder of `shop` would bring back `Shop`, and pruning one would delete the other."""
+    target = Folder(tmp_path)
+    target.write("Shop/first/manifest.json", b"x")
+    # So it is on such a file system: there is one folder, which answers to both names.
+    (tmp_path / "shop").symlink_to("Shop")
+    monkeypatch.setattr(os, "listdir", lambda _: ["Shop"])
+    assert target.files("shop/") == {}
+    with pytest.raises(FileExistsError, match="takes shop for Shop"):
+        target.write("shop/second/manifest.json", b"y")
+    assert list(target.files("Shop/")) == ["Shop/first/manifest.json"]
+
+
+@asynccontextmanager
+async def _kept(cluster: LocalCluster, archive: Archive, schedule: Schedule = SCHEDULE) -> AsyncIterator[Until]:
+    """Back a database up; yield what waits until something holds of the status."""
+    news: asyncio.Queue[Status] = asyncio.Queue()
+
+    async def until(holds: Callable[[Status], bool]) -> Status:
+        while not holds(status := await news.get()):
+            pass
+        return status
+
+    async with AsyncClient(cluster.urls) as client:
+        task = asyncio.create_task(ContinuousBackup(client, archive, schedule, tell=news.put_nowait).run())
+        try:
+            yield until
+        finally:
+            task.cancel()
+            with suppress(asyncio.CancelledError):
+                await task
+
+
+async def test_a_full_target_is_told_and_backups_go_on_when_there_is_room(
+    raftdoc_cluster: LocalCluster, raftdoc_database: Database, tmp_path: Path
+) -> None:
+    orders, name = raftdoc_database["orders"], raftdoc_database.name
+    write = asyncio.to_thread
+    await write(orders.insert_many, [{"_id": number, "text": os.urandom(20).hex()} for number in range(2000)])
+    place = Place(tmp_path, room=10_000)
+    archive = Archive(place, name)
+    async with _kept(raftdoc_cluster, archive) as until:
+        told = await until(lambda status: status.fault is not None)
+        assert "no room left" in (told.fault or "")
+        assert (told.until_ms, archive.listing()[:2]) == (None, ([], []))
+        place.room = 1 << 30
+        await until(lambda status: status.fault is None and status.until_ms is not None)
+        place.room = 0
+        await write(orders.insert_one, {"_id": "late"})
+        await until(lambda status: status.fault is not None)
+        await write(orders.insert_one, {"_id": "later"})
+        (chain,), faults = archive.listing()[:2]
+        assert faults == [], "what could not be written does not count"
+        assert {record.id for _, records in archive.records(chain) for record in records} == {*range(2000)}
+        place.room = 1 << 30
+
+        def ids() -> set[object]:
+            (chain,), _ = archive.listing()[:2]
+            return {record.id for _, records in archive.records(chain) for record in records}
+
+        while not await write(ids) > {"late", "later"}:
+            # The first backup that has room may have been begun before the last write.
+            await until(lambda status: status.fault is None)
+    (chain,), faults = archive.listing()[:2]
+    verify(archive, chain)
+    assert not [path for path in tmp_path.rglob("*") if path.suffix == ".part"]
+
+
+@pytest.mark.parametrize("is_there", [False, True], ids=["missing", "damaged"])
+async def test_what_is_written_after_a_backup_was_lost_can_be_restored(
+    raftdoc_cluster: LocalCluster,
+    raftdoc_database: Database,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    is_there: bool,
+) -> None:
+    """Backups that follow a lost one lead nowhere. The schedule had gone on with them until the next full backup."""
+    monkeypatch.setattr("raftdoc.tools.backup.continuous.LOOK_S", 0.05)
+    # When an hour ends, what lies twice for a day would not be lost.
+    monkeypatch.setattr("raftdoc.tools.backup.continuous.mergeable", lambda *_: [])
+    orders, archive = raftdoc_database["orders"], Archive(Folder(tmp_path), raftdoc_database.name)
+
+    def ids() -> set[object]:
+        try:
+            chain = archive.moment_at(None).chain
+            verify(archive, chain)
+            return {record.id for _, records in archive.records(chain) for record in records}
+        except ArchiveFault:
+            return set()
+
+    async with _kept(raftdoc_cluster, archive, Schedule(every_ms=100, verify_ms=1)) as until:
+        await until(lambda status: status.until_ms is not None)
+        for number in range(2):
+            await asyncio.to_thread(orders.insert_one, {"_id": number})
+            while number not in await asyncio.to_thread(ids):
+                await until(lambda _: True)
+        lost = archive.moment_at(None).chain.backups[1]
+        if is_there:
+            name = f"{archive.database}/{lost.name}/{lost.files[0].name}"
+            archive.target.write(name, bytes(lost.files[0].byte_count))
+        else:
+            archive.delete(lost)
+        await until(lambda status: status.fault is not None)
+        await asyncio.to_thread(orders.insert_one, {"_id": "late"})
+        while not {0, 1, "late"} <= await asyncio.to_thread(ids):
+            await until(lambda _: True)
+
+
+async def test_backups_that_cannot_be_merged_are_verified_and_others_are_written(
+    raftdoc_cluster: LocalCluster, raftdoc_database: Database, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A damaged file had kept a schedule that began with it from every verification, and so from a new full backup."""
+
+    def merge(*_: object) -> None:
+        raise ArchiveFault("000001.ndjson.zst is damaged")
+
+    monkeypatch.setattr("raftdoc.tools.backup.continuous.merge", merge)
+    monkeypatch.setattr("raftdoc.tools.backup.continuous.mergeable", lambda chain, _: [chain.backups])
+    await asyncio.to_thread(raftdoc_database["orders"].insert_one, {"_id": 1})
+    archive = Archive(Folder(tmp_path), raftdoc_database.name)
+    async with AsyncClient(raftdoc_cluster.urls) as client:
+        await Taking(client, archive.database).take(archive.target, None)
+    async with _kept(raftdoc_cluster, archive) as until:
+        told = await until(lambda status: status.verified_until_ms is not None)
+    assert told.fault == "merging of short backups: 000001.ndjson.zst is damaged"
+
+
+async def test_writes_do_not_wait_for_a_target_that_stands_still(
+    raftdoc_cluster: LocalCluster, raftdoc_database: Database, tmp_path: Path
+) -> None:
+    orders = raftdoc_database["orders"]
+    await asyncio.to_thread(orders.insert_one, {"_id": 0})
+    place = Place(tmp_path)
+    archive = Archive(place, raftdoc_database.name)
+    place.moves.clear()
+    async with _kept(raftdoc_cluster, archive) as until:
+        await asyncio.to_thread(place.is_asked.wait)
+        for number in range(1, 200):
+            await asyncio.to_thread(orders.insert_one, {"_id": number})
+        assert archive.listing()[:2] == ([], []), "the target still stands still"
+        place.moves.set()
+        first = await until(lambda status: status.until_ms is not None)
+        await until(lambda status: (status.until_ms or 0) > (first.until_ms or 0))
+    verify(archive, archive.moment_at(None).chain)
+
+
+@pytest.mark.parametrize("code", [errno.ENOSPC, errno.EDQUOT])
+def test_a_folder_says_that_it_is_full_and_keeps_no_part(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int
+) -> None:
+    def full(file: int) -> None:
+        raise OSError(code, os.strerror(code))
+
+    # Some file systems only tell when the data are to be on the disk.
+    monkeypatch.setattr(os, "fsync", full)
+    with pytest.raises(OSError, match="there is no room left for 3 bytes") as told:
+        Folder(tmp_path).write("shop/a/b", b"abc")
+    assert str(tmp_path) in str(told.value)
+    assert not [path for path in tmp_path.rglob("*") if path.is_file()]
+
+
+def test_a_write_that_fails_names_its_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(file: int) -> None:
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    monkeypatch.setattr(os, "fsync", fail)
+    with pytest.raises(OSError, match="shop/a/b"):
+        Folder(tmp_path).write("shop/a/b", b"abc")

@@ -1,0 +1,121 @@
+"""A backup that waits for the cluster says so, and goes on soon after. Time is virtual."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncGenerator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from raftdoc.client.call import Answer
+from raftdoc.client.client import AsyncClient
+from raftdoc.client.errors import DeadlineExceeded, RaftdocError
+from raftdoc.client.options import CallOptions
+from raftdoc.database.backups.options import Schedule
+from raftdoc.tools.backup import continuous as backup_keeping
+from raftdoc.tools.backup.continuous import ContinuousBackup
+from raftdoc.tools.backup.take import CALL_TIMEOUT_S, End, Taking
+from raftdoc.tools.backup.target import Folder
+from tests.client.virtual import Cluster
+
+from .archives import SmallArchive
+
+INSERT = b'{"op":"insert","at":"0:1","collection":"c","_id":1,"time_ms":1,"document":{"_id":1},"token":"1"}\n'
+HOUR_S = 3600
+
+
+class Stalling:
+    """A cluster whose first streams send `lines`, and fail after a wait. The next one has the end."""
+
+    def __init__(self, count: int, wait_s: float, lines: bytes = b"") -> None:
+        self._count = count
+        self._wait_s = wait_s
+        self._lines = lines
+
+    async def call(self, *_: Any) -> Answer:
+        return Answer(200, {}, b'{"groups":[]}')
+
+    async def stream(self, *_: Any, **__: Any) -> AsyncGenerator[bytes, None]:
+        if self._count:
+            self._count -= 1
+            if self._lines:
+                yield self._lines
+            for _second in range(int(self._wait_s)):
+                await asyncio.sleep(1)
+            raise DeadlineExceeded("a part does not answer")
+        yield b'{"op":"end","at":"0:1","token":"2"}\n'
+
+    async def read(self, _: AsyncClient) -> int:
+        records = Taking(cast(AsyncClient, self), "shop").records_until(End("1:1", {}, 0, ()))
+        return len([record async for record in records])
+
+
+@pytest.mark.parametrize("wait_s", [CALL_TIMEOUT_S - 1, HOUR_S], ids=["late refusal", "silence"])
+def test_a_backup_fails_if_its_feed_says_nothing_for_minutes(wait_s: float) -> None:
+    with pytest.raises(RaftdocError):
+        Cluster(1).run(Stalling(3, wait_s).read)
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        b'{"$error":{"status":503,"code":"no_leader","retryable":true}}\n',
+        b'{"op":"token","at":"0:1","token":"1"}\n',
+    ],
+    ids=["error", "same token"],
+)
+def test_a_backup_fails_if_its_feed_always_begins_and_gets_no_further(lines: bytes) -> None:
+    assert Cluster(1).run(Stalling(3, 1, lines).read) == 0
+    with pytest.raises(RaftdocError):
+        Cluster(1).run(Stalling(1000, 1, lines).read)
+
+
+def test_a_backup_goes_on_after_one_silent_stream() -> None:
+    assert Cluster(1).run(Stalling(1, HOUR_S).read) == 0
+
+
+def test_a_backup_goes_on_while_each_stream_brings_something() -> None:
+    assert Cluster(1).run(Stalling(9, HOUR_S, INSERT).read) == 9
+
+
+async def test_a_schedule_waits_no_longer_for_a_moment_than_for_another_answer(tmp_path: Path) -> None:
+    """It shows no fault while it waits."""
+
+    async def call(method: str, path: str, options: CallOptions, **_: Any) -> Answer:
+        assert (options.consistency, options.timeout_s) == ("snapshot", CALL_TIMEOUT_S)
+        raise DeadlineExceeded("a part does not answer")
+
+    archive = SmallArchive(Folder(tmp_path))
+    with pytest.raises(DeadlineExceeded):
+        await Taking(cast(AsyncClient, SimpleNamespace(call=call)), "shop").take_news(archive.target, archive.add(0, 1))
+
+
+@pytest.mark.parametrize("read_s", [0, 100])
+async def test_a_schedule_pauses_for_as_long_as_a_failed_backup_has_read_not_waited(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, read_s: int
+) -> None:
+    now_s, pauses_s = 0, []
+
+    class Waiting(Taking):
+        async def take(self, *_: Any) -> Any:
+            nonlocal now_s
+            now_s += read_s
+            self._on_record(1)
+            now_s += 300
+            raise DeadlineExceeded("a part does not answer")
+
+    async def sleep(pause_s: float) -> None:
+        pauses_s.append(pause_s)
+        raise asyncio.CancelledError
+
+    keeping = ContinuousBackup(cast(AsyncClient, None), SmallArchive(Folder(tmp_path)), Schedule())
+    with monkeypatch.context() as patch:
+        patch.setattr(backup_keeping, "Taking", Waiting)
+        patch.setattr(backup_keeping, "time", SimpleNamespace(monotonic=lambda: now_s, time_ns=time.time_ns))
+        patch.setattr(asyncio, "sleep", sleep)
+        await asyncio.wait({asyncio.create_task(keeping.run())})
+    assert pauses_s == [read_s]

@@ -1,0 +1,180 @@
+"""A load counts good answers, tells bad ones apart, and comes back after a lost connection."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from contextlib import closing
+from dataclasses import replace
+
+import pytest
+import uvloop
+
+from raftdoc.cli.bench import shard_of_key
+from raftdoc.client.control import Control, ControlResponse, NodeUnreachable
+from raftdoc.testing import LocalCluster
+from raftdoc.testing.cluster import hold_port
+from raftdoc.tools.bench import load
+from raftdoc.tools.bench.load import run_load
+from raftdoc.tools.bench.monitor import LoadWatch
+from raftdoc.tools.bench.plan import LoadPlan, LoadReport, Progress
+from raftdoc.tools.bench.run import CANNOT_CONNECT, CONNECTION_LOST, LoadRun
+from raftdoc.tools.bench.workload import Requests, Target
+
+ANSWERS = {status: b"HTTP/1.1 %d Status\r\nContent-Length: 2\r\n\r\n{}" % status for status in (200, 201, 412, 503)}
+
+
+class ScriptedServer:
+    """Answers the nth request of all with the nth status of the script, then with the last; 0 cuts the connection."""
+
+    def __init__(self, *script: int) -> None:
+        self.script = script
+        self.answered: list[int] = []
+        self.is_played = asyncio.Event()
+        """The whole script, and a few answers more: so those of the script have arrived."""
+
+    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        while await reader.read(100_000):
+            status = self.script[min(len(self.answered), len(self.script) - 1)]
+            self.answered.append(status)
+            if len(self.answered) > len(self.script) + 2:
+                self.is_played.set()
+            if status == 0:
+                break
+            writer.write(ANSWERS[status])
+        writer.close()
+
+
+class WholeRun(LoadRun):
+    """Its time begins when the script is played: a busy machine may need longer for that than the load lasts."""
+
+    server: ScriptedServer
+
+    async def _count_seconds(self, started: float) -> None:
+        await self.server.is_played.wait()
+        await super()._count_seconds(time.perf_counter())
+
+
+def run_against(server: ScriptedServer, plan: LoadPlan) -> tuple[LoadReport, list[Progress]]:
+    seen: list[Progress] = []
+
+    async def drive() -> LoadReport:
+        async with await asyncio.start_server(server.serve, "127.0.0.1", 0) as listener:
+            target = Target(*listener.sockets[0].getsockname())
+            requests = Requests(plan.workload, "bench", key_count=10, document_bytes=50, batch=plan.batch, seed=1)
+            run = WholeRun(plan, requests, [target], fallback=[target], on_progress=seen.append)
+            run.server = server
+            await run.drive()
+            return run.report("the test")
+
+    return uvloop.run(drive()), seen
+
+
+def plan_of(workload: str = "put", connections: int = 2) -> LoadPlan:
+    return LoadPlan(urls=("http://127.0.0.1:1",), workload=workload, connections=connections, seconds=0.3, batch=7)  # type: ignore[arg-type]
+
+
+def test_good_answers_are_counted_with_their_latency() -> None:
+    server = ScriptedServer(201, 200)
+    report, seen = run_against(server, plan_of())
+    assert report.errors == {}
+    # Those under way at the end are answered and not counted.
+    assert 0 < len(server.answered) - 2 <= report.requests <= len(server.answered)
+    assert 0 < report.latency_ms["p50"] <= report.latency_ms["p99.9"] <= report.latency_ms["max"]
+    assert sum(progress.documents for progress in seen) == report.documents == report.requests
+
+
+def test_bulk_counts_documents() -> None:
+    report, _ = run_against(ScriptedServer(200), plan_of("bulk"))
+    assert report.documents == 7 * report.requests > 0
+
+
+def test_bad_answers_are_counted_by_status_and_have_no_latency() -> None:
+    report, seen = run_against(ScriptedServer(503, 412, 200, 503, 200), plan_of(connections=1))
+    assert report.errors == {"503": 2, "412": 1}
+    assert seen[-1].errors == 3
+    assert report.requests > 0
+
+
+def test_lost_connection_is_counted_and_made_again() -> None:
+    report, _ = run_against(ScriptedServer(200, 200, 0, 200), plan_of(connections=1))
+    assert report.errors == {CONNECTION_LOST: 1}
+    assert report.requests > 2
+    assert report.longest_silence_ms > 0
+
+
+def test_server_that_never_answers_well_is_all_silence() -> None:
+    report, _ = run_against(ScriptedServer(503), plan_of())
+    assert report.requests == 0
+    assert report.latency_ms["p50"] == 0
+    assert report.longest_silence_ms >= 900 * report.seconds
+
+
+async def test_nobody_there_is_counted() -> None:
+    requests = Requests("get", "bench", key_count=1, document_bytes=50, batch=1, seed=1)
+    with closing(hold_port()) as nobody:
+        target = Target(*nobody.getsockname())
+        run = LoadRun(plan_of("get"), requests, [target], fallback=[target], on_progress=lambda progress: None)
+        await run.drive()
+    assert run.report("nobody").errors[CANNOT_CONNECT] >= 2
+
+
+def test_calls_of_the_client_are_counted_as_requests_are(raftdoc_cluster: LocalCluster) -> None:
+    plan = LoadPlan(
+        urls=tuple(raftdoc_cluster.urls), workload="mixed", connections=16, keys=50, seconds=3, through="client"
+    )
+    watch = LoadWatch(Control(plan.urls, plan.options))
+    report = run_load(plan, lambda _: None, watch=watch)
+    assert watch.stop() is watch.stop()
+    assert (report.errors, report.callers) == ({}, "tasks of one client of")
+    assert all(node.processor_s is not None and node.processor_s > 0 for node in report.nodes)
+    assert report.requests > 16
+
+
+def test_parts_are_loaded_at_their_leaders_and_watched(raftdoc_cluster: LocalCluster) -> None:
+    plan = LoadPlan(
+        urls=tuple(raftdoc_cluster.urls),
+        workload="txn",
+        parts=3,
+        shard_of=shard_of_key,
+        database="wide",
+        connections=6,
+        keys=300,
+        seconds=5,
+    )
+    watch = LoadWatch(Control(plan.urls, plan.options))
+    report = run_load(plan, lambda _: None, watch=watch)
+    samples = watch.stop()
+    assert (report.errors, report.parts, report.target) == ({}, 3, "the leaders of the parts")
+    assert report.requests > 6
+    assert {sample.node for sample in samples} == {"n1", "n2", "n3"}
+    # Three parts, their home and the catalog, beside what other tests have left.
+    assert min(sample.replicas for sample in samples if sample.second > 1) >= 4
+
+
+@pytest.mark.parametrize("there", [None, "another", "far"])
+def test_a_load_through_a_tunnel_goes_to_no_address_that_its_cluster_does_not_have_here(
+    monkeypatch: pytest.MonkeyPatch, there: str | None
+) -> None:
+    tunnel, leader = "http://127.0.0.1:9", "http://127.0.0.1:8101"
+
+    def call(_: Control, method: str, url: str, **more: object) -> ControlResponse:
+        cluster_id = "far" if url.startswith(f"{tunnel}/") else there
+        if cluster_id is None:
+            raise NodeUnreachable(url, "refused")
+        members = [{"id": "n1", "http": leader, "alive": True, "store_id": f"behind {url}"}]
+        view = {
+            "cluster_id": cluster_id,
+            "members": members,
+            "groups": [{"id": 1, "database": "bench", "leader": "n1"}],
+        }
+        return ControlResponse(200, {}, json.dumps(view).encode())
+
+    monkeypatch.setattr(Control, "call", call)
+    monkeypatch.setattr(load, "LEADER_TIMEOUT_S", -1)
+    plan = LoadPlan(urls=(tunnel,), workload="get", database="bench")
+    control = Control(plan.urls, plan.options)
+    assert load._find_leaders(replace(plan, any_node=True), 1, control) == ([tunnel], [tunnel])
+    with pytest.raises(load.LoadFailed, match="--any-node"):
+        load._find_leaders(plan, 1, control)

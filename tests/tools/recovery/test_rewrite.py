@@ -1,0 +1,387 @@
+"""What `raftdoc cluster recover` writes: two entries a group, so that the survivor with the newest writes leads."""
+
+from __future__ import annotations
+
+import os
+from errno import ENOSPC
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from raftdoc.document.shard_hash import spans
+from raftdoc.ids import CATALOG_GROUP, ClusterId, GroupId, Incarnation, Index, NodeId, StoreId, Term, revision
+from raftdoc.raft import Configuration
+from raftdoc.raft.membership import decode_configuration, final_configuration
+from raftdoc.raft.messages import Entry, EntryKind, HardState
+from raftdoc.raft.quorum import has_quorum, majority
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.catalog_machine import CatalogMachine
+from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.statemachine.outcome import Outcome
+from raftdoc.storage.data_directory import DataDirectory
+from raftdoc.storage.keyspace import GroupKeys
+from raftdoc.storage.log.log import SharedLog, log_record
+from raftdoc.storage.memory import MemoryEngine
+from raftdoc.storage.rocksdb import RocksEngine
+from raftdoc.tools.recovery.reports import TERM_BLOCK
+from raftdoc.tools.recovery.rewrite import (
+    GroupPlan,
+    correction,
+    damaged_databases,
+    first_configuration,
+    lost_databases,
+    plans,
+    rewrite,
+)
+from raftdoc.tools.recovery.stopped_node import describe_entry, open_stopped
+
+SURVIVORS = [NodeId("n1"), NodeId("n3")]
+LOST = Configuration((NodeId("n1"), NodeId("n2"), NodeId("n3"), NodeId("n4"), NodeId("n5")))
+
+
+def make(path: Path, node: NodeId, *, term: int, last: int = 0, terms: tuple[int, ...] = ()) -> None:
+    """Make the data directory of a node whose log of the catalog ends so."""
+    directory = DataDirectory.open(path, cluster=ClusterId("c"), node=node)
+    log = SharedLog.open(directory.log_path, segment_bytes=1 << 20, reserve_bytes=0)
+    terms = terms or (1,) * last
+    entries = tuple(Entry(Index(index), Term(of), EntryKind.NOOP, 0, b"") for index, of in enumerate(terms, 1))
+    hard_state = HardState(Term(term), NodeId("n2"), Index(len(terms)))
+    pending = log.append([log_record(CATALOG_GROUP, entries=entries, hard_state=hard_state, configuration=LOST)])
+    log.write([pending])
+    log.durable(pending)
+    log.close()
+    directory.close()
+
+
+def recovered(path: Path, correction: bytes = b"") -> tuple[list[Entry], HardState]:
+    """Recover a node; return its log and its hard state."""
+    plan = GroupPlan(CATALOG_GROUP, None, LOST.voters, tuple(SURVIVORS), True)
+    rewrite(path, [plan], correction)
+    log = SharedLog.open(path / "log", segment_bytes=1 << 20, reserve_bytes=0)
+    state = log.groups[CATALOG_GROUP]
+    entries = log.reader(CATALOG_GROUP).read(Index(1), state.last_index, 1 << 20)
+    log.close()
+    return entries, state.hard_state
+
+
+def test_a_new_entry_names_the_survivors_and_elections_go_on_above_it(tmp_path: Path) -> None:
+    make(tmp_path / "n1", NodeId("n1"), term=7, last=5)
+    (*_, entry, last), hard_state = recovered(tmp_path / "n1")
+    assert (entry.index, entry.kind) == (6, EntryKind.CONFIGURATION)
+    assert decode_configuration(entry.payload) == Configuration(tuple(SURVIVORS))
+    assert (hard_state.term, hard_state.vote) == (3 * TERM_BLOCK, None)
+    assert 7 < entry.term < last.term < hard_state.term
+
+
+@pytest.mark.parametrize(("longer", "shorter"), [("n1", "n3"), ("n3", "n1")])
+@pytest.mark.parametrize(("terms_longer", "terms_shorter"), [((1,) * 9, (1,) * 4), ((1, 1, 3), (1, 1, 1, 1, 1))])
+def test_the_survivor_with_the_newest_writes_wins_the_first_election(
+    tmp_path: Path, longer: str, shorter: str, terms_longer: tuple[int, ...], terms_shorter: tuple[int, ...]
+) -> None:
+    make(tmp_path / longer, NodeId(longer), term=7, terms=terms_longer)
+    make(tmp_path / shorter, NodeId(shorter), term=9, terms=terms_shorter)
+    # Only one of them knows of a database that is lost.
+    (*_, first), first_state = recovered(tmp_path / longer)
+    (*_, second), second_state = recovered(tmp_path / shorter, b"\x90")
+    assert (first.term, first.index) > (second.term, second.index)
+    assert max(first.term, second.term) < min(first_state.term, second_state.term)
+
+
+@pytest.mark.parametrize("voter_count", range(1, 8))
+def test_the_first_leader_has_every_acknowledged_write_that_a_survivor_has(voter_count: int) -> None:
+    voters = tuple(NodeId(f"n{number}") for number in range(voter_count))
+    for survivor_count in range(1, voter_count + 1):
+        survivors = voters[:survivor_count]
+        first = first_configuration(GroupPlan(GroupId(1), "shop", voters, survivors, True))
+        assert has_quorum(first, survivors)
+        assert final_configuration(first) == Configuration(survivors)
+        # Some survivors did not acknowledge a write, and can elect nobody if it has a majority with the others.
+        for count in range(1, survivor_count):
+            is_acknowledged = voter_count - count >= majority(voter_count)
+            assert not (is_acknowledged and has_quorum(first, survivors[:count]))
+
+
+def test_survivors_with_the_same_log_write_the_same_entries(tmp_path: Path) -> None:
+    logs = []
+    for node in SURVIVORS:
+        make(tmp_path / node, node, term=7, last=5)
+        logs.append(recovered(tmp_path / node, b"\x90")[0])
+    assert logs[0] == logs[1]
+
+
+@pytest.mark.parametrize("more", [1, 2, 3])
+def test_an_entry_has_the_same_index_and_term_only_behind_the_same_log(tmp_path: Path, more: int) -> None:
+    make(tmp_path / "n1", NodeId("n1"), term=7, last=5)
+    make(tmp_path / "n3", NodeId("n3"), term=7, last=5 + more)
+    shorter, _ = recovered(tmp_path / "n1", b"\x90")
+    longer, _ = recovered(tmp_path / "n3", b"\x90")
+    same = {(entry.index, entry.term) for entry in shorter} & {(entry.index, entry.term) for entry in longer}
+    assert same == {(index, 1) for index in range(1, 6)}
+
+
+def test_a_second_recovery_goes_on_above_the_first(tmp_path: Path) -> None:
+    make(tmp_path / "n1", NodeId("n1"), term=7, last=5)
+    _, before = recovered(tmp_path / "n1")
+    (*_, entry, last), hard_state = recovered(tmp_path / "n1")
+    assert before.term < entry.term < last.term < hard_state.term
+
+
+def test_a_recovery_that_a_full_disk_stopped_is_done_when_it_is_run_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def full(directory: DataDirectory) -> None:
+        raise OSError(ENOSPC, "no space")
+
+    make(tmp_path / "n1", NodeId("n1"), term=7, last=5)
+    with monkeypatch.context() as patched:
+        patched.setattr(DataDirectory, "forget_starts", full)
+        with pytest.raises(OSError, match="no space"):
+            recovered(tmp_path / "n1")
+    # A log that was changed already would say that there is nothing to recover.
+    entries, _ = recovered(tmp_path / "n1")
+    assert [entry.index for entry in entries] == [1, 2, 3, 4, 5, 6, 7]
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can work on the files of another user")
+@pytest.mark.parametrize("has_lock", [True, False])
+def test_a_recovery_by_root_leaves_every_file_to_the_user_of_the_node(tmp_path: Path, has_lock: bool) -> None:
+    make(tmp_path, NodeId("n1"), term=7, last=5)
+    if not has_lock:
+        # An operator takes it for a stale one, or leaves it out of a copy.
+        (tmp_path / "lock").unlink()
+    for path in (tmp_path, *tmp_path.rglob("*")):
+        os.chown(path, 12345, 12345)
+    rewrite(tmp_path, [GroupPlan(CATALOG_GROUP, None, LOST.voters, tuple(SURVIVORS), True)])
+    assert {path.stat().st_uid for path in tmp_path.rglob("*")} == {12345}
+
+
+def test_a_database_that_has_lost_the_end_of_its_log_uses_none_of_its_revisions_again(tmp_path: Path) -> None:
+    """One of the first release, which knows neither that command nor feeds, goes on without."""
+    released, now = GroupId(1), GroupId(2)
+    put = commands.put("orders", "a", b'{"_id":"a"}')
+    directory = DataDirectory.open(tmp_path, cluster=ClusterId("c"), node=NodeId("n1"))
+    RocksEngine(directory.state_path).close()
+    log = SharedLog.open(directory.log_path, segment_bytes=1 << 20, reserve_bytes=0)
+    records = []
+    for group, level in ((CATALOG_GROUP, 1), (released, 1), (now, 2)):
+        kind, payload = (EntryKind.COMMANDS, commands.batch([put], level)) if group else (EntryKind.NOOP, b"")
+        entry = Entry(Index(1), Term(1), kind, 1, payload)
+        hard_state = HardState(Term(1), None, Index(1))
+        records.append(log_record(group, entries=(entry,), hard_state=hard_state, configuration=LOST))
+    pending = log.append(records)
+    log.write([pending])
+    log.durable(pending)
+    log.close()
+    directory.close()
+    with open_stopped(tmp_path) as node:
+        todo = list(plans(node, SURVIVORS))
+    rewrite(tmp_path, todo)
+    log = SharedLog.open(tmp_path / "log", segment_bytes=1 << 20, reserve_bytes=0)
+    revisions = {}
+    for group in (released, now):
+        machine = DatabaseMachine(MemoryEngine(), GroupKeys(group, Incarnation(1)))
+        machine.apply(log.reader(group).read(Index(1), log.groups[group].last_index, 1 << 20))
+        # The node that is lost had written many times, and told everybody of it.
+        (((outcome,),)) = machine.apply([Entry(Index(4), Term(2), EntryKind.COMMANDS, 2, commands.batch([put], 1))])
+        revisions[group] = outcome.revision
+        assert machine.feature_level == (2 if group == now else 1)
+    log.close()
+    assert revisions[released] == revision(Index(4), 0)
+    assert revisions[now] > revision(Index(100_000_000), 0)
+
+
+def stopped_node(databases: dict[str, list[tuple[str, ...]]]) -> Any:
+    """Return a survivor without groups whose catalog has these databases: for each, where its groups are."""
+    catalog = CatalogMachine(MemoryEngine(), GroupKeys(CATALOG_GROUP, Incarnation(1)))
+    steps = [commands.register_node(node, StoreId(node), http="", peer="", host="") for node in LOST.voters]
+    for name, groups in databases.items():
+        home, *parts = [(tuple(map(NodeId, nodes)), NodeId(nodes[0])) for nodes in groups]
+        steps.append(commands.create_database(name, None, replicas=home[0], preferred_leader=home[1], parts=parts))
+    catalog.apply([Entry(Index(1), Term(1), EntryKind.COMMANDS, 1, commands.batch(steps))])
+    return SimpleNamespace(
+        groups=list,
+        log=SimpleNamespace(groups={}),
+        catalog=catalog,
+        identity=SimpleNamespace(node=NodeId("n1")),
+        fresh_incarnation=lambda group: Incarnation(4),
+    )
+
+
+def corrected(node: Any, survivors: list[NodeId] = SURVIVORS) -> CatalogMachine:
+    """Return the catalog after the recovery."""
+    payload = correction(node.catalog, survivors)
+    entry = Entry(Index(node.catalog.applied_index + 1), Term(2), EntryKind.COMMANDS, 2, payload)
+    (outcomes,) = node.catalog.apply([entry])
+    assert all(outcome.is_ok for outcome in outcomes), outcomes
+    assert not correction(node.catalog, survivors), "there is nothing left to correct"
+    return cast(CatalogMachine, node.catalog)
+
+
+def test_a_database_that_no_survivor_has_is_named_and_taken_out_of_the_catalog() -> None:
+    node = stopped_node({"gone": [("n2", "n4", "n5")], "kept": [("n2", "n3", "n4")]})
+    assert list(plans(node, SURVIVORS)) == [
+        GroupPlan(GroupId(1), "gone", tuple(map(NodeId, ("n2", "n4", "n5"))), (), False)
+    ]
+    assert [record.name for record in lost_databases(node.catalog, SURVIVORS)] == ["gone"]
+    assert not damaged_databases(node.catalog, SURVIVORS)
+    assert list(corrected(node).databases) == ["kept"]
+
+
+def test_a_lost_part_of_a_database_begins_anew_so_that_the_database_can_be_deleted(tmp_path: Path) -> None:
+    node = stopped_node({"shop": [("n1", "n2", "n4"), ("n2", "n4", "n5"), ("n3", "n4", "n5")]})
+    assert not lost_databases(node.catalog, SURVIVORS)
+    assert [record.name for record in damaged_databases(node.catalog, SURVIVORS)] == ["shop"]
+    (plan,) = plans(node, SURVIVORS)
+    assert (plan.group, plan.survivors, plan.is_rewritten) == (GroupId(2), tuple(SURVIVORS), True)
+    # No lost node has a replica of it any more: each can be removed.
+    assert corrected(node).groups[plan.group].replicas == tuple(SURVIVORS)
+
+    logs = []
+    for survivor in SURVIVORS:
+        path = tmp_path / survivor
+        make(path, survivor, term=7, last=5)
+        rewrite(path, [plan])
+        log = SharedLog.open(path / "log", segment_bytes=1 << 20, reserve_bytes=0)
+        assert log.groups[plan.group].incarnation == Incarnation(4)
+        logs.append(log.reader(plan.group).read(Index(1), log.groups[plan.group].last_index, 1 << 20))
+        log.close()
+    assert logs[0] == logs[1]
+    machine = DatabaseMachine(MemoryEngine(), GroupKeys(plan.group, Incarnation(4)))
+    machine.apply(logs[0])
+    assert machine.service is not None
+    assert machine.service.span == spans(2)[0]
+    assert machine.has_begun_anew
+
+
+def test_a_lost_part_does_not_begin_anew_on_a_survivor_that_is_joining() -> None:
+    """The catalog refuses such a place: the part would stay on the lost nodes, and none of them could be removed."""
+    node = stopped_node({"shop": [("n1", "n2", "n4"), ("n2", "n4", "n5")]})
+    cluster, joining = ClusterId("c"), NodeId("n6")
+    steps = [
+        commands.initialise(cluster, bytes(commands.CURSOR_KEY_BYTES)),
+        commands.add_node(cluster, joining, StoreId(joining), http="", peer="", host=""),
+    ]
+    node.catalog.apply([Entry(Index(2), Term(1), EntryKind.COMMANDS, 1, commands.batch(steps))])
+    survivors = [NodeId("n1"), joining]
+    (plan,) = plans(node, survivors)
+    assert corrected(node, survivors).groups[plan.group].replicas == plan.survivors == ("n1",)
+
+
+def test_a_database_that_has_lost_a_part_is_not_backed_up_any_more() -> None:
+    """It is to be restored, from its newest backup."""
+    node = stopped_node({"shop": [("n1", "n2", "n4"), ("n2", "n4", "n5")], "kept": [("n1", "n2", "n4")]})
+    steps = [commands.raise_level(2), commands.open_database("shop", GroupId(1))]
+    steps += [commands.set_backup(name, "/backups") for name in ("shop", "kept")]
+    node.catalog.apply([Entry(Index(2), Term(1), EntryKind.COMMANDS, 1, commands.batch(steps, 2))])
+    assert sorted(node.catalog.backups) == ["kept", "shop"]
+    assert list(corrected(node).backups) == ["kept"]
+
+
+def test_parts_of_a_restored_database_follow_a_home_that_begins_anew() -> None:
+    """Else nodes would try for ever to make them like it."""
+    (plan,) = plans(stopped_node({"shop": [("n2", "n4", "n5"), ("n1", "n2", "n4")]}), SURVIVORS)
+    home, part = (DatabaseMachine(MemoryEngine(), GroupKeys(GroupId(group), Incarnation(1))) for group in (1, 2))
+
+    def do(machine: DatabaseMachine, payload: bytes) -> list[Outcome]:
+        (outcomes,) = machine.apply([Entry(Index(machine.applied_index + 1), Term(1), EntryKind.COMMANDS, 1, payload)])
+        return outcomes
+
+    do(part, commands.batch([commands.serve(spans(1)[0]), commands.align(Index(9), [], 1 << 41)]))
+    do(home, plan.payload)
+    follow = commands.align(home.applied_index, home.unsettled(), home.revisions_above)
+    assert [outcome.code for outcome in do(part, commands.batch([follow]))] == ["ok"]
+
+
+@pytest.mark.parametrize("has_data", [True, False])
+def test_a_group_that_was_moving_goes_on_with_the_only_survivor_though_it_had_no_vote(*, has_data: bool) -> None:
+    lost = tuple(map(NodeId, ("n2", "n4", "n5")))
+    node = stopped_node({"shop": [("n1", "n2", "n4", "n5")]})
+    members = Configuration(lost, learners=(NodeId("n1"),)) if has_data else Configuration(())
+    node.groups = lambda: [SimpleNamespace(group=GroupId(1), database="shop")]
+    node.log.groups[GroupId(1)] = SimpleNamespace(configuration=members, configuration_indexes=(), has_left=False)
+    node.entries, node.has_reached = (lambda *_: iter(())), (lambda *_: True)
+    (plan,) = plans(node, SURVIVORS)
+    assert (plan.survivors, plan.is_rewritten, plan.begins_anew) == ((NodeId("n1"),), True, not has_data)
+    # Another survivor may have it as well, with a vote.
+    elsewhere = stopped_node({"shop": [("n1", "n2", "n3", "n4")]})
+    node.catalog = elsewhere.catalog
+    (plan,) = plans(node, SURVIVORS)
+    assert not plan.is_rewritten
+
+
+@pytest.mark.parametrize("voters", [("n2", "n4", "n5"), ("n2", "n3", "n4")])
+def test_the_catalog_goes_on_with_survivors_that_had_no_vote_in_it(voters: tuple[NodeId, ...]) -> None:
+    """Of four nodes, one has none. Its copy may be the only one that is left, or the newest."""
+    node = stopped_node({})
+    members = Configuration(voters, learners=tuple(each for each in LOST.voters if each not in voters))
+    node.groups = lambda: [SimpleNamespace(group=CATALOG_GROUP, database=None)]
+    node.log.groups[CATALOG_GROUP] = SimpleNamespace(configuration=members, configuration_indexes=(), has_left=False)
+    node.entries = lambda *_: iter(())
+    (plan,) = plans(node, SURVIVORS)
+    assert (plan.survivors, plan.is_rewritten, plan.begins_anew) == (tuple(SURVIVORS), True, False)
+
+
+def plan_of_shop(me: str, catalog: Configuration, shop: Configuration) -> GroupPlan:
+    """Return what a survivor plans for a database, if its logs end with these configurations."""
+    node = stopped_node({"shop": [tuple(sorted(shop.members()))]})
+    node.identity.node = me
+    node.groups = lambda: [SimpleNamespace(group=group, database=name) for group, name in enumerate((None, "shop"))]
+    for group, members in enumerate((catalog, shop)):
+        node.log.groups[group] = SimpleNamespace(configuration=members, configuration_indexes=(), has_left=False)
+    node.entries, node.has_reached = (lambda *_: iter(())), (lambda *_: True)
+    return list(plans(node, SURVIVORS))[1]
+
+
+def configuration(voters: str, learners: str = "") -> Configuration:
+    return Configuration(tuple(map(NodeId, voters.split())), learners=tuple(map(NodeId, learners.split())))
+
+
+@pytest.mark.parametrize(
+    ("catalog", "shop"),
+    [
+        (LOST, configuration("n1 n2 n4", "n3")),
+        (LOST, configuration("n2 n4 n5", "n1 n3")),
+        (configuration("n1 n2 n3"), configuration("n2 n4 n5", "n1 n3")),
+    ],
+)
+def test_survivors_that_a_group_was_moving_to_take_part_in_its_first_election(
+    catalog: Configuration, shop: Configuration
+) -> None:
+    """They may have the newest writes, or the only copies."""
+    first, second = (plan_of_shop(me, catalog, shop) for me in SURVIVORS)
+    assert first == second
+    assert (first.survivors, first.is_rewritten) == (tuple(SURVIVORS), True)
+
+
+def test_a_survivor_that_has_missed_the_end_of_a_move_does_not_count_as_the_newest() -> None:
+    """It would, if only its log were rewritten."""
+    behind = plan_of_shop("n1", LOST, configuration("n1 n2 n4", "n3"))
+    ahead = plan_of_shop("n3", LOST, configuration("n1 n2 n3"))
+    assert behind.survivors == ahead.survivors == tuple(SURVIVORS)
+    assert (behind.is_rewritten, ahead.is_rewritten) == (True, True)
+
+
+def test_a_learner_does_not_compete_with_a_voter_that_may_go_on_by_itself() -> None:
+    """The move may have ended without it, and its rewritten log would count as the newest."""
+    assert not plan_of_shop("n3", configuration("n1 n2 n3"), configuration("n1 n2 n4", "n3")).is_rewritten
+
+
+def test_a_group_with_a_majority_stays_as_it_is_if_the_catalog_has_one_too() -> None:
+    assert not plan_of_shop("n1", configuration("n1 n2 n3"), configuration("n1 n2 n3", "n4")).is_rewritten
+
+
+def test_inspect_shows_the_voters_that_are_in_force(tmp_path: Path) -> None:
+    """Not those at the beginning of the log: an operator judges by them which nodes he needs."""
+    make(tmp_path, NodeId("n1"), term=7, last=5)
+    RocksEngine(tmp_path / "state").close()
+    recovered(tmp_path)
+    with open_stopped(tmp_path) as node:
+        assert [group.voters for group in node.groups()] == [tuple(SURVIVORS)]
+
+
+def test_inspect_shows_the_id_of_a_transaction_in_hexadecimal() -> None:
+    payload = commands.batch([commands.finish(b"\x01\n\x1b\xff", is_committed=True)])
+    lines = describe_entry(Entry(Index(1), Term(1), EntryKind.COMMANDS, 1, payload)).splitlines()
+    assert lines[1:] == ["    finish 010a1bff, True"]

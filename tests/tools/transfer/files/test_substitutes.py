@@ -1,0 +1,48 @@
+"""Where a document cannot be as its file has it, the import goes on and says what it did."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from raftdoc.cli.main import main
+from raftdoc.tools.transfer.files.bad_file import BadFile
+from tests.tools.transfer.files.reading_files import noted, read, written
+
+
+@pytest.mark.parametrize("nan", ["NaN", '{"$numberDouble": "NaN"}', '{"$numberDecimal":"NaN"}'])
+@pytest.mark.parametrize("more", [[], ["--drop"]], ids=["read once", "read twice"])
+def test_nan_becomes_null_with_a_word(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str], nan: str, more: list[str]
+) -> None:
+    path = written(tmp_path, "a.ndjson", f'{{"p":"NaN"}}\n{{"p":{nan}}}\n{{"p":[{nan},{nan}]}}\n')
+    assert main(["import", "db", "c", str(path), "--dry-run", *more]) == 0
+    out, err = capfd.readouterr()
+    assert out.split() == ['{"p":"NaN"}', '{"p":null}', '{"p":[null,null]}']
+    assert err == "raftdoc: NaN cannot be stored, so it was read as null: in 2 documents, from line 2 on\n"
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "document"),
+    [
+        ("a.ndjson", '\n{"q":{"a":{"$exists":true}}}', {"q": {"a": {"_$exists": True}}}),
+        (
+            "a.json",
+            '[\n{"$schema":"s","r":[{"$ref":"c","$id":1}]}]',
+            {"_$schema": "s", "r": [{"_$ref": "c", "_$id": 1}]},
+        ),
+        ("a.ndjson", '\n{"$a":{"$numberDecimal":"1.0"}}', {"_$a": {"$numberDecimal": "1.0"}}),
+        ("a.csv", "$ paid,b\nx,y\n", {"_$ paid": "x", "b": "y"}),
+    ],
+)
+def test_a_name_with_a_dollar_gets_an_underscore(tmp_path: Path, name: str, text: str, document: object) -> None:
+    path = written(tmp_path, name, text)
+    assert read(path) == [document]
+    (told,) = noted(path).substituted()
+    assert told.endswith("with _ in front ($ref as _$ref): in line 2")
+
+
+def test_a_new_name_replaces_no_member(tmp_path: Path) -> None:
+    with pytest.raises(BadFile, match=r"line 1: .* is taken"):
+        read(written(tmp_path, "a.ndjson", '{"$a":1,"_$a":2}'))

@@ -1,0 +1,188 @@
+"""Where clients come in."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from contextlib import ExitStack
+from errno import EAFNOSUPPORT, EMFILE
+from typing import Any
+
+import pytest
+import uvloop
+
+from raftdoc.errors import OverBudget
+from raftdoc.limits import CLIENT_PROBE_IDLE_S
+from raftdoc.telemetry.metrics import Counter
+from raftdoc.transport import acceptor as door
+from raftdoc.transport.client_listener import ClientConnection, ClientListener, ClientTls
+
+from .conftest import PeerCertificates
+from .worlds import DEADLINE_S, N1
+
+
+@pytest.mark.skipif(not hasattr(socket, "TCP_KEEPIDLE"), reason="the system has its own times")
+@pytest.mark.parametrize("has_tls", [False, True])
+async def test_the_system_finds_out_if_the_machine_of_an_idle_client_has_vanished(
+    certificates: PeerCertificates, has_tls: bool
+) -> None:
+    options: asyncio.Future[tuple[int, int]] = asyncio.get_running_loop().create_future()
+
+    class Looking(asyncio.Protocol):
+        def connection_made(self, transport: asyncio.BaseTransport) -> None:
+            get = transport.get_extra_info("socket").getsockopt
+            options.set_result(
+                (get(socket.SOL_SOCKET, socket.SO_KEEPALIVE), get(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE))
+            )
+            transport.close()
+
+    entrance: ClientListener[ClientConnection] = ClientListener(
+        lambda _: Looking(),
+        ClientTls(certificates.tls(N1).accepting if has_tls else None),
+        without_tls=lambda: OverBudget("no TLS"),
+        connections_max=1,
+        linger_s=1,
+        failures=Counter(),
+    )
+    await entrance.open("127.0.0.1", 0)
+    _, writer = await asyncio.open_connection("127.0.0.1", entrance.port)
+    writer.write(b"x")
+    found = await options
+    writer.close()
+    await entrance.close()
+    assert found == (1, CLIENT_PROBE_IDLE_S)
+
+
+@pytest.mark.parametrize("turn_count", range(8))
+async def test_a_client_without_tls_that_arrives_at_the_end_is_not_waited_for_in_vain(
+    certificates: PeerCertificates, turn_count: int
+) -> None:
+    class Arriving(asyncio.Protocol):
+        def connection_made(self, transport: asyncio.BaseTransport) -> None:
+            self.close = self.abort = transport.close
+            entrance.opened(self)
+
+        def connection_lost(self, exc: Exception | None) -> None:
+            entrance.lost(self)
+
+    entrance: ClientListener[ClientConnection] = ClientListener(
+        lambda _: Arriving(),
+        ClientTls(certificates.tls(N1).accepting),
+        without_tls=lambda: OverBudget("no TLS"),
+        connections_max=1,
+        linger_s=1,
+        failures=Counter(),
+    )
+    await entrance.open("127.0.0.1", 0)
+    with socket.create_connection(("127.0.0.1", entrance.port)) as client:
+        client.send(b"GET")
+        for _ in range(turn_count):
+            await asyncio.sleep(0)
+        await entrance.close()
+        async with asyncio.timeout(DEADLINE_S):
+            await entrance.end_connections(drain_s=0)
+    assert not entrance.connections
+
+
+async def arrivals(count: int, tls: ClientTls, connections_max: int = 100) -> list[int]:
+    """Return the turn of the loop in which each of some waiting clients gets in."""
+    turns: list[int] = []
+    turn = 0
+
+    class Arriving(asyncio.Protocol):
+        def connection_made(self, transport: asyncio.BaseTransport) -> None:
+            turns.append(turn)
+            transport.close()
+
+    entrance: ClientListener[ClientConnection] = ClientListener(
+        lambda _: Arriving(),
+        tls,
+        without_tls=lambda: OverBudget("no TLS"),
+        connections_max=connections_max,
+        linger_s=1,
+        failures=Counter(),
+    )
+    await entrance.open("127.0.0.1", 0)
+    with ExitStack() as stack:
+        for _ in range(count):
+            client = stack.enter_context(socket.socket())
+            client.connect(("127.0.0.1", entrance.port))
+            client.send(b"GET")
+        async with asyncio.timeout(DEADLINE_S):
+            while len(turns) < count:
+                turn += 1
+                await asyncio.sleep(0)
+        await entrance.close()
+    return turns
+
+
+@pytest.mark.parametrize("has_tls", [False, True])
+def test_waiting_clients_do_not_need_a_turn_each(certificates: PeerCertificates, has_tls: bool) -> None:
+    tls = ClientTls(certificates.tls(N1).accepting if has_tls else None)
+    assert len(set(uvloop.run(arrivals(50, tls)))) < 10
+
+
+def test_a_burst_beyond_the_limit_gets_in_to_hear_its_refusal() -> None:
+    assert len(uvloop.run(arrivals(20, ClientTls(), connections_max=2))) == 20
+
+
+def test_a_burst_takes_the_last_descriptors_one_by_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(door, "is_reserved", lambda _: True)
+    assert len(set(uvloop.run(arrivals(20, ClientTls())))) == 20
+
+
+async def test_a_client_that_is_turned_away_does_not_get_in_when_a_descriptor_becomes_free(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def greet(connection: socket.socket) -> None:
+        with connection:
+            connection.send(b"hello")
+
+    def exhausted(_: socket.socket) -> None:
+        raise OSError(EMFILE, "too many open files")
+
+    loop, gate = asyncio.get_running_loop(), door.Acceptor(greet, arriving_max=4)
+    await gate.open("127.0.0.1", 0, backlog=4)
+    address = gate.sockets[0].getsockname()
+    with socket.create_connection(address) as old:
+        old.setblocking(False)
+        with monkeypatch.context() as patch:
+            patch.setattr(socket.socket, "accept", exhausted)
+            gate.turn_away(5)
+        heard = [await loop.sock_recv(old, 5)]
+    with socket.create_connection(address) as new:
+        new.setblocking(False)
+        heard.append(await loop.sock_recv(new, 5))
+    await gate.close()
+    assert heard == [b"", b"hello"]
+
+
+def test_an_address_of_a_family_that_the_system_lacks_is_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    infos = [(socket.AF_INET6, 0, 0, "", ("::1", 0, 0, 0)), (socket.AF_INET, 0, 0, "", ("127.0.0.1", 0))]
+    create_server = socket.create_server
+
+    def without_ipv6(address: Any, **options: Any) -> socket.socket:
+        if options["family"] == socket.AF_INET6:
+            raise OSError(EAFNOSUPPORT, "no IPv6")
+        return create_server(address, **options)
+
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_: infos)
+    monkeypatch.setattr(socket, "create_server", without_ipv6)
+    assert asyncio.run(arrivals(1, ClientTls()))
+    infos.pop()
+    with pytest.raises(OSError, match="no IPv6"):
+        asyncio.run(arrivals(1, ClientTls()))
+
+
+def test_a_link_local_address_keeps_its_interface(monkeypatch: pytest.MonkeyPatch) -> None:
+    number, name = socket.if_nameindex()[0]
+    addresses: list[object] = []
+
+    def refusing(address: object, **_: object) -> socket.socket:
+        addresses.append(address)
+        raise OSError("not bound")
+
+    monkeypatch.setattr(socket, "create_server", refusing)
+    with pytest.raises(OSError, match="not bound"):
+        uvloop.run(door.Acceptor(lambda _: asyncio.sleep(0), arriving_max=1).open(f"fe80::1%{name}", 0, backlog=1))
+    assert addresses == [("fe80::1", 0, 0, number)]
