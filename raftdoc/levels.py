@@ -31,8 +31,8 @@ LEVEL_MAX: Final = 3
 """The highest level that this release knows."""
 
 CALLS_SINCE: Final = 2
-"""From this level of the cluster on, nodes ask each other for what is in a database by calls (`routing.dispatcher`). Below
-it, `api` hands requests on by HTTP."""
+"""From this level of the cluster on, nodes ask each other for what is in a database by calls (`routing.dispatcher`).
+Below it, `api` hands requests on by HTTP."""
 
 
 class Level(NamedTuple):

@@ -14,7 +14,7 @@ How a request travels:
     resources    one module for each resource: documents, queries, updates, indexes, databases, the cluster
     openapi      the description, made from the same table
 
-`server` accepts the connections, within its `settings`. `audit`, `http_metrics`, `slow` and `underway` record the
+`server` accepts the connections, within its `settings`. `audit`, `http_metrics`, `slow` and `in_flight` record the
 requests. `other_nodes` asks other nodes by HTTP. At level 1, `forwarding` and `forwarding_http` hand a request on to a
 node that has the database.
 

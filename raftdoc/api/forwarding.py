@@ -1,8 +1,9 @@
 """The old way to a database that has no replica on this node: the request itself is handed on by HTTP.
 
 Only in a cluster at level 1, whose nodes may be of release 0.1.0 and know no other: see `raftdoc.levels`. From level 2
-on `routing.dispatcher` reaches the data over the peer links, whatever the request came by. This module, `forwarding_http`,
-`Backend.elsewhere` and the header Raftdoc-Forwarded can go with the release that no longer runs at level 1.
+on `routing.dispatcher` reaches the data over the peer links, whatever the request came by. This module,
+`forwarding_http`, `Backend.elsewhere` and the header Raftdoc-Forwarded can go with the release that no longer runs at
+level 1.
 """
 
 from __future__ import annotations

@@ -46,7 +46,7 @@ COMMANDS: Final = {
     "import": "import_documents",
     "export": "export_documents",
     "files": "stored_files",
-    "backup": "backup",
+    "backup": "backup.main",
     "copy": "copy_database",
     "bench": "bench",
     "inspect": "inspect",

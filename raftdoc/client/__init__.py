@@ -1,8 +1,8 @@
 """The client library, and other programs that use a cluster by HTTP. This package imports nothing of the server.
 
 `client` and `blocking` are the client library (`from raftdoc import AsyncClient, Client`). From the top down:
-`collection` and `database` make calls, `retry` repeats them, `hedged` watches calls that wait long, `topology` and
-`nodes` choose a node, and `lease`, `pool` and `connection` send the request. `load` generates the load of `raftdoc
+`collection` and `database` make calls, `retry` repeats them, `hedging` watches calls that wait long, `topology` and
+`nodes` choose a node, and `checkout`, `pool` and `connection` send the request. `load` generates the load of `raftdoc
 bench`; `control` has simple calls for it and for `raftdoc status`.
 
 The duties of the caller of a client:

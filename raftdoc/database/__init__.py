@@ -1,29 +1,22 @@
-"""The whole cluster as one database: route, write and read, on any node.
+"""The whole cluster as one database: write and read, on any node.
 
-`assembly` puts a node together, and `api` and `gateway` use its `database`. From the bottom up:
+`assembly` puts a node together, and `api` and `gateway` use its `database`.
 
-    places        which group has a document
-    router        brings a command to the leader of its group, and tries again where that is safe
-    road          does an operation on a node that has the group: this one, or another one (`calls`)
-    reads         read barriers, and levels of consistency      queries       work over one state, in slices
-    writes        documents by their ids                        updates       documents by a filter
-    transactions  checks and writes together                    parts         the same over several groups
-    cuts          one moment over all groups                    feeds         what changes
-    store         all of that, for what is built on it: `files`, and `outputs` of pipelines
-    catalog       creates, lists and drops databases            indexes       creates, builds and drops indexes
-    access        who gets in, and which documents he may see or write
-    members       the nodes, their replicas, and maintenance in the background
-    diagnostics   what nodes tell about themselves              chores        errors in the background
-
-The other modules, by subject:
-
-- a request: `requests`, `callers`, `cancellation`, `outcomes`, `pacing`
-- retries: `fingerprints`, `request_fates`
-- busy documents: `hold_calls`
-- queries: `cursors`, `index_uses`, `memory_breaker`, `output_lease`, `results`
-- administration: `backup_schedules`, `change_settings`, `operations`, `renames`, `restores`
-- work in several groups at once: `together`
-- what the database needs of its process: `dependencies`
+    reads                  read barriers, consistency levels, queries and cursors
+    writes                 documents by their ids
+    updates                documents by a filter
+    indexes                creates, builds and drops indexes
+    transactions           checks and writes together; two-phase commit over shards
+    shards                 operations that need several groups
+    consistent_snapshots   one point in time over all shards
+    changes                change feeds
+    store                  all of that, for what is built on it: `files`, and `outputs` of pipelines
+    catalog                creates, renames and drops databases
+    backups                schedules and restores
+    rpcs                   the operations that one node asks another to do
+    request_status         what became of the request with an idempotency key
+    operations             the progress of long operations
+    dependencies           what the database needs of its process
 
 Each call has one deadline for everything that it does, on all nodes. Every error says correctly whether a write was
 done.

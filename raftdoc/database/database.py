@@ -20,7 +20,7 @@ from raftdoc.cluster.members.membership import KINDS, Membership
 from raftdoc.cluster.members.rebalancing import KIND, Rebalancing
 from raftdoc.cluster.members.status import Status
 from raftdoc.cluster.members.upgrade import Upgrade
-from raftdoc.database import rpcs as calls
+from raftdoc.database import rpcs
 from raftdoc.database.backups.restores import Restores
 from raftdoc.database.backups.schedules import BackupSchedules
 from raftdoc.database.catalog.databases import Catalog
@@ -197,17 +197,17 @@ class Database:
     def _register_handlers(self) -> None:
         """Register the operations on this node's replicas, for its own callers and for other nodes."""
         dispatcher, reads = self._dispatcher, self._reads
-        reads.get_later = partial(dispatcher.do, calls.GET)
-        dispatcher.open(calls.GET, reads.get_here, answer=reads.get)
-        dispatcher.open(calls.QUERY, self._run_query_here)
-        dispatcher.open(calls.CHANGE, self._updates.change)
-        dispatcher.open(calls.COLLECTION, reads.collection)
-        dispatcher.open(calls.CREATE_COLLECTION, self._create_collection_here)
-        dispatcher.open(calls.SET_COLLECTION, self._set_collection_here)
-        dispatcher.open(calls.INDEXES, self._indexes.list)
-        dispatcher.open(calls.CREATE_INDEX, self._indexes.create)
-        dispatcher.open(calls.REQUEST, self._statuses.get)
-        dispatcher.open(calls.FOLLOW, self._feeds.follow, lack_of=self._feeds.lack_of)
+        reads.get_later = partial(dispatcher.do, rpcs.GET)
+        dispatcher.open(rpcs.GET, reads.get_here, answer=reads.get)
+        dispatcher.open(rpcs.QUERY, self._run_query_here)
+        dispatcher.open(rpcs.CHANGE, self._updates.change)
+        dispatcher.open(rpcs.COLLECTION, reads.collection)
+        dispatcher.open(rpcs.CREATE_COLLECTION, self._create_collection_here)
+        dispatcher.open(rpcs.SET_COLLECTION, self._set_collection_here)
+        dispatcher.open(rpcs.INDEXES, self._indexes.list)
+        dispatcher.open(rpcs.CREATE_INDEX, self._indexes.create)
+        dispatcher.open(rpcs.REQUEST, self._statuses.get)
+        dispatcher.open(rpcs.FOLLOW, self._feeds.follow, lack_of=self._feeds.lack_of)
 
     def spilling(self) -> AbstractContextManager[Spill]:
         """Return the temporary files of one request, which end with the block."""
@@ -252,14 +252,14 @@ class Database:
         return await self._reads.page(request, database, collection, after, limit)
 
     async def change_documents(self, request: Request, database: str, collection: str, wanted: UpdateSpec) -> Changed:
-        return await self._dispatcher.do(calls.CHANGE, request, database, collection, wanted)
+        return await self._dispatcher.do(rpcs.CHANGE, request, database, collection, wanted)
 
     async def _change_at(
         self, node: NodeId, group: GroupId, request: Request, database: str, collection: str, wanted: UpdateSpec
     ) -> Changed | None:
         """See `ChangeAt`."""
         try:
-            return await self._dispatcher.do_at(node, group, calls.CHANGE, request, database, collection, wanted)
+            return await self._dispatcher.do_at(node, group, rpcs.CHANGE, request, database, collection, wanted)
         except RaftdocError as error:
             if not goes_on(error):
                 raise
@@ -268,14 +268,15 @@ class Database:
     async def run_query(
         self, request: Request, database: str, collection: str, work: Work[Found], *, max_time_ms: int | None
     ) -> Found:
-        """Return what the work answers over a collection as it is now; only an `PreparedRead` can travel to another node.
+        """Run a query over a collection as it is now. Only a `PreparedRead` can travel to another
+        node.
 
         Raises:
             UpgradeUnfinished: it has pending writes, and the cluster is at level 1.
         """
         if isinstance(work, PreparedRead) and work.value.pending is not None:
             commands.refuse_early(work.value.pending, self._directory.level)
-        found: Found = await self._dispatcher.do(calls.QUERY, request, database, collection, work, max_time_ms)
+        found: Found = await self._dispatcher.do(rpcs.QUERY, request, database, collection, work, max_time_ms)
         return found
 
     def _run_query_here(
@@ -296,14 +297,14 @@ class Database:
         """Return what comes next in a feed, from a node that has the data."""
         known = self.primary_of(database)
         try:
-            told = await self._dispatcher.do(calls.FOLLOW, request, database, scope, since, wait_ms)
+            told = await self._dispatcher.do(rpcs.FOLLOW, request, database, scope, since, wait_ms)
         except (DatabaseReplaced, InvalidRequest):
             # The token or the end may be of a database that got the name while this node was away.
             if (
                 await self._placements.record(database, deadline_ns=request.deadline_ns, is_doubted=True)
             ).group == known:
                 raise
-            told = await self._dispatcher.do(calls.FOLLOW, request, database, scope, since, wait_ms)
+            told = await self._dispatcher.do(rpcs.FOLLOW, request, database, scope, since, wait_ms)
         return told_to(request, database, told)
 
     # Collections ----------------------------------------------------------------------------------
@@ -313,7 +314,7 @@ class Database:
     ) -> tuple[Outcome, CollectionInfo]:
         check_options(options)
         options = new_options(options)
-        return await self._dispatcher.do(calls.CREATE_COLLECTION, request, database, name, options)
+        return await self._dispatcher.do(rpcs.CREATE_COLLECTION, request, database, name, options)
 
     async def _create_collection_here(
         self, request: Request, database: str, name: str, options: dict[str, object]
@@ -330,7 +331,7 @@ class Database:
             UnknownOption, InvalidRequest: they cannot be so.
         """
         check_options(changes)
-        return await self._dispatcher.do(calls.SET_COLLECTION, request, database, name, changes)
+        return await self._dispatcher.do(rpcs.SET_COLLECTION, request, database, name, changes)
 
     async def _set_collection_here(
         self, request: Request, database: str, name: str, changes: dict[str, object]
@@ -383,21 +384,21 @@ class Database:
 
     async def collections(self, request: Request, database: str, only: str | None = None) -> list[CollectionInfo]:
         """Return the collections that the caller may know of; `only` names a single one."""
-        caller, collections = request.caller, await self._dispatcher.do(calls.COLLECTIONS, request, database, only)
+        caller, collections = request.caller, await self._dispatcher.do(rpcs.COLLECTIONS, request, database, only)
         return collections if caller is None else [i for i in collections if caller.rights.sees(database, i.name)]
 
     async def collection_info(self, request: Request, database: str, name: str) -> CollectionInfo:
-        return await self._dispatcher.do(calls.COLLECTION, request, database, name)
+        return await self._dispatcher.do(rpcs.COLLECTION, request, database, name)
 
     # Indexes --------------------------------------------------------------------------------------
 
     async def create_index(
         self, request: Request, database: str, collection: str, specification: dict[str, object]
     ) -> tuple[Outcome, IndexStatus]:
-        return await self._dispatcher.do(calls.CREATE_INDEX, request, database, collection, specification)
+        return await self._dispatcher.do(rpcs.CREATE_INDEX, request, database, collection, specification)
 
     async def list_indexes(self, request: Request, database: str, collection: str) -> list[IndexStatus]:
-        return await self._dispatcher.do(calls.INDEXES, request, database, collection)
+        return await self._dispatcher.do(rpcs.INDEXES, request, database, collection)
 
     async def get_index(self, request: Request, database: str, collection: str, name: str) -> IndexStatus:
         return index_of(await self.list_indexes(request, database, collection), name)
@@ -465,7 +466,7 @@ class Database:
 
     def checksums(self, request: Request, database: str) -> Awaitable[dict[str, str]]:
         """Return the checksum of the documents of each collection, as of one moment."""
-        return self._dispatcher.do(calls.CHECKSUMS, request, database)
+        return self._dispatcher.do(rpcs.CHECKSUMS, request, database)
 
     async def drop_database(self, request: Request, name: str) -> Outcome:
         outcome = await self._catalog.drop(request, name)
@@ -511,10 +512,10 @@ class Database:
     def request_outcome(self, request: Request, database: str | None, key: str) -> Awaitable[RequestStatus]:
         if database is None:
             return self._statuses.get(request, database, key)
-        return self._dispatcher.do(calls.REQUEST, request, database, key)
+        return self._dispatcher.do(rpcs.REQUEST, request, database, key)
 
     def transaction_outcome(self, request: Request, database: str, key: str) -> Awaitable[RequestStatus]:
-        return self._dispatcher.do_on_primary(calls.REQUEST, request, database, key)
+        return self._dispatcher.do_on_primary(rpcs.REQUEST, request, database, key)
 
     def elsewhere(self, database: str) -> tuple[str, ...]:
         """Return the URLs to which a request about a database has to be handed on, the best first; else nothing.

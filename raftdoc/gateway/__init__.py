@@ -16,11 +16,11 @@ How a command travels:
 
 The other modules, by subject:
 
-- connections: `server`, `settings`, `compression`, `replica_set`, `monitors`, `underway`
+- connections: `server`, `settings`, `compression`, `replica_set`, `monitors`, `in_flight`
 - options: `command`, `absent`, `harmless`, `collations`, `hints`, `variables`, `index_names`
 - BSON: `documents`, `codec_losses`; for answers `converter`, `encoding`, `bson_cache`
 - reads: `cursors`, `sizes`, `without_input`
-- writes: `inserts`, `statements`, `retries`, `outputs`, `databases`, `spread_chunks`
+- writes: `inserts`, `statements`, `retries`, `outputs`, `databases`, `sharded_chunks`
 - transactions: `transactions`, `held_writes`, `write_set`, `pending`, `write_conflicts`, `unique_values`, `drivers`
 - change streams: `change_streams`, `differences`
 

@@ -8,7 +8,7 @@
     indexes              definitions, and the entries of a document
     plans                the ways to read, the choice between them, and their execution
     reads                find, count, distinct and aggregate: from a body to an answer
-    spread               the same over many parts                 rules                JSON Schema for collections
+    sharded              the same over many parts                 validation                JSON Schema for collections
     values               numbers, order, types and patterns       context              the time, variables and limits
     spec_size            the size of a specification              external_sort        sorts that exceed memory
     spill, spool         temporary files, and rows in them

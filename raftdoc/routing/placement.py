@@ -2,9 +2,9 @@
 
 Reads, queries and writes of every kind ask here, and nowhere else.
 
-A database with one part is one group. With parts, the place of a document (`document.shard_hash`) says which group has it,
-and that depends on the options of its collection. This node learns them when a group refuses a document that it does
-not have (`Moved`); a collection of which it has learned nothing is an ordinary one.
+A database with one part is one group. With parts, the place of a document (`document.shard_hash`) says which group has
+it, and that depends on the options of its collection. This node learns them when a group refuses a document that it
+does not have (`Moved`); a collection of which it has learned nothing is an ordinary one.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Finds the leader of a group and sends it a command, with one deadline for all attempts.
 
-This is the retry loop of commands; `dispatcher` has that of everything else, and there is no third. It repeats what certainly
-did not happen (no leader, not the leader, draining, locked), and what is unknown only where an idempotency key makes
-that safe.
+This is the retry loop of commands; `dispatcher` has that of everything else, and there is no third. It repeats what
+certainly did not happen (no leader, not the leader, draining, locked), and what is unknown only where an idempotency
+key makes that safe.
 """
 
 from __future__ import annotations

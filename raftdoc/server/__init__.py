@@ -7,7 +7,7 @@
     crash         ends a node that cannot trust its state; the exit codes
     backups       runs a process for each scheduled backup of the databases that this node leads
 
-`setting_values` checks the value of each setting. `backup_process` runs one process for backups, and `backup_records`
+`setting_values` checks the value of each setting. `backups` runs one process for backups, and `backups`
 gives users, roles, tokens and schedules the form in which they are backed up.
 
 `certificates`, `memory`, `descriptors` and `vitals` look after the process itself.

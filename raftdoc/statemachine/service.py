@@ -16,8 +16,9 @@ documents that go when it does. Whatever else is done to the collection in home 
 A `near` or `whole` collection is created in two steps too: it is closed until every part has it (`arriving`). A part
 that lacks it takes it for an ordinary one, and would tell reads and checks that documents of other groups do not exist.
 
-If a group has lost the end of its log (BEGIN_EPOCH), home and the parts may know different collections. Then home begins
-another life, whose indexes count as later than all before, and has every part made like it as a whole (EVERYTHING).
+If a group has lost the end of its log (BEGIN_EPOCH), home and the parts may know different collections. Then home
+begins another life, whose indexes count as later than all before, and has every part made like it as a whole
+(EVERYTHING).
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
     transport   the seam: Transport, and its contract
     handshake   proves who is at the other end of a connection, without I/O
-    door        accepts connections, and finds out whether a caller speaks TLS; HTTP uses it too
+    acceptor    accepts connections, and finds out whether a caller speaks TLS; HTTP uses it too
     links       connections: asyncio protocols around handshake and frames
     sender      the sending end of one lane to one peer: queue, dialling, back-off
     roster      knows the current life of each peer
@@ -13,8 +13,8 @@
     listener    the receiving end: the connections that others have dialled
     addresses   finds the addresses of a peer's host
     encryption  TLS under the handshake
-    entrance    accepts and ends the connections of clients; `descriptors` keeps some for the node's own files
-    standstills notices that the process has stood still, so that the requests of clients are too old
+    client_listener  accepts and ends the connections of clients; `descriptors` keeps some for the node's own files
+    pause_detector  notices that the process has stood still, so that the requests of clients are too old
     tasks       tasks that can run for as long as the transport
 
 The caller's duties:

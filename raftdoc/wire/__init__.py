@@ -1,15 +1,8 @@
-"""Bytes on the network: between nodes, and between clients and nodes. Sans-I/O: bytes in, values out.
+"""Frames and messages between nodes. Sans-I/O: bytes in, values out.
 
     frames      length | kind | checksum | body, cut out of any stream of chunks
     messages    the messages between nodes, besides those of Raft, and the one table of message numbers
-    reads       what a read has gone by, which transactions check
-    equalities  the values that a filter asks for, by which transactions pair queries with writes
-    id_lists    divides ids into lists that fit into a filter
-    codec       turns messages into the body of a frame and back, and checks them against the annotations of their
-                classes
-    http_*      HTTP/1.1 out of a stream of bytes: `http_requests`, `http_answers`, `http_fields`, `http_bodies`;
-                `http_urls` reads the URL of a node
-    codings     gzip and zstd, as HTTP names them
+    codec       turns messages into the body of a frame and back, and checks them against their annotations
     shapes      builds the checks of `codec` from the annotations
 
 The caller's duties:

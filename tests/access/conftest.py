@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
-from pathlib import Path
 from typing import Any, Protocol
 
 import orjson
@@ -17,9 +15,6 @@ from raftdoc.api.server import HttpServer, HttpSettings
 from raftdoc.telemetry.metrics import Registry
 from tests.api.contract import Contract
 from tests.api.wire import Answer, Wire
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "database"))
-
 from tests.database.world import World
 
 PASSWORD = "correct horse"

@@ -35,7 +35,7 @@ def test_exception_is_caught_at_the_edges_only() -> None:
         # A transaction runs the function of its caller again, or passes on what that has raised.
         if not isinstance(node.body[-1], ast.Raise)
     ]
-    assert sorted(edges) == EDGES
+    assert sorted(edges) == sorted(EDGES)
 
 
 def test_nothing_swallows_what_ends_a_task() -> None:
@@ -164,7 +164,7 @@ def test_bytes_from_outside_never_become_code() -> None:
 
 def test_replicated_json_is_written_by_one_function() -> None:
     """Two versions of a library may write one number in two ways, and replicas would part."""
-    floors = {"access", "document", "query", "statemachine", "database"}
+    floors = {"access", "document", "query", "statemachine", "routing", "auth", "cluster", "database"}
     writers = [
         f"{source.name}:{line} {name}"
         for source in product()

@@ -1,21 +1,5 @@
-"""Lets the tests here import `world` beside them, and runs them in virtual time."""
+"""The tests here run in virtual time."""
 
-import asyncio
-import sys
-from collections.abc import Callable
-from functools import partial
-from pathlib import Path
+from tests.database.virtual_time import pytest_asyncio_loop_factories
 
-import pytest
-
-sys.path.insert(0, str(Path(__file__).parent))
-
-from tests.database.virtual_time import SteadyLoop
-
-
-def pytest_asyncio_loop_factories(
-    config: pytest.Config, item: pytest.Item
-) -> dict[str, Callable[[], asyncio.AbstractEventLoop]]:
-    if item.get_closest_marker("real_time"):
-        return {"real": asyncio.new_event_loop}
-    return {f"seed{seed}": partial(SteadyLoop, seed) for seed in range(config.getoption("--loop-seeds"))}
+__all__ = ["pytest_asyncio_loop_factories"]

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 from random import Random
 from typing import Any
+
+import pytest
 
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.simulation.nodes.event_loop import VirtualLoop
@@ -76,3 +79,12 @@ async def let_pass(seconds: float) -> None:
     is_over = asyncio.Event()
     loop.call_later(seconds, is_over.set)
     await is_over.wait()
+
+
+def pytest_asyncio_loop_factories(
+    config: pytest.Config, item: pytest.Item
+) -> dict[str, Callable[[], asyncio.AbstractEventLoop]]:
+    """The hook by which a `conftest.py` runs the tests of its folder in virtual time."""
+    if item.get_closest_marker("real_time"):
+        return {"real": asyncio.new_event_loop}
+    return {f"seed{seed}": partial(SteadyLoop, seed) for seed in range(config.getoption("--loop-seeds"))}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 from random import Random
@@ -12,14 +11,11 @@ import pytest
 import pytest_asyncio
 from pymongo import AsyncMongoClient
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "database"))
-
-from world import World
-
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.telemetry.metrics import Registry
 from tests.certificates import Certificates
+from tests.database.world import World
 
 
 @pytest.fixture

@@ -10,13 +10,8 @@ from __future__ import annotations
 import asyncio
 import sys
 from contextlib import suppress
-from pathlib import Path
 from random import Random
 from typing import Any
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "database"))
-
-from world import World
 
 from raftdoc.gateway.command import Session, settled
 from raftdoc.gateway.dispatcher import ENDS, Dispatcher
@@ -25,6 +20,7 @@ from raftdoc.gateway.framing import Body, Message
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.telemetry.metrics import Registry
+from tests.database.world import World
 
 RETRIED = frozenset({6, 7, 89, 91, 134, 189, 262, 9001, 10107, 11600, 11602, 13435, 13436})
 """A real server labels these errors of writes by itself."""

@@ -10,7 +10,6 @@ from typing import Any, TypeAlias
 import pytest
 from pymongo import InsertOne, UpdateOne
 from pymongo.errors import BulkWriteError, ClientBulkWriteException, OperationFailure
-from world import World
 
 from raftdoc.database.database import Database
 from raftdoc.database.writes.writes import Writes
@@ -30,6 +29,7 @@ from raftdoc.gateway.failures import describe, describe_write
 from raftdoc.routing.outcomes import error_of
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.update_steps import STEPS_MAX
+from tests.database.world import World
 
 Send: TypeAlias = Callable[[], Awaitable[Outcome]]
 ADD = {"$inc": {"n": 1}}

@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 from pymongo.errors import OperationFailure
-from world import World
+
+from tests.database.world import World
 
 CREATE = {"create": "orders"}
 WITH_RULES = {**CREATE, "validator": {"$jsonSchema": {"required": ["qty"]}}}

@@ -9,7 +9,6 @@ import bson
 import pytest
 from pymongo import AsyncMongoClient
 from pymongo.errors import OperationFailure
-from world import World
 
 from raftdoc.access.grants import parse_grants
 from raftdoc.database.changes import batches
@@ -24,6 +23,7 @@ from raftdoc.gateway.differences import difference
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.ids import REVISION_ORDINAL_BITS, NodeId
 from raftdoc.limits import NS_PER_MS
+from tests.database.world import World
 from tests.gateway.wire import Wire
 
 from .users import PASSWORD, add_user

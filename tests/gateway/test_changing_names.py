@@ -12,7 +12,6 @@ import pytest
 import pytest_asyncio
 from pymongo import IndexModel
 from pymongo.errors import OperationFailure
-from world import World
 
 from raftdoc.api.server import HttpServer
 from raftdoc.api.settings import HttpSettings
@@ -23,6 +22,7 @@ from raftdoc.database.shards.queries import ShardedQueries
 from raftdoc.errors import OutcomeUnknown
 from raftdoc.gateway.transactions import Transactions
 from raftdoc.telemetry.metrics import Registry
+from tests.database.world import World
 
 AWAY = [("shop", "away")]
 SWAP = [*AWAY, ("twin", "shop")]

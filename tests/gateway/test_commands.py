@@ -18,7 +18,6 @@ from pymongo.errors import (
     WriteError,
 )
 from pymongo.write_concern import WriteConcern
-from world import World
 
 from raftdoc.database.database import Database
 from raftdoc.errors import NoLeader
@@ -27,6 +26,7 @@ from raftdoc.gateway.commands.explains import Explains
 from raftdoc.gateway.documents import CONVERTED_AT_ONCE_BYTES_MAX
 from raftdoc.gateway.harmless import HARMLESS
 from raftdoc.routing.requests import Request
+from tests.database.world import World
 
 
 def number_of(refused: pytest.ExceptionInfo[OperationFailure]) -> int | None:

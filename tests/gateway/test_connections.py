@@ -11,7 +11,6 @@ import bson
 import pytest
 import uvloop
 from pymongo.errors import BulkWriteError, OperationFailure, WriteError
-from world import World
 
 from raftdoc.gateway.command import Session
 from raftdoc.gateway.connection import AHEAD_BYTES_MAX, STRANGER_BYTES_MAX, Connection
@@ -22,6 +21,7 @@ from raftdoc.limits import DOCUMENT_BYTES_MAX, MONGO_MESSAGE_BYTES_MAX
 from raftdoc.telemetry.metrics import Registry
 from raftdoc.transport.client_listener import ClientTls
 from tests.certificates import Certificates
+from tests.database.world import World
 
 from .users import add_user
 from .wire import TIMEOUT_S, Wire, framed, op_msg, section

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 from pymongo.errors import OperationFailure
-from world import World
 
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.node.executors import Executors
 from raftdoc.query.values.regex import Pattern
+from tests.database.world import World
 
 COSTLY = {"$regexMatch": {"input": "$text", "regex": "a"}}
 CHANGE = [{"$set": {"found": COSTLY}}]

@@ -9,7 +9,6 @@ from typing import Any, cast
 
 import pytest
 from pymongo.errors import OperationFailure
-from world import World
 
 from raftdoc.errors import OverBudget, TooLarge
 from raftdoc.gateway.change_streams import ChangeStream
@@ -20,6 +19,7 @@ from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.transactions import Transactions
 from raftdoc.limits import DOCUMENT_BYTES_MAX, MONGO_DOCUMENT_BYTES_MAX, NS_PER_S
 from raftdoc.query.reads.answers import FindAnswer, Stats
+from tests.database.world import World
 
 NAMESPACE = "shop.orders"
 

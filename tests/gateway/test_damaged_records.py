@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 from pymongo.errors import WriteError
-from world import World
 
 from raftdoc.document import encode_key
 from raftdoc.errors import StateCorrupt
+from tests.database.world import World
 
 
 async def check_stops(world: World, write: Any) -> None:

@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 from bson import Binary, Int64
 from pymongo.errors import DuplicateKeyError, ExecutionTimeout
-from world import World
 
 from raftdoc.database.database import Database
 from raftdoc.database.indexes.driver import IndexDriver
 from raftdoc.gateway.command import Command, Session
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.limits import NS_PER_MS, REQUEST_TIMEOUT_MS_MAX
+from tests.database.world import World
 from tests.gateway.wire import Wire
 
 WHOLE_NS = REQUEST_TIMEOUT_MS_MAX * NS_PER_MS

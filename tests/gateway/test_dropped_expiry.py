@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 from pymongo.errors import OperationFailure
-from world import World
 
 from raftdoc.database.catalog.janitor import Janitor
 from raftdoc.routing.directory import database_machine
 from raftdoc.statemachine import commands
+from tests.database.world import World
 
 
 @pytest.fixture(autouse=True)

@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 from bson import ObjectId
 from pymongo.errors import BulkWriteError, DuplicateKeyError, OperationFailure
-from world import World
+
+from tests.database.world import World
 
 
 def indexes_in(message: str) -> list[str]:

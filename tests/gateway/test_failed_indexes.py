@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 from pymongo.errors import OperationFailure
-from world import World
 
 from raftdoc.routing.directory import database_machine
+from tests.database.world import World
 
 
 @pytest.fixture(autouse=True)

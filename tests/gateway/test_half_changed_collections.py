@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 from pymongo.errors import WriteError
-from world import World
 
 from raftdoc.database.catalog.janitor import Janitor
 from raftdoc.database.shards.primary import PrimaryShard
 from raftdoc.errors import DeadlineExceeded, NoLeader
 from raftdoc.statemachine import commands
+from tests.database.world import World
 
 SCHEMA = {"required": ["total"]}
 

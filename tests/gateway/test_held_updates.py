@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 import pytest_asyncio
-from world import DEADLINE_S, World
 
 from raftdoc.access.grants import Grant, Verb
 from raftdoc.api.server import HttpServer
@@ -19,6 +18,7 @@ from raftdoc.client.errors import InvalidRequest
 from raftdoc.client.options import CallOptions
 from raftdoc.client.transaction import AsyncTransaction
 from raftdoc.telemetry.metrics import Registry
+from tests.database.world import DEADLINE_S, World
 
 from .users import PASSWORD, add_user
 
@@ -216,7 +216,7 @@ async def test_the_commit_checks_only_the_parts_that_a_query_has_asked(shop: Asy
         await buy_in_one_run(shop, {"_id": condition})
 
 
-@pytest.mark.parametrize("sight", [{"_id": {"$in": ["ink", *OTHERS]}}, {"name": None} | dict.fromkeys("stuvwxyz")])
+@pytest.mark.parametrize("row_filter", [{"_id": {"$in": ["ink", *OTHERS]}}, {"name": None} | dict.fromkeys("stuvwxyz")])
 async def test_a_grant_does_not_lead_the_checks_to_other_parts(
     shop: AsyncDatabase, world: World, row_filter: Any
 ) -> None:

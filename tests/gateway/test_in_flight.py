@@ -12,11 +12,11 @@ import pytest_asyncio
 from bson.code import Code
 from pymongo import AsyncMongoClient, DeleteOne, InsertOne, UpdateOne
 from pymongo.errors import ClientBulkWriteException, OperationFailure
-from world import World
 
 from raftdoc.database.database import Database
 from raftdoc.errors import Conflict
 from raftdoc.gateway.server import GatewayServer
+from tests.database.world import World
 
 from .users import PASSWORD, add_user
 from .wire import Wire, op_msg, section

@@ -16,10 +16,10 @@ from typing import Any
 
 import pytest
 from pymongo.errors import OperationFailure
-from world import World
 
 from raftdoc.gateway import pending, write_conflicts
 from raftdoc.statemachine import filter_index
+from tests.database.world import World
 
 from .test_pending import some_call
 from .test_serial_order import IDS, NAMES, Step, do, some_other_write, some_read, some_write

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 import pytest_asyncio
 from pymongo import AsyncMongoClient, DeleteOne, UpdateMany, UpdateOne
-from world import World
 
 from raftdoc.access.grants import Grant, Verb
 from raftdoc.gateway.server import GatewayServer
+from tests.database.world import World
 
 from .users import PASSWORD, add_user
 

@@ -15,7 +15,6 @@ import pytest
 import pytest_asyncio
 from pymongo import AsyncMongoClient, InsertOne, UpdateOne
 from pymongo.errors import BulkWriteError, ClientBulkWriteException, OperationFailure
-from world import World
 
 from raftdoc.access.grants import Grant, Verb
 from raftdoc.auth.audit import Audit
@@ -26,6 +25,7 @@ from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.telemetry.metrics import Registry
 from raftdoc.transport.client_listener import ClientTls
 from tests.certificates import Certificates
+from tests.database.world import World
 
 from .users import PASSWORD, add_user, by_ada
 from .wire import Wire

@@ -8,9 +8,9 @@ import pytest
 import pytest_asyncio
 from bson import ObjectId
 from pymongo.errors import OperationFailure
-from world import World
 
 from raftdoc.limits import FILTER_VALUES_MAX
+from tests.database.world import World
 
 OTHER, *IDS = (ObjectId(f"{number:024x}") for number in range(FILTER_VALUES_MAX + 1000))
 STORED = [IDS[0], IDS[2000], IDS[-1]]

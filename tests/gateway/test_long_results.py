@@ -15,7 +15,6 @@ import pytest
 import pytest_asyncio
 from pymongo import AsyncMongoClient
 from pymongo.errors import OperationFailure
-from world import World
 
 from raftdoc import AsyncClient
 from raftdoc.access.caller import Caller, Identity
@@ -35,6 +34,7 @@ from raftdoc.query.reads.paging import Paging
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_aggregate
 from raftdoc.telemetry.metrics import Registry
+from tests.database.world import World
 
 Body = dict[str, Any]
 COUNT = 300

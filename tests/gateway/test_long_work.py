@@ -11,7 +11,6 @@ import pytest
 from bson import ObjectId
 from pymongo import DeleteMany
 from pymongo.errors import OperationFailure
-from world import World
 
 from raftdoc.database.transactions import cross_shard as over_groups
 from raftdoc.gateway import change_streams, command, converter, documents, inserts, statements
@@ -21,6 +20,7 @@ from raftdoc.gateway.documents import CONVERTED_AT_ONCE_BYTES_MAX
 from raftdoc.gateway.statements import Statements
 from raftdoc.query.context import Context
 from raftdoc.routing import pacing
+from tests.database.world import World
 
 from .test_change_streams import take
 

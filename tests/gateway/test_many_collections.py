@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from world import World
 
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.outcome import CollectionInfo
+from tests.database.world import World
 
 
 @pytest.mark.parametrize("parts", [1, 2])

@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 import pytest_asyncio
 from bson.objectid import ObjectId
-from world import World
 
 from raftdoc.gateway import monitors
 from raftdoc.gateway.compression import COMPRESSORS
 from raftdoc.gateway.framing import EXHAUST_ALLOWED, MORE_TO_COME, STREAMED_BYTES_MAX, compress_answer
 from raftdoc.gateway.server import GatewayServer
+from tests.database.world import World
 
 from .users import add_user
 from .wire import TIMEOUT_S, Wire, answer_in, op_msg, section

@@ -14,7 +14,6 @@ from bson.decimal128 import Decimal128
 from gridfs.asynchronous import AsyncGridFSBucket
 from pymongo import DeleteOne, ReplaceOne, UpdateOne
 from pymongo.errors import DuplicateKeyError, WriteError
-from world import World
 
 from raftdoc.api.server import HttpServer
 from raftdoc.api.settings import HttpSettings
@@ -27,6 +26,7 @@ from raftdoc.client.operations import UpdateOne as Update
 from raftdoc.errors import UpgradeUnfinished
 from raftdoc.ids import NodeId
 from raftdoc.telemetry.metrics import Registry
+from tests.database.world import World
 
 ULM = {"city": "Ulm", "street": "A"}
 BONN = {"city": "Bonn", "street": "A"}

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 import pytest_asyncio
-from world import World
 
 from raftdoc.database.rpcs import GET, decode_call, encode_call
 from raftdoc.node.node import Node
 from raftdoc.routing.requests import Request
+from tests.database.world import World
 
 STAMP = {"$set": {"at": "$$NOW"}}
 

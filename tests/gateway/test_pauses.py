@@ -11,13 +11,13 @@ from typing import Any
 import bson
 import pytest
 import pytest_asyncio
-from world import SteadyClock, World
 
 from raftdoc.gateway import server
 from raftdoc.gateway.framing import MORE_TO_COME, Message, parse_message
 from raftdoc.gateway.retries import RETENTION_MS
 from raftdoc.gateway.server import LARGE_BYTES_MIN, GatewayServer
 from raftdoc.limits import NS_PER_MS
+from tests.database.world import SteadyClock, World
 
 from .wire import TIMEOUT_S, Wire, op_msg, section
 

@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 from pymongo.errors import OperationFailure
-from world import World
+
+from tests.database.world import World
 
 
 @pytest.mark.parametrize("parts", [1, 2])

@@ -12,7 +12,6 @@ import pytest_asyncio
 from bson.binary import Binary
 from pymongo import AsyncMongoClient, MongoClient, ReadPreference
 from pymongo.read_preferences import Secondary
-from world import World
 
 from raftdoc.errors import NoLeader, OutcomeUnknown, RaftdocError
 from raftdoc.gateway import monitors, write_conflicts
@@ -22,6 +21,7 @@ from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.ids import CATALOG_GROUP, NodeId
 from raftdoc.telemetry.metrics import Registry
+from tests.database.world import World
 
 from .test_monitors import HOUR_MS, waiting_hello
 from .test_write_conflicts import CONFLICT, DONE, Program, home_leader, insert

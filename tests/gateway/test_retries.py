@@ -11,7 +11,6 @@ import pytest
 import pytest_asyncio
 from pymongo import UpdateMany
 from pymongo.errors import ClientBulkWriteException
-from world import World
 
 from raftdoc.errors import OverBudget
 from raftdoc.errors.root import OutcomeKind
@@ -19,6 +18,7 @@ from raftdoc.gateway.command import Command, Session
 from raftdoc.gateway.commands.writes import MODIFY_FIELDS, asked_to_modify
 from raftdoc.gateway.failures import describe
 from raftdoc.gateway.server import GatewayServer
+from tests.database.world import World
 
 from .wire import Wire
 

@@ -11,7 +11,8 @@ from typing import Any
 
 from bson import ObjectId
 from pymongo.errors import OperationFailure
-from world import World
+
+from tests.database.world import World
 
 VALUES: list[Any] = [None, 1, 2.5, "b", True, [1, "b"], [{"b": 1}, 3], {"b": 2}, []]
 FILTERS: list[Any] = [{}, {"a": 1}, {"a.b": 1}, {"_id": 2}, {"_id": 9, "b": "b"}, {"a": {"$gt": 1}}, {"b": {"$ne": 1}}]

@@ -15,13 +15,13 @@ from typing import Any, NamedTuple
 import pytest
 import pytest_asyncio
 from pymongo.errors import OperationFailure
-from world import World
 
 from raftdoc.api.server import HttpServer
 from raftdoc.api.settings import HttpSettings
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import InvalidRequest, NotFound, RaftdocError
 from raftdoc.telemetry.metrics import Registry
+from tests.database.world import World
 
 SEEDS = (*range(10), 62, 209, 234, 279, 333, 396)
 """The single ones have a query that sees a held update, or that fails at a document."""

@@ -15,7 +15,6 @@ from gridfs import AsyncGridFS
 from gridfs.errors import FileExists
 from pymongo import AsyncMongoClient, DeleteOne, UpdateOne
 from pymongo.errors import BulkWriteError, DuplicateKeyError, OperationFailure
-from world import World
 
 from raftdoc.gateway import sharded_chunks as spread_chunks
 from raftdoc.gateway.pending import FEW
@@ -23,6 +22,7 @@ from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.ids import NodeId
 from raftdoc.telemetry.metrics import Registry
+from tests.database.world import World
 
 COUNT = 40
 RETRIED = {"lsid": {"id": b"0123456789abcdef"}, "txnNumber": Int64(1)}

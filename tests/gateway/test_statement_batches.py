@@ -11,7 +11,6 @@ from uuid import UUID
 import pytest
 from bson import Binary, Int64
 from pymongo import UpdateOne
-from world import World
 
 from raftdoc.database.updates import statement_batch
 from raftdoc.database.updates.plan import Plan, UpdateSpec
@@ -19,6 +18,7 @@ from raftdoc.document import id_key
 from raftdoc.errors import AccessDenied, LoginRequired, NotFound
 from raftdoc.gateway import statements
 from raftdoc.gateway.server import GatewayServer
+from tests.database.world import World
 
 from .wire import Wire
 

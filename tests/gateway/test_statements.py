@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 from pymongo.errors import WriteError
-from world import World
 
 from raftdoc.gateway.command import Command, Session
 from raftdoc.gateway.commands.writes import Writes
@@ -15,6 +14,7 @@ from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions import Transactions
 from raftdoc.limits import NS_PER_MS
 from raftdoc.node.parser import Parser
+from tests.database.world import World
 
 
 async def test_the_timeout_of_a_statement_does_not_count_the_time_of_those_before_it(world: World, orders: Any) -> None:

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 import pytest_asyncio
 from pymongo import AsyncMongoClient
-from world import World
 
 from raftdoc.access.grants import parse_grants
+from tests.database.world import World
 
 from .test_change_streams import take
 from .users import PASSWORD, add_user

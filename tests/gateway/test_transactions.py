@@ -15,7 +15,6 @@ import pytest
 import pytest_asyncio
 from pymongo import AsyncMongoClient, DeleteOne, InsertOne, UpdateOne
 from pymongo.errors import BulkWriteError, ClientBulkWriteException, DuplicateKeyError, OperationFailure
-from world import World
 
 from raftdoc.access.grants import parse_grants
 from raftdoc.errors import DeadlineExceeded, DiskFull, KeyReused, OutcomeUnknown, OverBudget, RaftdocError
@@ -30,6 +29,7 @@ from raftdoc.statemachine.draft import Draft
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.transaction_commands import Transaction
 from raftdoc.telemetry.metrics import Registry
+from tests.database.world import World
 
 from .users import PASSWORD, add_user
 from .wire import Wire

@@ -11,10 +11,10 @@ import pytest
 from bson import Decimal128, Int64, ObjectId, Regex
 from pymongo import AsyncMongoClient
 from pymongo.errors import DuplicateKeyError
-from world import World
 
 from raftdoc.access.grants import Grant, Verb
 from raftdoc.gateway.server import GatewayServer
+from tests.database.world import World
 
 from .users import PASSWORD, add_user
 

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 from pymongo import ReplaceOne
-from world import World
 
 from raftdoc.database.writes import bulk_writes
+from tests.database.world import World
 
 
 @pytest.mark.parametrize("options", [{}, {"parts": 3}], ids=["one part", "three parts"])

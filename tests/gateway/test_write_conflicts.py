@@ -11,7 +11,6 @@ import bson
 import pytest
 import pytest_asyncio
 from pymongo import AsyncMongoClient
-from world import World
 
 from raftdoc.access.grants import parse_grants
 from raftdoc.database.transactions import intents
@@ -22,6 +21,7 @@ from raftdoc.gateway.commands.commits import Commits
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.telemetry.metrics import Registry
+from tests.database.world import World
 
 from .users import PASSWORD, add_user
 from .wire import Wire

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from world import World
-
 from raftdoc.access.grants import Grant
 from raftdoc.auth.accounts import UserChange
 from raftdoc.routing.requests import Request
+from tests.database.world import World
 
 PASSWORD = "correct horse"
 

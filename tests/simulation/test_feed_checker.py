@@ -8,14 +8,14 @@ from typing import Any
 
 import pytest
 
-from raftdoc.simulation.checkers.feeds import FeedBatch, Reading, check_feeds
+from raftdoc.simulation.checkers.feeds import FeedEvent, Reading, check_feeds
 
 RED = {"color": "red"}
 
 
-def told(operation: str, id: str, revision: int | None = None, color: str = "red", together: int = 1) -> FeedBatch:
+def told(operation: str, id: str, revision: int | None = None, color: str = "red", together: int = 1) -> FeedEvent:
     document = None if revision is None else {"color": color, "n": revision}
-    return FeedBatch(operation, "c", id, revision, document, together)
+    return FeedEvent(operation, "c", id, revision, document, together)
 
 
 CHANGES = [
@@ -25,19 +25,19 @@ CHANGES = [
     told("insert", "c", 4, together=2),
     told("replace", "b", 5, together=2),
     told("delete", "a"),
-    FeedBatch("insert", "d", "a", 6, RED),
+    FeedEvent("insert", "d", "a", 6, RED),
     told("update", "c", 7, "blue"),
-    FeedBatch("drop", "c"),
+    FeedEvent("drop", "c"),
     told("insert", "b", 8),
 ]
-READY = FeedBatch("ready")
+READY = FeedEvent("ready")
 
 
 def is_red(document: Mapping[str, Any]) -> bool:
     return document["color"] == "red"
 
 
-def faults(events: Sequence[FeedBatch], **reading: Any) -> list[str]:
+def faults(events: Sequence[FeedEvent], **reading: Any) -> list[str]:
     return list(check_feeds(CHANGES, [Reading("r", events, **reading)]).details)
 
 
@@ -57,10 +57,10 @@ def test_of_one_collection_only_its_changes_are_told() -> None:
 def test_a_filter_tells_who_enters_and_who_leaves() -> None:
     events = [
         CHANGES[0],
-        FeedBatch("leave", "c", "a"),
+        FeedEvent("leave", "c", "a"),
         CHANGES[3],
         told("enter", "b", 5, together=2),
-        FeedBatch("leave", "c", "c"),
+        FeedEvent("leave", "c", "c"),
         CHANGES[8],
         CHANGES[9],
     ]
@@ -80,7 +80,7 @@ def test_a_filter_tells_who_enters_and_who_leaves() -> None:
         pytest.param([CHANGES[9], CHANGES[9]], "where nothing", id="more than there was"),
     ],
 )
-def test_what_a_feed_must_not_tell(events: list[FeedBatch], words: str) -> None:
+def test_what_a_feed_must_not_tell(events: list[FeedEvent], words: str) -> None:
     (fault,) = faults(events)
     assert words in fault
 
@@ -111,7 +111,7 @@ def test_of_changes_that_look_alike_any_that_the_reader_can_have_been_told_is_ri
     beginning: Mapping[str, Any], *, is_right: bool
 ) -> None:
     changes = [told("insert", "a", 1), *(told("update", "a", n, "red" if n % 2 else "blue") for n in (2, 3, 4))]
-    reading = Reading("r", [FeedBatch("leave", "c", "a")], "c", is_red, **beginning)
+    reading = Reading("r", [FeedEvent("leave", "c", "a")], "c", is_red, **beginning)
     assert (list(check_feeds(changes, [reading]).details) == []) == is_right
 
 
@@ -122,7 +122,7 @@ def test_a_batch_ends_with_all_that_became_visible_together() -> None:
 
 
 def test_documents_come_first_and_then_what_changed_since() -> None:
-    a3, b2, da = told("insert", "a", 3, "blue"), told("insert", "b", 2, "blue"), FeedBatch("insert", "d", "a", 6, RED)
+    a3, b2, da = told("insert", "a", 3, "blue"), told("insert", "b", 2, "blue"), FeedEvent("insert", "d", "a", 6, RED)
     for events in (
         [CHANGES[0], CHANGES[2], b2, READY, *CHANGES[3:]],
         [a3, b2, CHANGES[4], CHANGES[5], told("insert", "c", 4), READY, *CHANGES[6:]],
@@ -144,7 +144,7 @@ def test_documents_come_first_and_then_what_changed_since() -> None:
         pytest.param([CHANGES[0], CHANGES[1], READY, CHANGES[3]], "where update c/a", id="a gap after ready"),
     ],
 )
-def test_what_a_feed_with_documents_must_not_tell(events: list[FeedBatch], words: str) -> None:
+def test_what_a_feed_with_documents_must_not_tell(events: list[FeedEvent], words: str) -> None:
     assert any(words in fault for fault in faults(events, has_documents=True))
 
 
@@ -159,12 +159,12 @@ A, _, B_GONE, B = COMINGS
         pytest.param([A, B], 2, "was not told delete c/b", id="left out"),
         pytest.param([A, B_GONE, B_GONE, B], 2, "where nothing comes next", id="doubled"),
         pytest.param([A, told("delete", "x"), B_GONE, B], 2, "never happened", id="invented"),
-        pytest.param([FeedBatch("drop", "x"), A, B_GONE, B], 2, "never happened", id="an invented drop"),
+        pytest.param([FeedEvent("drop", "x"), A, B_GONE, B], 2, "never happened", id="an invented drop"),
         pytest.param([A, B_GONE, B], 3, "over before it began", id="of before"),
         pytest.param([A, B_GONE, COMINGS[1]], 2, "did not come after it", id="too early"),
     ],
 )
-def test_a_removal_comes_once_also_before_its_document(events: list[FeedBatch], least: int, words: str | None) -> None:
+def test_a_removal_comes_once_also_before_its_document(events: list[FeedEvent], least: int, words: str | None) -> None:
     reading = Reading("r", [*events, READY], has_documents=True, is_through=True, least=least, most=least)
     found = check_feeds(COMINGS, [reading]).details
     assert any(words in fault for fault in found) if words else not found
@@ -198,10 +198,10 @@ def test_ready_comes_once_and_only_after_documents() -> None:
     assert faults([READY]) == ["r: was told `ready` 1 times"]
 
 
-def feed_of(random: Random, changes: Sequence[FeedBatch]) -> list[FeedBatch]:
+def feed_of(random: Random, changes: Sequence[FeedEvent]) -> list[FeedEvent]:
     """Return what a reader is told that takes the documents in several steps while changes come."""
-    documents: dict[str, FeedBatch] = {}
-    events: list[FeedBatch] = []
+    documents: dict[str, FeedEvent] = {}
+    events: list[FeedEvent] = []
     watermark, done = "", 0
     while True:
         later = random.randint(done, len(changes))
@@ -220,7 +220,7 @@ def feed_of(random: Random, changes: Sequence[FeedBatch]) -> list[FeedBatch]:
         watermark = rest[0]
 
 
-def random_changes(random: Random, count: int) -> list[FeedBatch]:
+def random_changes(random: Random, count: int) -> list[FeedEvent]:
     there: set[str] = set()
     changes = []
     for revision in range(1, count + 1):
@@ -249,7 +249,7 @@ def test_an_event_that_is_missing_doubled_or_moved_is_found_in_random_feeds() ->
             assert check_feeds(changes, [reading._replace(told=way)]).details != (), (changes, way)
 
 
-def is_needless(events: Sequence[FeedBatch], at: int) -> bool:
+def is_needless(events: Sequence[FeedEvent], at: int) -> bool:
     """Return whether a feed is also right without a document: it is deleted before the snapshot gets any further."""
     id = events[at].id
     following = next((later for later in range(at + 1, len(events)) if events[later].id == id), None)

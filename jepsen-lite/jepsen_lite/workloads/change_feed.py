@@ -33,7 +33,7 @@ from jepsen_lite.workloads.workload import (
     path_of,
     read_all,
 )
-from raftdoc.simulation.checkers.feeds import FeedBatch, Reading, check_feeds
+from raftdoc.simulation.checkers.feeds import FeedEvent, Reading, check_feeds
 from raftdoc.simulation.checkers.verdict import Report, report
 from raftdoc.simulation.history import Operation
 
@@ -102,7 +102,7 @@ class ChangeFeedWorkload:
         """Read on to the last write, in every part: each tells it by itself."""
         clock = client.shared.clock
         deadline_s = clock.given_s() + SETTLE_TIMEOUT_S
-        told: list[FeedBatch] = []
+        told: list[FeedEvent] = []
         last_count = _last_count(reader.feed) * self._part_count
         while reader.awaits_ready or len({(one.collection, one.id) for one in told if _is_last(one)}) < last_count:
             told += await reader.read(client, JSON, node, is_cut=False)
@@ -228,7 +228,7 @@ def last_ids(color: str, part_count: int) -> list[str]:
     return ids_in_all_parts(f"{LAST}-{color}", part_count)
 
 
-def _is_last(one: FeedBatch) -> bool:
+def _is_last(one: FeedEvent) -> bool:
     return one.document is not None and one.document["by"] == LAST
 
 
@@ -237,7 +237,7 @@ def _last_count(feed: Feed) -> int:
     return (len(COLLECTIONS) if feed.collection is None else 1) * (len(COLORS) if feed.wanted is None else 1)
 
 
-def _is_through(told: Sequence[FeedBatch]) -> bool:
+def _is_through(told: Sequence[FeedEvent]) -> bool:
     return any(map(_is_last, told))
 
 

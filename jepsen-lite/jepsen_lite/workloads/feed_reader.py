@@ -12,7 +12,7 @@ from urllib.parse import quote
 from jepsen_lite.clients import Client
 from jepsen_lite.exchange import DATABASE, EVENTS, NDJSON, Answer, Request, revision_of
 from jepsen_lite.workloads.workload import command
-from raftdoc.simulation.checkers.feeds import FeedBatch, Reading
+from raftdoc.simulation.checkers.feeds import FeedEvent, Reading
 from raftdoc.simulation.history import Operation
 
 COLLECTIONS = "orders", "stock"
@@ -48,7 +48,7 @@ class FeedReader:
 
     async def read(
         self, client: Client, media: str, node: str | None = None, *, is_cut: bool = False
-    ) -> list[FeedBatch]:
+    ) -> list[FeedEvent]:
         """Read on, recorded, and return what was dealt with: not all, if the reader dies in the midst (`is_cut`)."""
         random = client.random
 
@@ -75,7 +75,7 @@ class FeedReader:
 
         value = {**self.feed._asdict(), "is_first": self.token is None, "media": media}
         answer = await client.perform_all(FOLLOW, self.feed.name, value, act)
-        return [FeedBatch(*event) for event in answer.body["events"]] if answer.outcome == "ok" else []
+        return [FeedEvent(*event) for event in answer.body["events"]] if answer.outcome == "ok" else []
 
     def _request(self, media: str) -> Request:
         feed, headers = self.feed, {"Accept": media}
@@ -122,10 +122,10 @@ def readings(operations: Sequence[Operation]) -> Iterator[tuple[Reading, Operati
         if one.f == FOLLOW and one.type == "ok":
             by_name.setdefault(one.key, []).append(one)
     for found in by_name.values():
-        told: list[FeedBatch] = []
+        told: list[FeedEvent] = []
         ends = []
         for one in found:
-            told += [FeedBatch(*event) for event in one.result["events"]]
+            told += [FeedEvent(*event) for event in one.result["events"]]
             if one.result["is_whole"] and one.result["events"]:
                 ends.append(len(told))
         feed = Feed(**{name: found[0].value[name] for name in Feed._fields})

@@ -8,14 +8,14 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, TypeAlias
 
-from raftdoc.simulation.checkers.feeds import FeedBatch, Key
+from raftdoc.simulation.checkers.feeds import FeedEvent, Key
 from raftdoc.simulation.history import Operation
 
 Step: TypeAlias = Sequence[Any]
 """What a write does to a document: put, set or delete, collection, id, color."""
 
 
-def groups(changes: Sequence[FeedBatch]) -> Iterator[tuple[str | None, list[FeedBatch]]]:
+def groups(changes: Sequence[FeedEvent]) -> Iterator[tuple[str | None, list[FeedEvent]]]:
     """Yield (whose, the changes that became visible together)."""
     at = 0
     while at < len(changes):
@@ -56,9 +56,9 @@ class Writes:
         one = self._operations.get(by)
         return (-1, None) if one is None else (one.start, one.stop)
 
-    def judge(self, changes: Sequence[FeedBatch], final: Mapping[str, Sequence[Mapping[str, Any]]]) -> Iterator[str]:
+    def judge(self, changes: Sequence[FeedEvent], final: Mapping[str, Sequence[Mapping[str, Any]]]) -> Iterator[str]:
         """Yield what is wrong with all changes; `final` are the documents by collection when nobody wrote any more."""
-        done: dict[str | None, list[FeedBatch]] = {}
+        done: dict[str | None, list[FeedEvent]] = {}
         begun, revision = -1, 0
         for by, together in groups(changes):
             if by in done or by not in self._steps:
@@ -82,7 +82,7 @@ class Writes:
             differing = sorted(key for key in {*there, *self._documents} if there.get(key) != self._documents.get(key))
             yield f"the changes lead to other documents than there are: {differing}"
 
-    def _judge_write(self, by: str | None, together: Sequence[FeedBatch]) -> Iterator[str]:
+    def _judge_write(self, by: str | None, together: Sequence[FeedEvent]) -> Iterator[str]:
         operation = self._operations.get(by)
         if operation is not None and operation.type == "fail":
             yield f"failed for certain, and was told: {operation}"
@@ -93,14 +93,14 @@ class Writes:
         if operation is not None and operation.revision not in (None, together[0].revision):
             yield f"told with another revision: {operation}"
 
-    def _told(self, by: str | None, step: Step, together: int) -> FeedBatch:
+    def _told(self, by: str | None, step: Step, together: int) -> FeedEvent:
         """Do a step of a write; return how it has to be told."""
         f, collection, id, color = step
         key = collection, f'"{id}"'
         old = self._documents.pop(key, None)
         if f == "delete":
-            return FeedBatch("delete", *key, None, None, together)
+            return FeedEvent("delete", *key, None, None, together)
         new = {**(old or {"_id": id}), "by": by, "color": color}
         self._documents[key] = new
         operation = "insert" if old is None else "replace" if f == "put" else "update"
-        return FeedBatch(operation, *key, None, new, together)
+        return FeedEvent(operation, *key, None, new, together)

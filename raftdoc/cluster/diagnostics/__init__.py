@@ -9,4 +9,6 @@ slow       the requests that took long
 indexes    all indexes, with their sizes and their use
 
 `diagnostics` puts them together for `api` and the server.
+
+`index_uses` counts how often queries use each index.
 """

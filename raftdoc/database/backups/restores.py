@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import closing
 
-from raftdoc.database import rpcs as calls
+from raftdoc.database import rpcs
 from raftdoc.database.catalog.databases import Catalog
 from raftdoc.database.consistent_snapshots.coordinator import SnapshotCoordinator
 from raftdoc.database.reads.queries import Queries
@@ -36,8 +36,8 @@ class Restores:
         self._cuts = cuts
         self._writes = writes
         self._queries = queries
-        dispatcher.open(calls.CHECKSUMS, self._checksums_here)
-        dispatcher.open_over_shards(calls.CHECKSUMS, self._checksums_over_shards)
+        dispatcher.open(rpcs.CHECKSUMS, self._checksums_here)
+        dispatcher.open_over_shards(rpcs.CHECKSUMS, self._checksums_over_shards)
 
     async def note(self, request: Request, database: str, note: dict[str, object], above: Index | None) -> None:
         """Say how far the restore of a database has come; nobody else may use it until it is renamed.
@@ -72,7 +72,7 @@ class Restores:
 
     async def _require_empty(self, request: Request, database: str, attempt: str) -> None:
         """Refuse a database with collections before the note shuts its users out."""
-        if not await self._dispatcher.do(calls.COLLECTIONS, self._dispatcher.own_step(request), database):
+        if not await self._dispatcher.do(rpcs.COLLECTIONS, self._dispatcher.own_step(request), database):
             return
         record = await self._placements.record(database, deadline_ns=request.deadline_ns, is_doubted=True)
         # If another attempt has the database, the catalog refuses the note, and the sender learns that.
@@ -94,6 +94,6 @@ class Restores:
 
     async def _checksums_over_shards(self, request: Request, database: str) -> dict[str, str]:
         """Return the checksums of all parts together: with the consistency `snapshot`, as of one moment."""
-        found = await self._cuts.read_each(calls.CHECKSUMS, request, database)
+        found = await self._cuts.read_each(rpcs.CHECKSUMS, request, database)
         names = dict.fromkeys([name for each in found for name in each])
         return {name: added([each[name] for each in found if name in each]) for name in names}

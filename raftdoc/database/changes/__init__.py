@@ -21,4 +21,6 @@ Rules, each with a test:
 7. New entries are read once for all who wait, and each filter is judged once, however many wait with it.
 8. A token has the time of the last change up to its position. If all disks are put back from images, no node knows that
    other changes have got the same positions. That time shows it, and the token is refused.
+
+`settings` shows and changes how long the change log is kept.
 """

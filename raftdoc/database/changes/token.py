@@ -2,9 +2,9 @@
 
     msgpack [form, incarnation, scope, [[first place, position, watermark or nil, log time or nil], ...]]
 
-The bytes name no node and no group. There is a position for each range of places (see `document.shard_hash`): a database of
-one group has one range, from place 0. One with parts has one for each part, after that of home, whose place is nil. A
-client gets them encrypted, behind a digest of what it may read: see `Holder`.
+The bytes name no node and no group. There is a position for each range of places (see `document.shard_hash`): a
+database of one group has one range, from place 0. One with parts has one for each part, after that of home, whose place
+is nil. A client gets them encrypted, behind a digest of what it may read: see `Holder`.
 """
 
 from __future__ import annotations

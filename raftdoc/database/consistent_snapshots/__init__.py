@@ -5,7 +5,7 @@
 
     pins      the states that are kept for requests, on the nodes that led their groups
     holds     what a group does for a cut: hold its writes, keep its state
-    cuts      the steps over all groups, on the node that leads home; and how other nodes ask for it
+    coordinator  the steps over all groups, on the node that leads home; and how other nodes ask for it
 
 Everything that was answered before a cut was asked for is in it. If a write is in it, so is every write that was
 answered before that one began, in whatever group. A transaction over several groups is in it completely, or not at all.

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from dataclasses import replace
 from typing import Any, Final, TypeAlias, TypeVar
 
-from raftdoc.database import rpcs as calls
+from raftdoc.database import rpcs
 from raftdoc.database.consistent_snapshots.holds import Holds
 from raftdoc.database.consistent_snapshots.pins import Pins
 from raftdoc.database.rpcs import Kind, Result
@@ -87,7 +87,7 @@ class SnapshotCoordinator:
         """The number of cuts that this node has taken."""
         self.pins = Pins(node)
         self.holds = Holds(node, dispatcher, self.pins)
-        dispatcher.open(calls.CUT, self._take_here)
+        dispatcher.open(rpcs.CUT, self._take_here)
 
     async def take(self, request: Request, database: str) -> ConsistentSnapshot:
         """Return a moment that lies between this call and its answer. Its states are kept until the request's deadline,
@@ -101,7 +101,7 @@ class SnapshotCoordinator:
         while True:
             record = await self._placements.record(database, deadline_ns=request.deadline_ns, is_doubted=attempt > 0)
             try:
-                return await self._dispatcher.do_at_leader(record.group, calls.CUT, request, database)
+                return await self._dispatcher.do_at_leader(record.group, rpcs.CUT, request, database)
             except Unavailable as error:
                 await self._router.back_off(attempt, request.deadline_ns, error)
             attempt += 1
@@ -164,7 +164,7 @@ class SnapshotCoordinator:
         assert request.cut is not None, database
         home = request.cut.places[0]
         # A copy of the request: the answer does not depend on the documents of home.
-        if not await self._dispatcher.do_at(home.node, home.group, calls.IS_SETTLED, replace(request), database):
+        if not await self._dispatcher.do_at(home.node, home.group, rpcs.IS_SETTLED, replace(request), database):
             raise _Unsettled
 
     def let_go(self, request: Request, database: str, cut: ConsistentSnapshot) -> None:
@@ -276,8 +276,8 @@ class SnapshotCoordinator:
         is_taken = False
         try:
             asked = await self._hold(request, database, groups, name, hold_ms, hold_ms)
-            on_primary = await ask(home, calls.PIN, asked, database, *terms)
-            in_shards = await fan_out(ask(group, calls.PIN, asked, database, *terms) for group in groups[1:])
+            on_primary = await ask(home, rpcs.PIN, asked, database, *terms)
+            in_shards = await fan_out(ask(group, rpcs.PIN, asked, database, *terms) for group in groups[1:])
             is_taken = True
             return on_primary, *in_shards
         finally:
@@ -290,19 +290,19 @@ class SnapshotCoordinator:
         """Have all groups hold their writes; return the request with the time that is left for it."""
         asked = replace(request, deadline_ns=min(request.deadline_ns, self._now_ns() + wait_ms * NS_PER_MS))
         ask = self._dispatcher.do_at_leader
-        await fan_out(ask(group, calls.HOLD, asked, database, name, hold_ms) for group in groups)
+        await fan_out(ask(group, rpcs.HOLD, asked, database, name, hold_ms) for group in groups)
         return asked
 
     async def _release(self, request: Request, database: str, groups: Iterable[GroupId], name: str) -> None:
         """End the holds of a cut that was given up. What is kept for it goes by itself."""
         asked = replace(request, deadline_ns=self._now_ns() + LET_GO_MS * NS_PER_MS)
-        calls_ = [self._dispatcher.do_at_leader(group, calls.LET_GO, asked, database, name, None) for group in groups]
+        calls_ = [self._dispatcher.do_at_leader(group, rpcs.LET_GO, asked, database, name, None) for group in groups]
         check_answers(await asyncio.gather(*calls_, return_exceptions=True))
 
     async def _let_go(self, request: Request, database: str, places: Iterable[Pinned], name: str, ticket: int) -> None:
         asked = replace(request, deadline_ns=self._now_ns() + LET_GO_MS * NS_PER_MS)
         calls_ = [
-            self._dispatcher.do_at(place.node, place.group, calls.LET_GO, asked, database, name, ticket)
+            self._dispatcher.do_at(place.node, place.group, rpcs.LET_GO, asked, database, name, ticket)
             for place in places
         ]
         check_answers(await asyncio.gather(*calls_, return_exceptions=True))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from raftdoc.database import rpcs as calls
+from raftdoc.database import rpcs
 from raftdoc.database.consistent_snapshots.pins import Pins
 from raftdoc.errors import NotLeader, Unavailable
 from raftdoc.ids import GroupId, Index
@@ -21,9 +21,9 @@ class Holds:
     def __init__(self, node: Node, dispatcher: RpcDispatcher, pins: Pins) -> None:
         self._node = node
         self._pins = pins
-        dispatcher.open(calls.HOLD, self.hold)
-        dispatcher.open(calls.PIN, self.pin)
-        dispatcher.open(calls.LET_GO, self.let_go)
+        dispatcher.open(rpcs.HOLD, self.hold)
+        dispatcher.open(rpcs.PIN, self.pin)
+        dispatcher.open(rpcs.LET_GO, self.let_go)
 
     async def hold(self, request: Request, database: str, name: str, hold_ms: int) -> None:
         """Hold the writes of the request's group. Return when all that came before is applied, and nothing is locked.

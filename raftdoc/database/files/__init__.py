@@ -1,9 +1,9 @@
 """Files of any size, in the layout that drivers of MongoDB give them (GridFS): so these read what HTTP wrote, and the
 other way round.
 
-    layout      documents <-> files       turns       every change of a name, one after the other
+    layout      documents <-> files       versions       every change of a name, one after the other
     download    the bytes of a file       upload      the bytes of a new one
-    keeper      deletes the bytes that no file has any more
+    garbage_collector  deletes the bytes that no file has any more
     files       what HTTP asks for        rights      who may do what with files
 
 1. **A version of a file never changes.** It has an id of its own, and all its chunks name that id. So a reader sees one

@@ -1,8 +1,8 @@
 """$out and $merge: the last stage of a pipeline, which writes its documents to a collection.
 
-    asked           what such a stage says
+    spec            what such a stage says
     outputs         does it all
-    made            the documents of the pipeline, in the order in which they are written
+    results         the documents of the pipeline, in the order in which they are written
     progress        its steps, and how far an earlier attempt came
     merging         $merge: the writes of one step
     replacing       $out: the order of its writes and deletions

@@ -18,7 +18,7 @@ from random import Random
 from typing import Final
 
 from raftdoc.access.caller import check_same_rights
-from raftdoc.database import rpcs as calls
+from raftdoc.database import rpcs
 from raftdoc.database.reads.queries import Queries
 from raftdoc.errors import AccessDenied, InvalidCursor, OverBudget, RaftdocError
 from raftdoc.limits import MIB, NS_PER_MS, NS_PER_S
@@ -68,8 +68,8 @@ class Results:
         self._kept: dict[int, _Kept] = {}
         self._sweep: asyncio.TimerHandle | None = None
         self._closing: set[asyncio.Future[None]] = set()
-        dispatcher.open(calls.RESULT_PAGE, self._page_here)
-        dispatcher.open(calls.CLOSE_RESULT, self._close_here)
+        dispatcher.open(rpcs.RESULT_PAGE, self._page_here)
+        dispatcher.open(rpcs.CLOSE_RESULT, self._close_here)
 
     def __len__(self) -> int:
         return len(self._kept)
@@ -85,7 +85,7 @@ class Results:
         """
         node, result, offset = bookmark
         try:
-            return await self._dispatcher.do_on(node, calls.RESULT_PAGE, request, result, offset, *paging[:2])
+            return await self._dispatcher.do_on(node, rpcs.RESULT_PAGE, request, result, offset, *paging[:2])
         except RaftdocError as error:
             if not goes_on(error):
                 raise
@@ -127,7 +127,7 @@ class Results:
         request = self._dispatcher.own_request(self._now_ns() + CLOSE_S_MAX * NS_PER_S)
         # If the node does not hear of it, the result expires.
         with suppress(RaftdocError):
-            await self._dispatcher.do_on(bookmark.node, calls.CLOSE_RESULT, request, bookmark.result)
+            await self._dispatcher.do_on(bookmark.node, rpcs.CLOSE_RESULT, request, bookmark.result)
 
     def take(self, bookmark: Bookmark) -> Rest | None:
         """Return an unread result if this node has it. The caller has to close its file."""

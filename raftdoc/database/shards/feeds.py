@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
-from raftdoc.database import rpcs as calls
+from raftdoc.database import rpcs
 from raftdoc.database.changes.batches import Batch, Event, FeedBatch
 from raftdoc.database.changes.feeds import Since, has_ended
 from raftdoc.database.changes.joining import join, put_off
@@ -61,8 +61,8 @@ class ShardedFeeds:
         self._now_ns = now_ns
         self._turns: dict[int, asyncio.Semaphore] = {}
         """By the number of groups that a feed asks."""
-        dispatcher.open(calls.IS_SETTLED, self._is_settled_here)
-        dispatcher.open_over_shards(calls.FOLLOW, self.follow)
+        dispatcher.open(rpcs.IS_SETTLED, self._is_settled_here)
+        dispatcher.open_over_shards(rpcs.FOLLOW, self.follow)
 
     async def follow(self, request: Request, database: str, scope: Scope, since: Since, wait_ms: int) -> FeedBatch:
         """Return what comes next in a feed: nothing, if nothing does within the time. See `Feeds.follow`.
@@ -128,7 +128,7 @@ class ShardedFeeds:
         async def settled(as_of: Request) -> tuple[Reached, ...] | None:
             assert as_of.cut is not None
             home = as_of.cut.places[0]
-            if not await self._dispatcher.do_at(home.node, home.group, calls.IS_SETTLED, as_of, database):
+            if not await self._dispatcher.do_at(home.node, home.group, rpcs.IS_SETTLED, as_of, database):
                 return None
             return tuple([Reached(end_of(Index(place.index)), watermark) for place in as_of.cut.places])
 
@@ -169,7 +169,7 @@ class ShardedFeeds:
 
         async def ask(group: GroupId, its_scope: Scope, each: Since) -> FeedBatch:
             try:
-                return await self._dispatcher.do_in(group, calls.FOLLOW, request, database, its_scope, each, 0)
+                return await self._dispatcher.do_in(group, rpcs.FOLLOW, request, database, its_scope, each, 0)
             except ELSEWHERE as error:
                 if needs_all:
                     raise
@@ -214,7 +214,7 @@ class ShardedFeeds:
         left_out = put_off(reached)
         follow = self._dispatcher.do_in
         waiting: dict[asyncio.Future[FeedBatch], int] = {
-            asyncio.ensure_future(follow(group, calls.FOLLOW, request, database, scope, each, wait_ms)): number
+            asyncio.ensure_future(follow(group, rpcs.FOLLOW, request, database, scope, each, wait_ms)): number
             for number, (group, each) in enumerate(zip(groups, reached, strict=True))
             if number not in left_out
         }

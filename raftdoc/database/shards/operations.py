@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from raftdoc.auth.permissions import sees
-from raftdoc.database import rpcs as calls
+from raftdoc.database import rpcs
 from raftdoc.database.consistent_snapshots.coordinator import SnapshotCoordinator
 from raftdoc.database.indexes.indexes import IndexStatus, created_index, progress_of
 from raftdoc.database.reads.documents import Reads
@@ -59,23 +59,23 @@ class ShardedOperations:
         self._cuts = cuts
         self._reads = reads
         self._now_ns = now_ns
-        dispatcher.open(calls.COLLECTIONS, self._collections_here)
-        dispatcher.open_over_shards(calls.GET, self.get)
-        dispatcher.open_over_shards(calls.CHANGE, self.change)
-        dispatcher.open_over_shards(calls.COLLECTIONS, self.collections)
-        dispatcher.open_over_shards(calls.COLLECTION, self.collection)
-        dispatcher.open_over_shards(calls.CREATE_COLLECTION, partial(self._set_collection, calls.CREATE_COLLECTION))
-        dispatcher.open_over_shards(calls.SET_COLLECTION, partial(self._set_collection, calls.SET_COLLECTION))
-        dispatcher.open_over_shards(calls.INDEXES, self.indexes)
-        dispatcher.open_over_shards(calls.CREATE_INDEX, self.create_index)
-        dispatcher.open_over_shards(calls.OPERATION, self.operation)
-        dispatcher.open_over_shards(calls.REQUEST, self.request)
-        dispatcher.open_over_shards(calls.CHANGES, self.changes)
+        dispatcher.open(rpcs.COLLECTIONS, self._collections_here)
+        dispatcher.open_over_shards(rpcs.GET, self.get)
+        dispatcher.open_over_shards(rpcs.CHANGE, self.change)
+        dispatcher.open_over_shards(rpcs.COLLECTIONS, self.collections)
+        dispatcher.open_over_shards(rpcs.COLLECTION, self.collection)
+        dispatcher.open_over_shards(rpcs.CREATE_COLLECTION, partial(self._set_collection, rpcs.CREATE_COLLECTION))
+        dispatcher.open_over_shards(rpcs.SET_COLLECTION, partial(self._set_collection, rpcs.SET_COLLECTION))
+        dispatcher.open_over_shards(rpcs.INDEXES, self.indexes)
+        dispatcher.open_over_shards(rpcs.CREATE_INDEX, self.create_index)
+        dispatcher.open_over_shards(rpcs.OPERATION, self.operation)
+        dispatcher.open_over_shards(rpcs.REQUEST, self.request)
+        dispatcher.open_over_shards(rpcs.CHANGES, self.changes)
 
     # Documents ------------------------------------------------------------------------------------
 
     async def get(self, request: Request, database: str, collection: str, id: DocumentId) -> StoredDocument | None:
-        return await self._in_group_of(id, calls.GET, request, database, collection, id)
+        return await self._in_group_of(id, rpcs.GET, request, database, collection, id)
 
     async def change(self, request: Request, database: str, collection: str, wanted: UpdateSpec) -> Changed:
         """Change documents in the one group that has them; many, in all groups that have some.
@@ -85,7 +85,7 @@ class ShardedOperations:
         """
         id = named_id(wanted.filter)
         if id is not None:
-            return await self._in_group_of(id, calls.CHANGE, request, database, collection, wanted)
+            return await self._in_group_of(id, rpcs.CHANGE, request, database, collection, wanted)
         if wanted.multi and not wanted.atomic and not wanted.upsert:
             return await self._home.follow(
                 request,
@@ -101,7 +101,7 @@ class ShardedOperations:
         groups = self._groups_of(database, collection)
         if len(groups) == 1:
             try:
-                return await self._dispatcher.do_in(groups[0], calls.CHANGE, request, database, collection, wanted)
+                return await self._dispatcher.do_in(groups[0], rpcs.CHANGE, request, database, collection, wanted)
             except KeyExpired:
                 # The collection may not be whole. Home does not say `moved` if it has claimed the key for the parts.
                 await self._home.learn(request, database, collection, creates=False)
@@ -115,7 +115,7 @@ class ShardedOperations:
         request.now_ms = self._reads.wall_ms()
 
         async def change(group: GroupId) -> Changed:
-            act = partial(self._dispatcher.do_in, group, calls.CHANGE, request, database, collection, share)
+            act = partial(self._dispatcher.do_in, group, rpcs.CHANGE, request, database, collection, share)
             try:
                 return await act()
             except (Moved, NotFound) as refusal:
@@ -155,7 +155,7 @@ class ShardedOperations:
         """Change documents of a collection that has to be whole."""
         home, _ = await self._groups(request, database)
         try:
-            return await self._dispatcher.do_in(home, calls.CHANGE, request, database, collection, wanted)
+            return await self._dispatcher.do_in(home, rpcs.CHANGE, request, database, collection, wanted)
         except Moved as moved:
             self._placements.learn(database, collection, moved)
             options = " and ".join(["atomic"] * wanted.atomic + ["upsert"] * wanted.upsert)
@@ -172,7 +172,7 @@ class ShardedOperations:
 
         With the consistency `snapshot` they are of one moment: the indexes of the answer name it.
         """
-        on_primary, *in_shards = await self._cuts.read_each(calls.COLLECTIONS, request, database, only)
+        on_primary, *in_shards = await self._cuts.read_each(rpcs.COLLECTIONS, request, database, only)
         if request.consistency != "stale" and _has_outdated(on_primary, in_shards):
             # Safety: a caller that sees its drop or its schema here does not send it again.
             record = await self._placements.record(database, deadline_ns=request.deadline_ns)
@@ -229,7 +229,7 @@ class ShardedOperations:
         home, parts = record.group, record.parts
         # This comes first: it waits for a replica of home that lacks the collection.
         info = await self.collection(request, database, collection)
-        on_primary = await self._dispatcher.do_in(home, calls.INDEXES, request, database, collection)
+        on_primary = await self._dispatcher.do_in(home, rpcs.INDEXES, request, database, collection)
         if info.options.get("whole"):
             return on_primary
         in_shards = await fan_out(self._indexes_in(part, request, database, collection) for part in parts)
@@ -242,7 +242,7 @@ class ShardedOperations:
     async def _indexes_in(self, part: GroupId, request: Request, database: str, collection: str) -> list[IndexStatus]:
         """Return the indexes that a part has: none, if it does not have the collection yet."""
         try:
-            return await self._dispatcher.do_in(part, calls.INDEXES, request, database, collection)
+            return await self._dispatcher.do_in(part, rpcs.INDEXES, request, database, collection)
         except NotFound as error:
             if error.what != "collection":
                 raise
@@ -253,7 +253,7 @@ class ShardedOperations:
     ) -> tuple[Outcome, IndexStatus]:
         record = await self._placements.record(database, deadline_ns=request.deadline_ns)
         outcome, made = await self._dispatcher.do_in(
-            record.group, calls.CREATE_INDEX, request, database, collection, specification
+            record.group, rpcs.CREATE_INDEX, request, database, collection, specification
         )
         with applied():
             await self._home.settle(record, request.deadline_ns)
@@ -271,7 +271,7 @@ class ShardedOperations:
         if kind != "index" and int(group) == home:
             return progress_of_change(id, await self.request(request, database, number))
         if kind != "index":
-            return await self._dispatcher.do_in(GroupId(int(group)), calls.OPERATION, request, database, id)
+            return await self._dispatcher.do_in(GroupId(int(group)), rpcs.OPERATION, request, database, id)
         for collection in await self.collections(request, database):
             if number.partition("-")[0] == str(collection.id) and sees(request, database, collection.name):
                 for status in await self.indexes(request, database, collection.name):
@@ -291,7 +291,7 @@ class ShardedOperations:
         home, parts = await self._groups(request, database)
         missing: RaftdocError = NotFound("request", key)
         silence: RaftdocError | None = None
-        asked = [self._dispatcher.do_in(group, calls.REQUEST, request, database, key) for group in (home, *parts)]
+        asked = [self._dispatcher.do_in(group, rpcs.REQUEST, request, database, key) for group in (home, *parts)]
         answers = await asyncio.gather(*asked, return_exceptions=True)
         statuses = []
         for answer in answers:
@@ -313,7 +313,7 @@ class ShardedOperations:
         if not isinstance(on_primary, RequestStatus) and found.done is not None:
             # Only home knows whether this is one share of several. It may have answered before the request began.
             try:
-                on_primary = await self._dispatcher.do_in(home, calls.REQUEST, request, database, key)
+                on_primary = await self._dispatcher.do_in(home, rpcs.REQUEST, request, database, key)
             except NotFound as error:
                 if error.what != "request":
                     raise
@@ -326,7 +326,7 @@ class ShardedOperations:
     async def changes(self, request: Request, database: str) -> ChangesInfo:
         """Return the settings of the change logs, and the size of all. New settings count when every group has them."""
         home, parts = await self._groups(request, database)
-        infos = await self._dispatcher.do_in_each((home, *parts), calls.CHANGES, request, database)
+        infos = await self._dispatcher.do_in_each((home, *parts), rpcs.CHANGES, request, database)
         on_primary = infos[0]
         # Safety: a caller that sees its settings here relies on them, but a part may not have followed yet.
         behind = [
@@ -344,7 +344,7 @@ class ShardedOperations:
             return await self._sizes_at_cut(replace(request), database, parts)
         # What the answer says of the state that it is of is the catalog's.
         reading = replace(request, deadline_ns=min(request.deadline_ns, self._now_ns() + PATIENCE_NS))
-        asked = [self._dispatcher.do_in(part.group, calls.COLLECTIONS, reading, database) for part in parts]
+        asked = [self._dispatcher.do_in(part.group, rpcs.COLLECTIONS, reading, database) for part in parts]
         found = []
         for part, infos in zip(parts, await asyncio.gather(*asked, return_exceptions=True), strict=True):
             if isinstance(infos, BaseException):
@@ -357,7 +357,7 @@ class ShardedOperations:
         return tuple(found)
 
     async def _sizes_at_cut(self, request: Request, database: str, parts: Sequence[ShardInfo]) -> tuple[ShardInfo, ...]:
-        _, *in_shards = await self._cuts.read_each(calls.COLLECTIONS, request, database)
+        _, *in_shards = await self._cuts.read_each(rpcs.COLLECTIONS, request, database)
         if parts[0].group not in dict(request.indexes):
             # The cut is of another database, which has got the name. The description begins again there.
             raise NotFound("database", database)

@@ -16,7 +16,7 @@ from traceback import clear_frames
 from typing import Any, Final, TypeVar
 
 from raftdoc.auth.permissions import permitted, row_filter_of
-from raftdoc.database import rpcs as calls
+from raftdoc.database import rpcs
 from raftdoc.database.consistent_snapshots.coordinator import SnapshotCoordinator
 from raftdoc.database.reads.documents import Reads
 from raftdoc.database.reads.memory_breaker import can_hold_much
@@ -106,8 +106,8 @@ class ShardedQueries:
         self._cuts = cuts
         self._reads = reads
         self._queries = queries
-        dispatcher.open(calls.SHARES, self._answer_here)
-        dispatcher.open_over_shards(calls.QUERY, self.run)
+        dispatcher.open(rpcs.SHARES, self._answer_here)
+        dispatcher.open_over_shards(rpcs.QUERY, self.run)
 
     # The node that has the request ----------------------------------------------------------------
 
@@ -332,7 +332,7 @@ class ShardedQueries:
 
         async def is_missing(group: GroupId) -> bool:
             try:
-                await self._dispatcher.do_in(group, calls.COLLECTION, request, database, collection)
+                await self._dispatcher.do_in(group, rpcs.COLLECTION, request, database, collection)
             except NotFound as error:
                 if error.what != "collection":
                     raise
@@ -355,9 +355,9 @@ class ShardedQueries:
             group = groups[0]
             arguments = request, reading.database, reading.collection, reading.shared, reading.spread, wanted
             if request.cut is not None:
-                return await self._dispatcher.do_at(request.cut.node_of(group), group, calls.SHARES, *arguments)
+                return await self._dispatcher.do_at(request.cut.node_of(group), group, rpcs.SHARES, *arguments)
             do = self._dispatcher.do_at_leader if is_shared_out else self._dispatcher.do_in
-            return await do(group, calls.SHARES, *arguments)
+            return await do(group, rpcs.SHARES, *arguments)
 
         batches = self._by_node(places, terms, request.cut, is_shared_out=is_shared_out)
         found: dict[int, ShareAnswer | None] = {}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from raftdoc.database import rpcs as calls
+from raftdoc.database import rpcs
 from raftdoc.document import DocumentId
 from raftdoc.errors import NOT_NOW, NotFound
 from raftdoc.limits import NS_PER_S
@@ -31,7 +31,7 @@ class DocumentSizes:
         asked.consistency, asked.asks_once = "stale", True
         try:
             group = self._placements.of_document(database, collection, id).group
-            infos = await self._dispatcher.do_in(group, calls.COLLECTIONS, asked, database, collection)
+            infos = await self._dispatcher.do_in(group, rpcs.COLLECTIONS, asked, database, collection)
         except (*NOT_NOW, NotFound):
             # Safety: only the write can tell what such an error means for its earlier attempts.
             return 0

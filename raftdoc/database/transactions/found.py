@@ -18,7 +18,7 @@ import orjson
 
 from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import as_told, filter_of
-from raftdoc.database import rpcs as calls
+from raftdoc.database import rpcs
 from raftdoc.database.reads.documents import Reads
 from raftdoc.database.reads.queries import Queries
 from raftdoc.database.request_status import OWN_ANSWER
@@ -84,7 +84,7 @@ class FoundChanges:
         self._queries = queries
         self._change_elsewhere = change_elsewhere
         self._contention = ContentionQueues(reads.now_ns)
-        dispatcher.open_over_shards(calls.CHANGE, self.change)
+        dispatcher.open_over_shards(rpcs.CHANGE, self.change)
 
     async def change(self, request: Request, database: str, collection: str, wanted: UpdateSpec) -> Changed:
         """Update, replace or delete the first document that matches, wherever it is.
@@ -197,7 +197,7 @@ class FoundChanges:
         attempt = 0
         try:
             while True:
-                answer = await self._dispatcher.do(calls.QUERY, reading, database, collection, asked, None)
+                answer = await self._dispatcher.do(rpcs.QUERY, reading, database, collection, asked, None)
                 # An earlier attempt may have changed a document in any of these parts.
                 request.take_in(reading)
                 if not answer.documents:
@@ -205,7 +205,7 @@ class FoundChanges:
                 queried = answer.documents[0]
                 id = await self._queries.aside_if_large(len(queried), _id_of, queried)
                 await reservation.take_if_busy(self._placements.locator(database, collection)(id), id_key(id))
-                stored = await self._dispatcher.do(calls.GET, reading, database, collection, id)
+                stored = await self._dispatcher.do(rpcs.GET, reading, database, collection, id)
                 # The query may have found what is due only since the plan was made.
                 plan.renew(self._reads.wall_ms())
                 if stored is not None:
@@ -233,7 +233,7 @@ class FoundChanges:
         # Not as the caller: a document that he may not read takes the id too.
         own = self._dispatcher.own_step(request)
         try:
-            stored = await self._dispatcher.do(calls.GET, own, database, collection, id)
+            stored = await self._dispatcher.do(rpcs.GET, own, database, collection, id)
         except NotFound:
             return
         if stored is None:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
-from raftdoc.database import rpcs as calls
+from raftdoc.database import rpcs
 from raftdoc.database.updates.holds import HOLD_NS_MAX, Holds
 from raftdoc.database.updates.reservation import Reserved
 from raftdoc.errors import RaftdocError
@@ -39,9 +39,9 @@ class HoldRpcs:
         self._dispatcher = dispatcher
         self._begin = begin
         holds = Holds(node)
-        dispatcher.open(calls.RESERVE, holds.take)
-        dispatcher.open(calls.ADMIT, holds.admit)
-        dispatcher.open(calls.RELEASE, holds.release)
+        dispatcher.open(rpcs.RESERVE, holds.take)
+        dispatcher.open(rpcs.ADMIT, holds.admit)
+        dispatcher.open(rpcs.RELEASE, holds.release)
 
     async def take(
         self, request: Request, database: str, group: GroupId, collection: str, id_keys: Sequence[bytes]
@@ -50,19 +50,19 @@ class HoldRpcs:
         ticket = None
         with suppress(RaftdocError):
             if self._directory.level >= LEVEL:
-                ticket = await self._dispatcher.do_at_leader(group, calls.RESERVE, own, database, collection, id_keys)
+                ticket = await self._dispatcher.do_at_leader(group, rpcs.RESERVE, own, database, collection, id_keys)
             else:
                 me = self._node.node
-                ticket = await self._dispatcher.do_at(me, group, calls.RESERVE, own, database, collection, id_keys)
+                ticket = await self._dispatcher.do_at(me, group, rpcs.RESERVE, own, database, collection, id_keys)
         return None if ticket is None else Reserved(database, group, ticket)
 
     async def admit(self, request: Request, reserved: Reserved, id_key: bytes, revision: int) -> None:
-        await self._tell(calls.ADMIT, reserved, request.deadline_ns, id_key, revision)
+        await self._tell(rpcs.ADMIT, reserved, request.deadline_ns, id_key, revision)
 
     def release(self, reserved: Reserved) -> None:
-        self._begin(self._tell(calls.RELEASE, reserved, self._node.clock.now_ns() + HOLD_NS_MAX))
+        self._begin(self._tell(rpcs.RELEASE, reserved, self._node.clock.now_ns() + HOLD_NS_MAX))
 
-    async def _tell(self, kind: calls.Kind[None], reserved: Reserved, deadline_ns: int, *arguments: Any) -> None:
+    async def _tell(self, kind: rpcs.Kind[None], reserved: Reserved, deadline_ns: int, *arguments: Any) -> None:
         database, group, (node, number) = reserved
         own = self._dispatcher.own_request(min(deadline_ns, self._node.clock.now_ns() + HOLD_NS_MAX))
         with suppress(RaftdocError):

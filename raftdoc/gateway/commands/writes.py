@@ -1,7 +1,7 @@
 """insert, update, delete, findAndModify.
 
-Safety: the refusal of a write of one document is final (`UpdateSpec.is_refusal_final`). A driver reports the refusal of its
-retry, though its first attempt may still be under way.
+Safety: the refusal of a write of one document is final (`UpdateSpec.is_refusal_final`). A driver reports the refusal of
+its retry, though its first attempt may still be under way.
 """
 
 from __future__ import annotations

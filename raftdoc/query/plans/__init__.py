@@ -4,12 +4,12 @@ Planning, from a filter to a `plan`:
 - `intervals`, `bounds`, `expr_bounds`, `conjuncts`   the values that conditions leave
 - `implication`, `paths_read`, `key_filter`           what an index has, and what its keys decide
 - `orders`                                            how an index gives an order
-- `wanted`, `access`, `unions`, `costs`, `planner`    the plans, and which one is taken
+- `requirements`, `access`, `unions`, `costs`, `planner`    the plans, and which one is taken
 
 Execution, from ranges to rows:
 - `entries`, `first_entries`, `key_fields`            entries in chunks, one for each document
 - `index_order`, `sorted_ids`                         the same in the promised order
 - `execute`, `race`, `counters`                       documents are fetched and tested
 - `position_token`                                    where a page ends
-- `brevity`                                           whether all this may run on the loop
+- `inline_cost`                                           whether all this may run on the loop
 """

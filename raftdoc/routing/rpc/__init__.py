@@ -1,18 +1,17 @@
 """Calls: operations of a database that one node asks another to do, because the data are there.
 
-    GET /v1/dbs/shop/...  ->  Database  ->  Road  ->  a replica here, or a peer that has one
+    GET /v1/dbs/shop/...  ->  Database  ->  dispatcher  ->  a replica here, or a peer that has one
                               a gateway, a feed, a transaction  ^  come the same way
 
-    values      an operation and its answer as values of msgpack's own types: the unit that travels
-    faults      errors that stay what they are across the hop
-    route       which node to ask next, and what the end of an attempt means
+    errors      errors that stay what they are across the hop
+    attempts    which node to ask next, and what the end of an attempt means
     pieces      long answers in pieces, with flow control
-    caller      the asking side          answerer    the side that has the data
+    client      the asking side          server    the side that has the data
 
-`places` and `dispatcher`, beside this package, are what the rest of the server uses: `places` says which group has a
-document, `dispatcher` does an operation there. Beside calls there are commands: a write of documents by their ids is encoded
-where it came in and goes to the leader of the group, as a follower's does (`router`, `node.forwarding`). That is the
-shorter way, and its retries are safe under a key. Whatever has to look before it writes is a call.
+`placement` and `dispatcher`, beside this package, are what the rest of the server uses: `placement` says which group
+has a document, `dispatcher` does an operation there. Beside calls there are commands: a write of documents by their ids
+is encoded where it came in and goes to the leader of the group, as a follower's does (`router`, `node.forwarding`).
+That is the shorter way, and its retries are safe under a key. Whatever has to look before it writes is a call.
 
 Rules, each with a test:
 
@@ -32,6 +31,6 @@ Rules, each with a test:
 
 Calls exist from level 2 of the cluster on (`raftdoc.levels`). Below it `api.forwarding` hands on the HTTP request.
 
-In a database of many groups, a document's id decides which one has it (`places`). A query over all of them is one call
-for each node, and its answers are merged where the request came in (`parts.queries`).
+In a database of many groups, a document's id decides which one has it (`placement`). A query over all of them is one
+call for each node, and its answers are merged where the request came in (`parts.queries`).
 """

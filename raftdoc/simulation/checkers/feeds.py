@@ -23,7 +23,7 @@ HIDDEN: Final = "hidden"
 REMOVALS: Final = frozenset({"delete", "leave", "drop"})
 
 
-class FeedBatch(NamedTuple):
+class FeedEvent(NamedTuple):
     """One event of a feed.
 
     Among all changes, HIDDEN stands for one that was made while no log was kept: no reader is told of it, or past it.
@@ -50,7 +50,7 @@ class Reading(NamedTuple):
     """What one reader was told, over all its streams."""
 
     name: str
-    told: Sequence[FeedBatch]
+    told: Sequence[FeedEvent]
     collection: str | None = None
     """None: all of them."""
     means: Callable[[Mapping[str, Any]], bool] | None = None
@@ -77,15 +77,15 @@ class _Seen(NamedTuple):
     """Its number among all changes, from 1."""
     group: int
     """The number of the first change that became visible with it."""
-    told: FeedBatch
+    told: FeedEvent
 
 
-def check_feeds(changes: Sequence[FeedBatch], readings: Iterable[Reading]) -> Report:
+def check_feeds(changes: Sequence[FeedEvent], readings: Iterable[Reading]) -> Report:
     """Return whether every reader was told what it should be; `changes` are those of a feed without a filter."""
     return report("feeds", [f"{one.name}: {fault}" for one in readings for fault in _judge(changes, one)])
 
 
-def documents_of(events: Iterable[FeedBatch]) -> dict[Key, object]:
+def documents_of(events: Iterable[FeedEvent]) -> dict[Key, object]:
     """Return the version of each document that there is after some events."""
     documents: dict[Key, object] = {}
     for event in events:
@@ -93,7 +93,7 @@ def documents_of(events: Iterable[FeedBatch]) -> dict[Key, object]:
     return documents
 
 
-def replay(documents: dict[Key, object], event: FeedBatch) -> list[Key]:
+def replay(documents: dict[Key, object], event: FeedEvent) -> list[Key]:
     """Do what an event says; return the documents that it touches."""
     if event.operation == "drop":
         gone = [key for key in documents if key[0] == event.collection]
@@ -108,7 +108,7 @@ def replay(documents: dict[Key, object], event: FeedBatch) -> list[Key]:
     return [key]
 
 
-def _judge(changes: Sequence[FeedBatch], reading: Reading) -> Iterator[str]:
+def _judge(changes: Sequence[FeedEvent], reading: Reading) -> Iterator[str]:
     seen = list(_seen_by(reading, changes))
     told = [event for event in reading.told if event.operation != "ready"]
     ready_count = len(reading.told) - len(told)
@@ -134,7 +134,7 @@ def _judge(changes: Sequence[FeedBatch], reading: Reading) -> Iterator[str]:
         yield f"was not told {missed[0].told}, which came after it had begun"
 
 
-def _seen_by(reading: Reading, changes: Sequence[FeedBatch]) -> Iterator[_Seen]:
+def _seen_by(reading: Reading, changes: Sequence[FeedEvent]) -> Iterator[_Seen]:
     """Yield the changes as a feed with this scope tells them."""
     visible: set[Key] = set()
     group, left = 0, 0
@@ -144,7 +144,7 @@ def _seen_by(reading: Reading, changes: Sequence[FeedBatch]) -> Iterator[_Seen]:
         left -= 1
         if reading.collection not in (None, change.collection):
             continue
-        told: FeedBatch | None = change
+        told: FeedEvent | None = change
         if change.operation == "drop":
             visible = {key for key in visible if key[0] != change.collection}
         elif reading.means is not None:
@@ -155,7 +155,7 @@ def _seen_by(reading: Reading, changes: Sequence[FeedBatch]) -> Iterator[_Seen]:
             yield _Seen(place, group, told)
 
 
-def _filtered(change: FeedBatch, is_meant: bool, was_meant: bool) -> FeedBatch | None:
+def _filtered(change: FeedEvent, is_meant: bool, was_meant: bool) -> FeedEvent | None:
     """Return a change as a filter tells it; None: it does not."""
     if change.operation == HIDDEN:
         return change if is_meant else change._replace(document=None)
@@ -168,7 +168,7 @@ def _filtered(change: FeedBatch, is_meant: bool, was_meant: bool) -> FeedBatch |
     return change._replace(operation="leave", document=None, revision=None)
 
 
-def _follow(seen: Sequence[_Seen], told: Sequence[FeedBatch], reading: Reading) -> tuple[int | None, list[str]]:
+def _follow(seen: Sequence[_Seen], told: Sequence[FeedEvent], reading: Reading) -> tuple[int | None, list[str]]:
     """Return where in the list a reader began, None if nothing says, and what it was told wrongly from there on."""
     if not told:
         return (len(seen) if reading.is_through else None), []
@@ -194,7 +194,7 @@ def _fits(seen: Sequence[_Seen], start: int, length: int, reading: Reading) -> b
     return seen[start].place > reading.least and not is_too_late and is_at_end
 
 
-def _common(seen: Sequence[_Seen], start: int, told: Sequence[FeedBatch]) -> int:
+def _common(seen: Sequence[_Seen], start: int, told: Sequence[FeedEvent]) -> int:
     """Return how many events from a place on are as they were told."""
     pairs = enumerate(zip(told, seen[start : start + len(told)], strict=False))
     length = min(len(told), len(seen) - start)
@@ -214,13 +214,13 @@ def _halves(seen: Sequence[_Seen], start: int, reading: Reading, before: int) ->
 # With documents first -----------------------------------------------------------------------------
 
 
-def _judge_documents(seen: Sequence[_Seen], told: Sequence[FeedBatch], reading: Reading) -> Iterator[str]:
+def _judge_documents(seen: Sequence[_Seen], told: Sequence[FeedEvent], reading: Reading) -> Iterator[str]:
     """Judge what came before `ready`, document by document: it comes once, then each of its later changes."""
     histories: dict[Key, list[_Seen]] = {}
     for one in seen:
         histories.setdefault((one.told.collection, one.told.id), []).append(one)
     drops = [one for one in seen if one.told.operation == "drop"]
-    heard: dict[Key, list[FeedBatch]] = {}
+    heard: dict[Key, list[FeedEvent]] = {}
     highest = "", ""
     for event in told:
         if event.operation != "drop":
@@ -241,7 +241,7 @@ def _judge_documents(seen: Sequence[_Seen], told: Sequence[FeedBatch], reading: 
         yield from _judge_document(history, events, reading)
 
 
-def _judge_document(history: Sequence[_Seen], events: Sequence[FeedBatch], reading: Reading) -> Iterator[str]:
+def _judge_document(history: Sequence[_Seen], events: Sequence[FeedEvent], reading: Reading) -> Iterator[str]:
     early = list(takewhile(lambda event: event.operation in REMOVALS, events))
     events = events[len(early) :]
     if not events:
@@ -267,7 +267,7 @@ def _judge_document(history: Sequence[_Seen], events: Sequence[FeedBatch], readi
 
 
 def _judge_ready(
-    seen: Sequence[_Seen], before: Sequence[FeedBatch], after: Sequence[FeedBatch], reading: Reading
+    seen: Sequence[_Seen], before: Sequence[FeedEvent], after: Sequence[FeedEvent], reading: Reading
 ) -> Iterator[str]:
     """Judge that a reader had the documents of one moment at `ready`, and was told what changed from then on."""
     built = documents_of(before)

@@ -19,7 +19,8 @@
     merges       clients that add to the same documents by `$merge` and by updates
     swaps        databases that take turns with one name, and its clients
     readers      readers of feeds, and the operator who decides how long changes are kept
-    part_readers readers who follow a database with parts
+    shards       clients of a sharded database
+    shard_readers  readers who follow a sharded database
     probes       clients that show whether a node serves while faults last
     ledger       all changes in their order, by which feeds are judged
     acknowledged checks how old the answers of stale reads are

@@ -16,7 +16,7 @@ from raftdoc.ids import GroupId, Incarnation, Index
 from raftdoc.limits import MIB
 from raftdoc.raft.invariants import require
 from raftdoc.raft.messages import Entry
-from raftdoc.simulation.checkers.feeds import HIDDEN, FeedBatch, Key, replay
+from raftdoc.simulation.checkers.feeds import HIDDEN, FeedEvent, Key, replay
 from raftdoc.statemachine.change_log import end_of
 from raftdoc.statemachine.changes import Change
 from raftdoc.statemachine.database_machine import DatabaseMachine
@@ -37,7 +37,7 @@ class Ledger:
         self._documents: dict[Key, object] = {}
         self._indexes: list[Index] = []
         """The entry of each change."""
-        self.changes: list[FeedBatch] = []
+        self.changes: list[FeedEvent] = []
         self.first = 0
         """No feed goes on from a position below."""
 
@@ -80,11 +80,11 @@ class Ledger:
     def _counts(self, collection: str) -> bool:
         return self._collections is None or collection in self._collections
 
-    def _differences(self) -> list[FeedBatch]:
+    def _differences(self) -> list[FeedEvent]:
         """Return what leads from the documents that are known to those that are there."""
         if self._machine.is_closed:
             return []
-        there: dict[Key, FeedBatch] = {}
+        there: dict[Key, FeedEvent] = {}
         for collection in self._machine.collections():
             if not self._counts(collection.name):
                 continue
@@ -92,17 +92,17 @@ class Ledger:
             for one in found:
                 document = orjson.loads(one.body)
                 id = orjson.dumps(document["_id"]).decode()
-                there[collection.name, id] = FeedBatch(HIDDEN, collection.name, id, one.revision, document)
-        gone = [FeedBatch(HIDDEN, *key) for key in self._documents if key not in there]
+                there[collection.name, id] = FeedEvent(HIDDEN, collection.name, id, one.revision, document)
+        gone = [FeedEvent(HIDDEN, *key) for key in self._documents if key not in there]
         return gone + [told for key, told in there.items() if self._documents.get(key) != told.version]
 
 
-def _told(change: Change) -> FeedBatch | None:
+def _told(change: Change) -> FeedEvent | None:
     """Return a change as feeds tell it; None: they do not."""
     if change.operation == "drop_collection":
-        return FeedBatch("drop", change.collection)
+        return FeedEvent("drop", change.collection)
     if change.operation not in WRITES:
         return None
     id = orjson.dumps(decode_key(change.id_key)[0]).decode()
     document = None if change.document is None else orjson.loads(change.document)
-    return FeedBatch(change.operation, change.collection, id, change.revision, document, change.transaction)
+    return FeedEvent(change.operation, change.collection, id, change.revision, document, change.transaction)

@@ -18,8 +18,7 @@ from raftdoc.ids import NodeId
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.raft.invariants import require
 from raftdoc.routing.requests import Request
-from raftdoc.simulation.checkers.feeds import FeedBatch as ToldEvent
-from raftdoc.simulation.checkers.feeds import Reading
+from raftdoc.simulation.checkers.feeds import FeedEvent, Reading
 from raftdoc.simulation.nodes.acknowledged import Acknowledged
 from raftdoc.simulation.nodes.clients import BANK, COLLECTION, DATABASE
 from raftdoc.simulation.nodes.event_loop import VirtualLoop
@@ -77,7 +76,7 @@ class FeedReader:
         self.is_stopped = False
         self._scope: Scope
         self._reading: Reading
-        self._told: list[ToldEvent]
+        self._told: list[FeedEvent]
         self._ends: list[int]
         self._since: Since
         self._reached: Reached | Joint | None
@@ -201,10 +200,10 @@ class Keeper:
         return ask
 
 
-def told_event(event: Event) -> ToldEvent:
+def told_event(event: Event) -> FeedEvent:
     document = None if event.document is None else orjson.loads(event.document)
     if not event.id:
-        return ToldEvent(event.operation, event.collection)
+        return FeedEvent(event.operation, event.collection)
     # Over HTTP, only a document that is shown has a tag.
     revision = None if event.operation == "leave" else event.revision
-    return ToldEvent(event.operation, event.collection, event.id.decode(), revision, document, event.transaction)
+    return FeedEvent(event.operation, event.collection, event.id.decode(), revision, document, event.transaction)

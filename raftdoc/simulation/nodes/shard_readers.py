@@ -18,8 +18,7 @@ from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.raft.invariants import require
 from raftdoc.routing.requests import Request
-from raftdoc.simulation.checkers.feeds import FeedBatch as ToldEvent
-from raftdoc.simulation.checkers.feeds import Reading
+from raftdoc.simulation.checkers.feeds import FeedEvent, Reading
 from raftdoc.simulation.nodes.clients import COLLECTION
 from raftdoc.simulation.nodes.gateway import Lost, Refused
 from raftdoc.simulation.nodes.ledger import Ledger
@@ -53,7 +52,7 @@ class ShardedFeedReader:
         self._since: Since = random.choice(("now", "documents"))
         self._has_documents = self._since == "documents"
         self._reached: Joint | None = None
-        self._told: dict[int, list[ToldEvent]] = defaultdict(list)
+        self._told: dict[int, list[FeedEvent]] = defaultdict(list)
         """By the number of the group: home is 0."""
         self._least: list[int] = []
         self._most: list[int] = []
@@ -160,7 +159,7 @@ class ShardedFeedReader:
         self._reached, self._since = reached, encode_token(told.epoch, SCOPE.name, reached)
         self._world.count("part_feeds_answered")
 
-    def _hear(self, number: int, event: ToldEvent) -> None:
+    def _hear(self, number: int, event: FeedEvent) -> None:
         self._world.count("part_feeds_events")
         if event.operation == "ready":
             for group in range(len(self._world.shard_groups())):

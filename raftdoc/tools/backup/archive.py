@@ -364,8 +364,8 @@ class Archive:
     def collections_at(self, moment: RestorePoint) -> tuple[StoredCollection, ...]:
         """Return the collections of a moment, with the names that they had.
 
-        Options and indexes are those of the end of `RestorePoint.covered_by`. What was dropped in it after the moment has
-        those of its beginning, also if there is another collection of this name at the end.
+        Options and indexes are those of the end of `RestorePoint.covered_by`. What was dropped in it after the moment
+        has those of its beginning, also if there is another collection of this name at the end.
 
         Raises:
             ArchiveFault: a file is damaged.

@@ -11,7 +11,7 @@ import orjson
 import pytest
 import pytest_asyncio
 
-from raftdoc.database import rpcs as calls
+from raftdoc.database import rpcs
 from raftdoc.database.consistent_snapshots import holds
 from raftdoc.database.consistent_snapshots.coordinator import SnapshotCoordinator
 from raftdoc.database.consistent_snapshots.holds import Holds
@@ -191,7 +191,7 @@ async def test_documents_are_not_hidden_because_a_part_does_not_have_their_colle
     groups, router = world.processes[NodeId("n1")].directory.catalog.databases["bank"], world.router("n1")
     deadline_ns, database = world.request(timeout_ms=60_000).deadline_ns, world.database("n1")
     await router.write(groups.group, commands.create_collection("new"), deadline_ns, has_key=True)
-    unsettled = await database._parts._home._dispatcher.do_in(groups.group, calls.UNSETTLED, world.request(), "bank")
+    unsettled = await database._parts._home._dispatcher.do_in(groups.group, rpcs.UNSETTLED, world.request(), "bank")
     part = groups.parts[shard_of(hash_of(id_key("a")), len(groups.parts))]
     await router.write(part, commands.align(*unsettled), deadline_ns, has_key=True)
     await database.put_document(world.request(), "bank", "new", "a", b'{"_id":"a"}', if_match=None, if_none_match=False)

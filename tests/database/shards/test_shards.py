@@ -16,7 +16,7 @@ import pytest_asyncio
 
 from raftdoc.access.passwords import PasswordKeys
 from raftdoc.auth.accounts import UserChange
-from raftdoc.database import rpcs as calls
+from raftdoc.database import rpcs
 from raftdoc.database.catalog import janitor
 from raftdoc.database.database import Database
 from raftdoc.database.shards.primary import PrimaryShard
@@ -210,7 +210,7 @@ async def test_a_key_is_not_used_for_another_life_of_a_collection(world: World) 
     assert await get(world, "n4", "ada") is None
 
 
-@pytest.mark.parametrize("lives", [({}, {"whole": True}), ({"whole": True}, {})], ids=["whole", "spread"])
+@pytest.mark.parametrize("epochs", [({}, {"whole": True}), ({"whole": True}, {})], ids=["whole", "spread"])
 async def test_all_or_nothing_is_not_repeated_in_another_life_of_a_collection(
     world: World, epochs: tuple[dict[str, object], ...]
 ) -> None:
@@ -423,7 +423,7 @@ async def test_a_retry_does_not_change_what_was_created_since_its_search_found_n
     await refuse("by id", by_id)
 
 
-@pytest.mark.parametrize("lives", [({}, {"near": "-"}), ({"near": "-"}, {})], ids=["near", "spread"])
+@pytest.mark.parametrize("epochs", [({}, {"near": "-"}), ({"near": "-"}, {})], ids=["near", "spread"])
 async def test_what_a_part_remembers_of_other_documents_does_not_answer_a_bulk(
     world: World, epochs: tuple[dict[str, object], ...]
 ) -> None:
@@ -864,11 +864,11 @@ async def test_a_bulk_that_begins_while_its_outcome_is_looked_up_is_not_told_by_
     others: list[asyncio.Task[Any] | None] = []
 
     async def ask_one_part_late(
-        dispatcher: RpcDispatcher, group: GroupId, kind: calls.Kind[Any], *arguments: Any
+        dispatcher: RpcDispatcher, group: GroupId, kind: rpcs.Kind[Any], *arguments: Any
     ) -> Any:
-        if kind is calls.REQUEST and group != late:
+        if kind is rpcs.REQUEST and group != late:
             others.append(asyncio.current_task())
-        elif kind is calls.REQUEST:
+        elif kind is rpcs.REQUEST:
             await world.until(
                 "the others have answered", lambda: sum(bool(t and t.done()) for t in others) == SHARD_COUNT
             )

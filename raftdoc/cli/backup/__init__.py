@@ -1,0 +1,1 @@
+"""`raftdoc backup` and its subcommands."""

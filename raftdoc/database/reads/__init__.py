@@ -1,0 +1,1 @@
+"""Reads: read barriers and consistency levels (`documents`), queries, cursors and kept results."""

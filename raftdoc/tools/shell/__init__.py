@@ -1,0 +1,1 @@
+"""The commands of `raftdoc shell`: `words` parses a line, and `session` runs it."""

@@ -1,0 +1,1 @@
+"""Imports and exports documents. `files` reads and writes the formats."""
