@@ -1,6 +1,6 @@
 // The textbook program, unchanged: a shop over HTTP, with Express and MongoClient.
 //
-//   pip install "raftdoc[mongo]" && raftdoc dev --mongo
+//   pip install ".[mongo]" && raftdoc dev --mongo
 //   npm install express mongodb && node shop.mjs
 //
 // MONGODB_URI may name all nodes, with commas between them: the shop then goes on if one of them stops.

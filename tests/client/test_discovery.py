@@ -14,7 +14,7 @@ from raftdoc.client import blocking, client, collection, cursor, database, error
 from raftdoc.client import pymongo_names as elsewhere
 from raftdoc.client.blocking import Database
 
-MANUAL = Path(__file__).parents[2] / "docs" / "client.md"
+MANUAL = Path(__file__).parents[2] / "docs" / "reference" / "python-client.md"
 CLASSES = [
     (blocking.Client, client.AsyncClient),
     (blocking.Database, database.AsyncDatabase),

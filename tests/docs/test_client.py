@@ -1,12 +1,17 @@
-"""docs/client.md names what the client needs by itself."""
+"""The manual names the packages that the client needs, and all its options."""
 
 from __future__ import annotations
 
+import dataclasses
 import re
 import subprocess
 import sys
 import tomllib
 from importlib.metadata import packages_distributions
+
+import pytest
+
+from raftdoc import CallOptions, ClientOptions
 
 from .manual import manual
 
@@ -25,7 +30,7 @@ def name_of(requirement: str) -> str:
 
 
 def test_the_client_needs_no_more_packages_than_the_manual_says() -> None:
-    (line,) = re.findall(r"^pip install --no-deps raftdoc && pip install (.*)$", manual("docs/client.md"), re.M)
+    (line,) = re.findall(r"^\$ pip install --no-deps \. && pip install (.*)$", manual("docs/guide/python.md"), re.M)
     named = re.findall(r"'([^']+)'", line)
     dependencies: list[str] = tomllib.loads(manual("pyproject.toml"))["project"]["dependencies"]
     assert set(named) < set(dependencies)
@@ -37,3 +42,11 @@ def test_the_client_needs_no_more_packages_than_the_manual_says() -> None:
     ]
     assert len(modules) >= len(others)
     subprocess.run([sys.executable, "-c", IMPORT_ALL, *modules], check=True, timeout=60)
+
+
+@pytest.mark.parametrize("options", [ClientOptions, CallOptions])
+def test_the_reference_has_every_option_and_no_other(options: type) -> None:
+    table = manual("docs/reference/python-client.md").split(f"| `{options.__name__}` |")[1].partition("\n\n")[0]
+    named = {name for row in table.splitlines()[2:] for name in re.findall(r"`(\w+)`", row.split("|")[1])}
+    # `Client` fills in the credentials from its own arguments.
+    assert named == {field.name for field in dataclasses.fields(options)} - {"credentials"}

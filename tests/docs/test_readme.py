@@ -62,10 +62,10 @@ def test_source_distribution_has_what_the_readme_links_to(tmp_path: Path) -> Non
 @pytest.mark.parametrize(
     ("urls", "link"),
     [
-        ("", "| docs/rest.md | the HTTP interface |"),
+        ("", "\nGetting started continues from here."),
         (
             '[project.urls]\nRepository = "https://example.org/raftdoc"\n',
-            "| [docs/rest.md](https://example.org/raftdoc/blob/v0.2.0/docs/rest.md) | the HTTP interface |",
+            "[Getting started](https://example.org/raftdoc/blob/v0.2.0/docs/guide/start.md) continues from here.",
         ),
     ],
 )
@@ -81,6 +81,8 @@ def test_links_of_the_page_on_pypi_lead_to_the_repository(tmp_path: Path, urls: 
     assert "Description-Content-Type: text/markdown" in page
     assert link in page
     assert re.findall(r"\]\((?!https://|#)[^)]*\)", page) == []
+    assert "admin-page.png" not in page
+    assert "sequenceDiagram" not in page
 
 
 def test_lock_names_every_dependency_with_hashes_and_no_host() -> None:

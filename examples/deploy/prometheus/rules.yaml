@@ -9,7 +9,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} does not answer"
           description: >-
-            Read the end of its log. Exit codes 65, 74 and 78 need a person; docs/operations.md explains them.
+            Read the end of its log. Exit codes 65, 74 and 78 need a person; docs/operate/recovery.md explains them.
             If it runs, ask `raftdoc diagnostics health --secret-file FILE`: it may be cut off, or its disk may be full.
 
       # Each group of the cluster has a leader on one of the nodes. In a cluster with users, nodes without a majority
@@ -49,7 +49,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is overloaded: its loop is {{ $value | humanizeDuration }} late"
-          description: Look for a busy machine, or for heavy requests; see "Health" in docs/operations.md.
+          description: Look for a busy machine, or for heavy requests; see docs/operate/monitoring.md.
 
       - alert: RaftdocSlowDisk
         expr: rate(raftdoc_log_fsync_seconds_total[5m]) / rate(raftdoc_log_fsync_total[5m]) > 0.05
@@ -97,7 +97,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A certificate of {{ $labels.instance }} expires in {{ $value | printf "%.0f" }} days
-          description: Replace the files. The node takes them without a restart; see "New certificates" in docs/security.md.
+          description: Replace the files. The node takes them without a restart; see "Renewing certificates" in docs/operate/security.md.
 
       - alert: RaftdocCertificateRefused
         expr: raftdoc_certificate_files_refused > 0

@@ -1,0 +1,121 @@
+"""The examples of the README, the guide and the pages for operators work as they are written.
+
+A block of `python` or `sh` is run, unless `<!-- not run: why -->` stands above it. The Python blocks of a page are one
+program, which runs first. A block of `text` that follows an example is its output. A block of `console` needs machines
+or passwords that a test does not have, so only the arguments of its commands are checked.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import subprocess
+import sys
+import tomllib
+from collections.abc import Iterator
+from itertools import takewhile
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from raftdoc import Client
+from raftdoc.cli.main import build_parser
+from raftdoc.server.config import Layer, parse_settings
+from raftdoc.testing import LocalCluster
+
+from .manual import REPOSITORY, manual
+
+pytestmark = pytest.mark.one_node
+
+BLOCK = re.compile(
+    r"^(?P<skip><!-- not run: .* -->\n)? *```(?P<language>\w+)\n(?P<code>(?s:.*?))^ *```\n"
+    r"(?:\n```text\n(?P<output>(?s:.*?))^```\n)?",
+    re.MULTILINE,
+)
+DEV_URL = re.compile(r"http://127\.0\.0\.1:810[123]")
+SHELL_PRELUDE = f"""
+set -euo pipefail
+raftdoc() {{ {shlex.quote(sys.executable)} -m raftdoc "$@"; }}
+curl() {{ command curl --silent --show-error --fail-with-body --noproxy '*' "$@"; }}
+"""
+PAGES = sorted(
+    path.relative_to(REPOSITORY).as_posix()
+    for folder in ("guide", "operate")
+    for path in (REPOSITORY / "docs" / folder).glob("*.md")
+    # Its examples need the port for MongoDB's drivers.
+    if path.name != "from-mongodb.md"
+)
+
+
+class Example(NamedTuple):
+    code: str
+    output: str
+
+
+def examples(page: str, language: str) -> list[Example]:
+    found = [
+        Example(block["code"], block["output"] or "")
+        for block in BLOCK.finditer(manual(page))
+        if block["language"] == language and not block["skip"]
+    ]
+    # The README's two commands install the project and run these tests: test_readme.py compares them with those of CI.
+    return [example for example in found if not example.code.startswith("python3 -m venv")]
+
+
+@pytest.fixture
+def client(raftdoc_cluster: LocalCluster) -> Iterator[Client]:
+    with Client(raftdoc_cluster.urls) as client:
+        before = set(client.list_database_names())
+        yield client
+        for name in set(client.list_database_names()) - before:
+            client.drop_database(name)
+
+
+def check(command: list[str], example: Example, url: str, folder: Path) -> None:
+    environment = os.environ | {"RAFTDOC_URL": url, "XDG_CONFIG_HOME": str(folder)}
+    code = DEV_URL.sub(url, example.code)
+    ended = subprocess.run(
+        [*command, code], cwd=folder, env=environment, capture_output=True, text=True, check=False, timeout=240
+    )
+    assert ended.returncode == 0, code + ended.stdout + ended.stderr
+    if example.output:
+        assert ended.stdout == example.output
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    "page", [page for page in ("README.md", *PAGES) if examples(page, "python") or examples(page, "sh")]
+)
+def test_examples_run_and_print_what_the_page_shows(
+    page: str, raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path
+) -> None:
+    url = raftdoc_cluster.urls[0]
+    if page.startswith("docs/operate/"):
+        client.create_database("shop").collection("orders").put("42", {"qty": 3})
+    if blocks := examples(page, "python"):
+        program = Example("\n".join(block.code for block in blocks), "".join(block.output for block in blocks))
+        check([sys.executable, "-c"], program, url, tmp_path)
+    for block in examples(page, "sh"):
+        check(["bash", "-c"], block._replace(code=SHELL_PRELUDE + block.code), url, tmp_path)
+
+
+def test_commands_that_are_not_run_have_valid_arguments() -> None:
+    parser = build_parser()
+    commands = [
+        command
+        for page in PAGES
+        for block in examples(page, "console")
+        for command in re.findall(r"^ *\$ raftdoc (.*)$", block.code.replace("\\\n", ""), re.MULTILINE)
+    ]
+    assert len(commands) > 30
+    for command in commands:
+        parser.parse_args(list(takewhile(lambda word: word not in ("|", ">"), shlex.split(command, comments=True))))
+
+
+@pytest.mark.parametrize("page", ["docs/operate/cluster.md", "docs/operate/security.md"])
+def test_configuration_file_is_complete_and_valid(page: str) -> None:
+    (block,) = examples(page, "toml")
+    settings = parse_settings([Layer(page, tomllib.loads(block.code))])
+    assert set(settings.peers) == {"n1", "n2", "n3"}
