@@ -228,7 +228,7 @@ async def fill(
             progress.say("")
             complain(
                 f"the copy is still {new.stored_name}: run the command again. But if {database} is lost, rename the "
-                "copy, as docs/backup.md says"
+                "copy, as docs/operate/copy.md says"
             )
             raise
     await new.keep_changes(copy.changes)

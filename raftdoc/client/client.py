@@ -203,7 +203,7 @@ class AsyncClient(PymongoNames):
     ) -> dict[str, Any]:
         """Have the cluster back a database up by itself, to an object store or a folder of its nodes.
 
-        The others are times such as `keep="30d"`: see docs/backup.md.
+        The others are times such as `keep="30d"`: see docs/operate/backup.md.
         """
         periods = {"every": every, "base": base, "keep": keep, "verify": verify, "drill": drill}
         settings = {"to": to, **{name: period for name, period in periods.items() if period is not None}}

@@ -325,7 +325,9 @@ class Runtime:
             from raftdoc.gateway.server import GatewayServer
             from raftdoc.gateway.settings import GatewaySettings
         except ModuleNotFoundError as error:
-            raise InvalidSettings(f"mongo is set, but {error.name} is missing: pip install 'raftdoc[mongo]'") from error
+            raise InvalidSettings(
+                f"mongo is set, but {error.name} is missing: in a clone of raftdoc, run pip install '.[mongo]'"
+            ) from error
         settings = GatewaySettings(
             document_bytes_max=self._settings.document_bytes_max,
             connections_max=self._settings.http_connections_max,

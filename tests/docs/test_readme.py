@@ -85,6 +85,15 @@ def test_links_of_the_page_on_pypi_lead_to_the_repository(tmp_path: Path, urls: 
     assert "sequenceDiagram" not in page
 
 
+def test_nothing_tells_users_to_install_a_package_of_this_name() -> None:
+    """The project is not on PyPI, so pip would fetch somebody else's package."""
+    files = [REPOSITORY / "README.md", REPOSITORY / "CHANGELOG.md"]
+    for folder, suffixes in (("docs", "md"), ("raftdoc", "py js"), ("examples", "md py mjs")):
+        files += [path for suffix in suffixes.split() for path in (REPOSITORY / folder).rglob(f"*.{suffix}")]
+    by_name = re.compile(r"""pip install (?:--?[\w-]+ )*["']?raftdoc\b""")
+    assert [path.name for path in files if by_name.search(path.read_text(encoding="utf-8"))] == []
+
+
 def test_lock_names_every_dependency_with_hashes_and_no_host() -> None:
     lock = manual("requirements.lock")
     pinned = {

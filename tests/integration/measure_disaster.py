@@ -1,4 +1,4 @@
-"""Play a disaster through, as docs/backup.md describes it, and tell how it went:
+"""Play a disaster through, as docs/operate/backup.md describes it, and tell how it went:
 
     python tests/integration/measure_disaster.py [--seconds 30]
 

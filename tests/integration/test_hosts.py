@@ -1,4 +1,4 @@
-"""A cluster on separate hosts, set up as docs/security.md says: what no test on loopback can show.
+"""A cluster on separate hosts, set up as docs/operate/security.md says: what no test on loopback can show.
 
 It is one test, because each step needs the cluster as the step before has left it.
 """

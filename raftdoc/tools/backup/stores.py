@@ -22,7 +22,7 @@ PART_BYTES: Final = 5 << 20
 """A longer file goes to the store in parts of this size."""
 PARTS_AT_ONCE: Final = 2
 """Of a long file. They share the line, and each has to arrive in time (`server.config.STORE_TIMES`)."""
-MISSING: Final = 'object stores need the extra: pip install "raftdoc[backup]"'
+MISSING: Final = "object stores need an extra: in a clone of raftdoc, run pip install '.[backup]'"
 ABSENT: Final = "raftdoc-never-writes-this.file"
 PROXY: Final = "check whether a proxy answers in place of the store"
 UNUSABLE: Final = (

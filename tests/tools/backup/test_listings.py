@@ -68,7 +68,7 @@ class Answering(BaseHTTPRequestHandler):
 
 @pytest.fixture
 def bucket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Bucket]:
-    pytest.importorskip("obstore", reason="needs obstore: pip install raftdoc[test]")
+    pytest.importorskip("obstore", reason="needs obstore: pip install '.[test]'")
     with Bucket(Folder(tmp_path)) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
         monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{server.server_port}")

@@ -24,8 +24,8 @@ from tests.certificates import Certificates
 
 from .archives import SmallArchive
 
-pytest.importorskip("obstore", reason="needs obstore: pip install raftdoc[test]")
-moto = pytest.importorskip("moto.server", reason="needs moto: pip install raftdoc[test]")
+pytest.importorskip("obstore", reason="needs obstore: pip install '.[test]'")
+moto = pytest.importorskip("moto.server", reason="needs moto: pip install '.[test]'")
 
 PLACE = "s3://bucket/backups"
 

@@ -44,7 +44,7 @@ BYTES_OF_GROUP: Final = 64 * 1024 * 1024
 EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 NOT_A_TIME: Final = -(2**63)
 """NaT of pandas, in a column that cannot have nulls."""
-NOT_INSTALLED: Final = "Parquet needs an extra: pip install 'raftdoc[parquet]'"
+NOT_INSTALLED: Final = "Parquet needs an extra: in a clone of raftdoc, run pip install '.[parquet]'"
 
 
 def check_installed() -> None:

@@ -37,7 +37,7 @@ _COUCHDB: Final = re.compile(rb'\{\s*"total_rows":[^\[]*"rows":\s*\[\s*\{\s*"id"
 """How `_all_docs` and views begin. Only the start counts, because a large answer is never parsed as a whole."""
 COUCHDB_ADVICE: Final = (
     "It looks like an answer of CouchDB, whose rows only wrap the documents. Fetch it with include_docs=true, "
-    "and import the member 'doc' of each row: docs/client.md shows how"
+    "and import the member 'doc' of each row: docs/guide/import-export.md shows how"
 )
 _COUCHBACKUP_HEADER: Final = re.compile(rb'\{"name": ?"@cloudant/couchbackup", ?"version": ?"[^"]*", ?"mode":')
 _COUCHBACKUP_RESUMED: Final = b'{"marker":"@cloudant/couchbackup:resume"}'

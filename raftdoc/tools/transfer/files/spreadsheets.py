@@ -49,7 +49,8 @@ def read_sheet(file: io.BufferedReader, sheet: str | None, notes: Notes) -> tupl
         import python_calamine
     except ImportError:
         raise BadFile(
-            f"this is a spreadsheet: to read it, run pip install 'raftdoc[excel]', or save it as CSV UTF-8{advice}"
+            "this is a spreadsheet: to read it, run pip install '.[excel]' in a clone of raftdoc, "
+            f"or save it as CSV UTF-8{advice}"
         ) from None
     try:
         book = python_calamine.load_workbook(io.BytesIO(with_full_cells(with_plain_cells(data))))
