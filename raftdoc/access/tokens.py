@@ -56,7 +56,7 @@ def sign(kind: Signed, claims: Claims, key: bytes) -> str:
 
 
 def read_signed(text: str, key: bytes, now_ms: int) -> Claims | None:
-    """Return what a signed secret says; None if it was not signed with this key, or has expired."""
+    """Return what a signed secret says; None if it was not signed with this key, has an unknown form, or expired."""
     kind = text[:4]
     if kind not in (SESSION, CLUSTER) or len(text) > TOKEN_CHARS_MAX or not key:
         return None
@@ -67,8 +67,12 @@ def read_signed(text: str, key: bytes, now_ms: int) -> Claims | None:
     mac, body = data[:MAC_BYTES], data[MAC_BYTES:]
     if not hmac.compare_digest(mac, _mac(kind, body, key)):
         return None
-    claims = Claims(*msgpack.unpackb(body))
-    return claims if now_ms < claims.expires_ms else None
+    try:
+        claims = Claims(*msgpack.unpackb(body))
+    except (ValueError, TypeError):
+        return None
+    is_known = tuple(map(type, claims)) == (str, int, int)
+    return claims if is_known and now_ms < claims.expires_ms else None
 
 
 def _mac(kind: str, body: bytes, key: bytes) -> bytes:

@@ -72,6 +72,8 @@ ShareOfShard: TypeAlias = tuple[GroupId, int, Terms, Sequence[Any] | None]
 query is to see there (`parts.pending.PendingShare`)."""
 Unsettled: TypeAlias = tuple[Index, Sequence[tuple[str, commands.Described | None]], int]
 """Collections that parts may still have in another form than home, and the index of home as of which that is so."""
+_UNREADABLE: Final = (ValueError, TypeError, LookupError, AttributeError, RecursionError)
+"""What the decoders here raise for a value of another form."""
 
 
 def _same(value: Plain) -> Plain:
@@ -346,7 +348,18 @@ def encode_call(kind: Kind[Any], database: str, arguments: Sequence[Any], reques
 
 
 def decode_call(data: bytes, deadline_ns: int) -> Call:
-    """Return what `encode_call` was given. The request may not be sent on once more."""
+    """Return what `encode_call` was given. The request may not be sent on once more.
+
+    Raises:
+        RaftdocError: the call is damaged, or of a kind that this release does not know.
+    """
+    try:
+        return _decode_call(data, deadline_ns)
+    except _UNREADABLE as error:
+        raise RaftdocError(f"a node cannot read the RPC of another node: {type(error).__name__}") from error
+
+
+def _decode_call(data: bytes, deadline_ns: int) -> Call:
     name, database, arguments, terms = msgpack.unpackb(data, strict_map_key=False)
     consistency, max_staleness_ms, min_index, idempotency, sender, pin, attempt, now_ms = terms
     kind = KINDS[name]
@@ -368,18 +381,34 @@ def decode_call(data: bytes, deadline_ns: int) -> Call:
 
 def encode_answer(kind: Kind[Any], request: Request, result: object) -> bytes:
     """Return the result of a call, or its error, with what the request learned of the state that answered."""
-    state = request.group, request.indexes, request.leader, request.staleness_ms, request.violations, _costs_of(request)
     if isinstance(result, RaftdocError):
-        return _pack((False, state, encode_fault(result)))
-    return _pack((True, state, kind.encode(result)))
+        return encode_failure(request, result)
+    return _pack((True, _state_of(request), kind.encode(result)))
+
+
+def encode_failure(request: Request, error: RaftdocError) -> bytes:
+    """Return an error as the answer to a call of any kind."""
+    return _pack((False, _state_of(request), encode_fault(error)))
+
+
+def _state_of(request: Request) -> Plain:
+    return request.group, request.indexes, request.leader, request.staleness_ms, request.violations, _costs_of(request)
 
 
 def decode_answer(kind: Kind[Result], data: bytes, request: Request) -> Result:
     """Return the result of a call, and fill in what the request learned.
 
     Raises:
-        RaftdocError: what the call ran into.
+        RaftdocError: what the call ran into, or the answer cannot be read.
     """
+    try:
+        return _decode_answer(kind, data, request)
+    except _UNREADABLE as error:
+        detail = f"a node cannot read the answer of another node: {type(error).__name__}"
+        raise RaftdocError(detail, outcome="unknown" if kind.is_write else "not_applied") from error
+
+
+def _decode_answer(kind: Kind[Result], data: bytes, request: Request) -> Result:
     is_result, state, value = msgpack.unpackb(data, use_list=kind.has_lists, strict_map_key=False)
     group, indexes, request.leader, request.staleness_ms, violations, costs = state
     request.work = None if costs is None else Budget(costs=RemoteCosts(*costs))

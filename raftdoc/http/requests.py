@@ -117,7 +117,7 @@ class RequestParser:
         self._begun += data[start:]
         if self._begun.find(_END, searched) < 0:
             self._begun_lines += data.count(b"\n", start)
-            self._check_begun()
+            self._check_begun(searched)
             return len(data)
         whole, self._begun = bytes(self._begun), bytearray()
         return len(data) - (len(whole) - self._read_head(whole, 0, searched, found))
@@ -139,7 +139,7 @@ class RequestParser:
             if stop < len(_END):
                 self._begun += data[start:]
                 self._begun_lines = data.count(b"\n", start)
-                self._check_begun()
+                self._check_begun(0)
                 return len(data)
             request = self._read_request(data, start, stop)
             header = request.header
@@ -170,14 +170,16 @@ class RequestParser:
             self._header, self._repeated = header, data[line_end + 2 : stop]
         return RequestHead(method, target, version, header, is_last)
 
-    def _check_begun(self) -> None:
+    def _check_begun(self, checked: int) -> None:
         """Refuse what can become no request, although its header has not ended.
+
+        `checked`: the lines that end before this position were checked already.
 
         Raises:
             RaftdocError: says why.
         """
-        begun = bytes(self._begun)
-        if begun in (b"", b"\r"):
+        begun = self._begun
+        if not begun or begun == b"\r":
             return
         line_end = begun.find(b"\n")
         if line_end < 0:
@@ -188,10 +190,15 @@ class RequestParser:
                 raise TargetTooLong("the path with its query", limit=HTTP_PATH_BYTES_MAX)
         elif _REQUEST_LINE.fullmatch(begun, 0, line_end - 1) is None:
             raise _no_request(begun[: line_end - 1])
-        elif len(begun) - begun.rfind(b"\n") - 1 > HTTP_HEADER_BYTES_MAX:
+        elif _longest_line(begun[max(line_end, begun.rfind(b"\n", 0, checked)) :]) > HTTP_HEADER_BYTES_MAX:
             raise HeadersTooLarge("a header field", limit=HTTP_HEADER_BYTES_MAX)
         elif self._begun_lines > FIELDS_MAX + 1:
             raise MalformedHttp(f"there are more than {FIELDS_MAX} header fields")
+
+
+def _longest_line(lines: bytearray) -> int:
+    """Return the length of the longest line without its CRLF. Of the last CRLF, only a part may have arrived."""
+    return max([len(line) - line.endswith(b"\r") for line in lines.split(b"\n")])
 
 
 def _read_line(line: bytes) -> tuple[str, str, str]:
@@ -225,5 +232,5 @@ def _check_other_form(method: str, target: bytes) -> None:
     raise MalformedHttp(f"the target of a request must begin with /, not {target[:30].decode()!r}")
 
 
-def _no_request(line: bytes) -> MalformedHttp:
+def _no_request(line: bytes | bytearray) -> MalformedHttp:
     return MalformedHttp(f"a request must begin like GET /v1/dbs HTTP/1.1, not {line[:60].decode('latin-1')!r}")

@@ -77,6 +77,7 @@ class AnswerParser:
             line = _STATUS_LINE.match(data, start)
             if line is None:
                 raise _no_answer(data[start:])
+            _check_size(stop - start)
             status = int(line[2])
             if status >= 200:
                 return self._answer(status, line[1] == b"0", read_header(data[line.end() : stop - 2]), data, stop)
@@ -125,8 +126,12 @@ class AnswerParser:
     def _check_begun(self) -> None:
         if not self._begun.startswith(_BEGINNING[: len(self._begun)]):
             raise _no_answer(bytes(self._begun[:60]))
-        if len(self._begun) > HEAD_BYTES_MAX:
-            raise HeadersTooLarge("the header of an answer", limit=HEAD_BYTES_MAX)
+        _check_size(len(self._begun))
+
+
+def _check_size(byte_count: int) -> None:
+    if byte_count > HEAD_BYTES_MAX:
+        raise HeadersTooLarge("the header of an answer", limit=HEAD_BYTES_MAX)
 
 
 def _no_answer(data: bytes) -> MalformedHttp:

@@ -13,7 +13,7 @@ from aiohttp.http_exceptions import HttpProcessingError
 from raftdoc.errors import HeadersTooLarge, MalformedHttp, RaftdocError
 from raftdoc.http.bodies import Body
 from raftdoc.http.requests import BODY_BYTES_WAITING_MAX, RequestHead, RequestParser
-from raftdoc.limits import HTTP_HEADER_KEPT_BYTES_MAX
+from raftdoc.limits import HTTP_HEADER_BYTES_MAX, HTTP_HEADER_KEPT_BYTES_MAX
 
 PUT = b"PUT /a HTTP/1.1\r\nHost: t\r\nContent-Length: 2\r\n\r\n{}"
 CHUNKS = b"PUT /a HTTP/1.1\r\nHost: t\r\nTransfer-Encoding: chunked\r\n\r\n3;x=y\r\nabc\r\n1\r\nd\r\n0\r\nA: b\r\n\r\n"
@@ -222,3 +222,17 @@ def test_the_size_of_a_chunk_may_be_padded_with_zeros(size: int) -> None:
     stream = CHUNKS.replace(b"3;x", b"%016x;x" % 3).replace(b"\n0\r", b"\n%016x\r" % 0)
     _, ((_, body),) = parsed(*(stream[at : at + size] for at in range(0, len(stream), size)))
     assert (body.take(), body.is_whole) == (b"abcd", True)
+
+
+def test_a_header_field_at_the_limit_may_be_cut_within_its_crlf() -> None:
+    begun = b"GET / HTTP/1.1\r\nHost: t\r\n" + b"X: ".ljust(HTTP_HEADER_BYTES_MAX, b"x")
+    parser, found = parsed(begun + b"\r", b"\n\r\n")
+    assert (len(found), parser.fault) == (1, None)
+
+
+@pytest.mark.parametrize("cut", [0, 20, 100])
+def test_a_header_field_over_the_limit_is_refused_before_the_header_ends(cut: int) -> None:
+    """Otherwise a connection could hold 128 fields, each as long as one read of the socket."""
+    begun = b"GET / HTTP/1.1\r\nHost: t\r\n" + b"X: ".ljust(HTTP_HEADER_BYTES_MAX + 1, b"x") + b"\r\nY: 1\r\n"
+    parser, _ = parsed(begun[:cut], begun[cut:])
+    assert type(parser.fault) is HeadersTooLarge

@@ -104,3 +104,9 @@ def test_a_body_that_ends_early_is_not_complete() -> None:
 def test_what_is_no_answer_is_refused_at_once(data: bytes, kind: type[RaftdocError]) -> None:
     with pytest.raises(kind):
         parsed(data)
+
+
+@pytest.mark.parametrize("size", [1000, 1_000_000])
+def test_the_limit_of_a_header_does_not_depend_on_how_it_is_cut(size: int) -> None:
+    with pytest.raises(HeadersTooLarge):
+        parsed(OK + b"X: %b\r\n" % (b"x" * 1000) * 100 + b"\r\n", size)

@@ -255,6 +255,25 @@ class Pair:
 CHANGES = ("c", UpdateSpec(filter={"a": {"$in": [1]}}, update={"$inc": {"n": 1}}))
 
 
+@pytest.mark.parametrize("operation", [b"\xc1", msgpack.packb(1), msgpack.packb(("later", "shop", [], [None] * 8))])
+async def test_a_call_that_cannot_be_read_fails_alone(operation: bytes) -> None:
+    """An exception in the handler of a message would stop the node."""
+    pair = Pair(lambda _group, _call: [])
+    deadline_ns = pair.here.clock.now_ns() + 5 * NS_PER_S
+    answer = await pair.caller.ask(NodeId("there"), GROUP, operation, deadline_ns, is_write=True)
+    with pytest.raises(RaftdocError, match="cannot read the RPC") as raised:
+        decode_answer(CHANGE, answer, Request(0))
+    assert raised.value.outcome == "not_applied"
+    assert await pair.ask() == []
+
+
+@pytest.mark.parametrize(("kind", "outcome"), [(GET, "not_applied"), (CHANGE, "unknown")])
+def test_an_answer_that_cannot_be_read_leaves_a_write_in_doubt(kind: Kind[Any], outcome: str) -> None:
+    with pytest.raises(RaftdocError, match="cannot read the answer") as raised:
+        decode_answer(kind, encode_answer(GET, Request(0), 1), Request(0))
+    assert raised.value.outcome == outcome
+
+
 async def test_what_a_caller_demands_and_what_it_learns_travel() -> None:
     asked = Request(
         0,

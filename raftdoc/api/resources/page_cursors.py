@@ -11,6 +11,8 @@ from typing import Final, NamedTuple
 
 import msgpack
 
+from raftdoc.errors import InvalidCursor
+from raftdoc.ids import NodeId
 from raftdoc.query.plans.position_token import Position, decode_position
 from raftdoc.query.reads.answers import FindAnswer
 from raftdoc.query.reads.paging import NO_LIMIT, Bookmark
@@ -38,11 +40,22 @@ class Continuation(NamedTuple):
 
 
 def decode_continuation(data: bytes) -> Continuation:
-    """Return what `encode` was given. `data` is from a cursor that this cluster has sealed."""
+    """Return what `encode` was given. `data` is from a cursor that this cluster has sealed.
+
+    Raises:
+        InvalidCursor: it has a form that this release does not know.
+    """
     if not data.startswith(KEPT):
         return Continuation(decode_position(data))
-    *bookmark, position = msgpack.unpackb(data[len(KEPT) :])
-    return Continuation(None if position is None else decode_position(position), Bookmark(*bookmark))
+    try:
+        fields = msgpack.unpackb(data[len(KEPT) :])
+    except (ValueError, TypeError):
+        fields = None
+    match fields:
+        case [str(node), int(result), int(offset), bytes() | None as position]:
+            after = None if position is None else decode_position(position)
+            return Continuation(after, Bookmark(NodeId(node), result, offset))
+    raise InvalidCursor("the cursor is of a form that this release does not know")
 
 
 def rows_wanted(prefer: bytes, limit: int) -> int | None:

@@ -169,7 +169,7 @@ def _decode(
     try:
         form, its_incarnation, its_scope, ranges = msgpack.unpackb(token, use_list=False)
         reached = tuple([Reached(*fields) for _, *fields in ranges])
-        is_known = form == FORM
+        is_known = form == FORM and isinstance(its_incarnation, bytes) and all(map(_has_known_types, reached))
     except (ValueError, TypeError):
         is_known = False
     if not is_known:
@@ -182,3 +182,10 @@ def _decode(
         )
         raise InvalidCursor(detail, pointer="/since")
     return its_incarnation, reached
+
+
+def _has_known_types(fields: tuple[object, ...]) -> bool:
+    match fields:
+        case int(), (str(), bytes()) | None, int() | None:
+            return True
+    return False

@@ -20,7 +20,13 @@ def encode_fault(error: RaftdocError) -> tuple[str, dict[str, Any]]:
 
 
 def decode_fault(code: str, attributes: dict[str, Any]) -> RaftdocError:
-    """Return the error that `encode_fault` was given; one that this release does not know keeps its outcome."""
+    """Return the error that `encode_fault` was given; one that this release does not know keeps its outcome.
+
+    Raises:
+        TypeError, KeyError: these are not the attributes of an error.
+    """
+    if not isinstance(attributes["detail"], str) or not isinstance(attributes["outcome"], str):
+        raise TypeError("the detail and the outcome of an error must be text")
     cls = NotFound if code.endswith(_MISSING) else CATALOGUE.get(code)
     if cls is None or issubclass(cls, Fatal | InvalidLine):
         detail = f"{code}: {attributes['detail']}"

@@ -10,11 +10,12 @@ from functools import partial
 from inspect import isawaitable
 from typing import Any, Final, TypeAlias
 
-from raftdoc.database.rpcs import Call, decode_call, encode_answer
+from raftdoc.database.rpcs import Call, decode_call, encode_answer, encode_failure
 from raftdoc.errors import Draining, Fatal, OutcomeKind, OverBudget, RaftdocError
 from raftdoc.ids import GroupId, NodeId
 from raftdoc.limits import ANSWER_PIECE_BYTES, ANSWERS_BYTES_MAX, CALLS_MAX, MIB, NS_PER_MS, NS_PER_S, PATIENT_CALLS_MAX
 from raftdoc.node.node import Node
+from raftdoc.routing.requests import Request
 from raftdoc.routing.rpc.pieces import Outgoing, Piece
 from raftdoc.wire.messages import AnswerPiece, AnswerTaken, CallCancelled, DatabaseCall
 
@@ -67,7 +68,14 @@ class RpcServer:
 
     def _serve(self, peer: NodeId, group: GroupId, message: DatabaseCall) -> None:
         """Do what a peer asks: at once if possible, as for a read with a valid lease."""
-        call = decode_call(message.operation, self._node.clock.now_ns() + message.timeout_ms * NS_PER_MS)
+        try:
+            call = decode_call(message.operation, self._node.clock.now_ns() + message.timeout_ms * NS_PER_MS)
+        except RaftdocError as error:
+            # Safety: this runs in the node's turn, where an exception stops the node.
+            log.error("unreadable call peer=%s", peer, exc_info=error)
+            answer = encode_failure(Request(0), error)
+            self._send(peer, group, [Piece(message.request_id, 0, len(answer), answer)])
+            return
         name = peer, message.request_id
         result: Any
         try:

@@ -3,6 +3,7 @@
     target      where the files lie: a folder; whatever stores files by name will do
     destinations  opens a target: a folder, or an object store (`stores`), perhaps encrypted (`encryption`)
     manifest    what a backup says of itself     writer    writes one
+    field_types checks the members of a manifest against their annotations
     chains      which backups join without a gap
     archive     the files of one database in a target, and which moments they can bring back
     compaction  short backups become one, old ones go

@@ -53,6 +53,8 @@ from raftdoc.tools.backup.writer import FILE_BYTES_MAX, moment_name
 NEAR_MS: Final = 3600 * SECOND_MS
 """A backup has its name by the clock of its writer, which may be ahead or behind."""
 LOOK_ABOVE: Final = "If this is the folder of one database, name the folder above it"
+UNPACKED_BYTES_MAX: Final = 2 * FILE_BYTES_MAX
+"""A writer ends a file with the record that fills it."""
 READERS: Final = 16
 AHEAD_FILES_MAX: Final = 8
 AHEAD_BYTES_MAX: Final = 1 << 20
@@ -419,8 +421,12 @@ class Archive:
             yield from self._parsed(backup, file, lines)
 
     def _parsed(self, backup: Manifest, file: StoredFile, lines: Iterable[bytes]) -> Iterator[Record]:
+        places = backup.positions
         try:
-            yield from map(parse_record, lines)
+            for record in map(parse_record, lines):
+                if record.place not in places:
+                    raise ValueError(f"the backup has no shard {record.place[:30]!r}")
+                yield record
         except (ValueError, KeyError) as error:
             raise BadContents(f"{self._path(backup, file)} holds no record: {error}", backup) from None
 
@@ -447,7 +453,13 @@ class Archive:
             raise fault(f"{name} cannot be read: {error.strerror or error}") from None
         if hashlib.sha256(data).hexdigest() != file.sha256:
             raise BadContents(f"{name} is damaged: its checksum does not fit", backup)
-        return zstandard.ZstdDecompressor().decompress(data, max_output_size=2 * FILE_BYTES_MAX).splitlines()
+        try:
+            # The library allocates the size that the file names, and ignores `max_output_size` then.
+            if zstandard.frame_content_size(data) > UNPACKED_BYTES_MAX:
+                raise BadContents(f"{name} is damaged: it names a size of more than {UNPACKED_BYTES_MAX} bytes", backup)
+            return zstandard.ZstdDecompressor().decompress(data, max_output_size=UNPACKED_BYTES_MAX).splitlines()
+        except zstandard.ZstdError as error:
+            raise BadContents(f"{name} is damaged: {error}", backup) from None
 
     def _path(self, backup: Manifest, file: StoredFile) -> str:
         return f"{self.database}/{backup.name}/{file.name}"

@@ -109,6 +109,7 @@ class Contents:
         """Do what records say, in their order.
 
         Raises:
+            InvalidId: a record has an id that no document can have.
             OSError: there is no room for the temporary file.
         """
         with room_told():

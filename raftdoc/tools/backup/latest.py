@@ -40,6 +40,7 @@ class Latest:
         """Return the records with documents that are there at the end. These come in the reverse of their order.
 
         Raises:
+            InvalidId: a record has an id that no document can have.
             OSError: there is no room for the temporary file.
         """
         found: list[Record] = []

@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 import orjson
 
 from raftdoc.document.json_writer import encode_json, encode_to_keep, is_same_json
+from raftdoc.tools.backup.field_types import fits_of
 from raftdoc.tools.backup.renames import Rename
 
 FORMAT: Final = 1
@@ -20,6 +21,9 @@ NAME: Final = re.compile(r"\d{8}T\d{9}Z-[0-9a-f]{6}-(base|more)")
 HOME: Final = "home"
 WHOLE: Final = "0"
 """The place of a database without parts."""
+TIME_STOP_MS: Final = 253_402_300_800_000
+"""The year 10000, which has no date in Python."""
+COLLECTION_ID_STOP: Final = 1 << 32
 
 
 class ArchiveFault(Exception):
@@ -179,7 +183,7 @@ class Manifest(NamedTuple):
 
     def reaches(self, positions: Mapping[str, int]) -> bool:
         """Return whether it ends at or behind a position in each part."""
-        return all(self.positions[part] >= position for part, position in positions.items())
+        return all(self.positions.get(part, -1) >= position for part, position in positions.items())
 
     def is_further_than(self, other: Manifest) -> bool:
         """Return whether it is certain that this one ends later, whatever the clocks said."""
@@ -245,9 +249,33 @@ def parse_manifest(name: str, data: bytes) -> Manifest:
         members["files"] = tuple([StoredFile(**each) for each in members["files"]])
         members["cuts"] = tuple([ConsistentSnapshot(**each) for each in members.get("cuts", ())])
         members["renames"] = tuple([Rename(**each) for each in members.get("renames", ())])
-        return Manifest(**members)
+        manifest = Manifest(**members)
+        _check(manifest)
     except (ValueError, KeyError, TypeError) as error:
         raise ArchiveFault(f"{name} is damaged: {error!r}") from None
+    return manifest
+
+
+_HAS_ITS_TYPES: Final = fits_of(Manifest)
+
+
+def _check(manifest: Manifest) -> None:
+    """Refuse what no writer makes. Otherwise one manifest could fail the listing of all backups."""
+    if not _HAS_ITS_TYPES(manifest):
+        raise TypeError("a member has the wrong type")
+    times_ms = manifest.from_ms, manifest.until_ms, *[cut.time_ms for cut in manifest.cuts]
+    if min(times_ms) < 0 or max(times_ms) >= TIME_STOP_MS:
+        raise ValueError("a time is out of range")
+    if not all(0 <= collection.id < COLLECTION_ID_STOP for collection in manifest.collections):
+        raise ValueError("the id of a collection is out of range")
+    if manifest.base is None and manifest.cuts and manifest.cuts[0].time_ms > manifest.from_ms:
+        raise ValueError("a full backup must not begin before its first consistent snapshot")
+    shards = manifest.positions.keys()
+    if WHOLE not in shards or (manifest.cuts and HOME not in shards):
+        raise ValueError("the position of a shard is missing")
+    starts_alike = manifest.base is None or manifest.start.keys() == shards
+    if not starts_alike or any(cut.positions.keys() != shards for cut in manifest.cuts):
+        raise ValueError("its positions must all name the same shards")
 
 
 def shown_time(time_ms: int) -> str:

@@ -19,6 +19,8 @@ BATCH_BYTES: Final = 4 << 20
 BATCH_RECORDS: Final = 8000
 ORDINAL_MAX: Final = (1 << REVISION_ORDINAL_BITS) - 1
 """Of the position at the end of an entry. No change has it."""
+NUMBER_BITS: Final = 64
+"""Of a time and of a revision, without a sign."""
 REMOVING: Final = frozenset({"delete", "drop"})
 
 
@@ -72,6 +74,18 @@ def parse_record(line: bytes) -> Record:
     Raises:
         ValueError, KeyError: it is no record.
     """
+    try:
+        record = _record_of(line)
+    except (TypeError, AttributeError) as error:
+        raise ValueError(f"a member has the wrong type: {error}") from None
+    if not (type(record.operation) is type(record.collection) is type(record.to) is str):
+        raise ValueError("op, collection and to must be text")
+    if type(record.time_ms) is not int or (record.time_ms | record.revision) >> NUMBER_BITS:
+        raise ValueError(f"time_ms and etag must be numbers of {NUMBER_BITS} bits")
+    return record
+
+
+def _record_of(line: bytes) -> Record:
     members, document = _cut(line)
     place, _, position = members["at"].partition(":")
     return Record(

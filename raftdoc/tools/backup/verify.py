@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from raftdoc.errors import InvalidId
 from raftdoc.tools.backup.archive import Archive, BadContents
 from raftdoc.tools.backup.chains import Chain
 from raftdoc.tools.backup.contents import Contents, difference
@@ -18,6 +19,10 @@ def verify(archive: Archive, chain: Chain) -> None:
         for backup, records in archive.records(chain):
             contents.begin(backup)
             for batch in in_batches(records):
-                contents.add(batch)
+                try:
+                    contents.add(batch)
+                except InvalidId as error:
+                    fault = f"{backup.name} has a record with an id that is not valid: {error.detail}"
+                    raise BadContents(f"{archive.database}/{fault}", backup) from None
             if detail := difference(backup, contents.totals):
                 raise BadContents(f"{archive.database}/{detail}", backup)

@@ -1,0 +1,28 @@
+"""Checks values from JSON against the annotations of a class. A checksum does not show what another program wrote."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from types import UnionType
+from typing import Any, TypeAlias, get_args, get_origin, get_type_hints
+
+Fits: TypeAlias = Callable[[Any], bool]
+
+
+def fits_of(annotation: Any) -> Fits:
+    """Return a function that tells whether a value has this type. `True` is not an int here."""
+    if annotation is Any:
+        return lambda _: True
+    if hasattr(annotation, "_fields"):
+        fields = [fits_of(hint) for hint in get_type_hints(annotation).values()]
+        return lambda value: all(fits(field) for fits, field in zip(fields, value, strict=True))
+    origin = get_origin(annotation)
+    inner = [fits_of(each) for each in get_args(annotation) if each is not Ellipsis]
+    if origin is UnionType:
+        return lambda value: any(fits(value) for fits in inner)
+    if origin is dict:
+        # The names in JSON are always text.
+        return lambda value: type(value) is dict and all(map(inner[1], value.values()))
+    if origin in (list, tuple):
+        return lambda value: type(value) is origin and all(map(inner[0], value))
+    return lambda value: type(value) is annotation

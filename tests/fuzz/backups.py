@@ -1,0 +1,163 @@
+"""Backups: manifests and records, as a listing, a verification and a restore read them.
+
+The first byte of an input chooses the file that the rest replaces. Except for RAW_MANIFEST, the checksums are made to
+fit: otherwise they would hide the parsers behind them. Random changes seldom leave JSON valid, so ONE_VALUE replaces
+a single value in a manifest or a record: its second and third byte say in which one, and where.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from contextlib import suppress
+from typing import Any
+
+import orjson
+import zstandard
+
+from raftdoc.errors import InvalidId
+from raftdoc.tools.backup.archive import Archive
+from raftdoc.tools.backup.latest import Latest
+from raftdoc.tools.backup.manifest import (
+    MANIFEST,
+    ArchiveFault,
+    ConsistentSnapshot,
+    Manifest,
+    StoredCollection,
+    StoredFile,
+    encode_checked,
+    parse_manifest,
+    shown_time,
+)
+from raftdoc.tools.backup.renames import Rename
+from raftdoc.tools.backup.verify import verify
+
+WORDS = [
+    b"null", b"true", b"-1", b"1e99", b"0.5", b"18446744073709551615", b'""', b"[]", b"{}", b"[1]", b'{"a":1}', b"\n",
+    b',"document":', b'"drop"', b'"rename"', b'"delete"', b'"home"', b"../", b"f" * 17, b"\\u0000", b"0",
+    b"4000", b'{"0":1}', b'{"$date":1}', b'{"$oid":"a"}', b'"0:-1"',
+]  # fmt: skip
+RAW_MANIFEST, BASE, INCREMENT, RECORDS, PACKED_RECORDS, ONE_VALUE = range(6)
+FILE = "000001.ndjson.zst"
+LINES = b"""\
+{"op":"insert","at":"0:1","time_ms":2500,"collection":"c","_id":1,"etag":"\\"1f\\"","document":{"_id":1}}
+{"op":"delete","at":"0:2","time_ms":2600,"collection":"c","_id":1}
+{"op":"rename","at":"0:3","time_ms":2700,"collection":"c","to":"d"}
+{"op":"replace","at":"0:4","time_ms":2800,"collection":"e","_id":{"a":"b"},"document":{"_id":{"a":"b"}}}
+{"op":"drop","at":"0:5","time_ms":2900,"collection":"e"}
+"""
+PACKED = zstandard.compress(LINES)
+FIRST = Manifest("19700101T000001000Z-000000-base", "shop", "x", "1", None, 0, 1000, 1000, 0, 0, "t", (), ())
+SECOND = FIRST._replace(name="19700101T000003000Z-000000-more", base=FIRST.name, until_ms=3000, position=5)
+
+
+class Files:
+    """A place of backups in memory, which is only read."""
+
+    def __init__(self, contents: dict[str, bytes]) -> None:
+        self._contents = contents
+
+    def files(self, prefix: str) -> dict[str, int]:
+        return {name: len(data) for name, data in sorted(self._contents.items()) if name.startswith(prefix)}
+
+    def read(self, name: str) -> bytes:
+        if name not in self._contents:
+            raise FileNotFoundError(name)
+        return self._contents[name]
+
+
+def second(packed: bytes) -> Manifest:
+    return SECOND._replace(files=(StoredFile(FILE, len(packed), hashlib.sha256(packed).hexdigest()),))
+
+
+def members_of(manifest: Manifest) -> bytes:
+    members = orjson.loads(manifest.encode())
+    del members["checksum"]
+    return orjson.dumps(members)
+
+
+def files() -> list[bytes]:
+    """Return the inputs that are whole files."""
+    collection = StoredCollection("d", 1, {"a": 1}, [{"name": "i"}], 0, 0, "0", {"i": 1})
+    full = second(PACKED)._replace(collections=(collection,), renames=(Rename(3, 2700, "c", "d"),), is_manual=True)
+    cuts = (ConsistentSnapshot(1000, {"home": 0, "0": 0}),)
+    return [
+        bytes([RAW_MANIFEST]) + full.encode(),
+        bytes([BASE]) + members_of(FIRST),
+        bytes([BASE]) + members_of(FIRST._replace(cuts=cuts, changes={"keep": "7d"})),
+        bytes([INCREMENT]) + members_of(second(PACKED)),
+        bytes([INCREMENT]) + members_of(full),
+        bytes([INCREMENT])
+        + members_of(full._replace(cuts=(ConsistentSnapshot(3000, {"home": 1, "0": 5}),), behind=cuts[0].positions)),
+        bytes([RECORDS]) + LINES,
+        *(bytes([RECORDS]) + line for line in LINES.splitlines()),
+        bytes([PACKED_RECORDS]) + PACKED,
+    ]
+
+
+JSON_FILES = [file for file in files() if file[0] in (BASE, INCREMENT, RECORDS) and b"\n" not in file]
+
+
+def seeds() -> list[bytes]:
+    return files() + [bytes([ONE_VALUE, number, number]) + word for number, word in enumerate(WORDS)]
+
+
+def with_value(file: bytes, number: int, text: bytes) -> bytes:
+    """Return an input in which a text stands for one value. The values are numbered level by level."""
+    root = [orjson.loads(file[1:])]
+    places: list[tuple[Any, Any]] = [(root, 0)]
+    for holder, key in places:
+        value = holder[key]
+        if isinstance(value, dict | list):
+            places += [(value, each) for each in (value if isinstance(value, dict) else range(len(value)))]
+    holder, key = places[number % len(places)]
+    holder[key] = orjson.Fragment(text)
+    return file[:1] + orjson.dumps(root[0])
+
+
+def check(data: bytes) -> None:
+    choice, rest = sum(data[:1]) % 6, data[1:]
+    if choice == ONE_VALUE:
+        check(with_value(JSON_FILES[sum(rest[:1]) % len(JSON_FILES)], sum(rest[1:2]), rest[2:]))
+        return
+    packed = zstandard.compress(rest) if choice == RECORDS else rest if choice == PACKED_RECORDS else PACKED
+    if choice in (BASE, INCREMENT):
+        try:
+            rest = encode_checked(orjson.loads(rest))
+        except (ValueError, TypeError):
+            # It is no object of JSON, so it can have no checksum.
+            return
+    if choice in (RAW_MANIFEST, BASE, INCREMENT):
+        try:
+            parse_manifest(MANIFEST, rest)
+        except ArchiveFault:
+            # A listing would only report it, and takes a hundred times as long.
+            return
+    base = rest if choice == BASE else FIRST.encode()
+    read(archive_of(base, rest if choice in (RAW_MANIFEST, INCREMENT) else second(packed).encode(), packed))
+
+
+def archive_of(base: bytes, increment: bytes, packed: bytes) -> Archive:
+    """Return an archive of two manifests. The second backup has one file."""
+    contents = {
+        f"shop/{FIRST.name}/{MANIFEST}": base,
+        f"shop/{SECOND.name}/{MANIFEST}": increment,
+        f"shop/{SECOND.name}/{FILE}": packed,
+    }
+    target: Any = Files(contents)
+    return Archive(target, "shop")
+
+
+def read(archive: Archive) -> None:
+    listing = archive.listing()
+    for chain in listing.chains:
+        shown_time(chain.from_ms)
+        shown_time(chain.until_ms)
+        assert isinstance(chain.document_count, int), chain
+        with suppress(ArchiveFault):
+            verify(archive, chain)
+    for time_ms in None, 2750:
+        with suppress(ArchiveFault, InvalidId), Latest() as latest:
+            moment = archive.moment_at(time_ms, listing)
+            archive.collections_at(moment)
+            for _, _, records in archive.newest_first(moment):
+                latest.of(list(records))

@@ -1,0 +1,114 @@
+"""MongoDB messages: framing, compression, and the way of a document from BSON to its stored form and back.
+
+The first byte of an input chooses what is put around the rest, because random bytes seldom have the right lengths.
+"""
+
+from __future__ import annotations
+
+import re
+import struct
+from contextlib import suppress
+from datetime import datetime
+from typing import Any
+
+import bson
+import orjson
+from bson import Binary, Code, DBRef, Decimal128, Int64, MaxKey, ObjectId, Regex, Timestamp
+
+from raftdoc.document.document import ParsedDocument
+from raftdoc.errors import InvalidDocument, InvalidId, InvalidName, TooLarge
+from raftdoc.gateway import compression, framing
+from raftdoc.gateway.documents import parsed_document, stored_document
+from raftdoc.gateway.encoding import encode_documents
+from raftdoc.gateway.framing import HEADER, OP_COMPRESSED, OP_MSG, OP_QUERY, BadFrame
+from raftdoc.gateway.values import DEPTH_MAX, json_of
+from raftdoc.limits import DOCUMENT_DEPTH_MAX
+
+WORDS = [
+    b"_id\0", b"$ref\0", b"$id\0", b"$db\0", b"$oid\0", b"$date\0", b"$cmd\0", b"\xff\xff\xff\x7f", b"\xff\xff\xff\xff",
+    b"\0\0\0\0", b"\5\0\0\0\0", b"\0\0\0\0\0\0\xf0\x7f", b"\0\0\0\0\0\0\0\x80", b"\x13", b"\x05", b"\x09",
+    b"\x0b", b"\x0f",
+]  # fmt: skip
+RAW, MSG, QUERY, COMPRESSED, MEMBERS = range(5)
+REFUSALS = (InvalidDocument, InvalidName, InvalidId, TooLarge)
+DOCUMENT_BYTES_MAX = 4096
+VALUES = [
+    1, -0.0, 1e300, Int64(1 << 62), "é$", None, True, ObjectId(b"a" * 12), datetime(2020, 1, 2), b"ab",
+    Binary(b"a" * 16, 4), Binary(b"ab", 2), Decimal128("1.50"), Regex("a", re.I), Code("f", {"a": 1}), DBRef("a", 1),
+    Timestamp(1, 2), MaxKey(), [1, [2.5], {"a": {}}], [0.5] * 17,
+]  # fmt: skip
+
+
+def seeds() -> list[bytes]:
+    hello = bson.encode({"hello": 1, "maxAwaitTimeMS": 10, "$db": "admin"})
+    sequence = b"documents\0" + bson.encode({"_id": 1}) + bson.encode({"a": "b"})
+    insert = b"\0\0\0\0\0" + bson.encode({"insert": "c"}) + b"\1" + struct.pack("<i", 4 + len(sequence)) + sequence
+    packed = [compression.pack(compression.Content(OP_MSG, insert, each)) for each in compression.COMPRESSORS.values()]
+    return [
+        bytes([RAW]) + framed(OP_MSG, insert),
+        bytes([MSG]) + insert,
+        bytes([MSG]) + struct.pack("<IB", framing.EXHAUST_ALLOWED | framing.CHECKSUM_PRESENT, 0) + hello + bytes(4),
+        bytes([QUERY]) + bytes(4) + b"admin.$cmd\0" + bytes(8) + hello,
+        *(bytes([COMPRESSED]) + content for content in packed),
+        *(bytes([MEMBERS]) + framing.encode_members({name: value}) for value in VALUES for name in ("_id", "a")),
+        *(bytes([MEMBERS]) + nested(depth) for depth in (DOCUMENT_DEPTH_MAX - 2, DEPTH_MAX, 1200)),
+    ]
+
+
+def nested(depth: int) -> bytes:
+    """Return a member with objects in each other. The codec cannot write as many as a client can."""
+    member = framing.encode_members({"a": datetime(2020, 1, 2)})
+    for _ in range(depth):
+        member = b"\3a\0" + struct.pack("<i", len(member) + 5) + member + b"\0"
+    return member
+
+
+def framed(opcode: int, content: bytes) -> bytes:
+    return HEADER.pack(HEADER.size + len(content), 7, 0, opcode) + content
+
+
+def check(data: bytes) -> None:
+    choice, rest = sum(data[:1]) % 5, data[1:]
+    if choice == MEMBERS:
+        rest = framed(OP_MSG, bytes(5) + struct.pack("<i", len(rest) + 5) + rest + b"\0")
+    elif choice != RAW:
+        rest = framed({MSG: OP_MSG, QUERY: OP_QUERY, COMPRESSED: OP_COMPRESSED}[choice], rest)
+    message = read_message(rest)
+    if message is None or message.fault is not None:
+        return
+    with suppress(InvalidDocument, InvalidName):
+        json_of(message.body)
+    check_document(message.body)
+
+
+def read_message(data: bytes) -> framing.Message | None:
+    """Take the steps of a connection. None: it would wait for more, or close."""
+    if len(data) < HEADER.size:
+        return None
+    try:
+        length, _, _ = framing.parse_header(data)
+        if length > len(data):
+            return None
+        if framing.is_compressed(data):
+            framing.size_of(data[:length])
+        return framing.parse_message(data[:length])
+    except BadFrame:
+        return None
+
+
+def check_document(document: dict[str, Any]) -> None:
+    """The quick way to store a document must agree with the general one, and what is stored must be readable."""
+    document = {"_id": 1} | document
+    general: ParsedDocument | None = None
+    with suppress(*REFUSALS):
+        general = parsed_document(document, DOCUMENT_BYTES_MAX)
+    try:
+        _, stored = stored_document(document, lambda: 1, DOCUMENT_BYTES_MAX)
+    except REFUSALS:
+        assert general is None, general
+        return
+    assert general is not None, stored
+    assert stored == general[0], (stored, general)
+    (returned,) = encode_documents([stored])
+    again = stored_document(bson.decode(returned, framing.AS_SENT), lambda: 1, DOCUMENT_BYTES_MAX)[1]
+    assert orjson.loads(again) == orjson.loads(stored), (again, stored)

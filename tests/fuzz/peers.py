@@ -1,0 +1,158 @@
+"""What a node gets from another one: frames, messages, the handshake, and the calls and answers of RPCs.
+
+The first byte of an input chooses the parser, so that the checksum of a frame does not hide the ones behind it.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from types import NoneType
+from typing import Any, get_args, get_origin, get_type_hints
+
+from raftdoc.database import rpcs as values
+from raftdoc.database.changes.batches import Batch, FeedBatch
+from raftdoc.database.changes.scope import Scope, Subject
+from raftdoc.database.changes.token import Reached
+from raftdoc.database.updates.plan import UpdateSpec
+from raftdoc.database.updates.task import Changed
+from raftdoc.errors import NoLeader, NotFound, RaftdocError
+from raftdoc.ids import BootId, ClusterId, GroupId, Index, NodeId, StoreId
+from raftdoc.query.plans.position_token import Position
+from raftdoc.query.reads.answers import FindAnswer, Stats
+from raftdoc.routing.requests import Request
+from raftdoc.statemachine.outcome import CollectionInfo, StoredDocument
+from raftdoc.transport.handshake import DialledHandshake, DiallerHandshake, Local, Refused, encode_refusal
+from raftdoc.transport.transport import Lane
+from raftdoc.wire.codec import decode_messages, encode_handshake, encode_messages
+from raftdoc.wire.frames import FrameDecoder, FrameKind, WireError, encode_frame
+from raftdoc.wire.messages import HANDSHAKE_NUMBERS, MESSAGE_NUMBERS
+
+from .inputs import MSGPACK_WORDS, cut_anywhere
+
+WORDS = [*MSGPACK_WORDS, b"[::1]:1", b"9" * 30, *(bytes([0xA0 + len(name)]) + name.encode() for name in values.KINDS)]
+FRAMES, MESSAGES, HANDSHAKE, CALL, ANSWER = range(5)
+KINDS = [*values.KINDS.values()]
+NONCE = b"n" * 32
+ONE, TWO = (Local(ClusterId("c"), NodeId(name), StoreId("s"), BootId(1), b"secret", "a:1") for name in ("n1", "n2"))
+
+
+def dialler() -> DiallerHandshake:
+    return DiallerHandshake(ONE, TWO.node, Lane.HEARTBEAT, NONCE)
+
+
+def handshake_bodies() -> tuple[bytes, bytes, bytes, bytes]:
+    one, two = dialler(), DialledHandshake(TWO, NONCE)
+    challenge = two.receive(one.hello())
+    assert challenge is not None
+    proof = one.receive(challenge)
+    assert proof is not None
+    two.receive(proof)
+    return one.hello(), challenge, proof, two.welcome()
+
+
+HELLO, CHALLENGE, PROOF, WELCOME = handshake_bodies()
+
+
+def example(annotation: Any) -> Any:
+    """Return a value that the annotation allows."""
+    annotation = getattr(annotation, "__supertype__", annotation)
+    if hasattr(annotation, "_fields"):
+        return annotation(*map(example, get_type_hints(annotation).values()))
+    parts = [part for part in get_args(annotation) if part not in (..., NoneType)]
+    if get_origin(annotation) is tuple:
+        return tuple(map(example, parts))
+    return {int: 1, bool: True, str: "a", bytes: b"b"}.get(parts[0] if parts else annotation) or (
+        example(parts[0]) if parts else None
+    )
+
+
+def seeds() -> list[bytes]:
+    bodies = [encode_messages([(GroupId(1), example(cls))]) for cls in MESSAGE_NUMBERS.values()]
+    handshakes = [HELLO, CHALLENGE, PROOF, WELCOME, *(encode_handshake(example(c)) for c in HANDSHAKE_NUMBERS.values())]
+    request = Request(0, min_index=((GroupId(1), Index(2)),))
+    calls = [
+        (values.GET, ("c", 1)),
+        (
+            values.CHANGE,
+            ("c", UpdateSpec(filter={"a": 1}, update={"$set": {"b": [2]}}, following=(UpdateSpec(filter={}),))),
+        ),
+        (values.FOLLOW, (Scope(Subject("c", {"a": {"$gt": 1}})), Reached(1, ("c", b"id")), 10)),
+    ]
+    answers = [
+        (values.GET, example(StoredDocument)),
+        (values.QUERY, FindAnswer([b"{}"], Position("p", 1, b"", b"id"), example(Stats))),
+        (values.CHANGE, Changed()),
+        (values.COLLECTIONS, [example(CollectionInfo)]),
+        (values.FOLLOW, FeedBatch(b"life", Batch((), Reached(1)), Index(1))),
+        (values.CUT, (example(values.Pin), [example(values.Pinned)])),
+        (values.GET, NotFound("collection", "c")),
+        (values.CHANGE, NoLeader("an election")),
+    ]
+    return [
+        bytes([FRAMES]) + encode_frame(FrameKind.HANDSHAKE, HELLO) + encode_frame(FrameKind.MESSAGES, bodies[0]) * 2,
+        *(bytes([MESSAGES]) + body for body in bodies),
+        *(bytes([HANDSHAKE]) + body for body in handshakes),
+        *(bytes([CALL]) + values.encode_call(kind, "shop", arguments, request) for kind, arguments in calls),
+        *(bytes([ANSWER, KINDS.index(kind)]) + values.encode_answer(kind, request, told) for kind, told in answers),
+    ]
+
+
+def check(data: bytes) -> None:
+    checks = check_frames, check_messages, check_handshake, check_call, check_answer
+    checks[sum(data[:1]) % len(checks)](data[1:])
+
+
+def check_frames(data: bytes) -> None:
+    frames = read_frames([data])
+    assert read_frames(cut_anywhere(data)) == frames
+    assert frames is None or data.startswith(frames)
+
+
+def read_frames(pieces: list[bytes]) -> bytes | None:
+    """Return the whole frames, encoded again; None: the link would be closed."""
+    decoder = FrameDecoder()
+    try:
+        return b"".join([encode_frame(kind, bytes(body)) for piece in pieces for kind, body in decoder.feed(piece)])
+    except WireError:
+        return None
+
+
+def check_messages(data: bytes) -> None:
+    with suppress(WireError):
+        for _, message in decode_messages(data):
+            assert type(message) in MESSAGE_NUMBERS.values(), message
+
+
+def check_handshake(data: bytes) -> None:
+    """Put the input in the place of each of the four bodies."""
+    for side, bodies in (
+        (DialledHandshake(TWO, NONCE), (data, PROOF)),
+        (DialledHandshake(TWO, NONCE), (HELLO, data)),
+        (dialler(), (data, WELCOME)),
+        (dialler(), (CHALLENGE, data)),
+    ):
+        try:
+            last = [side.receive(body) for body in bodies][-1]
+        except Refused as refused:
+            encode_frame(FrameKind.HANDSHAKE, encode_refusal(refused.refusal))
+        else:
+            assert last is None
+            # The proofs cover the bytes of the first two bodies. Without the secret, nobody can make other proofs.
+            assert bodies[0] in (HELLO, CHALLENGE), bodies
+            assert PROOF[-32:] in bodies[1] or WELCOME[-32:] in bodies[1], bodies
+
+
+def check_call(data: bytes) -> None:
+    with suppress(RaftdocError):
+        call = values.decode_call(data, 0)
+        values.encode_answer(call.kind, call.request, None if call.kind is values.GET else NoLeader("an election"))
+        # The node answers these errors of the arguments as internal ones, and goes on.
+        with suppress(ValueError, TypeError, LookupError, AttributeError):
+            call.kind.decode_arguments(call.arguments)
+
+
+def check_answer(data: bytes) -> None:
+    try:
+        values.decode_answer(KINDS[sum(data[:1]) % len(KINDS)], data[1:], Request(0))
+    except RaftdocError as error:
+        assert isinstance(error.detail, str), vars(error)  # noqa: PT017  # An answer need not be an error.

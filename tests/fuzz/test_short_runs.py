@@ -1,0 +1,23 @@
+"""Each target of the fuzzer runs on its seeds and on a fixed series of damaged ones."""
+
+from __future__ import annotations
+
+import pytest
+
+from . import backups, http, mongo, peers, tokens
+from .inputs import TARGETS, mutants
+
+RUNS = {http: 2000, mongo: 10_000, peers: 10_000, tokens: 10_000, backups: 500}
+"""Each takes about a second."""
+
+
+@pytest.mark.parametrize("name", TARGETS)
+def test_damaged_input_gives_only_the_documented_errors(name: str) -> None:
+    (target,) = [module for module in RUNS if module.__name__.endswith(f".{name}")]
+    seeds = target.seeds()
+    for data in *seeds, *mutants(seeds, target.WORDS, RUNS[target]):
+        try:
+            target.check(data)
+        except Exception as error:
+            error.add_note(f"input: {data!r}")
+            raise

@@ -1,0 +1,102 @@
+"""Cursors and tokens: as a client sends them, and their content behind the encryption or the signature.
+
+The first byte of an input chooses the parser. Content is sealed with the right key first: a node of another release
+could have made it.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import msgpack
+
+from raftdoc.access import tokens
+from raftdoc.api.protocol.request_fields import min_index
+from raftdoc.api.resources.page_cursors import Continuation, decode_continuation
+from raftdoc.database.changes.token import Holder, Joint, Reached, decode_joint, decode_token, encode_token, epoch_of
+from raftdoc.database.reads.cursors import CursorKey
+from raftdoc.errors import AccessDenied, DatabaseReplaced, InvalidCursor, InvalidRequest
+from raftdoc.ids import GroupId, NodeId
+from raftdoc.query.plans.position_token import Position
+from raftdoc.query.reads.paging import Bookmark
+
+from .inputs import MSGPACK_WORDS
+
+WORDS = [*MSGPACK_WORDS, b"=", b"-", b"_", b"+", b"/", b":", b",", b"rds_", b"rdc_", b"rdt_"]
+SECRET = b"s" * 32
+KEY, SIGNING_KEY = CursorKey(SECRET, 2), CursorKey(SECRET, 1)
+HOLDER = Holder.of("shop", None)
+LIFE = epoch_of(GroupId(1), 1)
+SEALED_FEED, FEED, PAGE, SIGNED, CLAIMS, MIN_INDEX = range(6)
+CLAIMED = tokens.Claims("ann", 2000, 3)
+TOKEN = encode_token(LIFE, b"scope", Reached(7, ("c", b"id"), 9))
+SEALED = [HOLDER.seal(key, TOKEN) for key in (KEY, SIGNING_KEY)]
+
+
+def seeds() -> list[bytes]:
+    position, bookmark = Position("s", 1, b"sort", b"id"), Bookmark(NodeId("n1"), 2, 3)
+    pages = Continuation(position), Continuation(position, bookmark), Continuation(None, bookmark)
+    joint = Joint(1, None, None, (Reached(1), Reached(2, ("", b"")), Reached(3, None, 4)))
+    return [
+        *(bytes([SEALED_FEED]) + text.encode() for text in SEALED),
+        bytes([FEED]) + TOKEN,
+        bytes([FEED]) + encode_token(LIFE, b"scope", joint),
+        *(bytes([PAGE]) + (page.encode() or b"") for page in pages),
+        bytes([SIGNED]) + tokens.sign(tokens.SESSION, CLAIMED, SECRET).encode(),
+        bytes([CLAIMS]) + msgpack.packb(CLAIMED),
+        bytes([MIN_INDEX]) + b"1:20,3:400",
+    ]
+
+
+def check(data: bytes) -> None:
+    checks = check_sealed_feed, check_feed, check_page, check_signed, check_claims, check_min_index
+    checks[sum(data[:1]) % len(checks)](data[1:])
+
+
+def check_sealed_feed(data: bytes) -> None:
+    """HTTP feeds and change streams both open their tokens in this way."""
+    text = data.decode("latin-1")
+    with suppress(InvalidCursor, AccessDenied):
+        assert HOLDER.open(KEY, text) == TOKEN
+        assert text in SEALED
+
+
+def check_feed(data: bytes) -> None:
+    found: list[Reached] = []
+    with suppress(InvalidCursor, DatabaseReplaced):
+        found.append(decode_token(HOLDER.open(KEY, HOLDER.seal(KEY, data)), LIFE, b"scope"))
+    with suppress(InvalidCursor, DatabaseReplaced):
+        found += decode_joint(data, LIFE, b"scope", 2)[1]
+    for position, watermark, changed_ms in found:
+        assert isinstance(position, int), position
+        assert watermark is None or tuple(map(type, watermark)) == (str, bytes), watermark
+        assert isinstance(changed_ms, int | None), changed_ms
+
+
+def check_page(data: bytes) -> None:
+    with suppress(InvalidCursor):
+        page = decode_continuation(KEY.open(("shop", "c"), KEY.seal(("shop", "c"), data)))
+        assert page.bookmark is None or all(map(isinstance, page.bookmark, (str, int, int))), page
+        assert decode_continuation(page.encode() or b"") == page
+
+
+def check_signed(data: bytes) -> None:
+    text = data.decode("latin-1")
+    tokens.token_hash(text)
+    assert tokens.read_signed(text, SECRET, 1000) in (None, CLAIMED)
+
+
+def read_claims(content: bytes) -> tokens.Claims | None:
+    text = tokens.SESSION + tokens._text(tokens._mac(tokens.SESSION, content, SECRET) + content)
+    return tokens.read_signed(text, SECRET, 1000)
+
+
+def check_claims(data: bytes) -> None:
+    claims = read_claims(data)
+    assert claims is None or all(map(isinstance, claims, (str, int, int))), claims
+
+
+def check_min_index(data: bytes) -> None:
+    with suppress(InvalidRequest):
+        # The pairs are sent on to other nodes.
+        msgpack.packb(min_index({b"raftdoc-min-index": data}))
