@@ -15,6 +15,8 @@ METRIC_MAKERS = {"counter", "gauge", "histogram", "counter_family", "gauge_famil
 class Metric(NamedTuple):
     name: str
     help: str
+    kind: str
+    labels: tuple[str, ...]
 
 
 def manual(name: str) -> str:
@@ -54,5 +56,7 @@ def metrics_of_source() -> list[Metric]:
             if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and node.func.attr in METRIC_MAKERS:
                 texts = [part.value for part in node.args if isinstance(part, ast.Constant)]
                 if len(texts) > 1 and re.fullmatch(r"raftdoc_\w+", str(texts[0])):
-                    found.add(Metric(str(texts[0]), str(texts[1])))
+                    kind, _, family = node.func.attr.partition("_")
+                    labels = ast.literal_eval(node.args[-1]) if family else ()
+                    found.add(Metric(str(texts[0]), str(texts[1]), kind, labels))
     return sorted(found)

@@ -1,0 +1,186 @@
+"""Rewrite the parts of the manual that are generated from the code: `python -m tests.docs.generate`.
+
+A page marks such a part with `<!-- generated: NAME -->` and `<!-- end generated -->`. The text around it is written by
+hand. The result is committed, because people also read docs/ in the repository.
+"""
+
+from __future__ import annotations
+
+import argparse
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+
+from raftdoc import errors
+from raftdoc.api.openapi.schemas import codes
+from raftdoc.api.protocol.errors import status_of_code, title_of_code
+from raftdoc.cli.main import build_parser
+from raftdoc.gateway.absent import ABSENT
+from raftdoc.gateway.harmless import HARMLESS
+from raftdoc.server.crash import exit_code
+from raftdoc.server.settings import SETTINGS
+
+from .error_notes import NOTES
+from .limit_tables import LIMITS
+from .manual import REPOSITORY, manual, metrics_of_source, pages
+
+BLOCK = re.compile(r"(<!-- generated: ([\w -]+) -->\n).*?(<!-- end generated -->)", re.S)
+CONNECTION_FLAGS = ("--url", "--user", "--tls-ca", "--tls-cert", "--tls-key", "--secret-file")
+
+
+def table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
+    lines = [_row(head), "|---" * len(head) + "|", *map(_row, rows)]
+    return "\n".join(lines)
+
+
+def _row(cells: Sequence[object]) -> str:
+    return "| " + " | ".join(map(_escaped, cells)) + " |"
+
+
+def _escaped(cell: object) -> str:
+    """Keep Markdown from reading a cell as markup. Renderers disagree about `|` in code, so it becomes a slash there."""
+    pieces = str(cell).split("`")
+    pieces[0::2] = [re.sub(r"([|*])", r"\\\1", piece).replace("<", "&lt;") for piece in pieces[0::2]]
+    pieces[1::2] = [piece.replace("|", "/") for piece in pieces[1::2]]
+    return "`".join(pieces)
+
+
+def _code(names: Iterable[str]) -> str:
+    return ", ".join(f"`{name}`" for name in names)
+
+
+def settings() -> str:
+    rows = [(f"`{each.name}`", f"`{each.metavar}`", each.default_shown, each.help) for each in SETTINGS]
+    return table(("Setting", "Value", "Default", "Description"), rows)
+
+
+def metrics() -> str:
+    rows = [(f"`{each.name}`", each.kind, _code(each.labels), each.help) for each in metrics_of_source()]
+    return table(("Metric", "Type", "Labels", "Description"), rows)
+
+
+def request_errors() -> str:
+    rows = []
+    for code in sorted(codes(), key=status_of_code):
+        is_retryable = errors.CATALOGUE.get(code, errors.NotFound).retryable
+        meaning = NOTES.get(code, f"{title_of_code(code)}.")
+        rows.append((f"`{code}`", status_of_code(code), "yes" if is_retryable else "", meaning))
+    return table(("Code", "Status", "Retryable", "Meaning"), rows)
+
+
+def fatal_errors() -> str:
+    # The constructors differ, and the exit code depends only on the class.
+    rows = [(f"`{cls.code}`", exit_code(cls.__new__(cls)), f"{cls.title}.") for cls in errors.Fatal.__subclasses__()]
+    return table(("Code", "Exit code", "Meaning"), sorted(rows, key=lambda row: (row[1], row[0])))
+
+
+def ignored_options() -> str:
+    rows = [(f"`{name}`", _code(option.commands) or "all", option.reason) for name, option in HARMLESS.items()]
+    return table(("Option", "Commands", "Why it has no effect"), rows)
+
+
+def unsupported_options() -> str:
+    rows = [(_code(absent.options), f"`{absent.command}`", absent.reason) for absent in ABSENT]
+    return table(("Option", "Command", "Reason and alternative"), rows)
+
+
+def _subcommands(parser: argparse.ArgumentParser) -> Iterator[tuple[argparse.ArgumentParser, str]]:
+    """Yield each subcommand that the help lists, with its summary."""
+    for action in parser._actions:
+        if isinstance(action, argparse._SubParsersAction):
+            for choice in action._choices_actions:
+                yield action.choices[choice.dest], choice.help or ""
+
+
+def _arguments(parser: argparse.ArgumentParser) -> list[argparse.Action]:
+    unlisted = argparse._HelpAction | argparse._SubParsersAction
+    return [action for action in parser._actions if not isinstance(action, unlisted) and action.help != argparse.SUPPRESS]
+
+
+def _spelled(action: argparse.Action) -> str:
+    value = str(action.metavar or ("|".join(map(str, action.choices)) if action.choices else action.dest.upper()))
+    if action.option_strings:
+        return ", ".join(action.option_strings) + ("" if action.nargs == 0 else f" {value}")
+    return {"?": f"[{value}]", "*": f"[{value} ...]", "+": f"{value} ..."}.get(str(action.nargs), value)
+
+
+def _argument_row(action: argparse.Action) -> tuple[str, str]:
+    return f"`{_spelled(action)}`", (action.help or "") % vars(action) + (" (required)" if _must(action) else "")
+
+
+def _must(action: argparse.Action) -> bool:
+    return bool(action.option_strings) and action.required
+
+
+def _connection_rows(root: argparse.ArgumentParser) -> dict[tuple[str, str], str]:
+    """Return the flag of each row that most commands share."""
+    cluster = next(parser for parser, _ in _subcommands(root) if parser.prog == "raftdoc cluster")
+    arguments = _arguments(next(_subcommands(cluster))[0])
+    return {_argument_row(each): flag for each in arguments for flag in each.option_strings if flag in CONNECTION_FLAGS}
+
+
+def _command(parser: argparse.ArgumentParser, summary: str, shared: dict[tuple[str, str], str]) -> Iterator[str]:
+    yield f"{'#' * len(parser.prog.split())} {parser.prog}"
+    first, _, rest = (parser.description or f"{summary[:1].upper()}{summary[1:]}.").strip().partition("\n\n")
+    yield _escaped(" ".join(first.split()))
+    arguments = _arguments(parser)
+    subcommands = list(_subcommands(parser))
+    words = [parser.prog, *(_spelled(each) for each in arguments if not each.option_strings)]
+    usage = " ".join([*words, "COMMAND ..." if subcommands else "[OPTIONS]"])
+    yield "```text\n" + "\n\n".join(filter(None, [f"usage: {usage}", rest])) + "\n```"
+    flags = {setting.flag for setting in SETTINGS} if parser.prog == "raftdoc serve" else set()
+    rows = [_argument_row(each) for each in arguments if each.help and flags.isdisjoint(each.option_strings)]
+    if own := [row for row in rows if row not in shared]:
+        yield table(("Argument", "Description"), own)
+    if common := [shared[row] for row in rows if row in shared]:
+        yield f"[Connection options](#connection-options): {_code(common)}."
+    if flags:
+        yield "Every [setting](settings.md) is also a flag."
+    for subcommand, its_summary in subcommands:
+        yield from _command(subcommand, its_summary, shared)
+
+
+def command_index() -> str:
+    commands = _subcommands(build_parser())
+    rows = [(f"[`{parser.prog}`](#{parser.prog.replace(' ', '-')})", summary) for parser, summary in commands]
+    return table(("Command", "Purpose"), rows)
+
+
+def connection_options() -> str:
+    return table(("Option", "Description"), _connection_rows(build_parser()))
+
+
+def commands() -> str:
+    root = build_parser()
+    shared = _connection_rows(root)
+    return "\n\n".join(text for parser, summary in _subcommands(root) for text in _command(parser, summary, shared))
+
+
+GENERATORS: dict[str, Callable[[], str]] = {
+    "command index": command_index,
+    "connection options": connection_options,
+    "commands": commands,
+    "settings": settings,
+    "metrics": metrics,
+    "request errors": request_errors,
+    "fatal errors": fatal_errors,
+    "ignored options": ignored_options,
+    "unsupported options": unsupported_options,
+    **{f"limits of {name}": partial(table, rows[0], rows[1:]) for name, rows in LIMITS.items()},
+}
+
+
+def regenerated(text: str) -> str:
+    """Return a page with its generated parts as the code has them now."""
+    return BLOCK.sub(lambda found: f"{found[1]}\n{GENERATORS[found[2]]()}\n\n{found[3]}", text)
+
+
+def stale_pages() -> dict[str, str]:
+    """Return the new text of each page that differs from the code."""
+    return {page: new for page in pages() if (new := regenerated(manual(page))) != manual(page)}
+
+
+if __name__ == "__main__":
+    for page, text in stale_pages().items():
+        (REPOSITORY / page).write_text(text, encoding="utf-8")
+        print(f"rewrote {page}")  # noqa: T201 - the output of this command
