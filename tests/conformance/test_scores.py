@@ -1,7 +1,7 @@
 """The ratchet: of the recorded cases no area may score less than it did.
 
 `scores.json` holds for each area the value cases that pass and all there are, the error cases that are refused, those
-of them with the right number, and all there are. A rise is written there, and into docs/query.md, in the commit that
+of them with the right number, and all there are. A rise is written there, and into the manual, in the commit that
 brings it:
 
     python -m tests.conformance.test_scores
@@ -23,7 +23,7 @@ import pytest
 from .adapter import Engine, connect, connect_parts
 
 SCORES = Path(__file__).with_name("scores.json")
-MANUAL = Path(__file__).resolve().parents[2] / "docs" / "query.md"
+MANUAL = Path(__file__).resolve().parents[2] / "docs" / "reference" / "mongodb-differences.md"
 DATA = next(
     (found for above in Path(__file__).resolve().parents if (found := above / "shared" / "conformance").is_dir()), None
 )
@@ -119,7 +119,7 @@ def test_the_scoreboard_of_the_documentation_is_the_recorded_one() -> None:
 
 
 def row_of(scored: tuple[str, Score]) -> str:
-    """Return the line of an area in the scoreboard of docs/query.md."""
+    """Return the line of an area in the scoreboard of docs/reference/mongodb-differences.md."""
     area, score = scored
     return f"| {area} | {score.value} / {score.values} | {score.refused} / {score.errors} | {score.number} |"
 
@@ -129,7 +129,7 @@ def _write() -> None:
     board = play(DATA)
     lines = ",\n".join(f"  {json.dumps(area)}: {json.dumps(list(score))}" for area, score in board.items())
     SCORES.write_text(f"{{\n{lines}\n}}\n")
-    print("\n".join(map(row_of, [*board.items(), ("all", whole(board))])))  # noqa: T201 - for docs/query.md
+    print("\n".join(map(row_of, [*board.items(), ("all", whole(board))])))  # noqa: T201 - for the manual
 
 
 if __name__ == "__main__":

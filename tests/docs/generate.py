@@ -38,7 +38,7 @@ def _row(cells: Sequence[object]) -> str:
 
 
 def _escaped(cell: object) -> str:
-    """Keep Markdown from reading a cell as markup. Renderers disagree about `|` in code, so it becomes a slash there."""
+    """Keep Markdown from reading a cell as markup. In code, `|` becomes a slash: renderers disagree about its escape."""
     pieces = str(cell).split("`")
     pieces[0::2] = [re.sub(r"([|*])", r"\\\1", piece).replace("<", "&lt;") for piece in pieces[0::2]]
     pieces[1::2] = [piece.replace("|", "/") for piece in pieces[1::2]]
@@ -100,16 +100,13 @@ def _arguments(parser: argparse.ArgumentParser) -> list[argparse.Action]:
 def _spelled(action: argparse.Action) -> str:
     value = str(action.metavar or ("|".join(map(str, action.choices)) if action.choices else action.dest.upper()))
     if action.option_strings:
-        return ", ".join(action.option_strings) + ("" if action.nargs == 0 else f" {value}")
+        return ", ".join(action.option_strings) + {"0": "", "?": f" [{value}]"}.get(str(action.nargs), f" {value}")
     return {"?": f"[{value}]", "*": f"[{value} ...]", "+": f"{value} ..."}.get(str(action.nargs), value)
 
 
 def _argument_row(action: argparse.Action) -> tuple[str, str]:
-    return f"`{_spelled(action)}`", (action.help or "") % vars(action) + (" (required)" if _must(action) else "")
-
-
-def _must(action: argparse.Action) -> bool:
-    return bool(action.option_strings) and action.required
+    required = " (required)" if action.option_strings and action.required else ""
+    return f"`{_spelled(action)}`", (action.help or "") % vars(action) + required
 
 
 def _connection_rows(root: argparse.ArgumentParser) -> dict[tuple[str, str], str]:

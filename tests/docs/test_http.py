@@ -1,0 +1,32 @@
+"""The reference of the HTTP API names every endpoint, query parameter and header that the server has."""
+
+from __future__ import annotations
+
+import re
+
+from raftdoc.api.openapi.description import QUERY_PARAMETERS, REQUEST_HEADERS, RESPONSE_HEADERS
+from raftdoc.api.operations.table import OPERATIONS
+
+from .manual import manual, pages, section
+
+COLLECTION = "/v1/dbs/{db}/collections/{collection}"
+
+
+def documented_endpoints() -> set[tuple[str, str]]:
+    rows = [line.split("|") for line in section("docs/reference/http.md", "Endpoints").splitlines() if line[:3] == "| `"]
+    return {
+        (method, re.sub("^C", COLLECTION, path))
+        for row in rows
+        for method in re.findall(r"`(\w+)`", row[1])
+        for path in re.findall(r"`([^`]+)`", row[2])
+    }
+
+
+def test_every_endpoint_is_documented_and_no_other() -> None:
+    assert documented_endpoints() == {(operation.method, operation.path) for operation in OPERATIONS}
+
+
+def test_every_header_and_parameter_is_documented() -> None:
+    text = "".join(manual(page) for page in pages() if re.match(r"docs/reference/(http|schemas)", page))
+    names = (*QUERY_PARAMETERS, *REQUEST_HEADERS, *RESPONSE_HEADERS)
+    assert [name for name in names if not re.search(f"`{name}[`:]", text)] == []
