@@ -32,7 +32,7 @@ Exit code 0: nothing serious. 1: something is wrong; the output says what helps.
 """
 HISTORY = """\
 One line for each number of each node: now, at most, and the last hour from left to right. A node begins anew when it
-starts. docs/rest.md explains the names.
+starts. docs/reference/http-diagnostics.md explains the names.
 """
 REQUESTS = """\
 The oldest request comes first. The costs are those so far.

@@ -38,7 +38,7 @@ def _row(cells: Sequence[object]) -> str:
 
 
 def _escaped(cell: object) -> str:
-    """Keep Markdown from reading a cell as markup. In code, `|` becomes a slash: renderers disagree about its escape."""
+    """Keep Markdown from reading a cell as markup. In code, `|` becomes a slash: it has no portable escape."""
     pieces = str(cell).split("`")
     pieces[0::2] = [re.sub(r"([|*])", r"\\\1", piece).replace("<", "&lt;") for piece in pieces[0::2]]
     pieces[1::2] = [piece.replace("|", "/") for piece in pieces[1::2]]
@@ -94,7 +94,9 @@ def _subcommands(parser: argparse.ArgumentParser) -> Iterator[tuple[argparse.Arg
 
 def _arguments(parser: argparse.ArgumentParser) -> list[argparse.Action]:
     unlisted = argparse._HelpAction | argparse._SubParsersAction
-    return [action for action in parser._actions if not isinstance(action, unlisted) and action.help != argparse.SUPPRESS]
+    return [
+        action for action in parser._actions if not isinstance(action, unlisted) and action.help != argparse.SUPPRESS
+    ]
 
 
 def _spelled(action: argparse.Action) -> str:

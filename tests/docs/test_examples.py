@@ -44,7 +44,7 @@ PAGES = sorted(
     path.relative_to(REPOSITORY).as_posix()
     for folder in ("guide", "operate")
     for path in (REPOSITORY / "docs" / folder).glob("*.md")
-    # Its examples need the port for MongoDB's drivers.
+    # Its example needs the port for MongoDB's drivers: `tests/gateway/test_manual.py` runs it.
     if path.name != "from-mongodb.md"
 )
 

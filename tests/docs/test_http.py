@@ -13,7 +13,9 @@ COLLECTION = "/v1/dbs/{db}/collections/{collection}"
 
 
 def documented_endpoints() -> set[tuple[str, str]]:
-    rows = [line.split("|") for line in section("docs/reference/http.md", "Endpoints").splitlines() if line[:3] == "| `"]
+    rows = [
+        line.split("|") for line in section("docs/reference/http.md", "Endpoints").splitlines() if line[:3] == "| `"
+    ]
     return {
         (method, re.sub("^C", COLLECTION, path))
         for row in rows

@@ -37,7 +37,7 @@ NOT_THERE = {
     r"_id_with_type_null": 7,
     r"on_views": 1,
 }
-"""What docs/mongodb.md says is not there, as these tests call it, and how many of them fail for it."""
+"""What docs/reference/mongodb.md says is not there, as these tests call it, and how many of them fail for it."""
 
 
 @pytest.fixture

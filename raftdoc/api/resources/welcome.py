@@ -27,7 +27,7 @@ def show_welcome(node: NodeId) -> Callable[[Call], Response]:
             "name": "raftdoc",
             "version": raftdoc.__version__,
             "node": node,
-            "about": "A JSON document database. Open /ui/ in a browser, or read docs/rest.md",
+            "about": "A JSON document database. Open /ui/ in a browser, or read docs/index.md",
             "links": LINKS,
         }
     )

@@ -1,4 +1,4 @@
-"""Whether `$merge` adds everything once, and loses no write of others: docs/query.md, "Writing the result".
+"""Whether `$merge` adds everything once, and loses no write of others: docs/reference/aggregation.md.
 
 Each document has a list of marks, and no mark is sent twice. All values and answers are pairs of an id and a mark:
 

@@ -1,4 +1,4 @@
-"""Whether collections that only `$out` writes have what docs/query.md promises ("Writing the result").
+"""Whether collections that only `$out` writes have what docs/reference/aggregation.md promises.
 
 The key of an operation is its collection. There are two kinds:
 

@@ -1,4 +1,4 @@
-"""Whether requests stay in one database while several take turns with a name: docs/rest.md, "Renaming".
+"""Whether requests stay in one database while several take turns with a name: docs/reference/http-databases.md.
 
 Each document has a list of marks, and no request has the mark of another. The first documents of a database also say
 which database they are in: their origin. Reads answer rows of an id, an origin and marks.

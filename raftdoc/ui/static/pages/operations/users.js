@@ -9,7 +9,8 @@ import { field, listing, lookAgain, namesIn, tellPending } from "./common.js";
 
 const PASSWORD_CHARS_MIN = 8;
 const ROLES_HELP = "root: everything. monitor: the state of the cluster. read, write, owner: all databases; read@shop: one.";
-const GRANTS_HELP = "As in docs/rest.md: a list of databases, collections and verbs, each with a filter if you like.";
+const GRANTS_HELP =
+  "A list of databases, collections and verbs, each with an optional filter: see docs/reference/http-access.md.";
 
 /**
  * @param {HTMLElement} view
