@@ -5,13 +5,26 @@ from __future__ import annotations
 import hmac
 from base64 import b64decode
 from hashlib import sha256
+from itertools import product
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftdoc.access.passwords import check_new_password, derive_keys, fits, parse_keys, shown_keys
-from raftdoc.access.tokens import CLUSTER, SESSION, Claims, read_signed, sign
+from raftdoc.access.passwords import (
+    ITERATIONS_MAX,
+    PASSWORD_BYTES_MAX,
+    PASSWORD_CHARS_MIN,
+    SALT_BYTES_MAX,
+    PasswordKeys,
+    check_new_password,
+    derive_keys,
+    fits,
+    parse_keys,
+    prepare,
+    shown_keys,
+)
+from raftdoc.access.tokens import CLUSTER, SESSION, TOKEN_CHARS_MAX, Claims, read_signed, sign
 from raftdoc.errors import InvalidRequest
 
 KEY = b"k" * 32
@@ -81,3 +94,44 @@ def test_other_texts_are_no_keys_and_are_not_repeated(text: str) -> None:
     with pytest.raises(InvalidRequest) as refused:
         parse_keys(text)
     assert text not in refused.value.detail
+
+
+def test_keys_are_taken_exactly_within_their_bounds() -> None:
+    counts, salts = (0, 1, ITERATIONS_MAX, ITERATIONS_MAX + 1), (15, 16, SALT_BYTES_MAX, SALT_BYTES_MAX + 1)
+    for count, salt, stored, server in product(counts, salts, (31, 32), (31, 32)):
+        keys = PasswordKeys(bytes(salt), count, bytes(stored), bytes(server))
+        if count in counts[1:3] and salt in salts[1:3] and stored == server == 32:
+            assert parse_keys(shown_keys(keys)) == keys
+            with pytest.raises(InvalidRequest):
+                parse_keys(shown_keys(keys).replace(":", ":!"))
+        else:
+            with pytest.raises(InvalidRequest):
+                parse_keys(shown_keys(keys))
+
+
+@pytest.mark.parametrize(
+    ("typed", "prepared"),
+    [("I\u00adX", "IX"), ("\u2168", "IX"), ("a\u1680b", "a b"), ("\u0627\u0031\u0628", "\u0627\u0031\u0628")],
+)
+def test_a_password_is_prepared_as_rfc_4013_says(typed: str, prepared: str) -> None:
+    assert prepare(typed) == prepared
+
+
+@pytest.mark.parametrize("typed", ["\u0007", "\u0627\u0031", "\u0031\u0627", "\u0627a\u0628", "\u0627\u0628\u0031"])
+def test_a_password_that_rfc_4013_prohibits_fits_no_keys(typed: str) -> None:
+    with pytest.raises(InvalidRequest):
+        prepare(typed)
+    assert not fits(typed, derive_keys("correct horse", b"salt", 1))
+
+
+@pytest.mark.parametrize("length", [PASSWORD_CHARS_MIN, PASSWORD_BYTES_MAX, PASSWORD_BYTES_MAX + 1])
+def test_the_shortest_and_the_longest_password_work_and_a_longer_one_is_not_hashed(length: int) -> None:
+    password = "x" * length
+    assert fits(password, derive_keys(password, b"salt", 1)) == (length <= PASSWORD_BYTES_MAX)
+    check_new_password(password[:PASSWORD_BYTES_MAX])
+
+
+def test_a_signed_secret_of_any_length_is_read_up_to_the_limit() -> None:
+    for length in range(TOKEN_CHARS_MAX * 3 // 4 - 50, TOKEN_CHARS_MAX * 3 // 4):
+        secret = sign(SESSION, claims := Claims("a" * length, 1000), KEY)
+        assert read_signed(secret, KEY, 0) == (claims if len(secret) <= TOKEN_CHARS_MAX else None)

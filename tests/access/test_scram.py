@@ -7,7 +7,7 @@ from base64 import b64decode
 import pytest
 
 from raftdoc.access.passwords import derive_keys
-from raftdoc.access.scram import Exchange, parse_first
+from raftdoc.access.scram import MESSAGE_BYTES_MAX, Exchange, parse_first
 from raftdoc.errors import InvalidRequest
 
 FIRST = b"n,,n=user,r=rOprNGfwEbeRWgbNEkqO"
@@ -61,3 +61,13 @@ def test_a_name_may_have_a_comma_and_an_equals_sign() -> None:
 def test_the_proof_covers_the_extensions_of_the_first_message() -> None:
     """RFC 5802, section 7: client-first-message-bare."""
     assert parse_first(b"n,,n=ada,r=x,t=1").bare == "n=ada,r=x,t=1"
+
+
+def test_a_message_may_have_exactly_as_many_bytes_as_the_limit() -> None:
+    assert parse_first(FIRST.ljust(MESSAGE_BYTES_MAX, b"x")).user == "user"
+    with pytest.raises(InvalidRequest, match="at most"):
+        parse_first(FIRST.ljust(MESSAGE_BYTES_MAX + 1, b"x"))
+
+
+def test_the_right_proof_is_not_accepted_with_other_characters_in_it() -> None:
+    assert exchange().finish(f"c=biws,r={NONCE},p=!{PROOF}".encode()) is None

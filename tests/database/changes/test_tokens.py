@@ -1,13 +1,26 @@
-"""A token is taken by a feed of other documents only if no group is within its snapshot."""
+"""A token is taken only by a feed that can go on where it was given."""
 
 from __future__ import annotations
 
 from itertools import product
 
+import msgpack
 import pytest
 
-from raftdoc.database.changes.token import BEGINNING, Joint, Reached, decode_joint, encode_token
-from raftdoc.errors import InvalidCursor
+from raftdoc.database.changes.token import (
+    BEGINNING,
+    Joint,
+    Reached,
+    decode_joint,
+    decode_token,
+    encode_token,
+    epoch_of,
+    is_in_epoch,
+    joint_epoch_of,
+)
+from raftdoc.document.shard_hash import spans
+from raftdoc.errors import DatabaseReplaced, InvalidCursor
+from raftdoc.ids import GroupId
 
 LIFE = bytes(8)
 
@@ -23,3 +36,42 @@ def test_one_group_within_its_snapshot_binds_a_token_to_its_feed() -> None:
         else:
             with pytest.raises(InvalidCursor, match="within a snapshot of another feed"):
                 decode_joint(token, LIFE, b"all orders", 2)
+
+
+@pytest.mark.parametrize("shard_count", [0, 1, 14, 15, 16, 300])
+def test_a_token_has_the_bytes_that_msgpack_gives_and_no_scope_after_its_snapshot(shard_count: int) -> None:
+    places = [None, *[span.lo for span in spans(shard_count)]] if shard_count else [0]
+    groups = tuple(Reached(number, None, 7) for number in range(len(places)))
+    token = encode_token(LIFE, b"scope", Joint(0, None, None, groups) if shard_count else groups[0])
+    assert token == msgpack.packb((1, LIFE, b"", [(place, *each) for place, each in zip(places, groups, strict=True)]))
+
+
+def test_a_token_is_refused_by_another_database_and_after_lost_changes() -> None:
+    epochs = [epoch_of(GroupId(group), *rest) for group, *rest in product((1, 2), (5, 6), (0, 1, 256))]
+    for given, asked in product(epochs, repeat=2):
+        token = encode_token(given, b"", Reached(9))
+        if given == asked:
+            assert decode_token(token, asked, b"") == Reached(9)
+        else:
+            with pytest.raises(DatabaseReplaced):
+                decode_token(token, asked, b"")
+    token = encode_token(epochs[0], b"", Joint(9, None, None, (Reached(9),) * 3))
+    for epoch, shard_count in ((epochs[3], 2), (epochs[0], 3)):
+        with pytest.raises(DatabaseReplaced):
+            decode_joint(token, epoch, b"", shard_count)
+
+
+def test_a_token_over_shards_tells_which_group_has_lost_changes_since() -> None:
+    primary = GroupId(1)
+    for losses in product((0, 1, 256), repeat=3):
+        joint = joint_epoch_of(primary, 5, [epoch_of(GroupId(number), 5, lost) for number, lost in enumerate(losses)])
+        assert (joint == epoch_of(primary, 5)) == (losses == (0, 0, 0))
+        for number, lost in product(range(3), (0, 1, 256)):
+            assert is_in_epoch(joint, number, epoch_of(GroupId(number), 5, lost)) == (lost == losses[number])
+            assert is_in_epoch(joint, number, b"")
+
+
+@pytest.mark.parametrize("token", [b"", b"\x07", msgpack.packb((2, LIFE, b"", [(0, 9)])), msgpack.packb((1, LIFE))])
+def test_a_token_of_an_unknown_form_is_refused(token: bytes) -> None:
+    with pytest.raises(InvalidCursor, match="form"):
+        decode_token(token, LIFE, b"")

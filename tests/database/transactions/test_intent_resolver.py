@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import nullcontext
 from typing import cast
 
 import msgpack
+import pytest
 
-from raftdoc.database.transactions.intent_resolver import AT_ONCE_MAX, settle
+from raftdoc.database.transactions.intent_resolver import AT_ONCE_MAX, LEFT_AFTER_MS, settle
+from raftdoc.errors import NoLeader
 from raftdoc.ids import GroupId
+from raftdoc.limits import TRANSACTION_MS
+from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import Op
 from raftdoc.statemachine.open_transactions import OpenTransactions
 from raftdoc.statemachine.outcome import Outcome
@@ -40,3 +45,53 @@ async def test_one_round_ends_everything_that_was_left_behind() -> None:
     await settle(ask, PART, HOME, cast("OpenTransactions", LeftBehind()), time_ms=10_000, deadline_ns=0)
     assert asked.count((HOME, Op.RESOLVE)) == asked.count((PART, Op.FINISH)) == COUNT
     assert most == AT_ONCE_MAX
+
+
+class OneOfEach:
+    """A transaction that was prepared, or decided, at the log time 5000."""
+
+    id = commands.transaction_id(5000 + TRANSACTION_MS, bytes(7))
+
+    def prepared(self, before_ms: int) -> list[bytes]:
+        return [self.id] if before_ms > 5000 else []
+
+    def decided(self) -> list[tuple[bytes, tuple[GroupId, ...]]]:
+        return [(self.id, (PART, GroupId(3)))]
+
+
+COMMIT, ABORT = (commands.finish(OneOfEach.id, is_committed=each) for each in (True, False))
+RESOLVE = commands.resolve(OneOfEach.id)
+
+
+@pytest.mark.parametrize(
+    ("group", "answers", "expected"),
+    [
+        (PART, {HOME: Outcome("ok", data=True)}, [(HOME, RESOLVE), (PART, COMMIT)]),
+        (PART, {HOME: Outcome("ok", data=False)}, [(HOME, RESOLVE), (PART, ABORT)]),
+        (PART, {HOME: Outcome("database_not_found")}, [(HOME, RESOLVE)]),
+        (PART, {HOME: None}, [(HOME, RESOLVE)]),
+        (HOME, {}, [(PART, COMMIT), (3, COMMIT), (HOME, COMMIT)]),
+        (HOME, {PART: Outcome("database_not_found")}, [(PART, COMMIT), (3, COMMIT)]),
+        (HOME, {PART: None}, [(PART, COMMIT), (3, COMMIT)]),
+    ],
+)
+async def test_an_old_transaction_ends_only_on_the_word_of_the_other_groups(
+    group: GroupId, answers: dict[GroupId, Outcome | None], expected: list[tuple[int, bytes]]
+) -> None:
+    asked, left = [], cast("OpenTransactions", OneOfEach())
+
+    async def ask(group: GroupId, command: bytes, deadline_ns: int) -> Outcome:
+        if (answer := answers.get(group, Outcome("ok"))) is not None:
+            # The settler waits for slower groups after one has failed.
+            for _ in range(10):
+                await asyncio.sleep(0)
+        asked.append((group, command))
+        if answer is None:
+            raise NoLeader("no answer")
+        return answer
+
+    await settle(ask, group, HOME, left, 5000 + LEFT_AFTER_MS, 0)
+    assert asked == []
+    with pytest.raises(NoLeader) if None in answers.values() else nullcontext():
+        await settle(ask, group, HOME, left, 5001 + LEFT_AFTER_MS, 0)
+    assert asked == expected

@@ -1,0 +1,338 @@
+"""What the coordinator of a two-phase commit sends, for each answer that a group can give. Time is virtual."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from itertools import pairwise, product
+from random import Random
+from typing import Any, NamedTuple
+
+import msgpack
+import pytest
+
+from raftdoc.database.transactions.coordinator import (
+    COMPETING_BYTES_MAX,
+    FORGET_AFTER_S,
+    HUGE_STEP_COUNT,
+    QUICK_STEP_COUNT,
+    REPEATED_BYTES_MAX,
+    UNSETTLED,
+    WAIT_S_MAX,
+    WAIT_S_MIN,
+    Coordinator,
+    Decided,
+    Work,
+)
+from raftdoc.database.transactions.spec import ON_LOOP_STEPS_MAX
+from raftdoc.document import id_key
+from raftdoc.errors import AccessDenied, DeadlineExceeded, NoLeader
+from raftdoc.ids import GroupId
+from raftdoc.limits import MIB, NS_PER_S, TRANSACTION_MS
+from raftdoc.statemachine import commands, update_steps
+from raftdoc.statemachine.commands import Op, Part
+from raftdoc.statemachine.locks import PATIENCE_MS, deadline_ms, patience_ms
+from raftdoc.statemachine.outcome import Idempotency, Outcome
+from raftdoc.statemachine.transaction_limits import SMALL
+
+A, B, PRIMARY = GroupId(1), GroupId(2), GroupId(3)
+WALL_MS = 1_000_000
+WARNED = 1, "a rule"
+DELETE = "c", update_steps.delete(id_key(1))
+Answer = Outcome | Exception | None
+"""None: the answer of a group that agrees."""
+
+
+class Message(NamedTuple):
+    group: GroupId
+    what: str
+    id: bytes
+    time_s: float
+
+
+class Longest(Random):
+    def uniform(self, a: float, b: float) -> float:
+        return b
+
+
+class Groups:
+    """Groups that give scripted answers, and then agree to everything."""
+
+    def __init__(self, script: dict[tuple[GroupId, str], list[Answer]] | None = None) -> None:
+        self.script = script or {}
+        self.sent: list[Message] = []
+        self.background: list[Coroutine[Any, Any, None]] = []
+        self.coordinator = Coordinator(self.ask, self.background.append, self.now_ns, lambda: WALL_MS, Longest(1))
+
+    def now_ns(self) -> int:
+        return int(asyncio.get_running_loop().time() * NS_PER_S)
+
+    async def ask(self, group: GroupId, command: bytes, deadline_ns: int) -> Outcome:
+        assert deadline_ns > self.now_ns()
+        match msgpack.unpackb(command):
+            case [Op.PREPARE, _, _, _, _, _, writes, _, _, id, _]:
+                what, data = "prepare" if writes else "poll", {"collections": {"c": 1}, "results": [group]}
+            case [Op.DECIDE, *_, id, _, _, results, refusal]:
+                what, data = "refuse" if refusal else "decide", {"transaction": id, "results": results}
+            case [Op.FINISH, _, _, id, is_committed]:
+                what, data = "commit" if is_committed else "abort", None
+            case [_, _, _, id]:
+                what, data = "resolve", True
+        self.sent.append(Message(group, what, id, asyncio.get_running_loop().time()))
+        answer = next(iter(script := self.script.get((group, what), [])), None)
+        del script[:1]
+        if isinstance(answer, Exception):
+            raise answer
+        if what == "refuse":
+            return answer or Outcome(refusal[0], data=refusal[1])
+        return answer or Outcome("ok", data=data, violations=WARNED)
+
+    async def commit(self, timeout_s: float = 60, **members: Any) -> Decided:
+        parts = {group: Part(writes=[DELETE], numbers=([], [position])) for position, group in enumerate((B, A))}
+        work = Work(PRIMARY, Part(), parts, [None, None], MIB, Idempotency("k", bytes(16)), self.ask)
+        try:
+            return await self.coordinator.commit(work._replace(**members), self.now_ns() + int(timeout_s * NS_PER_S))
+        finally:
+            while self.background:
+                await self.background.pop(0)
+
+    def attempts(self) -> list[str]:
+        """Return the messages of each attempt, as in `prepare 1, decide 3`."""
+        by_id: dict[bytes, list[str]] = {}
+        for message in self.sent:
+            by_id.setdefault(message.id, []).append(f"{message.what} {message.group}")
+        return [", ".join(messages) for messages in by_id.values()]
+
+
+PREPARED = "prepare 1, prepare 2"
+COMMITTED, ABORTED = "commit 2, commit 1, commit 3", "abort 2, abort 1"
+SUCCESS = f"{PREPARED}, decide 3, {COMMITTED}"
+VOTES = ("moved", "passed", "busy", "transaction_conflict", "locked", "aborted", "duplicate_key", "ok")
+"""In the order in which they count."""
+
+
+def vote(code: str) -> Answer:
+    data = {"transaction_conflict": {"failed": [0]}, "duplicate_key": {"position": 0}}.get(code)
+    return None if code == "ok" else Outcome(code, data=data)
+
+
+async def test_a_commit_has_the_results_of_all_groups_in_the_order_of_the_request() -> None:
+    groups = Groups()
+    outcome, answers = await groups.commit()
+    assert (outcome.data["results"], groups.attempts()) == ([B, A], [SUCCESS])
+    assert [(group, answer.violations) for group, answer in answers.items()] == [
+        (PRIMARY, WARNED),
+        (A, WARNED),
+        (B, WARNED),
+    ]
+
+
+async def test_the_vote_that_counts_most_decides_between_commit_refusal_and_another_attempt() -> None:
+    for codes, undecided in product(product(VOTES, repeat=2), ((), ("duplicate_key",))):
+        groups, code = (
+            Groups({(A, "prepare"): [vote(codes[0])], (B, "prepare"): [vote(codes[1])]}),
+            min(codes, key=VOTES.index),
+        )
+        outcome, answers = await groups.commit(undecided=undecided)
+        if code in ("busy", "locked", "aborted"):
+            assert (outcome.code, groups.attempts()) == ("ok", [f"{PREPARED}, {ABORTED}", SUCCESS])
+        elif code in ("moved", "passed", *undecided):
+            assert (outcome.code, answers, groups.attempts()) == (code, {}, [f"{PREPARED}, {ABORTED}"])
+        elif code != "ok":
+            assert (outcome.code, groups.attempts()) == (code, [f"{PREPARED}, refuse 3, {ABORTED}"])
+            assert [answer.violations for answer in answers.values()] == [None] * 3
+
+
+@pytest.mark.parametrize(
+    ("code", "second"),
+    [
+        ("locked", f"prepare 1, {SUCCESS}"),
+        ("transaction_conflict", f"{PREPARED}, refuse 3, {ABORTED}"),
+        ("duplicate_key", f"{PREPARED}, refuse 3, {ABORTED}"),
+        *[(code, f"prepare 1, {ABORTED}") for code in ("moved", "passed", "busy", "aborted")],
+    ],
+)
+async def test_a_later_attempt_takes_the_groups_in_order_and_waits_for_locks(code: str, second: str) -> None:
+    groups = Groups({(A, "prepare"): [vote("locked"), vote(code)]})
+    await groups.commit()
+    assert groups.attempts()[1] == second
+
+
+@pytest.mark.parametrize(("first", "count"), [("transaction_conflict", 1), ("duplicate_key", 2)])
+async def test_no_lock_is_waited_for_once_a_check_has_failed(first: str, count: int) -> None:
+    groups = Groups({(A, "prepare"): [vote("locked"), vote(first)], (B, "prepare"): [None, vote("locked")]})
+    assert (await groups.commit()).outcome.code == first
+    assert groups.attempts()[1].count("prepare 2") == count
+
+
+async def test_groups_that_mean_different_collections_do_not_commit() -> None:
+    groups = Groups({(B, "prepare"): [Outcome("ok", data={"collections": {"c": 2}, "results": [B]})]})
+    await groups.commit()
+    assert groups.attempts() == [f"{PREPARED}, {ABORTED}", SUCCESS]
+
+
+@pytest.mark.parametrize(
+    ("decision", "resolution", "then"),
+    [
+        (Outcome("duplicate_key"), None, f", {ABORTED}"),
+        (Outcome("ok", data={"transaction": b"an earlier attempt"}), None, f", {ABORTED}"),
+        (Outcome("ok", data=7), None, f", {ABORTED}"),
+        *[(Outcome(code), None, f", resolve 3, {COMMITTED}") for code in sorted(UNSETTLED)],
+        (Outcome("moved"), Outcome("ok", data=False), f", resolve 3, {ABORTED}"),
+        (Outcome("moved"), Outcome("database_not_found"), ", resolve 3"),
+        (Outcome("moved"), NoLeader("no answer"), ", resolve 3"),
+        (AccessDenied("the right is gone"), Outcome("ok", data=False), f", resolve 3, {ABORTED}"),
+        (DeadlineExceeded("no answer", outcome="unknown"), None, ""),
+    ],
+)
+async def test_after_the_votes_only_the_primary_shard_says_how_a_transaction_ends(
+    decision: Answer, resolution: Answer, then: str
+) -> None:
+    groups = Groups({(PRIMARY, "decide"): [decision], (PRIMARY, "resolve"): [resolution]})
+    (result,) = await asyncio.gather(groups.commit(), return_exceptions=True)
+    assert groups.attempts()[0] == f"{PREPARED}, decide 3{then}"
+    is_repeated = isinstance(decision, Outcome) and decision.code in ("locked", "aborted")
+    assert groups.attempts()[1:] == [SUCCESS] * is_repeated
+    assert is_repeated or getattr(result, "outcome", None) == decision or result is decision
+    # Without other groups, nothing is locked.
+    groups = Groups({(PRIMARY, "decide"): [decision]})
+    await asyncio.gather(groups.commit(parts={}), return_exceptions=True)
+    assert groups.attempts() == ["decide 3"] * (1 + is_repeated)
+
+
+@pytest.mark.parametrize("answer", [Outcome("key_reused"), AccessDenied("the right is gone")])
+async def test_a_refused_transaction_is_aborted_whatever_the_primary_shard_answers(answer: Answer) -> None:
+    groups = Groups({(A, "prepare"): [vote("duplicate_key")], (PRIMARY, "refuse"): [answer]})
+    await asyncio.gather(groups.commit(), return_exceptions=True)
+    assert groups.attempts() == [f"{PREPARED}, refuse 3, {ABORTED}"]
+
+
+@pytest.mark.parametrize(("asked", "outcome"), [((A, "prepare"), "not_applied"), ((PRIMARY, "decide"), "unknown")])
+async def test_a_timeout_says_whether_an_earlier_attempt_may_still_commit(
+    asked: tuple[GroupId, str], outcome: str
+) -> None:
+    groups = Groups({asked: [vote("locked")], (B, "prepare"): [None, *[vote("busy")] * 100]})
+    with pytest.raises(DeadlineExceeded) as raised:
+        await groups.commit(0.2)
+    assert raised.value.outcome == outcome
+
+
+@pytest.mark.parametrize("answer", [Outcome("database_not_found"), NoLeader("no answer")])
+async def test_the_decision_stays_until_every_group_has_confirmed_the_commit(answer: Answer) -> None:
+    groups = Groups({(A, "commit"): [answer]})
+    assert (await groups.commit()).outcome.is_ok
+    assert groups.attempts() == [SUCCESS.removesuffix(", commit 3")]
+
+
+@pytest.mark.parametrize("asked", [(PRIMARY, "resolve"), (A, "commit"), (PRIMARY, "commit")])
+async def test_background_work_hides_only_temporary_errors(asked: tuple[GroupId, str]) -> None:
+    await Groups({(PRIMARY, "decide"): [vote("moved")], asked: [NoLeader("no answer")]}).commit()
+    with pytest.raises(ZeroDivisionError):
+        await Groups({(PRIMARY, "decide"): [vote("moved")], asked: [ZeroDivisionError()]}).commit()
+
+
+async def test_the_primary_shard_hears_of_finished_transactions_together() -> None:
+    groups = Groups()
+    for _ in range(2):
+        begun_s = asyncio.get_running_loop().time()
+        groups.sent.clear()
+        await asyncio.gather(*[groups.commit() for _ in range(3)])
+        assert groups.attempts() == [SUCCESS] * 3
+        assert [message.group for message in groups.sent[-3:]] == [PRIMARY] * 3
+        assert groups.sent[-3].time_s >= begun_s + FORGET_AFTER_S
+
+
+@pytest.mark.parametrize("code", ["busy", "locked"])
+async def test_pauses_double_up_to_their_bound(code: str) -> None:
+    groups = Groups({(A, "prepare"): [vote("busy"), *[vote(code)] * 7]})
+    await groups.commit()
+    times_s = [message.time_s for message in groups.sent if message[:2] == (A, "prepare")]
+    # Waiting for a lock counts its own tries.
+    counts = range(1, 9) if code == "busy" else (1, *range(1, 8))
+    expected = [min(WAIT_S_MIN * 2**count, WAIT_S_MAX) for count in counts]
+    assert [later - earlier for earlier, later in pairwise(times_s)] == pytest.approx(expected, abs=0.0035)
+
+
+def doublings(groups: Groups) -> list[int]:
+    """Return how often the patience of each attempt was doubled."""
+    return [(patience_ms(id) // PATIENCE_MS).bit_length() for id in dict.fromkeys(each.id for each in groups.sent)]
+
+
+async def test_an_attempt_has_more_time_only_after_one_that_took_too_long() -> None:
+    later = Outcome("busy", time_ms=WALL_MS + 7)
+    groups = Groups({(A, "prepare"): [later, *[vote("aborted")] * 5]})
+    await groups.commit()
+    assert doublings(groups) == [0, 0, 1, 2, 3, 4, 4]
+    assert {deadline_ms(message.id) - WALL_MS for message in groups.sent} == {TRANSACTION_MS, TRANSACTION_MS + 7}
+
+
+LARGE_COUNT = SMALL.write_count + SMALL.check_count
+
+
+@pytest.mark.parametrize(
+    ("step_count", "expected"),
+    [
+        (QUICK_STEP_COUNT - 1, 0),
+        (QUICK_STEP_COUNT, 1),
+        (LARGE_COUNT, 3),
+        (LARGE_COUNT + 1, 4),
+        (HUGE_STEP_COUNT - 1, 4),
+        (HUGE_STEP_COUNT, 5),
+    ],
+)
+async def test_the_first_attempt_has_time_by_its_size(step_count: int, expected: int) -> None:
+    groups = Groups({(A, "prepare"): [vote("moved")]})
+    await groups.commit(own=Part(checks=[None] * (step_count - 3), writes=[DELETE]))
+    assert doublings(groups) == [expected]
+    assert deadline_ms(groups.sent[0].id) - WALL_MS == TRANSACTION_MS * (2 if expected == 5 else 1)
+
+
+@pytest.mark.parametrize(("step_count", "aside_count"), [(ON_LOOP_STEPS_MAX, 0), (ON_LOOP_STEPS_MAX + 1, 3)])
+async def test_only_long_commands_are_encoded_in_a_thread(step_count: int, aside_count: int) -> None:
+    encoded = []
+
+    async def aside(encode: Callable[[], bytes]) -> bytes:
+        encoded.append(encode())
+        return encoded[-1]
+
+    for given in (None, aside):
+        assert (await Groups().commit(own=Part(writes=[DELETE] * (step_count - 2)), aside=given)).outcome.is_ok
+    assert len(encoded) == aside_count
+
+
+def part_of_size(byte_count: int) -> Part:
+    """Return a part whose PREPARE has this size."""
+
+    def padded(count: int) -> Part:
+        return Part(writes=[("c", update_steps.insert(1, bytes(count)))], numbers=([], [0]))
+
+    count = byte_count - 40
+    while (surplus := len(commands.prepare(bytes(16), padded(count), bytes_max=MIB)) - byte_count) != 0:
+        count -= surplus
+    return padded(count)
+
+
+@pytest.mark.parametrize(
+    ("byte_count", "holders", "polled"),
+    [
+        (REPEATED_BYTES_MAX, "aa", ""),
+        (REPEATED_BYTES_MAX + 1, "aba-", "aaa"),
+        (COMPETING_BYTES_MAX // 16, "a" + "b" * 15 + "c", "aac"),
+    ],
+)
+async def test_a_large_prepare_waits_for_the_end_of_a_holder_unless_rivals_overtake_it(
+    byte_count: int, holders: str, polled: str
+) -> None:
+    locked = [Outcome("locked", data=None if name == "-" else {"transaction": name.encode()}) for name in holders]
+    groups = Groups({(A, "prepare"): [vote("busy"), *locked], (A, "poll"): [None, *[vote("aborted")] * 9]})
+    assert (await groups.commit(parts={A: part_of_size(byte_count)})).outcome.is_ok
+    assert b"".join(message.id for message in groups.sent if message.what == "poll").decode() == polled
+
+
+async def test_waiting_for_the_end_of_a_holder_pauses_and_ends_before_the_deadline() -> None:
+    groups = Groups({(A, "prepare"): [vote("busy"), Outcome("locked", data={"transaction": b"a"})]})
+    with pytest.raises(DeadlineExceeded, match="locked"):
+        await groups.commit(0.2, parts={A: part_of_size(2 * REPEATED_BYTES_MAX)})
+    times_s = [message.time_s for message in groups.sent if message.what == "poll"]
+    expected = [min(WAIT_S_MIN * 2**count, WAIT_S_MAX) for count in range(1, 7)]
+    assert [later - earlier for earlier, later in pairwise(times_s)] == pytest.approx(expected, abs=0.0035)

@@ -1,0 +1,238 @@
+"""Locks against a plain model: a command waits exactly if it conflicts with a prepared transaction."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import NamedTuple
+
+import orjson
+import pytest
+
+from raftdoc.document import id_key
+from raftdoc.ids import GroupId
+from raftdoc.levels import LEVEL_MAX
+from raftdoc.statemachine import checks, commands, update_steps
+from raftdoc.statemachine.commands import ChangesAction, Part
+from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.statemachine.digest import recompute_digest
+from raftdoc.statemachine.locks import FORGET_EACH_ENTRIES
+from raftdoc.statemachine.outcome import Idempotency, Outcome
+from raftdoc.statemachine.update_steps import Mode
+from raftdoc.storage.keyspace import KeyKind
+from raftdoc.storage.memory import MemoryEngine
+
+from .histories import KEYS, Runner, contents, entry
+
+Document = tuple[str, int]
+"""The collection and the id."""
+DOCUMENTS = [(collection, id) for collection in ("stock", "orders") for id in range(3)]
+LIFETIME_MS = 100_000
+
+
+class Plan(NamedTuple):
+    """What a transaction does. A document has one number, and a condition is about its last digit."""
+
+    reads: list[Document]
+    conditions: list[tuple[str, int | None]]
+    writes: dict[Document, int | None]
+    """None: the document is deleted."""
+
+
+class Shard:
+    """A state machine, and the model of it."""
+
+    def __init__(self, level: int = LEVEL_MAX) -> None:
+        self.runner = Runner(level=level)
+        self.entries: list[bytes] = []
+        self.values: dict[Document, int | None] = dict.fromkeys(DOCUMENTS)
+        self.prepared: dict[bytes, Plan] = {}
+        self.apply(commands.set_changes(ChangesAction.KEEP, old=True))
+        for name in ("stock", "orders"):
+            self.apply(commands.create_collection(name))
+
+    def apply(self, command: bytes) -> Outcome:
+        self.entries.append(command)
+        return self.runner.one(command)
+
+    def disturbs(self, writer: Plan, other: Plan) -> bool:
+        for document, new in writer.writes.items():
+            digits = {None, *[value % 10 for value in (self.values[document], new) if value is not None]}
+            if document in (*other.reads, *other.writes) or {(document[0], each) for each in digits} & {
+                *other.conditions
+            }:
+                return True
+        return False
+
+    def conflicts(self, plan: Plan) -> list[bytes]:
+        return [id for id, other in self.prepared.items() if self.disturbs(plan, other) or self.disturbs(other, plan)]
+
+    def draw(self, random: Random) -> Plan:
+        conditions = [
+            (random.choice(DOCUMENTS)[0], random.choice((0, 1, 2, None))) for _ in range(random.choice((0, 0, 1, 2)))
+        ]
+        writes = {
+            document: None
+            if self.values[document] and random.random() < 0.3
+            else 10 * len(self.entries) + random.randrange(4)
+            for document in random.sample(DOCUMENTS, random.randrange(3))
+        }
+        return Plan(random.sample(DOCUMENTS, random.choice((0, 0, 1, 2))), conditions, writes)
+
+    def encode(self, plan: Plan) -> Part:
+        machine, checked, writes = self.runner.machine, [], []
+        for name, digit in plan.conditions:
+            filter = None if digit is None else {"digit": digit}
+            checked.append((name, checks.unchanged(filter, [(GroupId(7), machine.applied_index)])))
+        for name, id in plan.reads:
+            found = machine.get(name, id_key(id))
+            checked.append((name, checks.revision(id_key(id), 0 if found is None else found.revision)))
+        for (name, id), value in plan.writes.items():
+            step = update_steps.delete(id_key(id))
+            writes.append(
+                (name, step if value is None else update_steps.replace(id_key(id), body(id, value), upsert=True))
+            )
+        return Part(checked, writes, numbers=(range(len(checked)), range(len(writes))))
+
+    def at_once(self, plan: Plan, id: bytes, random: Random) -> bytes:
+        """Return one of the commands that do all of a plan in one entry."""
+        part, names = self.encode(plan), {name for name, _ in plan.writes}
+        forms = [
+            commands.transaction(part.checks, part.writes),
+            commands.decide(id, part, results=[None] * len(part.writes), idempotency=Idempotency(id.hex(), bytes(16))),
+        ]
+        if not part.checks and len(names) == 1:
+            (name,), steps = names, [step for _, step in part.writes]
+            forms.append(commands.write_many(name, steps, mode=Mode.UNORDERED))
+            if len(steps) == 1:
+                (((_, own_id), value),) = plan.writes.items()
+                forms.append(commands.modify(name, steps[0]))
+                forms.append(
+                    commands.put(name, own_id, body(own_id, value)) if value else commands.delete(name, own_id)
+                )
+        return random.choice(forms)
+
+    def step(self, random: Random) -> None:
+        if self.prepared and random.random() < 0.25:
+            id, is_committed = random.choice(list(self.prepared)), random.random() < 0.6
+            assert self.apply(commands.finish(id, is_committed=is_committed)).is_ok
+            self.values |= self.prepared[id].writes if is_committed else {}
+            del self.prepared[id]
+            return
+        plan, id = self.draw(random), commands.transaction_id(LIFETIME_MS, len(self.entries).to_bytes(7))
+        is_prepared = random.random() < 0.5
+        outcome = self.apply(commands.prepare(id, self.encode(plan)) if is_prepared else self.at_once(plan, id, random))
+        if holders := self.conflicts(plan):
+            assert outcome.code == "locked", (plan, self.prepared)
+            assert outcome.data["transaction"] in holders
+            return
+        assert outcome.is_ok, (plan, self.prepared, outcome)
+        if is_prepared:
+            self.prepared[id] = plan
+        else:
+            self.values |= plan.writes
+
+    def check(self) -> None:
+        machine = self.runner.machine
+        for (name, id), value in self.values.items():
+            found = machine.get(name, id_key(id))
+            assert (found and found.body) == (value and body(id, value))
+            writers = tuple(holder for holder, plan in self.prepared.items() if (name, id) in plan.writes)
+            assert machine.transactions.changing(name, id_key(id)) == writers
+        assert machine.transactions.prepared() == list(self.prepared)
+        progress = machine.transactions.progress
+        counts = progress.prepared_count, progress.condition_count, progress.decision_count, progress.ended_count
+        assert counts == tuple(map(self.count, (KeyKind.PREPARED, KeyKind.CONDITION, KeyKind.DECISION, KeyKind.ENDED)))
+        assert self.count(KeyKind.LOCK) == len(
+            {each for plan in self.prepared.values() for each in (*plan.reads, *plan.writes)}
+        )
+
+    def count(self, kind: KeyKind) -> int:
+        return len(list(self.runner.engine.scan(*KEYS.kind_range(kind))))
+
+
+def body(id: int, value: int) -> bytes:
+    return orjson.dumps({"_id": id, "value": value, "digit": value % 10})
+
+
+@pytest.mark.parametrize(("seed", "level"), [(1, LEVEL_MAX), (2, LEVEL_MAX), (3, 2)])
+def test_a_command_waits_exactly_if_it_conflicts_with_a_prepared_transaction(seed: int, level: int) -> None:
+    shard, random = Shard(level), Random(seed)
+    for _ in range(200):
+        shard.step(random)
+        shard.check()
+    assert shard.runner.machine.digest() == recompute_digest(shard.runner.engine, KEYS)
+    # A replica that catches up applies all entries in one slice, and keeps what it has read of the locks.
+    engine = MemoryEngine()
+    DatabaseMachine(engine, KEYS).apply(
+        [entry(index, [each], level=level) for index, each in enumerate(shard.entries, 1)]
+    )
+    assert contents(engine) == contents(shard.runner.engine)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        commands.drop_collection("stock"),
+        commands.rename_collection("orders", "stock", drop_target=True),
+        commands.rename_collection("stock", "goods"),
+    ],
+    ids=["drop", "rename to", "rename"],
+)
+def test_a_collection_keeps_its_name_exactly_while_a_transaction_uses_it(command: bytes) -> None:
+    holder = commands.transaction_id(LIFETIME_MS, bytes(7))
+    for name in ("stock", "notes"):
+        for plan in (Plan([(name, 0)], [], {}), Plan([], [(name, 0)], {}), Plan([], [], {(name, 0): 1})):
+            shard = Shard()
+            shard.apply(commands.create_collection("notes"))
+            assert shard.apply(commands.prepare(holder, shard.encode(plan))).is_ok
+            before, outcome = shard.runner.machine.collections(), shard.apply(command)
+            if name == "stock":
+                assert (outcome.code, outcome.data) == ("locked", {"transaction": holder})
+                assert shard.runner.machine.collections() == before
+                assert shard.apply(commands.create_collection("stock")).is_ok
+            else:
+                assert outcome.is_ok
+
+
+def test_a_rule_that_only_warns_does_not_count_prepared_documents() -> None:
+    shard, holder = Shard(), commands.transaction_id(LIFETIME_MS, bytes(7))
+    shard.apply(commands.prepare(holder, shard.encode(Plan([("stock", 1)], [], {("stock", 0): 1}))))
+    schema = {"required": ["name"]}
+    refused = shard.apply(commands.set_collection("stock", {"schema": schema}))
+    assert (refused.code, refused.data) == ("locked", {"transaction": holder})
+    outcome = shard.apply(commands.set_collection("stock", {"schema": schema, "on_violation": "warn"}))
+    assert (outcome.code, outcome.violations) == ("ok", None)
+
+
+def test_ended_transactions_are_looked_for_in_the_same_entries_on_every_replica() -> None:
+    shard = Shard()
+    shard.apply(commands.finish(commands.transaction_id(LIFETIME_MS, bytes(7)), is_committed=False))
+    while shard.count(KeyKind.ENDED):
+        assert shard.runner.machine.applied_index < FORGET_EACH_ENTRIES
+        shard.runner.one(commands.sweep(1), time_ms=LIFETIME_MS + 1)
+    assert shard.runner.machine.applied_index == FORGET_EACH_ENTRIES
+    shard.check()
+
+
+def test_a_decision_is_kept_only_for_other_groups_and_until_they_have_finished() -> None:
+    shard, plan = Shard(), Plan([], [], {("stock", 0): 1})
+    alone, shared, late = (commands.transaction_id(LIFETIME_MS, bytes([number] * 7)) for number in range(3))
+    for id, groups in ((alone, []), (shared, [GroupId(8)])):
+        key = Idempotency(id.hex(), bytes(16))
+        part = shard.encode(plan := plan._replace(writes={("stock", 0): 2 + len(groups)}))
+        shard.runner.run(
+            commands.decide(id, part, groups=groups, idempotency=key),
+            commands.put("orders", 0, body(0, len(groups) + 1)),
+            time_ms=LIFETIME_MS,
+        )
+    with shard.runner.machine.change_view() as view:
+        logged = [each.over_groups for each in view.read(view.first, 1 << 20) if each.id_key]
+    assert logged == [b"", b"", shared, b""]
+    shard.values |= {("stock", 0): 3, ("orders", 0): 2}
+    assert shard.runner.machine.transactions.decided() == [(shared, (8,))]
+    for id in (shared, shared, late):
+        shard.apply(commands.finish(id, is_committed=True))
+        shard.check()
+    assert (shard.count(KeyKind.DECISION), shard.count(KeyKind.ENDED)) == (0, 1)
+    shard.runner.one(commands.resolve(late), time_ms=LIFETIME_MS + 1)
+    assert shard.count(KeyKind.ENDED) == 1

@@ -1,0 +1,275 @@
+"""Chains against plain models. A backup is an edge between two positions, and a chain is a way along such edges."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import pairwise, product
+from random import Random
+from typing import Any
+
+import pytest
+
+from raftdoc.tools.backup.chains import (
+    Chain,
+    RestorePoint,
+    chain_to,
+    dispensable,
+    earliest_end_behind,
+    join,
+    manual_end,
+    manual_moment,
+    moment_among,
+    moment_in,
+    moment_of,
+    newest,
+    rank_of_base,
+    rivals,
+)
+from raftdoc.tools.backup.manifest import HOME, WHOLE, ConsistentSnapshot, Manifest, StoredCollection
+from raftdoc.tools.backup.records import Record
+from raftdoc.tools.backup.renames import Rename
+
+Point = tuple[int, ...]
+"""The position in each group."""
+
+
+def by_group(point: Point) -> dict[str, int]:
+    return dict(zip((WHOLE, HOME), point, strict=False))
+
+
+def backup(name: str, start: Point | None, end: Point, until_ms: int, **members: Any) -> Manifest:
+    """Return a base, or with `start` a backup that belongs to the base whose name is its first letter."""
+    plain = Manifest(name, "shop", "x", "1", None, 0, until_ms, until_ms, end[-1], 0, "", (), (), origin="first")
+    if len(end) > 1:
+        plain = plain._replace(cuts=(ConsistentSnapshot(until_ms, by_group(end)),), behind=start and by_group(start))
+    if start is not None:
+        plain = plain._replace(base=name[0], after=start[-1])
+    return plain._replace(**members)
+
+
+def collection(name: str, id: int, *, count: int = 0, digest: str = "", created_ms: int = 0) -> StoredCollection:
+    return StoredCollection(name, id, {}, [], count, 0, digest, created_ms=created_ms)
+
+
+def drawn_archives(*, has_true_clocks: bool) -> Iterator[tuple[Random, list[Manifest]]]:
+    """Iterate over the backups of writers that overlap, repeat each other and leave gaps."""
+    for seed in range(120):
+        random, backups = Random(seed), []
+        for base in "ab":
+            points = [(1,) * (1 + seed % 2)]
+            backups.append(backup(base, None, points[0], 2 + sum(points[0]), from_ms=random.randrange(2)))
+            for number in range(8):
+                start = random.choice(points[-4:])
+                points.append(end := tuple(position + random.randrange(3) for position in start))
+                until_ms = 2 + (sum(end) if has_true_clocks else random.randrange(4))
+                if random.random() < 0.85:
+                    backups.append(backup(f"{base}{number}", start, end, until_ms, is_manual=random.random() < 0.3))
+        random.shuffle(backups)
+        yield random, backups
+
+
+def lengths(backups: Sequence[Manifest]) -> dict[str, int]:
+    """Return the fewest backups that lead from a base to the end of each one, if any do."""
+    found, last = {}, [each for each in backups if each.base is None]
+    for length in range(1, len(backups) + 1):
+        found |= {each.name: length for each in last}
+        ends = [(each.base_name, each.positions) for each in last]
+        last = [each for each in backups if each.name not in found and (each.base, each.start) in ends]
+    return found
+
+
+def has_no_gap(chain: Chain) -> bool:
+    pairs = pairwise(chain.backups)
+    return chain.backups[0].base is None and all((a.base_name, a.positions) == (b.base, b.start) for a, b in pairs)
+
+
+@pytest.mark.parametrize("has_true_clocks", [True, False])
+def test_each_chain_is_the_shortest_way_to_the_furthest_end(has_true_clocks: bool) -> None:
+    for _, backups in drawn_archives(has_true_clocks=has_true_clocks):
+        reached, (chains, loose) = lengths(backups), join(backups)
+        assert [chain.from_ms for chain in chains] == sorted(each.from_ms for each in backups if each.base is None)
+        ends = {chain.end.base_name: chain.end for chain in chains}
+        for chain in chains:
+            assert has_no_gap(chain)
+            own = [each for each in backups if each.name in reached and each.base_name == chain.end.base_name]
+            furthest = max((each.progress, each.until_ms) for each in own)
+            assert (chain.end.progress, chain.until_ms) == furthest
+            if has_true_clocks:
+                ways = [reached[each.name] for each in own if (each.progress, each.until_ms) == furthest]
+                assert len(chain.backups) == min(ways)
+        points = [each.name for each in backups if each.is_manual and ends[each.base].reaches(each.positions)]
+        assert {each.name for each in loose} == {each.name for each in backups} - {*reached, *points}
+
+
+def test_the_end_of_every_usable_backup_has_a_chain_and_that_has_nothing_behind_it() -> None:
+    for _, backups in drawn_archives(has_true_clocks=False):
+        loose = join(backups)[1]
+        for each in backups:
+            moment = moment_of(backups, each)
+            assert moment is not None or each in loose
+            if moment is not None:
+                assert (moment.end_of, moment.covered_by, moment.time_ms) == (each, each, each.until_ms)
+                assert moment.chain.backups[0].name == each.base_name
+                assert has_no_gap(moment.chain)
+                is_enough = [one.reaches(each.positions) for one in moment.chain.backups]
+                assert is_enough == [False] * (len(is_enough) - 1) + [True]
+        assert chain_to(backups, "a", dict.fromkeys(backups[0].positions, 99)) is None
+
+
+def test_old_backups_go_in_an_order_that_leaves_all_others_usable() -> None:
+    for random, backups in drawn_archives(has_true_clocks=False):
+        chains, loose = join(backups)
+        used = [each for chain in chains for each in chain.backups]
+        ended = random.choice("a-")
+        old = [each for each in backups if each.base_name == ended or (each not in used and random.random() < 0.6)]
+        left = list(backups)
+        for gone in dispensable(backups, old.__contains__):
+            assert gone in old
+            left.remove(gone)
+            assert [each for each in join(left)[1] if each not in loose] == []
+        for kept in (each for each in old if each in left):
+            followers = [each for each in left if (each.base, each.start) == (kept.base_name, kept.positions)]
+            assert [each for each in followers if each != kept]
+            assert not any((each.base_name, each.positions) == (kept.base_name, kept.positions) for each in used)
+
+
+def test_a_restore_point_needs_no_short_backup_and_goes_before_the_chain_that_has_its_records() -> None:
+    base, merged = backup("a", None, (1,), 1), backup("a9", (1,), (9,), 9)
+    short, manual = backup("a2", (1,), (2,), 2), backup("a3", (2,), (3,), 3, is_manual=True)
+    assert dispensable([base, merged, short, manual], short.__eq__) == [short]
+    assert dispensable([base, merged, manual], lambda _: True) == [manual, merged, base]
+    follower = backup("a4", (3,), (4,), 4)
+    assert dispensable([base, merged, short, manual, follower], short.__eq__) == []
+
+
+def span(name: str, from_ms: int, until_ms: int, **members: Any) -> Chain:
+    return Chain((backup(name, None, (1,), from_ms, **members), backup(f"{name}1", (1,), (2,), until_ms, **members)))
+
+
+SPANS = [(first, last) for first, last in product(range(4), repeat=2) if first <= last]
+
+
+def test_two_clusters_are_rivals_if_their_chains_overlap_or_take_turns() -> None:
+    for one, other in product(SPANS, repeat=2):
+        overlaps = one[0] < other[1] and other[0] < one[1]
+        told = rivals([span("a", *one, cluster="y"), span("b", *other)])
+        assert told == ["the clusters x and y write to one place: give each its own"] * overlaps
+        assert rivals([span("a", *one), span("b", *other)]) == []
+        for rank_ms in range(1, 5):
+            # A database that goes on behind the rank of its successor is not its predecessor.
+            told = rivals([span("b", *other, origin="second", rank_ms=rank_ms), span("a", *one)])
+            assert ["two clusters with the id x" in each for each in told] == [True] * (overlaps and one[1] >= rank_ms)
+    for time_ms, cluster, origin in product(range(5), "xy", ("first", "second")):
+        chains = [span("a", 1, 1), span("b", time_ms, time_ms, cluster=cluster), span("c", 3, 3, origin=origin)]
+        assert bool(rivals(chains)) == (time_ms == 2 and cluster == "y" and origin == "first")
+
+
+def test_a_chain_leads_to_a_later_one_of_its_cluster_unless_documents_have_changed_in_a_gap() -> None:
+    for one, other, cluster, count in product(SPANS, SPANS, "xy", (0, 1)):
+        earlier, later = span("a", *one), span("b", *other, cluster=cluster)
+        earlier = Chain((earlier.backups[0], earlier.end._replace(collections=(collection("c", 1, count=1),))))
+        later = Chain((later.backups[0]._replace(collections=(collection("c", 1, count=count),)), later.end))
+        assert earlier.leads_to(later) == (cluster == "x" and one[0] < other[0] and (other[0] <= one[1] or count == 1))
+        assert (earlier.document_count, earlier.from_ms, earlier.until_ms) == (1, *one)
+
+
+def test_the_newest_chain_is_the_furthest_of_the_last_history() -> None:
+    ahead, further = span("a", 1, 9), Chain((*span("b", 0, 2).backups, backup("b2", (2,), (3,), 3)))
+    later_history = span("c", 0, 0, rank_ms=9)
+    assert newest([ahead, further]) == further
+    assert newest([ahead, later_history, further]) == later_history
+    assert newest([span("b", 1, 8), ahead]) == ahead
+    assert newest([span("b", 0, 9), ahead]) == ahead
+    same = Chain((ahead.backups[0]._replace(name="d"), ahead.end))
+    assert newest([ahead, same]) == same
+
+
+def test_a_base_begins_a_history_behind_all_others_unless_it_continues_the_last_one() -> None:
+    documents = (collection("c", 1, digest="same"),)
+    earlier = [
+        backup("a", None, (99,), 10, origin="dropped"),
+        backup("b", None, (5,), 30, rank_ms=11, collections=documents),
+        backup("c", None, (4,), 40, rank_ms=11),
+    ]
+    for cluster, origin, position, digest in product("xy", ("first", "second"), (4, 5, 6), ("same", "other")):
+        asked = cluster, origin, {WHOLE: position}, [collection("c", 1, digest=digest)]
+        goes_on = (cluster, origin) == ("x", "first") and (position == 6 or (position, digest) == (5, "same"))
+        assert rank_of_base(earlier, *asked, None) == (11 if goes_on else 41)
+        assert [rank_of_base(earlier, *asked, least_ms) for least_ms in (7, 50)] == [41, 50]
+        assert [rank_of_base([], *asked, least_ms) for least_ms in (None, 7)] == [0, 7]
+
+
+def line(name: str, times_ms: Sequence[int], *, group_count: int) -> Chain:
+    """Return a chain whose backups end at these times, and whose positions are the times."""
+    points = [(time_ms,) * group_count for time_ms in times_ms]
+    later = [backup(f"{name}{end[0]}", start, end, end[0], from_ms=start[0]) for start, end in pairwise(points)]
+    return Chain((backup(name, None, points[0], times_ms[0]), *later))
+
+
+def test_without_shards_a_moment_has_the_records_up_to_its_time_and_all_of_its_base() -> None:
+    chain = line("a", (2, 4, 6, 8), group_count=1)
+    for time_ms in range(2, 9):
+        moment = moment_among([chain], chain, time_ms)
+        assert moment.chain.backups == chain.backups[: 1 + time_ms // 2]
+        assert moment.covered_by == chain.backups[(time_ms - 1) // 2]
+        for position, written_ms in product(range(10), repeat=2):
+            record = Record("insert", "c", 1, written_ms, WHOLE, position, 0, None, b"")
+            is_reached = position <= moment.chain.end.position
+            assert moment.has(record, chain.backups[0]) == (is_reached and written_ms <= time_ms)
+            assert moment.has(record, chain.end) == (is_reached and written_ms <= max(time_ms, chain.end.from_ms))
+    assert moment_in(chain, None) == RestorePoint(chain, 8, {WHOLE: 8})
+    standing = Chain((*chain.backups, backup("a9", (8,), (9,), 8)))
+    assert moment_in(standing, 8).covered_by == standing.end
+
+
+def test_over_shards_a_moment_is_the_last_one_that_any_writer_of_the_history_has() -> None:
+    first, second = line("a", (1, 4, 6, 9), group_count=2), line("b", (3, 7), group_count=2)
+    merged = first.backups[2]._replace(cuts=(ConsistentSnapshot(5, by_group((5, 5))), *first.backups[2].cuts))
+    first = Chain((*first.backups[:2], merged, first.end))
+    stranger = Chain((backup("c", None, (99, 99), 1, origin="second"),))
+    for time_ms in range(1, 10):
+        own_ms, any_ms = (
+            max(each for each in own if each <= time_ms) for own in ((1, 4, 5, 6, 9), (1, 3, 4, 5, 6, 7, 9))
+        )
+        assert moment_in(first, time_ms)[1:] == (own_ms, by_group((own_ms, own_ms)), None, None)
+        assert moment_among([first, second, stranger], first, time_ms).time_ms == any_ms
+
+
+def test_a_moment_has_the_collections_of_its_time_by_the_names_of_its_time() -> None:
+    *earlier, last = line("a", (0, 2, 8), group_count=1).backups
+    # A clock that was ahead has stamped the old collection.
+    old, young = collection("renamed", 1, created_ms=99), collection("young", 2, created_ms=4)
+    ahead = collection("ahead", 3, created_ms=99)
+    earlier[-1] = earlier[-1]._replace(collections=(old,))
+    last = last._replace(collections=(old, young, ahead), renames=(Rename(6, 6, "old", "renamed"),))
+    chain = Chain((*earlier, last))
+    for time_ms in range(3, 9):
+        names = {"renamed" if time_ms >= 6 else "old", *["young"] * (time_ms >= 4), *["ahead"] * (time_ms == 8)}
+        assert {each.name for each in moment_in(chain, time_ms).collections} == names
+    assert moment_in(chain, None).collections == last.collections
+    assert RestorePoint(Chain((last._replace(renames=()),)), 3, last.positions, 3).collections == last.collections
+    assert moment_of(chain.backups, earlier[-1])._replace(chain=chain).collections == (old,)
+
+
+def test_a_manual_backup_has_a_millisecond_of_its_own() -> None:
+    scheduled, manual = backup("a", None, (1,), 3), backup("b", None, (1,), 6, is_manual=True)
+    assert (earliest_end_behind(scheduled), earliest_end_behind(manual)) == (3, 7)
+    assert [manual_end(time_ms, [scheduled, manual]) for time_ms in range(1, 8)] == [2, 4, 4, 5, 8, 8, 8]
+
+
+@pytest.mark.parametrize("group_count", [1, 2])
+def test_a_time_means_the_manual_backup_that_ended_then_or_over_shards_the_nearest_one(group_count: int) -> None:
+    chain = line("a", (1, 6, 9), group_count=group_count)
+    ends = {2: 2, 4: 4, 7: 6}
+    points = {
+        time_ms: backup(f"a{time_ms}m", (0,) * group_count, (position,) * group_count, time_ms, is_manual=True)
+        for time_ms, position in ends.items()
+    }
+    stranger = backup("c", None, (99,) * group_count, 0, origin="second", is_manual=True)
+    scheduled = backup("a3", (1,) * group_count, (3,) * group_count, 3)
+    backups = [*chain.backups, *points.values(), stranger, scheduled]
+    for time_ms in range(1, 10):
+        meant = points.get({3: 2, 5: 4}.get(time_ms, time_ms) if group_count > 1 else time_ms)
+        for nearest, expected in ((moment_in(chain, time_ms), meant), (None, points.get(time_ms))):
+            found = manual_moment(backups, time_ms, nearest)
+            assert (found and found.end_of) == expected, time_ms

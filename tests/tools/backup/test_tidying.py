@@ -1,0 +1,199 @@
+"""Merges and prunes keep every moment that is promised, and delete the rest exactly when its time has come."""
+
+from __future__ import annotations
+
+from itertools import product
+from random import Random
+
+import pytest
+
+from raftdoc.tools.backup.chains import Chain
+from raftdoc.tools.backup.compaction import (
+    HOUR_MS,
+    MERGED_BYTES_MAX,
+    MINUTE_MS,
+    SHORT_BYTES_MAX,
+    SPARE_MS,
+    UNFINISHED_MS,
+    merge,
+    mergeable,
+    prune,
+)
+from raftdoc.tools.backup.manifest import HOME, MANIFEST, ConsistentSnapshot, Manifest, StoredCollection, StoredFile
+from raftdoc.tools.backup.renames import Rename
+from raftdoc.tools.backup.writer import moment_name
+
+from .archives import DATABASE, SmallArchive
+
+FOR_EVER_MS = 1000 * SPARE_MS
+
+
+class Memory:
+    """A target without a disk."""
+
+    def __init__(self) -> None:
+        self.stored: dict[str, bytes] = {}
+        self.unreadable: set[str] = set()
+        self.deleted: list[str] = []
+
+    def files(self, prefix: str) -> dict[str, int]:
+        return {name: len(data) for name, data in sorted(self.stored.items()) if name.startswith(prefix)}
+
+    def read(self, name: str) -> bytes:
+        if name in self.unreadable:
+            raise OSError("no answer")
+        if name not in self.stored:
+            raise FileNotFoundError(name)
+        return self.stored[name]
+
+    def write(self, name: str, data: bytes) -> None:
+        self.stored[name] = data
+
+    def delete(self, name: str) -> None:
+        self.deleted.append(name)
+        self.stored.pop(name, None)
+
+
+def path_of(backup: Manifest, file: str = MANIFEST) -> str:
+    return f"{DATABASE}/{backup.name}/{file}"
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_any_history_of_backups_merges_and_prunes_restores_every_moment_that_is_kept(seed: int) -> None:
+    random, step_ms = Random(seed), 10 * MINUTE_MS
+    archive = SmallArchive(Memory(), step_ms)
+    base, ends, manual, kept_from = archive.add(0, 1), [1], [], 1
+    for _ in range(4):
+        for _ in range(5):
+            until = ends[-1] + random.randint(1, 2)
+            if random.random() < 0.3:
+                manual.append(until)
+            # A second writer may not have seen the last backup.
+            archive.add(random.choice(ends[-2:]), until, base=base, is_manual=until in manual)
+            ends.append(until)
+        if random.random() < 0.5:
+            base, ends = archive.add(0, until), [until]
+        now_ms, since = until * step_ms + random.choice((0, 2 * SPARE_MS)), random.randint(kept_from, until)
+        for run in [run for chain in archive.listing().chains for run in mergeable(chain, now_ms)]:
+            merge(archive, run)
+        prune(archive, archive.listing(), now_ms, now_ms - since * step_ms)
+        listing, kept_from = archive.listing(), since
+        assert listing.faults == []
+        chain = max(listing.chains, key=lambda each: each.end.base_name == base.name)
+        ends = [each.position for each in chain.backups]
+        for position in {since, until, *[each for each in manual if each >= since]}:
+            moment = archive.moment_at(position * step_ms, listing)
+            restored = [record.id for _, records in archive.records(moment.chain, moment) for record in records]
+            assert restored == list(range(1, position + 1))
+
+
+def line_of(*ends: tuple[int, int]) -> Chain:
+    """Return a base, and backups with these times and sizes."""
+    backups = [Manifest("", DATABASE, "x", "1", None, 0, 0, 0, 0, 0, "", (), ())]
+    for after, (until_ms, byte_count) in enumerate(ends):
+        files = (StoredFile("", byte_count, ""),)
+        backups.append(backups[0]._replace(base="", after=after, position=after + 1, until_ms=until_ms, files=files))
+    return Chain(tuple(backups))
+
+
+def runs_in(chain: Chain, now_ms: int = FOR_EVER_MS) -> list[list[int]]:
+    return [[each.position for each in run] for run in mergeable(chain, now_ms)]
+
+
+def test_the_short_backups_of_an_hour_are_merged_when_it_has_ended_and_over_shards_an_hour_later() -> None:
+    chain = line_of(*[(time_ms, 1) for time_ms in (1, HOUR_MS - 1, HOUR_MS, HOUR_MS + 1, 2 * HOUR_MS)])
+    sharded = Chain((chain.backups[0]._replace(cuts=(ConsistentSnapshot(0, {HOME: 0}),)), *chain.backups[1:]))
+    for hour, early_ms in product(range(5), (0, 1)):
+        ended_count = max(0, hour - early_ms)
+        assert runs_in(chain, hour * HOUR_MS - early_ms) == [[1, 2], [3, 4]][:ended_count]
+        assert runs_in(sharded, (hour + 1) * HOUR_MS - early_ms) == [[1, 2], [3, 4]][:ended_count]
+
+
+def test_a_run_ends_at_a_large_backup_at_its_size_limit_and_where_options_change() -> None:
+    short = SHORT_BYTES_MAX - 1
+    assert runs_in(line_of(*[(1, size) for size in (1, short, short + 1, 1, 1)])) == [[1, 2], [4, 5]]
+    count, rest = divmod(MERGED_BYTES_MAX, short)
+    assert [len(run) for run in runs_in(line_of(*[(1, short)] * count, (1, rest - 1)))] == [count + 1]
+    assert [len(run) for run in runs_in(line_of(*[(1, short)] * count, (1, rest), (1, 1)))] == [count, 2]
+    backups, created = line_of(*[(1, 1)] * 5).backups, (StoredCollection("c", 1, {}, [], 0, 0, ""),)
+    changed = Chain((*backups[:4], *[each._replace(collections=created) for each in backups[4:]]))
+    assert runs_in(changed) == [[1, 2, 3], [4, 5]]
+
+
+def test_a_merged_backup_has_all_renames_and_the_last_snapshot_of_each_minute() -> None:
+    archive = SmallArchive(Memory())
+    base = archive.add(0, 1)
+    cuts = [
+        ConsistentSnapshot(time_ms, {HOME: number})
+        for number, time_ms in enumerate((1, 2, 3, MINUTE_MS, MINUTE_MS - 1))
+    ]
+    renames = [Rename(number, 0, "a", "b") for number in range(5)]
+    run = [
+        archive.add(number + 1, number + 2, base=base, is_manual=True)._replace(cuts=(cut,), renames=(rename,))
+        for number, (cut, rename) in enumerate(zip(cuts, renames, strict=True))
+    ]
+    merged = merge(archive, tuple(run))
+    assert (merged.cuts, merged.renames, merged.is_manual) == (tuple(cuts[2:]), tuple(renames), False)
+    assert (merged.after, merged.from_ms, merged.position, merged.until_ms) == (1, 1, 6, 6)
+
+
+def pruned(archive: SmallArchive, *, since_ms: int = 0, now_ms: int = 1000, spared_ms: int = 0) -> set[str]:
+    """Prune, and return the folders that have gone."""
+    before = {name.split("/")[1] for name in archive.target.stored}
+    count = prune(archive, archive.listing(), now_ms, now_ms - since_ms, spared_ms=spared_ms)
+    gone = before - {name.split("/")[1] for name in archive.target.stored}
+    assert count == len(gone)
+    return gone
+
+
+@pytest.mark.parametrize("trouble", ["none", "loose", "broken", "unreadable"])
+def test_an_earlier_chain_goes_once_all_that_may_belong_to_it_is_too_old(trouble: str) -> None:
+    for since_ms, spared_ms in product((20, 21, 40, 41), (10, 11, 41)):
+        archive = SmallArchive(Memory())
+        base = archive.add(0, 10)
+        chain = {base.name, archive.add(10, 20, base=base).name}
+        archive.add(0, 50)
+        odd = None if trouble == "none" else archive.add(30, 40, base=base)
+        if trouble == "broken":
+            del archive.target.stored[path_of(odd, odd.files[0].name)]
+        if trouble == "unreadable":
+            archive.target.unreadable.add(path_of(odd))
+        is_old = since_ms > (20 if odd is None else 40)
+        expected = chain if is_old and spared_ms == 10 else set()
+        if is_old and ((trouble == "loose" and spared_ms == 10) or (trouble == "broken" and spared_ms <= 40)):
+            expected |= {odd.name}
+        assert pruned(archive, since_ms=since_ms, spared_ms=spared_ms) == expected, (since_ms, spared_ms)
+
+
+def test_a_backup_without_a_base_goes_when_its_end_is_too_old_and_then_what_is_broken() -> None:
+    for since_ms, spared_ms, is_end_lost in product((30, 31), (0, 5, 6), (False, True)):
+        archive = SmallArchive(Memory())
+        base, last = archive.add(0, 5), archive.add(0, 40)
+        loose = archive.add(5, 30, base=base, begun_ms=20)
+        archive.target.stored[path_of(base)] = b"damaged"
+        if is_end_lost:
+            archive.target.unreadable.add(path_of(archive.add(40, 41, base=last, begun_ms=41)))
+        expected = {base.name, loose.name} if since_ms == 31 and spared_ms <= 5 and not is_end_lost else set()
+        assert pruned(archive, since_ms=since_ms, spared_ms=spared_ms) == expected
+        if expected:
+            assert archive.target.deleted[::2] == [path_of(loose), path_of(base)]
+
+
+def test_a_backup_that_another_has_replaced_stays_for_a_day() -> None:
+    archive = SmallArchive(Memory())
+    base = archive.add(0, 1)
+    replaced = archive.add(1, 2, base=base)
+    archive.add(1, 3, base=base)
+    assert pruned(archive, now_ms=2 + SPARE_MS) == set()
+    assert pruned(archive, now_ms=3 + SPARE_MS) == {replaced.name}
+
+
+def test_files_without_a_manifest_go_after_a_week_if_the_target_confirms_that_there_is_none() -> None:
+    archive = SmallArchive(Memory())
+    target, folders = archive.target, [f"{DATABASE}/{moment_name(time_ms)}-abcdef-more" for time_ms in range(4)]
+    target.stored = {f"{folder}/1": b"" for folder in (*folders, f"{DATABASE}/0-notes")}
+    target.unreadable.add(f"{folders[0]}/{MANIFEST}")
+    listing = archive.listing()
+    target.write(f"{folders[1]}/{MANIFEST}", b"written since")
+    prune(archive, listing, UNFINISHED_MS + 3, 0)
+    assert target.deleted == [f"{folders[2]}/1"]
