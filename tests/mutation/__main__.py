@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.mutation import scope
-from tests.mutation.mutants import Mutant, draw, mutants_of
+from tests.mutation.mutants import Mutant, draw, live_closures, mutants_of
 from tests.mutation.trials import Trials
 
 
@@ -36,6 +36,7 @@ class Campaign:
         if session.testsfailed:
             raise session.Interrupted("some tests cannot be collected")
         items = [item for item in session.items if runs_in_process(item)]
+        live_closures()
         cache = session.config.cache.mkdir("mutation")
         trials = Trials(items, self._options.modules, cache, self._options.test_cpu_seconds)
         print(f"\n{trials.measure()} of {len(items)} tests pass in time and are used", flush=True)

@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import ast
 import copy
+import gc
 import hashlib
 import inspect
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
+from functools import cache
 from importlib import import_module
 from types import CodeType, FunctionType
 from typing import NamedTuple
@@ -200,6 +202,12 @@ def _replace(function: Function, old: ast.AST, new: ast.AST) -> None:
 def _install(module: str, tree: ast.Module, functions: Iterable[tuple[str, Function]]) -> None:
     """Give functions of the loaded module the code that they have in the tree."""
     loaded = import_module(module)
+    closures = {each: each.__code__.co_firstlineno for each in live_closures() if each.__module__ == module}
+    for node in ast.walk(tree):
+        for closure, line in closures.items():
+            if isinstance(node, Function) and node.lineno == line:
+                # The new code must have the same free variables, also if the change has dropped their only use.
+                node.body.append(ast.parse(f"if False: [{', '.join(closure.__code__.co_freevars)}]").body[0])
     compiled = compile(ast.fix_missing_locations(tree), inspect.getfile(loaded), "exec", dont_inherit=True)
     for name, _ in functions:
         code, owner = compiled, loaded
@@ -207,6 +215,19 @@ def _install(module: str, tree: ast.Module, functions: Iterable[tuple[str, Funct
             code = [each for each in code.co_consts if isinstance(each, CodeType) and each.co_name == step][-1]
             owner = vars(owner)[step]
         _unwrap(owner).__code__ = code
+        for inner in (each for each in code.co_consts if isinstance(each, CodeType)):
+            for closure, line in closures.items():
+                if (inner.co_qualname, inner.co_firstlineno) == (closure.__code__.co_qualname, line):
+                    closure.__code__ = inner
+
+
+@cache
+def live_closures() -> list[FunctionType]:
+    """Return the inner functions that exist already, such as the handlers in a table. Call it once before forking."""
+    gc.unfreeze()
+    found = [each for each in gc.get_objects() if type(each) is FunctionType and "<locals>" in each.__qualname__]
+    gc.freeze()
+    return found
 
 
 def _unwrap(member: object) -> FunctionType:

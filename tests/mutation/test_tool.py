@@ -37,9 +37,20 @@ def drain(items):
 
 def unused(items):
     return any(items)
+
+
+def noting(notes):
+    def note(item):
+        notes.append(item)
+
+    return note
+
+
+NOTES = []
+note = noting(NOTES)
 '''
 TESTS = """
-from shop import Cart, drain
+from shop import NOTES, Cart, drain, note
 
 def test_small_orders_pay():
     assert not Cart.is_free(10)
@@ -52,6 +63,10 @@ def test_that_always_fails():
 
 def test_drain():
     drain([1])
+
+def test_note():
+    note(1)
+    assert NOTES == [1]
 """
 
 
@@ -75,8 +90,9 @@ def test_a_mutant_is_caught_only_by_a_test_that_fails_or_hangs_because_of_it(tmp
         "shop :: Cart.is_free :: 50 => 51 in total >= 50": "faced 2 of 2 tests",
         "shop :: drain :: items.pop() => pass": "caught",
         "shop :: unused :: any(items) => all(items)": "faced 0 of 0 tests",
+        "shop :: noting :: notes.append(item) => pass": "caught",
     }, run.stdout + run.stderr
-    assert "2 caught, 0 equivalent, 4 survived" in run.stdout
+    assert "3 caught, 0 equivalent, 4 survived" in run.stdout
     assert run.returncode == 1
 
 
