@@ -13,7 +13,7 @@ from raftdoc.access.caller import Caller, Identity
 from raftdoc.access.grants import Grant, Verb
 from raftdoc.access.rights import Rights
 from raftdoc.access.staging import Staged
-from raftdoc.auth import permissions as permits
+from raftdoc.auth import permissions
 from raftdoc.document import id_key
 from raftdoc.errors import AccessDenied, InvalidRequest
 from raftdoc.query.filters.filter import parse_filter
@@ -74,7 +74,7 @@ def filled(documents: list[dict[str, int]]) -> Runner:
 def test_an_update_that_looks_into_documents_means_only_those_that_its_caller_may_read_and_write() -> None:
     for (request, read, write), asked, tells in product(requests(), ({"_id": 1}, {"open": 0}, {}), (False, True)):
         needed = [write, read] if tells or "open" in asked or not asked else [write]
-        narrowed = unless_denied(permits.narrowed, request, "shop", "orders", asked, tells=tells)
+        narrowed = unless_denied(permissions.narrowed, request, "shop", "orders", asked, tells=tells)
         if NOTHING in needed:
             assert narrowed is AccessDenied
         else:
@@ -89,7 +89,7 @@ def test_the_writes_of_a_read_change_only_what_their_caller_could_change() -> No
         runner = filled(DOCUMENTS)
         for id in ALL:
             writes = [("orders", update_steps.update(id_key(id)))]
-            command = unless_denied(permits.permitted, request, "shop", commands.transaction([], writes, [change]))
+            command = unless_denied(permissions.permitted, request, "shop", commands.transaction([], writes, [change]))
             assert (command is AccessDenied) == (NOTHING in needed)
             if command is not AccessDenied:
                 runner.one(command)
@@ -101,43 +101,45 @@ def test_a_caller_who_reads_one_collection_whole_still_has_his_filter_in_another
     change = update_steps.change(ChangeKind.UPDATE, {"$set": {"seen": 1}}, guard={"open": 1})
     writes = [("notes", update_steps.insert(1, b'{"_id":1}')), ("orders", update_steps.update(id_key(2)))]
     runner = filled(DOCUMENTS)
-    runner.one(permits.permitted(request, "shop", commands.transaction([], writes, [change])))
+    runner.one(permissions.permitted(request, "shop", commands.transaction([], writes, [change])))
     assert b"seen" not in runner.machine.get("orders", id_key(2)).body
 
 
 def test_a_change_gets_the_filter_of_a_grant_only_once() -> None:
     request = request_with(grant("shop", "orders", read=MINE, write=MINE))
-    guard = permits.narrowed(request, "shop", "orders", {"open": 1}, tells=False)
+    guard = permissions.narrowed(request, "shop", "orders", {"open": 1}, tells=False)
     change = update_steps.change(ChangeKind.UPDATE, {"$set": {"seen": 1}}, guard=guard)
-    assert permits.judged(request, "shop", "orders", change) == change
+    assert permissions.judged(request, "shop", "orders", change) == change
 
 
 def test_a_command_that_writes_no_document_gets_no_filter() -> None:
     command = commands.drop_collection("orders")
-    assert permits.guarded(request_with(grant("shop", "orders", write=MINE)), "shop", command) == command
+    assert permissions.guarded(request_with(grant("shop", "orders", write=MINE)), "shop", command) == command
 
 
 def test_grants_that_are_too_large_together_refuse_a_write_before_it_is_proposed() -> None:
-    large = [Right({f"{name}{each}": 1 for each in range(SHORT.shard_count // 2 + 1)}, ALL) for name in "ab"]
+    large = [Right({f"{name}{each}": 1 for each in range(SHORT.part_count // 2 + 1)}, ALL) for name in "ab"]
     request = request_with(*[grant("shop", "orders", write=right) for right in large])
     with pytest.raises(InvalidRequest):
-        permits.guarded(request, "shop", commands.delete("orders", 1))
+        permissions.guarded(request, "shop", commands.delete("orders", 1))
 
 
 def test_a_join_sees_only_what_its_caller_may_read() -> None:
     reader = filled(DOCUMENTS).machine.reader()
     for request, read, write in requests():
-        found = unless_denied(list, permits.PermittedDocuments(reader, request, "shop").documents("orders"))
+        found = unless_denied(list, permissions.PermittedDocuments(reader, request, "shop").documents("orders"))
         assert found == ([DOCUMENTS[id] for id in sorted(read.ids)] or AccessDenied)
-        assert permits.reads_all(request, "shop", "orders") == (read == WHOLE)
-        assert permits.sees(request, "shop", "stock") == (request.caller is None)
-        assert permits.sees(request, "shop", "orders") or read == write == NOTHING
+        assert permissions.reads_all(request, "shop", "orders") == (read == WHOLE)
+        assert permissions.sees(request, "shop", "stock") == (request.caller is None)
+        assert permissions.sees(request, "shop", "orders") or read == write == NOTHING
 
 
-@pytest.mark.parametrize(("hidden_count", "pause_count"), [(permits.HIDDEN_MAX - 1, 0), (2 * permits.HIDDEN_MAX, 2)])
+@pytest.mark.parametrize(
+    ("hidden_count", "pause_count"), [(permissions.HIDDEN_MAX - 1, 0), (2 * permissions.HIDDEN_MAX, 2)]
+)
 def test_a_join_pauses_while_it_passes_hidden_documents(hidden_count: int, pause_count: int) -> None:
     reader = filled([{"_id": id} for id in range(hidden_count)]).machine.reader()
-    joined = permits.PermittedDocuments(reader, request_with(grant("shop", "orders", read=MINE)), "shop")
+    joined = permissions.PermittedDocuments(reader, request_with(grant("shop", "orders", read=MINE)), "shop")
     assert list(joined.documents("orders")) == [None] * pause_count
 
 
@@ -146,7 +148,7 @@ REASONS = [
     (
         "schema_violation",
         {"detail": "secret", "pointer": "/a", "position": 1},
-        {"detail": permits.BROKEN, "position": 1},
+        {"detail": permissions.BROKEN, "position": 1},
     ),
     (
         "duplicate_key",
@@ -163,24 +165,24 @@ REASONS = [
 def test_an_outcome_quotes_only_documents_that_the_caller_may_read_or_has_sent() -> None:
     for (request, read, write), (code, reason, unquoted), is_sent in product(requests(), REASONS, (False, True)):
         may_read = read == WHOLE or read == write != NOTHING
-        assert permits.reason_told(request, "shop", "orders", code, reason) == (reason if may_read else unquoted)
+        assert permissions.reason_told(request, "shop", "orders", code, reason) == (reason if may_read else unquoted)
         quoting = Outcome(code, data=reason, violations=(2, "secret"))
-        silent = Outcome(code, data=unquoted, violations=(2, permits.BROKEN))
-        told = permits.as_told(request, "shop", "orders", quoting, is_sent_whole=is_sent)
+        silent = Outcome(code, data=unquoted, violations=(2, permissions.BROKEN))
+        told = permissions.as_told(request, "shop", "orders", quoting, is_sent_whole=is_sent)
         assert told == (quoting if may_read or (is_sent and code in ("ok", "schema_violation")) else silent)
         quoting, silent = (
             Outcome("ok", data={"results": encode_results([StepResult(code, reason=each)])})
             for each in (reason, unquoted)
         )
-        assert permits.as_told(request, "shop", "orders", quoting) == (quoting if may_read else silent)
+        assert permissions.as_told(request, "shop", "orders", quoting) == (quoting if may_read else silent)
 
 
 def test_the_result_of_an_out_is_written_only_with_the_filter_that_it_was_staged_with() -> None:
     for (request, read, write), staged_with in product(requests(), (WHOLE, MINE, OPEN)):
-        name = Staged("orders", 1, permits.scope_of(staged_with.filter)).name(1)
-        writable = unless_denied(permits.filter_of, request, Verb.WRITE, "shop", name)
+        name = Staged("orders", 1, permissions.scope_of(staged_with.filter)).name(1)
+        writable = unless_denied(permissions.filter_of, request, Verb.WRITE, "shop", name)
         assert writable == (write.filter if write in (WHOLE, staged_with) else AccessDenied)
-        readable = unless_denied(permits.filter_of, request, Verb.READ, "shop", name)
+        readable = unless_denied(permissions.filter_of, request, Verb.READ, "shop", name)
         assert readable == (read.filter if read.ids else AccessDenied)
 
 
@@ -189,9 +191,9 @@ def test_a_rename_lets_nobody_read_more_or_store_what_he_could_not_write() -> No
         here, there = {"read": read, "write": write, "schema": schema}, {"write": write_there, "schema": schema_there}
         may_move = read == schema == schema_there == WHOLE
         caller = request_with(grant("shop", "a", **here), grant("shop", "b", **there)).caller
-        is_allowed = unless_denied(permits.require_rename, caller, "shop", "a", "b") is None
+        is_allowed = unless_denied(permissions.require_rename, caller, "shop", "a", "b") is None
         assert is_allowed == (may_move and (write == NOTHING or write_there in (WHOLE, write)))
         caller = request_with(grant("a", "*", **here), grant("b", "*", **there)).caller
-        is_allowed = unless_denied(permits.require_database_rename, caller, "a", "b") is None
+        is_allowed = unless_denied(permissions.require_database_rename, caller, "a", "b") is None
         assert is_allowed == (may_move and write_there == WHOLE)
-        assert (unless_denied(permits.require_whole, caller, Verb.READ, "a", "watch") is None) == (read == WHOLE)
+        assert (unless_denied(permissions.require_whole, caller, Verb.READ, "a", "watch") is None) == (read == WHOLE)

@@ -19,7 +19,15 @@ from raftdoc.tools.backup.compaction import (
     mergeable,
     prune,
 )
-from raftdoc.tools.backup.manifest import HOME, MANIFEST, ConsistentSnapshot, Manifest, StoredCollection, StoredFile
+from raftdoc.tools.backup.manifest import (
+    HOME,
+    MANIFEST,
+    WHOLE,
+    ConsistentSnapshot,
+    Manifest,
+    StoredCollection,
+    StoredFile,
+)
 from raftdoc.tools.backup.renames import Rename
 from raftdoc.tools.backup.writer import moment_name
 
@@ -124,7 +132,7 @@ def test_a_merged_backup_has_all_renames_and_the_last_snapshot_of_each_minute() 
     archive = SmallArchive(Memory())
     base = archive.add(0, 1)
     cuts = [
-        ConsistentSnapshot(time_ms, {HOME: number})
+        ConsistentSnapshot(time_ms, {HOME: number, WHOLE: number})
         for number, time_ms in enumerate((1, 2, 3, MINUTE_MS, MINUTE_MS - 1))
     ]
     renames = [Rename(number, 0, "a", "b") for number in range(5)]
