@@ -1,12 +1,24 @@
-"""The `raftdoc` command: one module per subcommand, each with `add_parser` and `run`.
+"""The `raftdoc` command: it reads arguments, calls `raftdoc.tools` or the server, and prints the result.
 
-`main` has the table of subcommands. They share `commands` for arguments and output, and `connection` to reach a
-cluster. A large one has further modules, such as `backup_*`, `import_*` and `shell_*`. The package `files` reads and
-writes files of documents; the subcommand `raftdoc files` is in `stored_files`.
+    main               the table of subcommands, and the exit code for each error
+    commands           helpers for argparse
+    connection         the options that reach a cluster, and the clients that they make
+    access             `login`, `logout`, `user`, `role`, `token`, and the choice of credentials
+    copy_database      `raftdoc copy`
+    import_documents   `raftdoc import`
+    export_documents   `raftdoc export`
+    stored_files       `raftdoc files`
+    recover            `raftdoc cluster recover`
 
-`run(arguments)` returns the exit code. 0: done. 1: done, but the answer is bad news (a group without a leader, a state
-that differs). 2: wrong arguments. 65 to 78 are those of sysexits.h: 65 damaged data, 69 no node answers, 70 a bug, 74
-a disk failed, 78 wrong settings or identity. Results go to standard output, everything else to standard error.
+`backup`, `bench`, `cert`, `cluster`, `dev`, `diagnostics`, `inspect`, `serve`, `shell`, `simulate`, `status` and
+`watch` are named after their subcommands. Each subcommand has an `add_parser`. Its module imports the server, the
+client and the larger tools only when it runs, so that `--help` is fast.
 
-A module imports the server or the client only when its command runs, so that `--help` is fast.
+A subcommand returns the exit code. 0: done. 1: done, but with bad news (a group without a leader, a state that
+differs). 2: wrong arguments. 65 to 78 are those of sysexits.h: 65 damaged data, 69 no node responds, 70 a bug, 74 a
+disk failed, 78 wrong settings or identity. Results go to standard output, everything else to standard error.
+
+Where it is decided:
+- which exit code an error gives: `main.main`, unless the subcommand handles the error
+- which credentials a command sends: `choice.choose` in `access`
 """

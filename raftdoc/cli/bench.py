@@ -3,30 +3,22 @@
 from __future__ import annotations
 
 import argparse
-import dataclasses
 import json
-import math
 import os
 import sys
 from typing import TYPE_CHECKING
 
-from raftdoc.cli.bench_neighbours import run_neighbours
-from raftdoc.cli.commands import (
-    EXIT_BAD_NEWS,
-    EXIT_USAGE,
-    Subparsers,
-    add_command,
-    complain,
-    database_name,
-    named_path,
-    table,
-    whole_number,
-)
+from raftdoc.cli.commands import Subparsers, add_command, database_name, named_path, whole_number
 from raftdoc.cli.connection import add_connection, control_of, options_of, urls_of
 from raftdoc.limits import SHARDS_MAX
+from raftdoc.tools.console import EXIT_BAD_NEWS, EXIT_USAGE, complain
 
 if TYPE_CHECKING:
-    from raftdoc.tools.bench.plan import LoadReport, NodeReport, Progress
+    from raftdoc.tools.bench.neighbours import Row
+
+
+if TYPE_CHECKING:
+    from raftdoc.tools.bench.plan import Progress
 
 DESCRIPTION = """\
 Each connection sends one request at a time. The requests write or read documents of --document-bytes, with --keys
@@ -48,7 +40,6 @@ workloads write to more collections. All that they write stays.
 
 Exit code 0: every answer was good. 1: some were not (they are listed), or none came. 69: no node answers.
 """
-NOT_TOLD = "not reported by the node"
 
 
 def add_parser(commands: Subparsers) -> None:
@@ -114,11 +105,12 @@ def add_parser(commands: Subparsers) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     if arguments.workload == "neighbours":
-        return run_neighbours(arguments)
+        return _run_neighbours(arguments)
     from raftdoc.tools.bench.load import LoadFailed, run_load
     from raftdoc.tools.bench.monitor import LoadWatch
     from raftdoc.tools.bench.plan import THROUGH_CLIENT, LoadPlan
     from raftdoc.tools.bench.plot import plot
+    from raftdoc.tools.bench.report import as_json, describe
 
     if arguments.through == "client" and arguments.workload not in THROUGH_CLIENT:
         complain(f"--through client is for the workloads {', '.join(THROUGH_CLIENT)}, not for {arguments.workload}")
@@ -134,7 +126,6 @@ def run(arguments: argparse.Namespace) -> int:
         batch=arguments.batch,
         database=arguments.database,
         parts=arguments.parts,
-        shard_of=shard_of_key,
         any_node=arguments.any_node,
         fill=not arguments.no_fill,
         scans=arguments.scans,
@@ -167,16 +158,8 @@ def run(arguments: argparse.Namespace) -> int:
         complain(f"the picture cannot be written: {error}")
         return os.EX_IOERR
     finally:
-        print(_as_json(report) if arguments.json else describe(report))
+        print(as_json(report) if arguments.json else describe(report))
     return EXIT_BAD_NEWS if report.errors or not report.requests else 0
-
-
-def shard_of_key(key: str, part_count: int) -> int:
-    """Return the part that has a document, from 0 on."""
-    from raftdoc.document import id_key
-    from raftdoc.document.shard_hash import hash_of, shard_of
-
-    return shard_of(hash_of(id_key(key)), part_count)
 
 
 def _show_progress(progress: Progress) -> None:
@@ -185,83 +168,31 @@ def _show_progress(progress: Progress) -> None:
     print(f"{progress.second:5d} s  {progress.documents:8d}/s  {latency}{errors}", file=sys.stderr, flush=True)
 
 
-def describe(report: LoadReport) -> str:
-    """Return the report for people."""
-    from raftdoc.telemetry.interpreter import REMEDY, is_unoptimised
+def _run_neighbours(arguments: argparse.Namespace) -> int:
+    from raftdoc.tools.bench.neighbours import NeighboursFailed, run_neighbours
+    from raftdoc.tools.bench.report import as_dict, describe_neighbours
 
-    latency = "  ".join(f"{name} {value:.2f}" for name, value in report.latency_ms.items())
-    errors = ", ".join(f"{how}: {count}" for how, count in sorted(report.errors.items()))
-    errors = errors or ("none" if report.requests else "no request has ended in this time: try more --seconds")
-    lines = [
-        f"{report.workload}, {report.connections} {report.callers} {report.target}, {report.seconds:.1f} s, documents "
-        f"of {report.document_bytes} bytes" + (f" in {report.parts} parts" if report.parts > 1 else ""),
-        f"rate       {report.documents_per_s:,.0f} documents/s ({report.requests_per_s:,.0f} requests/s)",
-        f"latency    {latency} ms",
-        *_scan_lines(report),
-        f"errors     {errors}",
-        f"silence    {report.longest_silence_ms} ms at most between two good answers",
-        *_processor_lines(report),
-        f"generator  {report.client_cpu_share:.0%} of one processor" + _warning(report),
-        *([f"python     {REMEDY}"] if is_unoptimised() else []),
-        "",
-        table(
-            ("NODE", "PROCESSOR", "FSYNCS", "REQUESTS PER FSYNC", "LOOP LAG P99.9", "FILE SYSTEM"),
-            [_row(report, n) for n in report.nodes],
-        ),
-    ]
-    return "\n".join(lines)
+    try:
+        rows = run_neighbours(
+            urls_of(arguments),
+            arguments.database,
+            key_count=arguments.keys,
+            only=arguments.only,
+            options=options_of(arguments),
+            on_row=_show_row,
+        )
+    except NeighboursFailed as error:
+        complain(str(error))
+        return EXIT_BAD_NEWS
+    print(json.dumps([as_dict(row) for row in rows], indent=2) if arguments.json else describe_neighbours(rows))
+    return EXIT_BAD_NEWS if any(_is_bad(row) for row in rows) else 0
 
 
-def _processor_lines(report: LoadReport) -> list[str]:
-    """Return what a request costs, which hardly depends on other work on the machines."""
-    spent = [node.processor_s for node in report.nodes if node.processor_s is not None]
-    if not spent or not report.requests:
-        return []
-    each_us = sum(spent) / report.requests * 1e6
-    return [f"cost       {each_us:.0f} us of processor time for a request, of all nodes together"]
+def _show_row(row: Row) -> None:
+    worst = max(felt.silence_ms for felt in row.felt)
+    print(f"{row.name}: {row.took_ms:.0f} ms, neighbours waited {worst:.0f} ms at most", file=sys.stderr, flush=True)
 
 
-def _scan_lines(report: LoadReport) -> list[str]:
-    scans = report.scans
-    if scans is None:
-        return []
-    without = "  ".join(f"{name} {value:.2f}" for name, value in scans.latency_ms_without.items())
-    p99, p99_without = report.latency_ms["p99"], scans.latency_ms_without["p99"]
-    ratio = f"{p99 / p99_without:.2f}" if p99_without else "-"
-    return [
-        f"without    {without} ms ({scans.requests_per_s_without:,.0f} requests/s)",
-        f"scans      {scans.connections} at a time, {scans.scans} finished, {scans.documents_per_s:,.0f} documents/s "
-        f"scanned; p99 of reads with / without: {ratio}",
-    ]
-
-
-def _warning(report: LoadReport) -> str:
-    return ": it may be the bottleneck" if report.client_cpu_share > 0.9 else ""
-
-
-def _row(report: LoadReport, node: NodeReport) -> tuple[object, ...]:
-    per_fsync = f"{report.requests / node.fsyncs:.1f}" if node.fsyncs else "-"
-    fsyncs = NOT_TOLD if node.fsyncs is None else node.fsyncs
-    share = NOT_TOLD if node.processor_s is None else f"{node.processor_s / report.seconds:.0%}"
-    return node.url, share, fsyncs, per_fsync, _lag(node.loop_lag_p999_ms), node.filesystem or NOT_TOLD
-
-
-def _lag(lag_ms: float | None) -> str:
-    if lag_ms is None:
-        return NOT_TOLD
-    return "over the last bucket" if math.isinf(lag_ms) else f"<= {lag_ms:g} ms"
-
-
-def _as_json(report: LoadReport) -> str:
-    value = dataclasses.asdict(report)
-    value["nodes"] = [
-        node._asdict() | {"loop_lag_p999_ms": None if _is_infinite(node.loop_lag_p999_ms) else node.loop_lag_p999_ms}
-        for node in report.nodes
-    ]
-    if report.scans is not None:
-        value["scans"] = report.scans._asdict()
-    return json.dumps(value, indent=2)
-
-
-def _is_infinite(lag_ms: float | None) -> bool:
-    return lag_ms is not None and math.isinf(lag_ms)
+def _is_bad(row: Row) -> bool:
+    """Return whether a small client got an error because of a heavy request, or a leader changed."""
+    return row.leaders_changed or any(felt.errors for felt in row.felt)

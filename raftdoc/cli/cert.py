@@ -7,17 +7,9 @@ import time
 from pathlib import Path
 from typing import Final
 
-from raftdoc.cli.commands import (
-    EXIT_BAD_NEWS,
-    Subparsers,
-    add_command,
-    add_group,
-    complain,
-    named_path,
-    table,
-    whole_number,
-)
+from raftdoc.cli.commands import Subparsers, add_command, add_group, named_path, whole_number
 from raftdoc.limits import CERTIFICATE_WARNING_DAYS
+from raftdoc.tools.console import EXIT_BAD_NEWS, complain, table
 
 DESCRIPTION = """\
 Makes a CA of your own and the certificates of nodes and users, if you have no other CA. All files are in one

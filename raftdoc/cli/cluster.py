@@ -3,17 +3,24 @@
 from __future__ import annotations
 
 import argparse
-import os
-import time
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from http import HTTPStatus
+from typing import TYPE_CHECKING
 from urllib.parse import quote
 
-from raftdoc.cli.commands import EXIT_BAD_NEWS, Subparsers, add_group, complain, outcome_lines, table, whole_number
+from raftdoc.cli.commands import Subparsers, add_group, whole_number
 from raftdoc.cli.connection import add_action, control_of
+from raftdoc.tools.console import complain, table
+from raftdoc.tools.membership import (
+    MEMBERS,
+    ask,
+    await_member,
+    change,
+    follow,
+    refused,
+)
 
 if TYPE_CHECKING:
-    from raftdoc.client.control import ControlResponse
+    pass
 
 DESCRIPTION = """\
 To add a node, start it with an empty data directory, a name that no node ever had, and the URL of any node:
@@ -81,13 +88,6 @@ The command is refused, and changes nothing, while a node runs an older release 
 repeated.
 """
 WAIT_S = 600
-POLL_S = 0.2
-MEMBERS = "/v1/cluster/members"
-BAD_STATUS = 400
-NOT_FOUND = 404
-UNKNOWN = "not known yet"
-NO_ANSWER = "no answer"
-DOWN = "a member, but does not answer"
 
 
 def add_parser(commands: Subparsers) -> None:
@@ -133,9 +133,9 @@ def add_parser(commands: Subparsers) -> None:
 
 
 def _status(arguments: argparse.Namespace) -> int:
-    answer = _call(arguments, "GET", MEMBERS)
-    if answer.status >= BAD_STATUS:
-        return _refused(answer)
+    answer = ask(control_of(arguments), "GET", MEMBERS)
+    if answer.status >= HTTPStatus.BAD_REQUEST:
+        return refused(answer)
     members = answer.json()["members"]
     rows = [
         (
@@ -159,46 +159,7 @@ def _status(arguments: argparse.Namespace) -> int:
 
 
 def _await_member(arguments: argparse.Namespace) -> int:
-    return _until_member(arguments, arguments.node)
-
-
-def _until_member(arguments: argparse.Namespace, node: str, *, must_answer: bool = False) -> int:
-    """Wait until a node is a member, and print its state on the way."""
-    shown: list[str] = []
-
-    def is_over() -> bool:
-        answer = _call(arguments, "GET", f"{MEMBERS}/{quote(node, safe='')}")
-        if answer.status >= BAD_STATUS and answer.status != NOT_FOUND:
-            # The cluster may be electing a leader.
-            if shown[-1:] != [NO_ANSWER]:
-                _refused(answer)
-                shown.append(NO_ANSWER)
-            return False
-        state = str(answer.json()["state"]) if answer.status < BAD_STATUS else UNKNOWN
-        if must_answer and state == "member" and not answer.json()["alive"]:
-            state = DOWN
-        if shown[-1:] != [state]:
-            print(f"node {node} is {state}", flush=True)
-            shown.append(state)
-            if state == UNKNOWN:
-                complain(
-                    "waiting for it: start it with the cluster_id and the secret of the cluster, an empty data "
-                    "directory, addresses of its own, and the URL of any node as join. If it runs, its log says why "
-                    "it waits"
-                )
-        return state not in (UNKNOWN, "joining", DOWN)
-
-    _pause(time.monotonic() + arguments.wait, is_over)
-    return 0 if shown[-1:] == ["member"] else EXIT_BAD_NEWS
-
-
-def _pause(deadline: float, is_over: Callable[[], bool]) -> bool:
-    """Check again and again; return whether it was finished before the deadline."""
-    while not is_over():
-        if time.monotonic() > deadline:
-            return False
-        time.sleep(POLL_S)
-    return True
+    return await_member(control_of(arguments), arguments.node, arguments.wait)
 
 
 def _replace(arguments: argparse.Namespace) -> int:
@@ -206,19 +167,21 @@ def _replace(arguments: argparse.Namespace) -> int:
         # It is a member, so it would be removed at once, and nothing would take its place.
         arguments.command_parser.error(f"{arguments.old} cannot replace itself: NEW needs a name that no node ever had")
     # Safety: a removal does not wait long for a node that is down. The replicas of the old node would go nowhere.
-    if code := _until_member(arguments, arguments.node, must_answer=True):
+    if code := await_member(control_of(arguments), arguments.node, arguments.wait, must_answer=True):
         complain(f"this command has not begun to remove {arguments.old}: run it again when the new node is there")
         return code
-    return _change(arguments, "DELETE", f"{MEMBERS}/{quote(arguments.old, safe='')}")
+    return change(control_of(arguments), "DELETE", f"{MEMBERS}/{quote(arguments.old, safe='')}", wait_s=arguments.wait)
 
 
 def _remove(arguments: argparse.Namespace) -> int:
-    return _change(arguments, "DELETE", f"{MEMBERS}/{quote(arguments.node, safe='')}")
+    return change(control_of(arguments), "DELETE", f"{MEMBERS}/{quote(arguments.node, safe='')}", wait_s=arguments.wait)
 
 
 def _drain(arguments: argparse.Namespace) -> int:
     body = {"node": arguments.node, "undo": arguments.undo}
-    code = _change(arguments, "POST", "/v1/cluster/drain", body, is_long=not arguments.undo)
+    code = change(
+        control_of(arguments), "POST", "/v1/cluster/drain", body, wait_s=None if arguments.undo else arguments.wait
+    )
     if code == 0 and arguments.undo:
         print(f"node {arguments.node} may have replicas again")
     return code
@@ -227,8 +190,8 @@ def _drain(arguments: argparse.Namespace) -> int:
 def _rebalance(arguments: argparse.Namespace) -> int:
     is_dry = arguments.dry_run
     answer = control_of(arguments).ask("POST", "/v1/cluster/rebalance", {"dry_run": is_dry}, is_dry=is_dry)
-    if answer.status >= BAD_STATUS:
-        return _refused(answer)
+    if answer.status >= HTTPStatus.BAD_REQUEST:
+        return refused(answer)
     begun = answer.json()
     if not begun["steps"]:
         print("every replica and every leadership is in its place")
@@ -238,13 +201,13 @@ def _rebalance(arguments: argparse.Namespace) -> int:
         for step in begun["steps"]
     ]
     print(table(("GROUP", "DATABASE", "MOVES", "FROM", "TO", "WHY"), rows))
-    return 0 if begun["operation"] is None else _follow(arguments, begun["operation"])
+    return 0 if begun["operation"] is None else follow(control_of(arguments), begun["operation"], arguments.wait)
 
 
 def _finish_upgrade(arguments: argparse.Namespace) -> int:
-    answer = _call(arguments, "POST", "/v1/cluster/finish-upgrade", {})
-    if answer.status >= BAD_STATUS:
-        return _refused(answer)
+    answer = ask(control_of(arguments), "POST", "/v1/cluster/finish-upgrade", {})
+    if answer.status >= HTTPStatus.BAD_REQUEST:
+        return refused(answer)
     finished = answer.json()
     print(f"the cluster is at level {finished['level']}" + ("" if finished["raised"] else ", as it was before"))
     return 0
@@ -252,68 +215,7 @@ def _finish_upgrade(arguments: argparse.Namespace) -> int:
 
 def _transfer(arguments: argparse.Namespace) -> int:
     body = {"group": arguments.group, "to": arguments.to}
-    code = _change(arguments, "POST", "/v1/cluster/transfer-leader", body, is_long=False)
+    code = change(control_of(arguments), "POST", "/v1/cluster/transfer-leader", body, wait_s=None)
     if code == 0:
         print(f"group {arguments.group} is being handed over; `raftdoc status` shows its leader")
     return code
-
-
-def _change(
-    arguments: argparse.Namespace, method: str, path: str, body: dict[str, Any] | None = None, *, is_long: bool = True
-) -> int:
-    """Start a change, then follow its operation to the end."""
-    answer = _call(arguments, method, path, body)
-    if answer.status >= BAD_STATUS:
-        return _refused(answer)
-    return _follow(arguments, answer.json()["operation"]) if is_long else 0
-
-
-def _refused(answer: ControlResponse) -> int:
-    problem = answer.json()
-    complain(f"{problem['code']}: {problem['detail']}", *outcome_lines(problem.get("outcome")))
-    return EXIT_BAD_NEWS
-
-
-def _follow(arguments: argparse.Namespace, operation: str) -> int:
-    from raftdoc.client.control import NodeUnreachable
-
-    deadline = time.monotonic() + arguments.wait
-    shown: list[str] = []
-    fault = ""
-
-    def is_over() -> bool:
-        nonlocal fault
-        answer = _call(arguments, "GET", f"/v1/operations/{quote(operation, safe='')}")
-        progress = answer.json()
-        if progress.get("code") == "operation_not_found":
-            fault = f"{operation} does not run any more: another request has undone it"
-            return True
-        text = str(progress["detail"])
-        if shown[-1:] != [text]:
-            print(text, flush=True)
-            shown.append(text)
-        if answer.status >= BAD_STATUS or progress["state"] != "done":
-            return False
-        if progress["done"] < progress["total"]:
-            fault = f"{operation} has ended with steps left: see `raftdoc status`, then run the command again"
-        return True
-
-    try:
-        if not _pause(deadline, is_over):
-            fault = f"not finished within {arguments.wait} s; it continues: GET /v1/operations/{operation}"
-    except NodeUnreachable as error:
-        complain(
-            str(error),
-            "the change was begun, and does not need this command. A node stops when it is removed. To see the end, "
-            "run the command again with the --url of another node",
-        )
-        return os.EX_UNAVAILABLE
-    if fault:
-        complain(fault)
-    return EXIT_BAD_NEWS if fault else 0
-
-
-def _call(arguments: argparse.Namespace, method: str, path: str, body: dict[str, Any] | None = None) -> ControlResponse:
-    """Return the answer of the first node that answers."""
-    sent = None if body is None else {name: value for name, value in body.items() if value is not None}
-    return control_of(arguments).ask(method, path, sent)

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import argparse
-import os
 import shlex
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from raftdoc.cli.commands import CannotRun, Subparsers, add_command, complain, named_path, outcome_lines
+from raftdoc.cli.commands import Subparsers, add_command, named_path
+from raftdoc.tools.console import CannotRun
 
 if TYPE_CHECKING:
     from raftdoc.client.blocking import Client
@@ -180,24 +180,3 @@ def refusal(arguments: argparse.Namespace, error: RaftdocError) -> str:
         return str(arguments.choice.remedy) if "choice" in arguments else error.detail
     # What the command found by itself has no code of the cluster.
     return error.detail if error.problem is None else f"{error.code}: {error.detail}"
-
-
-def unavailable(error: Exception) -> int:
-    """Report that the cluster cannot be reached, and return the exit code for that."""
-    from raftdoc.client.control import NodeFailed, NodeUnreachable, NodeUntrusted
-    from raftdoc.client.errors import Unreachable, Untrusted
-
-    if isinstance(error, NodeUnreachable) and error.is_in_doubt:
-        complain(str(error), *outcome_lines("unknown"))
-        return os.EX_UNAVAILABLE
-    if isinstance(error, NodeUntrusted | Untrusted):
-        complain(str(error))
-        return os.EX_UNAVAILABLE
-    if isinstance(error, NodeFailed) or (isinstance(error, Unreachable) and error.status):
-        complain(
-            str(error),
-            "the node runs: `raftdoc diagnostics health` says what it lacks; if it lets no user in, with --secret-file",
-        )
-        return os.EX_UNAVAILABLE
-    complain(str(error), "is the cluster running? `raftdoc dev` starts one on this machine; use --url for another one")
-    return os.EX_UNAVAILABLE

@@ -8,7 +8,9 @@ import shutil
 import tempfile
 from pathlib import Path
 
-from raftdoc.cli.commands import EXIT_BAD_NEWS, Subparsers, add_command, complain, whole_number
+from raftdoc.cli.commands import Subparsers, add_command, whole_number
+from raftdoc.cli.connection import DEFAULT_URL
+from raftdoc.tools.console import EXIT_BAD_NEWS, complain
 
 DESCRIPTION = """\
 Starts --nodes node processes that listen on loopback only: HTTP on --port and the ports after it, peers on the ports
@@ -85,7 +87,7 @@ def run(arguments: argparse.Namespace) -> int:
         if taken:
             complain(*taken, "stop the program that uses this port, or choose another --port")
             return EXIT_BAD_NEWS
-        code = asyncio.run(DevCluster(place).run())
+        code = asyncio.run(DevCluster(place, DEFAULT_URL).run())
         if code == 0 and not arguments.ephemeral:
             complain(f"stopped. The same command starts the cluster again, with the data in {arguments.data}")
         return code

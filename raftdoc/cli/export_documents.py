@@ -5,31 +5,19 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import shlex
-from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import IO, Any, Final
+from typing import Final
 
 from raftdoc.cli.access.grants import telling_hidden
-from raftdoc.cli.commands import (
-    EXIT_BAD_NEWS,
-    EXIT_READER_GONE,
-    EXIT_USAGE,
-    Once,
-    Subparsers,
-    add_command,
-    complain,
-    counted,
-    not_empty,
-)
+from raftdoc.cli.commands import Once, Subparsers, add_command, not_empty
 from raftdoc.cli.connection import add_connection, client_of, options_of, refusal, urls_of
 from raftdoc.errors import MalformedJson, shown
+from raftdoc.tools.batches import BATCH_TIMEOUT_S
+from raftdoc.tools.console import EXIT_BAD_NEWS, EXIT_READER_GONE, EXIT_USAGE, complain, counted
 from raftdoc.tools.progress import Progress
 from raftdoc.tools.transfer.files.bad_file import BadFile
 from raftdoc.tools.transfer.files.names import SEPARATORS, STANDARD, format_of, is_device, output_name
 
-CALL_TIMEOUT_S: Final = 60.0
-"""A page of a filter that few documents meet may take long."""
 FORMATS: Final = ("ndjson", "json", "csv", "tsv", "parquet")
 DESCRIPTION = """\
 Writes NDJSON, a JSON array, CSV, TSV or Parquet, as the name of the file says. All but Parquet can be compressed
@@ -111,52 +99,12 @@ def run(arguments: argparse.Namespace) -> int:
 
 def _to_file(arguments: argparse.Namespace, kind: str, fields: list[str] | None) -> int:
     from raftdoc.client.options import CallOptions
-    from raftdoc.tools.transfer.export_fields import find_fields, looked_for, tell_missing
-    from raftdoc.tools.transfer.files.outputs import open_output, write_documents
+    from raftdoc.tools.transfer.export_file import export_file
 
-    options = CallOptions(timeout_s=CALL_TIMEOUT_S)
-    with (
-        client_of(arguments, options) as client,
-        open_output(arguments.file) as file,
-        Progress("documents") as shown,
-    ):
-        docs = client.database(arguments.database).collection(arguments.collection)
-        found = find_fields(docs, json.loads(arguments.filter or "{}"), fields or ())
-        # To count the matching documents may cost as much as to export them.
-        total = None if arguments.filter else docs.estimated_document_count()
-        documents = _counted(found, shown, total)
-        forms = {"plain": arguments.plain, "verbatim": arguments.verbatim}
-        if kind in SEPARATORS and not fields:
-            return _with_all_fields(file, documents, SEPARATORS[kind], **forms)
-        missing = set(fields or ())
-        count = write_documents(file, kind, looked_for(missing, documents), fields, **forms)
-    tell_missing(missing, count)
-    return count
-
-
-def _with_all_fields(
-    file: IO[bytes], documents: Iterable[dict[str, Any]], separator: str, *, plain: bool, verbatim: bool
-) -> int:
-    """Write a table with a column for each field of any document: they are known when all documents were read.
-
-    Raises:
-        BadFile: the documents have too many fields, or the temporary folder is full.
-    """
-    from raftdoc.tools.transfer.files.columnar import stored_documents, temporarily_stored
-    from raftdoc.tools.transfer.files.table_output import columns_of, write_table
-
-    with temporarily_stored(documents) as (stored, _, kind):
-        columns = columns_of(kind)
-        count = write_table(file, stored_documents(stored), columns, separator, plain=plain, verbatim=verbatim)
-    complain(f"the columns are all fields of the documents{fields_advice(columns)}")
-    return count
-
-
-def fields_advice(columns: Sequence[tuple[str, ...]]) -> str:
-    """Return the words that name the option for these columns; none if the option would name other fields."""
-    names = ",".join(".".join(path) for path in columns)
-    is_same = [tuple(name.strip().split(".")) for name in names.split(",")] == list(columns)
-    return f", as with --fields {shlex.quote(names)}" if is_same else ""
+    forms = {"plain": arguments.plain, "verbatim": arguments.verbatim}
+    with client_of(arguments, CallOptions(timeout_s=BATCH_TIMEOUT_S)) as client:
+        collection = client.database(arguments.database).collection(arguments.collection)
+        return export_file(collection, arguments.file, kind, arguments.filter, fields, **forms)
 
 
 def _to_folder(arguments: argparse.Namespace, fields: list[str] | None) -> int:
@@ -167,7 +115,7 @@ def _to_folder(arguments: argparse.Namespace, fields: list[str] | None) -> int:
     selection = Selection(
         urls=urls_of(arguments),
         options=options_of(arguments),
-        call_options=CallOptions(timeout_s=CALL_TIMEOUT_S),
+        call_options=CallOptions(timeout_s=BATCH_TIMEOUT_S),
         database=arguments.database,
         collection=arguments.collection,
         filter=json.loads(arguments.filter or "{}"),
@@ -196,9 +144,3 @@ def _fault(arguments: argparse.Namespace, kind: str | None, fields: list[str] | 
     except MalformedJson as error:
         return f"--filter is not valid JSON: {error.detail}"
     return None if is_object else "--filter must be a JSON object"
-
-
-def _counted(found: Iterable[dict[str, Any]], progress: Progress, total: int | None) -> Iterator[dict[str, Any]]:
-    for count, document in enumerate(found, 1):
-        yield document
-        progress.show(count, count / total if total else None)

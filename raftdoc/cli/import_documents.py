@@ -3,36 +3,16 @@
 from __future__ import annotations
 
 import argparse
-import asyncio
-import socket
-import sys
-from contextlib import ExitStack
 from functools import partial
-from itertools import islice
-from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raftdoc.cli.commands import (
-    EXIT_BAD_NEWS,
-    EXIT_USAGE,
-    Subparsers,
-    add_command,
-    complain,
-    not_empty,
-    require_input,
-    require_output,
-    whole_number,
-)
-from raftdoc.cli.connection import add_connection, options_of, refusal, unavailable, urls_of
-from raftdoc.errors import InvalidName, shown
-from raftdoc.tools.transfer.files.bad_file import BadFile, Unclear
-from raftdoc.tools.transfer.files.names import FORMATS, STANDARD, TYPES, is_standard_input
-from raftdoc.tools.transfer.import_runs import CannotGoOn, Policy
+from raftdoc.cli.commands import Subparsers, add_command, not_empty, whole_number
+from raftdoc.cli.connection import add_connection, options_of, refusal, urls_of
+from raftdoc.errors import shown
+from raftdoc.tools.transfer.files.names import FORMATS, TYPES
 
 if TYPE_CHECKING:
-    from raftdoc.tools.transfer.files.notes import Notes
-    from raftdoc.tools.transfer.files.reading import Reading, ReadOptions
-    from raftdoc.tools.transfer.import_sending import Tally
+    from raftdoc.tools.transfer.files.reading import ReadOptions
 
 DESCRIPTION = """\
 Creates the documents that a file holds: NDJSON, JSON (an array, or objects one after the other, also as mongoexport
@@ -55,9 +35,6 @@ that, the same command starts a new import. The database is created if it does n
 Exit code 0: every document is there. 1: some are not (standard error lists them), or the cluster could not be
 reached. 2: the file cannot be read. 69: no node answers.
 """
-CORRECT_ALONE = (
-    "the import is complete but for these: correct them in a file of their own, as this one would begin a new import"
-)
 TYPE_HELP = f"types of columns: {', '.join(TYPES)}"
 
 
@@ -128,175 +105,27 @@ def add_parser(commands: Subparsers) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    from raftdoc.tools.progress import Progress
-    from raftdoc.tools.transfer.files.notes import Notes
-    from raftdoc.tools.transfer.files.reading import open_documents
-    from raftdoc.tools.transfer.import_report import ask
+    from raftdoc.tools.reporting_client import ReportingClient
+    from raftdoc.tools.transfer.import_command import ImportJob, run_import
 
     if arguments.keep and (arguments.drop or arguments.restart):
         other = "--drop" if arguments.drop else "--restart"
         arguments.command_parser.error(f"--keep continues an import, and {other} starts again: give only one of them")
-    if is_standard_input(arguments.file):
-        require_input()
-    if arguments.dry_run:
-        require_output()
-    elif fault := _fault_of_names(arguments):
-        complain(fault, "nothing was created")
-        return EXIT_BAD_NEWS
-    notes = Notes()
-    with ExitStack() as stack:
-        try:
-            with Progress("rows looked over") as progress:
-                opened = open_documents(arguments.file, _read_options(arguments), notes, progress.show)
-                source = stack.enter_context(opened)
-        except Unclear as error:
-            ask(error)
-            return EXIT_USAGE
-        except (BadFile, OSError) as error:
-            complain(str(error), "nothing was created")
-            return EXIT_USAGE
-        complain(*notes.guesses)
-        # Only tables are looked over: other files tell of their guesses while they are read.
-        told = len(notes.guesses)
-        stack.callback(lambda: complain(*notes.guesses[told:], *notes.substituted()))
-        return _show(source, notes, arguments.skip) if arguments.dry_run else _create(arguments, source, notes)
-
-
-def _fault_of_names(arguments: argparse.Namespace) -> str | None:
-    """Return why a name is not valid. The cluster would refuse a collection only after it has created the database."""
-    from raftdoc.document import parse_name
-
-    try:
-        parse_name(arguments.database)
-        parse_name(arguments.collection)
-    except InvalidName as error:
-        return f"{error.code}: {error}"
-    return None
-
-
-def _show(source: Reading, notes: Notes, skip: int) -> int:
-    """Print the documents that would be created."""
-    from raftdoc.tools.transfer.import_report import advise, ask
-
-    try:
-        for record in islice(source.records, skip, None):
-            sys.stdout.buffer.write(record.text + b"\n")
-    except Unclear as error:
-        ask(error)
-        return EXIT_USAGE
-    except BadFile as error:
-        complain(str(error))
-        return EXIT_USAGE
-    sys.stdout.buffer.flush()
-    complain(*notes.left_out())
-    advise(notes.hints, "--dry-run")
-    return 0
-
-
-def _create(arguments: argparse.Namespace, source: Reading, notes: Notes) -> int:
-    from raftdoc.client.errors import RaftdocError, Unreachable
-    from raftdoc.tools.transfer.import_report import ask
-    from raftdoc.tools.transfer.import_sending import Tally
-
-    tally = Tally(notes)
-    try:
-        asyncio.run(_send(arguments, source, tally))
-    except Unclear as error:
-        ask(error)
-        return EXIT_USAGE
-    except (BadFile, OSError) as error:
-        there = f"{tally.summary()}, from the lines before it: correct the file, then {_next_step(arguments, tally)}"
-        complain(*tally.faults, str(error), there if tally.done else "nothing was created")
-        return EXIT_USAGE
-    except CannotGoOn as error:
-        complain(str(error))
-        return EXIT_USAGE
-    except Unreachable as error:
-        if tally.done:
-            complain(_how_far(arguments, tally))
-        return unavailable(error)
-    except RaftdocError as error:
-        complain(refusal(arguments, error), _how_far(arguments, tally))
-        return EXIT_BAD_NEWS
-    except KeyboardInterrupt:
-        complain(f"interrupted: {_how_far(arguments, tally)}")
-        raise
-    finally:
-        # Also of an import that breaks off: the one that goes on is not told of them again.
-        if tally.violating:
-            complain(tally.warning())
-    if tally.faults:
-        complain(*tally.faults)
-    if tally.refused:
-        complain(CORRECT_ALONE)
-    _tell_hints(arguments, notes, tally)
-    print(tally.summary())
-    return EXIT_BAD_NEWS if tally.refused or tally.is_other else 0
-
-
-def _tell_hints(arguments: argparse.Namespace, notes: Notes, tally: Tally) -> None:
-    from raftdoc.tools.transfer.import_report import advise
-
-    if arguments.upsert and not tally.is_alone:
-        # The caller corrects some documents of a collection, and a command with --drop would delete all others.
-        complain(*map(str, notes.hints))
-    else:
-        advise(notes.hints, "--drop", is_alone=tally.is_alone, has_rules=tally.has_rules)
-
-
-def _how_far(arguments: argparse.Namespace, tally: Tally) -> str:
-    """Return where an import stands that broke off. It has not counted the batches that were under way."""
-    doubt = ", perhaps more" if tally.has_begun and not tally.is_complete else ""
-    return f"{tally.done} documents are done{doubt}; {_next_step(arguments, tally)}"
-
-
-def _next_step(arguments: argparse.Namespace, tally: Tally) -> str:
-    """Return what the caller of an import that broke off should do, so that no document is there twice."""
-    if tally.is_complete:
-        return f"the import is complete ({tally.summary()}), and the same command may begin a new one"
-    if arguments.drop:
-        return "run the same command again: it drops the collection, and starts again"
-    if arguments.restart and tally.has_begun:
-        return "run the command again without --restart: it continues there"
-    return "run the same command again: it continues there"
-
-
-async def _send(arguments: argparse.Namespace, source: Reading, tally: Tally) -> None:
-    from raftdoc.client.options import CallOptions
-    from raftdoc.tools.reporting_client import ReportingClient
-    from raftdoc.tools.transfer.import_first_release import first_keys
-    from raftdoc.tools.transfer.import_sending import Import
-
-    old_keys = partial(
-        first_keys, arguments.database, arguments.collection, arguments.file, infer=arguments.infer, skip=arguments.skip
+    job = ImportJob(
+        arguments.database,
+        arguments.collection,
+        arguments.file,
+        _read_options(arguments),
+        skip=arguments.skip,
+        upsert=arguments.upsert,
+        drop=arguments.drop,
+        restart=arguments.restart,
+        keep=arguments.keep,
+        dry_run=arguments.dry_run,
+        connect=lambda options: ReportingClient(urls_of(arguments), options_of(arguments), options),
+        explain=partial(refusal, arguments),
     )
-    async with ReportingClient(urls_of(arguments), options_of(arguments), CallOptions(timeout_s=60)) as client:
-        work = Import(
-            client,
-            arguments.database,
-            arguments.collection,
-            tally,
-            is_upsert=arguments.upsert,
-            is_drop=arguments.drop,
-            policy=_policy(arguments),
-        )
-        try:
-            await work.run(source, _place(arguments.file), skip=arguments.skip, old_keys=old_keys)
-        finally:
-            tally.tell_refusals()
-
-
-def _policy(arguments: argparse.Namespace) -> Policy:
-    if arguments.restart or arguments.drop:
-        return Policy.RESTART
-    if arguments.keep:
-        return Policy.KEEP
-    return Policy.SKIP if arguments.skip else Policy.GO_ON
-
-
-def _place(file: str) -> str | None:
-    """Return the place of a file, or None for data from a pipe."""
-    return None if file == STANDARD else f"{socket.gethostname()}:{Path(file).resolve()}"
+    return run_import(job)
 
 
 def _read_options(arguments: argparse.Namespace) -> ReadOptions:

@@ -5,13 +5,13 @@ from __future__ import annotations
 import argparse
 import json
 import os
-from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from raftdoc.cli.commands import EXIT_BAD_NEWS, Subparsers, add_command, complain, table, whole_number
+from raftdoc.cli.commands import Subparsers, add_command, whole_number
 from raftdoc.errors import Fatal
 from raftdoc.ids import GroupId, Index
+from raftdoc.tools.console import EXIT_BAD_NEWS, complain
 
 if TYPE_CHECKING:
     from raftdoc.tools.recovery.stopped_node import StoppedNode
@@ -56,14 +56,15 @@ def add_parser(commands: Subparsers) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     from raftdoc.server.crash import exit_code
+    from raftdoc.tools.recovery.inspection import describe, fault_of, summary_of
     from raftdoc.tools.recovery.stopped_node import open_stopped
 
     try:
         with open_stopped(arguments.data) as node:
             if arguments.entries is not None:
                 return _print_entries(node, GroupId(arguments.entries), Index(arguments.first), arguments.count)
-            report = _report(node, with_digest=arguments.digest)
-            fault = _fault(node, with_entries=arguments.digest)
+            report = summary_of(node, with_digest=arguments.digest)
+            fault = fault_of(node, with_entries=arguments.digest)
     except Fatal as error:
         complain(f"{error.title}: {error.detail}")
         return exit_code(error)
@@ -75,21 +76,6 @@ def run(arguments: argparse.Namespace) -> int:
         complain(f"{fault.title}: {fault.detail}")
         return exit_code(fault)
     return EXIT_BAD_NEWS if any(group["differing"] for group in report["groups"]) else 0
-
-
-def _fault(node: StoppedNode, *, with_entries: bool) -> Fatal | None:
-    """Return what would stop the node, although its groups can be shown."""
-    try:
-        node.directory.check_not_retired()
-        node.directory.check_log()
-        node.directory.known_stores()
-        node.directory.known_starts()
-        node.check_state()
-        if with_entries:
-            node.check_entries()
-    except Fatal as error:
-        return error
-    return None
 
 
 def _print_entries(node: StoppedNode, group: GroupId, first: Index, count: int) -> int:
@@ -106,60 +92,3 @@ def _print_entries(node: StoppedNode, group: GroupId, first: Index, count: int) 
     if left > 0:
         complain(f"{left} more follow: use --first {shown + 1}, or a greater --count")
     return 0
-
-
-def _report(node: StoppedNode, *, with_digest: bool) -> dict[str, Any]:
-    """Return all that is told, in JSON's types."""
-    groups = []
-    for group in node.groups():
-        found, differing = node.digest(group.group) if with_digest else ({}, [])
-        groups.append(group._asdict() | {"digest": found, "differing": differing})
-    log = node.log
-    return {
-        "identity": node.identity._asdict(),
-        "log": {
-            "first_segment": log.first_segment,
-            "last_segment": log.last_segment,
-            "is_clean": log.is_clean,
-            "cut_bytes": log.cut_bytes,
-        },
-        "groups": groups,
-    }
-
-
-def describe(report: dict[str, Any]) -> str:
-    """Return the report for people."""
-    identity, log, groups = report["identity"], report["log"], report["groups"]
-    made = datetime.fromtimestamp(identity["created_ms"] / 1000, UTC).isoformat(timespec="seconds")
-    head = ("GROUP", "DATABASE", "TERM", "VOTE", "VOTERS", "LOG", "APPLIED", "COLLECTIONS", "DOCUMENTS")
-    lines = [
-        f"node {identity['node']} of cluster {identity['cluster']}, store {identity['store']}, made {made}",
-        f"log segments {log['first_segment']} to {log['last_segment']}, {_end_of_log(log)}",
-        "",
-        table(head, [_row(group) for group in groups]),
-    ]
-    if any(group["digest"] for group in groups):
-        lines += ["", table(("GROUP", "DIGEST OF", "STORED", ""), _digest_rows(groups))]
-    return "\n".join(lines)
-
-
-def _end_of_log(log: dict[str, Any]) -> str:
-    if log["cut_bytes"]:
-        return f"the end is incomplete: the next start removes {log['cut_bytes']} bytes, which were never acknowledged"
-    return "closed in order" if log["is_clean"] else "not closed, as after a crash; nothing of it is missing"
-
-
-def _row(group: dict[str, Any]) -> tuple[object, ...]:
-    span = f"{group['first_index']}-{group['last_index']}" if group["last_index"] >= group["first_index"] else "empty"
-    name = group["database"] or ("(catalog)" if group["group"] == 0 else "-")
-    voters = ",".join(group["voters"])
-    counts = (group["collections"], group["documents"])
-    return group["group"], name, group["term"], group["vote"] or "-", voters, span, group["applied_index"], *counts
-
-
-def _digest_rows(groups: list[dict[str, Any]]) -> list[tuple[object, ...]]:
-    return [
-        (group["group"], name, digest, "DIFFERS" if name in group["differing"] else "as kept")
-        for group in groups
-        for name, digest in sorted(group["digest"].items())
-    ]

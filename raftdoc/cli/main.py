@@ -15,7 +15,9 @@ from importlib import import_module
 from typing import Final, NoReturn
 
 import raftdoc
-from raftdoc.cli.commands import (
+from raftdoc.cli.connection import refusal
+from raftdoc.client.errors import AccessDenied, InvalidAnswer, LoginRequired, RaftdocError, Unreachable
+from raftdoc.tools.console import (
     EXIT_BAD_NEWS,
     EXIT_READER_GONE,
     EXIT_USAGE,
@@ -23,11 +25,9 @@ from raftdoc.cli.commands import (
     CannotRun,
     complain,
     give_up_output,
-    outcome_lines,
     require_output,
 )
-from raftdoc.cli.connection import refusal, unavailable
-from raftdoc.client.errors import AccessDenied, InvalidAnswer, LoginRequired, RaftdocError, Unreachable
+from raftdoc.tools.failures import outcome_lines, unavailable
 
 COMMANDS: Final = {
     "dev": "dev",
@@ -46,7 +46,7 @@ COMMANDS: Final = {
     "import": "import_documents",
     "export": "export_documents",
     "files": "stored_files",
-    "backup": "backup.main",
+    "backup": "backup",
     "copy": "copy_database",
     "bench": "bench",
     "inspect": "inspect",

@@ -6,9 +6,10 @@ import argparse
 import gc
 import sys
 
-from raftdoc.cli.commands import Subparsers, add_command, complain, named_path
+from raftdoc.cli.commands import Subparsers, add_command, named_path
 from raftdoc.errors import Fatal, InvalidSettings
 from raftdoc.server.settings import SETTINGS, Setting, Settings
+from raftdoc.tools.console import complain
 
 DESCRIPTION = """\
 Every setting can be given in three places; the later one wins:

@@ -7,7 +7,8 @@ import sys
 from time import monotonic
 from typing import TYPE_CHECKING
 
-from raftdoc.cli.commands import EXIT_BAD_NEWS, EXIT_USAGE, Subparsers, add_command, complain, named_path, whole_number
+from raftdoc.cli.commands import Subparsers, add_command, named_path, whole_number
+from raftdoc.tools.console import EXIT_BAD_NEWS, EXIT_USAGE, complain
 
 if TYPE_CHECKING:
     from raftdoc.simulation.seed_result import SeedResult

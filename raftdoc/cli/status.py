@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import argparse
 import json
-from collections.abc import Sequence
-from typing import Any
 
-from raftdoc.cli.commands import EXIT_BAD_NEWS, Subparsers, add_command, table
+from raftdoc.cli.commands import Subparsers, add_command
 from raftdoc.cli.connection import add_connection, add_secret, control_of
+from raftdoc.tools.console import EXIT_BAD_NEWS
+from raftdoc.tools.status import describe
 
 DESCRIPTION = """\
 Asks one node for its view of the cluster (GET /v1/cluster). LOAD is how much of a processor core a node takes for its
@@ -18,9 +18,6 @@ first one counts whose node reaches a majority.
 Exit code 0: every group has a leader. 1: a group has no leader. 69: no node answers. 77: the cluster is locked, and you
 are not logged in.
 """
-
-
-BUSY_SHARE = 0.7
 
 
 def add_parser(commands: Subparsers) -> None:
@@ -37,116 +34,3 @@ def run(arguments: argparse.Namespace) -> int:
     cluster = control.best_view()
     print(json.dumps(cluster, indent=2) if arguments.json else describe(cluster, control.urls))
     return 0 if all(group.get("leader") for group in cluster["groups"]) else EXIT_BAD_NEWS
-
-
-def describe(cluster: dict[str, Any], asked: Sequence[str] = ()) -> str:
-    """Return the tables of nodes and groups for the body of `GET /v1/cluster`, the best from the URLs `asked`."""
-    nodes = [
-        (
-            member["id"],
-            member["http"],
-            member["peer"],
-            member["host"],
-            "yes" if member["alive"] else "NO",
-            # A node of an older release does not tell.
-            member.get("version") or "?",
-            *_held(member["id"], cluster["groups"]),
-        )
-        for member in cluster["members"]
-    ]
-    groups = [_group_row(group) for group in cluster["groups"]]
-    return "\n".join(
-        [
-            f"cluster {cluster['cluster_id']}{_level(cluster)}",
-            "",
-            table(("NODE", "HTTP", "PEER", "HOST", "ALIVE", "VERSION", "REPLICAS", "LEADS", "BYTES", "LOAD"), nodes),
-            "",
-            table(("GROUP", "DATABASE", "BYTES", "LOAD", "LEADER", "TERM", "COMMITTED", "APPLIED"), groups),
-            *_busy(cluster["groups"]),
-            *_old(cluster["groups"]),
-            *_cut_off(cluster, asked),
-        ]
-    )
-
-
-def _cut_off(cluster: dict[str, Any], asked: Sequence[str]) -> list[str]:
-    """Return a line if the nodes that seem dead are enough to work without the one that answers."""
-    gone_count = sum(not member["alive"] for member in cluster["members"])
-    # Only the number tells: behind a tunnel, a node has another URL than the one that it advertises.
-    advice = (
-        "The others may work without it: ask one of them"
-        if len(set(asked)) < len(cluster["members"])
-        else "No other address gave a better view: check that the other nodes run, and check the network"
-    )
-    return [
-        f"\nthe node that answered reaches no majority. {advice}"
-        for group in cluster["groups"]
-        if not group["id"] and not group["leader"] and 2 * gone_count > len(cluster["members"])
-    ]
-
-
-def _old(groups: list[dict[str, Any]]) -> list[str]:
-    """Return a line if another node has applied more of the catalog than the one that answers has committed."""
-    return [
-        "\nthis view is old: the node lacks changes of the catalog, so it may show dropped databases and miss new "
-        "ones. Ask another node; if this lasts, run raftdoc diagnostics health"
-        for group in groups
-        if not group["id"] and any((each["applied_index"] or 0) > group["commit_index"] for each in group["replicas"])
-    ]
-
-
-def _busy(groups: list[dict[str, Any]]) -> list[str]:
-    """Return a line for each group that takes nearly a whole core: that stays so, wherever it is moved."""
-    loads = [(group["id"], (group.get("load") or {}).get("leader", 0)) for group in groups]
-    return [
-        f"\ngroup {id} takes {load:.0%} of a core on its leader, and moving it does not help: its documents need more "
-        "parts, or fewer requests for the same ones"
-        for id, load in loads
-        if load >= BUSY_SHARE
-    ]
-
-
-def _held(node: str, groups: list[dict[str, Any]]) -> tuple[object, ...]:
-    """Return what a node has of all databases: replicas, leaderships, bytes, and what that takes of a core."""
-    held = [group for group in groups if group["id"] and node in [replica["node"] for replica in group["replicas"]]]
-    is_known = all(group.get("document_bytes") is not None for group in held)
-    size = sum(group["document_bytes"] for group in held) if is_known else "?"
-    loads = [(group["leader"] == node, group.get("load")) for group in held]
-    share = sum(load["leader" if leads else "follower"] for leads, load in loads if load)
-    return len(held), sum(leads for leads, _ in loads), size, f"{share:.0%}"
-
-
-def _level(cluster: dict[str, Any]) -> str:
-    """Return the level of the cluster, and what to do about it."""
-    if "level" not in cluster:
-        return ""
-    level, upgrade = f", level {cluster['level']}", cluster["upgrade"]
-    if upgrade is None:
-        return level
-    if upgrade["waits_for"]:
-        return f"{level}; the upgrade to level {upgrade['level']} waits: {'; '.join(upgrade['waits_for'])}"
-    return f"{level}; every node is ready for level {upgrade['level']}: run raftdoc cluster finish-upgrade"
-
-
-def _group_row(group: dict[str, Any]) -> tuple[object, ...]:
-    applied = ", ".join(f"{replica['node']} {_index(replica['applied_index'])}" for replica in group["replicas"])
-    # The names of databases in which the user has no right are not told.
-    database = group["database"] or ("-" if group["id"] else "(catalog)")
-    # A node of an older release tells neither of parts nor of sizes.
-    if group.get("part") is not None:
-        database += f", part {group['part']}"
-    size, load = group.get("document_bytes"), group.get("load")
-    return (
-        group["id"],
-        database,
-        "" if size is None else size,
-        "" if load is None else f"{load['leader']:.0%}",
-        group["leader"] or "NONE",
-        # A node without a replica of the group knows neither, and tells 0.
-        *((group["term"], group["commit_index"]) if group["term"] else ("?", "?")),
-        applied,
-    )
-
-
-def _index(applied_index: int | None) -> str:
-    return "?" if applied_index is None else str(applied_index)

@@ -9,19 +9,17 @@ import time
 from typing import TYPE_CHECKING, Any
 
 from raftdoc.cli.access.grants import tell_hidden
-from raftdoc.cli.commands import (
+from raftdoc.cli.commands import Once, Subparsers, add_command
+from raftdoc.cli.connection import add_connection, client_of, refusal
+from raftdoc.tools.console import (
     EXIT_BAD_NEWS,
     EXIT_USAGE,
-    Once,
-    Subparsers,
-    add_command,
     complain,
     give_up_output,
     json_line,
     require_output,
     whole_object,
 )
-from raftdoc.cli.connection import add_connection, client_of, refusal
 
 if TYPE_CHECKING:
     from collections.abc import Callable

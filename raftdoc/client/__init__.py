@@ -1,15 +1,61 @@
-"""The client library, and other programs that use a cluster by HTTP. This package imports nothing of the server.
+"""The Python client: `from raftdoc import AsyncClient, Client`. This package imports nothing of the server.
 
-`client` and `blocking` are the client library (`from raftdoc import AsyncClient, Client`). From the top down:
-`collection` and `database` make calls, `retry` repeats them, `hedging` watches calls that wait long, `topology` and
-`nodes` choose a node, and `checkout`, `pool` and `connection` send the request. `load` generates the load of `raftdoc
-bench`; `control` has simple calls for it and for `raftdoc status`.
+The duties of the caller:
 
-The duties of the caller of a client:
+1. Use an `AsyncClient` in one event loop, and close it there, with `async with` or `aclose`.
+2. Read the `outcome` of an exception before you repeat a write. If it is `unknown`, ask `request_outcome`.
 
-1. Use it in one event loop, and close it there: `async with`, or `aclose`.
-2. Read the `outcome` of an exception before you repeat a write. After `unknown`, ask `request_outcome`.
+What a program uses:
+    client           `AsyncClient`: databases, members, users, backups
+    database         `AsyncDatabase`
+    collection       `AsyncCollection`
+    cursor           the documents of a query, page by page
+    transaction      optimistic transactions
+    watch            change feeds
+    files            uploads and downloads
+    blocking         the same classes for code without asyncio
+    options          `ClientOptions`, `CallOptions`, `Session`
+    operations       the operations of `bulk_write`
+    values           documents and results
+    errors           all exceptions
 
-The duties of the caller of `load.run_load`: run it in its own process, because it uses a whole core, and name the file
-system of the nodes' data next to every figure (`LoadReport` has it if the nodes report it).
+From a method to a request, and back:
+    exchange         converts arguments to requests, and responses to results
+    access           the same for users, roles and tokens
+    typed            values that JSON lacks: dates, decimals, UUIDs
+    copies           copies arguments that are encoded later
+    generated_ids    UUIDv7, for idempotency keys and ids
+    batches          lets concurrent calls share a request
+    bulk             splits a bulk write into requests
+    held_writes      the buffered writes of a transaction
+    index_build      waits until an index is ready
+    pymongo_names    errors that say what replaces a name of pymongo
+    caller           what databases and collections need of a client
+
+From a request to a node:
+    call             a request, as it stays over all its attempts
+    retry            the retry loop
+    backoff          whether to retry, and how long to wait
+    bulk_attempts    merges the responses to the attempts at one bulk
+    hedging          sends a request to a second node if the first seems dead
+    health_probe     finds out whether a slow node is alive
+    topology         the nodes and the leaders; `cluster_view` parses what a node reports
+    nodes            the state of each node, and load balancing
+    pool             the connections to one node; `checkout` lends one to an attempt
+    connection       one HTTP/1.1 connection
+    answers          recognises successes, problems, and responses that no node sent
+    credentials      the `Authorization` header
+    trust            CAs and the client's certificate
+    timeouts         a timeout that works in a cancelled task
+    control          single blocking requests without retries, for commands; no public API
+
+Where it is decided:
+- whether a request is retried, and on which node: `backoff.may_repeat`; `choose` in `nodes`
+- whether a node belongs to this cluster: `_hear` in `topology`
+- which calls share a request: `lane` and `do` in `batches`
+- whether a transaction runs again: `commit` and `is_overtaken` in `transaction`
+- whether a watch resumes: `_goes_on` in `watch`
+- how many documents a page asks for: `pages` in `cursor`
+- what a session has seen, and what its reads wait for: `options.Session`
+- how a UUID, a decimal or a date is sent: `values.encode`; `typed`
 """

@@ -1,4 +1,8 @@
-"""Simple blocking calls to nodes, with one connection each, for commands that make a few of them."""
+"""Single blocking requests to named nodes, for commands that make a few of them.
+
+These use the standard library's urllib, not `connection`. Such a command asks about a cluster that may be broken: it
+needs the response of one particular node whatever its status, and no discovery, retry or event loop.
+"""
 
 from __future__ import annotations
 
@@ -14,14 +18,13 @@ from typing import IO, Any, NamedTuple
 
 from raftdoc.client.answers import ABOUT_THE_CALLER, NODE_FIELD, PROBLEM_JSON
 from raftdoc.client.cluster_view import view_of
-from raftdoc.client.credentials import warn_of_listeners
 from raftdoc.client.errors import InvalidUse, RaftdocError, error_of_problem
 from raftdoc.client.nodes import parse_node, parse_nodes, stays_here
 from raftdoc.client.options import ClientOptions
-from raftdoc.client.trust import Trust, untrusted
+from raftdoc.client.trust import Trust, untrusted, warn_of_clear_text
 from raftdoc.tls.failures import CLOSED
 
-CALL_TIMEOUT_S = 12.0
+CONTROL_TIMEOUT_S = 12.0
 """Above the default deadline of a node: one that waits for a leader says so only then, and would seem dead."""
 AUTHORIZATION = "Authorization"
 READS = ("GET", "HEAD")
@@ -97,7 +100,7 @@ def call(
     url: str,
     body: bytes | None = None,
     *,
-    timeout_s: float = CALL_TIMEOUT_S,
+    timeout_s: float = CONTROL_TIMEOUT_S,
     tls: ssl.SSLContext | None = None,
     hint: str = "",
     **headers: str,
@@ -162,10 +165,10 @@ class Control:
         """Where `ask` or `best_view` got its last answer."""
         self._authorization = options.credentials.authorization
         self._trust = Trust(options)
-        warn_of_listeners(options.credentials, parse_nodes(urls))
+        warn_of_clear_text(options.credentials, parse_nodes(urls))
 
     def call(
-        self, method: str, url: str, body: bytes | None = None, *, timeout_s: float = CALL_TIMEOUT_S, **headers: str
+        self, method: str, url: str, body: bytes | None = None, *, timeout_s: float = CONTROL_TIMEOUT_S, **headers: str
     ) -> ControlResponse:
         """Return the answer of a node, whatever its status; see the function of this name.
 

@@ -2,18 +2,11 @@
 
 from __future__ import annotations
 
-import logging
 from base64 import b64encode
-from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from raftdoc.client.errors import InvalidUse
-
-if TYPE_CHECKING:
-    from raftdoc.client.nodes import NodeState
-
-log = logging.getLogger("raftdoc.client")
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,12 +50,3 @@ def credentials_of(user: str | None = None, password: str | None = None, token: 
         return Credentials(user, "Basic " + b64encode(f"{user}:{password}".encode()).decode())
     except UnicodeEncodeError:
         raise InvalidUse("user and password must be valid Unicode") from None
-
-
-def warn_of_listeners(credentials: Credentials, nodes: Iterable[NodeState]) -> bool:
-    """Log a warning if credentials are sent to one of these nodes in clear text; return whether that is so."""
-    exposed = next((node.url for node in nodes if credentials and node.is_exposed), None)
-    if exposed is not None:
-        what = "password" if credentials.user else "token"
-        log.warning("others can read the %s on the way to %s: use https", what, exposed)
-    return exposed is not None

@@ -1,4 +1,4 @@
-"""The connections to one node: those at rest, and a bound on how many there are."""
+"""The connections to one node: dials them, keeps the idle ones, and limits their number."""
 
 from __future__ import annotations
 
@@ -9,16 +9,18 @@ from copy import copy
 from typing import Final
 
 from raftdoc.client.connection import Connection
-from raftdoc.client.dialling import Dialler
 from raftdoc.client.errors import InvalidUse, RaftdocError, Unreachable
 from raftdoc.client.nodes import NodeState
 from raftdoc.client.options import ClientOptions
 from raftdoc.client.timeouts import timeout_at
 from raftdoc.client.trust import Trust, untrusted
+from raftdoc.resolver import Resolver
 from raftdoc.tls.failures import CLOSED
 
 IDLE_S_MAX: Final = 30.0
 """A connection at rest for longer is not used again: the node, or something between, may have forgotten it."""
+LATE_LOOKUP_S_MAX: Final = 30.0
+"""How long the result of a lookup is kept that no dial has waited for."""
 
 
 class Pool:
@@ -194,3 +196,54 @@ class Pool:
             waiter = self._waiters.popleft()
             if not waiter.done():
                 waiter.set_exception(copy(error))
+
+
+class Dialler:
+    """Connects to a host at the first of its addresses that responds.
+
+    A name can stand for several machines, or for one with two kinds of addresses. `create_connection` tries one after
+    the other, and a machine that is gone stays silent: its address would take all the time.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, host: str, port: int) -> None:
+        self._loop = loop
+        self._host = host
+        self._port = port
+        self._answered = ""
+        """The address that has answered last: it is tried first."""
+        self._resolver = Resolver(host, port, keep_addresses_s=LATE_LOOKUP_S_MAX, keep_failure_s=0)
+
+    def close(self) -> None:
+        self._resolver.close()
+
+    async def dial(self, timeout_s: float, tls: ssl.SSLContext | None) -> Connection:
+        """Return a connection. Each address has an equal share of the time that is left.
+
+        Raises:
+            TimeoutError: the last one did not answer in time.
+            OSError: it refused, or its handshake of TLS failed.
+        """
+        until_s = self._loop.time() + timeout_s
+        async with timeout_at(until_s):
+            addresses = sorted(await self._resolver.addresses(), key=lambda address: address != self._answered)
+        while True:
+            address = addresses.pop(0)
+            now_s = self._loop.time()
+            try:
+                async with timeout_at(now_s + (until_s - now_s) / (len(addresses) + 1)):
+                    _, connection = await self._loop.create_connection(
+                        lambda: Connection(self._loop),
+                        address,
+                        self._port,
+                        ssl=tls,
+                        server_hostname=None if tls is None else self._host,
+                    )
+            except ssl.SSLError:
+                # It has answered.
+                raise
+            except OSError:
+                if not addresses:
+                    raise
+            else:
+                self._answered = address
+                return connection

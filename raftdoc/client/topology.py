@@ -13,13 +13,13 @@ from raftdoc.client.answers import ABOUT_THE_CALLER, problem_of
 from raftdoc.client.call import Answer, Call, make_call
 from raftdoc.client.cluster_view import ClusterView, view_of
 from raftdoc.client.connection import Head
-from raftdoc.client.credentials import warn_of_listeners
 from raftdoc.client.errors import InvalidUse, LoginRequired, Lost, RaftdocError, TimedOut, Unreachable, WrongCluster
 from raftdoc.client.health_probe import HealthProbe, probe
 from raftdoc.client.nodes import BREAK_AFTER, NodeState
 from raftdoc.client.options import CallOptions, ClientOptions
 from raftdoc.client.pool import Pool
 from raftdoc.client.timeouts import timeout_at
+from raftdoc.client.trust import warn_of_clear_text
 
 PROBE_TIMEOUT_S = 2.0
 STRAGGLER_S = 0.25
@@ -309,7 +309,7 @@ class Topology:
 
     def _add(self, node: NodeState) -> None:
         if node.address not in self._pools:
-            self._has_warned = self._has_warned or warn_of_listeners(self._options.credentials, [node])
+            self._has_warned = self._has_warned or warn_of_clear_text(self._options.credentials, [node])
             self._pools[node.address] = Pool(node, self._options, self._loop)
             self._nodes.append(node)
 

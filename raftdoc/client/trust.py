@@ -5,17 +5,22 @@ So a client that runs for months takes up new certificates by itself. While new 
 
 from __future__ import annotations
 
+import logging
 import os
 import ssl
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
+from raftdoc.client.credentials import Credentials
 from raftdoc.client.errors import Untrusted
+from raftdoc.client.nodes import NodeState
 from raftdoc.client.options import ClientOptions
 from raftdoc.tls.contexts import UnusableFile, client_context
 from raftdoc.tls.failures import explain, is_plain
 
 ADD_CA: Final = "give the file of this CA as tls_ca=, --tls-ca or RAFTDOC_TLS_CA"
+log = logging.getLogger("raftdoc.client")
 
 
 class Trust:
@@ -75,3 +80,12 @@ def untrusted(url: str, error: ssl.SSLError) -> Untrusted:
     if is_plain(error):
         return Untrusted(f"{url} does not speak HTTPS: the URL must begin with http://")
     return Untrusted(f"{url} cannot be trusted: {explain(error, trust=ADD_CA)}")
+
+
+def warn_of_clear_text(credentials: Credentials, nodes: Iterable[NodeState]) -> bool:
+    """Log a warning if credentials are sent to one of these nodes in clear text; return whether that is so."""
+    exposed = next((node.url for node in nodes if credentials and node.is_exposed), None)
+    if exposed is not None:
+        what = "password" if credentials.user else "token"
+        log.warning("others can read the %s on the way to %s: use https", what, exposed)
+    return exposed is not None

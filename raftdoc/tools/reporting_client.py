@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Final
 
-from raftdoc.cli.commands import complain
 from raftdoc.client.call import Answer
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.options import CallOptions
+from raftdoc.tools.console import complain
 from raftdoc.tools.progress import clear_line
 
 SILENCE_S_MAX: Final = 10.0

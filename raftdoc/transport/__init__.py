@@ -11,7 +11,6 @@
     metrics     the metrics of the TCP transport
     settings    its limits
     listener    the receiving end: the connections that others have dialled
-    addresses   finds the addresses of a peer's host
     encryption  TLS under the handshake
     client_listener  accepts and ends the connections of clients; `descriptors` keeps some for the node's own files
     pause_detector  notices that the process has stood still, so that the requests of clients are too old

@@ -14,9 +14,9 @@ from typing import Any, Final, Protocol
 from raftdoc.ids import NodeId
 from raftdoc.limits import PEER_QUEUE_RESERVE_FACTOR
 from raftdoc.pauses import doubled
+from raftdoc.resolver import Resolver
 from raftdoc.telemetry.metrics import Counter
 from raftdoc.tls.failures import explain, is_plain
-from raftdoc.transport.addresses import Addresses
 from raftdoc.transport.encryption import PeerTls
 from raftdoc.transport.handshake import NONCE_BYTES, DiallerHandshake, Local
 from raftdoc.transport.links import OutboundLink
@@ -114,7 +114,9 @@ class Sender:
         """The reason why the last dial failed with TLS: the next one does without, unless TLS is required."""
         self.queue = FrameQueue(settings.queue_frames_max, settings.queue_bytes_max[lane])
         self._host, self._port = parse_address(address)
-        self._addresses = Addresses(self._host)
+        self._resolver = Resolver(self._host)
+        self._timeout_count = 0
+        """Each timeout makes the next dial begin with the next address: a silent one takes all the time of a dial."""
         self._local = local
         self._tls = tls
         self._settings = settings
@@ -212,7 +214,7 @@ class Sender:
             self._link.close("this node closes the link")
         if self._replaced is not None:
             ending.append(self._replaced.lost)
-        self._addresses.close()
+        self._resolver.close()
         self._drop_queue(self._metrics.dropped_no_link)
         self._is_down = True
         return ending
@@ -299,13 +301,15 @@ class Sender:
         timeout_ms = self._settings.handshake_timeout_ms
         try:
             async with asyncio.timeout(timeout_ms / 1000):
-                await self._connect(link, await self._addresses.find())
+                addresses = await self._resolver.addresses()
+                first = self._timeout_count % len(addresses)
+                await self._connect(link, addresses[first:] + addresses[:first])
                 if await asyncio.shield(link.opened):
                     return None
         except TimeoutError:
-            if self._addresses.is_awaited:
+            if self._resolver.is_pending:
                 return f"the name {self._host} was not resolved within {timeout_ms} ms"
-            self._addresses.skip()
+            self._timeout_count += 1
             link.abort(f"no handshake with {self.address} within {timeout_ms} ms")
         except (OSError, UnicodeError) as error:
             return f"dialling {self.address}: {str(error) or type(error).__name__}"

@@ -14,18 +14,25 @@ import pytest
 from raftdoc.access.passwords import KEY_BYTES, SALT_BYTES_MAX, PasswordKeys, shown_keys
 from raftdoc.access.roles import ROLES_MAX
 from raftdoc.api.server import HttpServer
-from raftdoc.cli.backup.restore_users import restore_users
-from raftdoc.cli.connection import add_connection
+from raftdoc.cli.connection import add_connection, options_of, urls_of
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import AccessDenied, OutcomeUnknown, Refused, error_of_problem
 from raftdoc.database.backups.options import DAY_MS
 from raftdoc.document import encode_json
 from raftdoc.limits import GRANTS_BYTES_MAX, OPTIONS_BYTES_MAX
 from raftdoc.tools.backup.access import store_access
+from raftdoc.tools.backup.restore_users import restore_users
 from raftdoc.tools.backup.target import Folder
 from tests.client.scripted import Received, ScriptedServer, answer, running
 
 from .conftest import PASSWORD, Ask
+
+
+async def restore(arguments: argparse.Namespace, target: Folder) -> None:
+    """Restore as the user that the command would choose."""
+    await restore_users(
+        lambda: AsyncClient(urls_of(arguments), options_of(arguments)), target, arguments.at, str(target)
+    )
 
 
 async def test_a_user_who_is_refused_is_named_and_keeps_no_other_from_coming_back(
@@ -53,7 +60,7 @@ async def test_a_user_who_is_refused_is_named_and_keeps_no_other_from_coming_bac
     arguments = parser.parse_args(["--url", f"http://127.0.0.1:{(await serve('n1')).port}"])
     arguments.at = None
     with pytest.raises(Refused):
-        await restore_users(arguments, target)
+        await restore(arguments, target)
     assert [token["name"] for token in (await ask("GET", "/v1/tokens", by="ada")).json()["tokens"]] == ["of-bob"]
     out, err = capsys.readouterr()
     assert out.startswith("0 roles, 1 user, 1 token, 0 schedules")
@@ -91,7 +98,7 @@ async def test_a_schedule_that_is_not_restored_is_named_with_the_copy_that_has_i
     schedules = [{"database": name, "to": "/backups"} for name in (*problems, "shop")]
     store_access(Folder(tmp_path), {"roles": [], "users": [], "tokens": [], "schedules": schedules}, 5)
     with pytest.raises(Refused):
-        await restore_users(arguments, Folder(tmp_path))
+        await restore(arguments, Folder(tmp_path))
     out, err = capsys.readouterr()
     assert out.startswith("0 roles, 0 users, 0 tokens, 1 schedule,")
     assert "the schedule of far is not restored: no\n" in err
@@ -116,7 +123,7 @@ async def test_a_lost_answer_ends_the_command_which_names_the_copy(
     parser.set_defaults(at=None)
     async with running(server) as urls:
         with pytest.raises(OutcomeUnknown):
-            await restore_users(parser.parse_args(["--url", urls[0]]), Folder(tmp_path))
+            await restore(parser.parse_args(["--url", urls[0]]), Folder(tmp_path))
     assert [request.path for request in server.received] == ["/v1/me", "/v1/users/bob"]
     assert "to try again, use --at 1970-01-01T00:00:00.005Z" in capsys.readouterr().err
 
@@ -138,11 +145,11 @@ async def test_many_users_are_set_in_waves_and_a_lost_answer_lets_its_wave_end(
         ended.append(record["name"])
         return True
 
-    monkeypatch.setattr("raftdoc.cli.backup.restore_users._put", put)
+    monkeypatch.setattr("raftdoc.tools.backup.restore_users._put", put)
     users = [{"name": f"u{number}"} for number in range(500)]
     store_access(Folder(tmp_path), {"roles": [], "users": users, "tokens": [], "schedules": []}, 5)
     with pytest.raises(OutcomeUnknown) if lost else nullcontext():
-        await restore_users(arguments, Folder(tmp_path))
+        await restore(arguments, Folder(tmp_path))
     assert (len(set(ended)), len(ended_counts)) == ((31, 1) if lost else (500, 16))
 
 
@@ -161,7 +168,7 @@ async def test_a_keep_that_nobody_has_named_for_the_place_is_not_named_by_a_rest
         for name, days in (("named", 1), ("default", 30), ("moved", 365))
     ]
     store_access(Folder(tmp_path), {"roles": [], "users": [], "tokens": [], "schedules": schedules}, 5)
-    await restore_users(arguments, Folder(tmp_path))
+    await restore(arguments, Folder(tmp_path))
     assert named == {"named": "86400s", "default": None, "moved": None}
     (complaint,) = capsys.readouterr().err.splitlines()
     assert "moved keeps its backups for 30d, not 365d" in complaint
@@ -176,7 +183,7 @@ async def test_a_restore_does_not_shorten_the_keep_of_a_schedule_that_runs(
     for days, expected in ((7, "365d"), (400, "400d")):
         schedules = [{"database": "shop", "to": "s3://a", "keep_ms": days * DAY_MS}]
         store_access(Folder(tmp_path), {"roles": [], "users": [], "tokens": [], "schedules": schedules}, 5)
-        await restore_users(arguments, Folder(tmp_path))
+        await restore(arguments, Folder(tmp_path))
         assert (await ask("GET", "/v1/dbs/shop/backup", by="ada")).json()["keep"] == expected
         assert (f"keeps its backups for 365d, not {days}d" in capsys.readouterr().err) == (days == 7)
 
@@ -190,7 +197,7 @@ async def test_a_restore_of_an_earlier_moment_does_not_shorten_the_keep_that_the
         schedules = [{"database": "shop", "to": "s3://a", "keep_ms": each * DAY_MS} for each in days]
         store_access(Folder(tmp_path), {"roles": [], "users": [], "tokens": [], "schedules": schedules}, time_ms)
     arguments.at = 5
-    await restore_users(arguments, Folder(tmp_path))
+    await restore(arguments, Folder(tmp_path))
     assert (await ask("GET", "/v1/dbs/shop/backup", by="ada")).json()["keep"] == "365d"
     assert "keeps its backups for 365d, not 7d" in capsys.readouterr().err
 
@@ -202,7 +209,7 @@ async def test_a_restore_says_that_it_moves_a_schedule_back_to_an_earlier_place(
     await ask("PUT", "/v1/dbs/shop/backup", {"to": "s3://new"}, by="ada")
     schedules = [{"database": "shop", "to": "s3://old"}]
     store_access(Folder(tmp_path), {"roles": [], "users": [], "tokens": [], "schedules": schedules}, 5)
-    await restore_users(arguments, Folder(tmp_path))
+    await restore(arguments, Folder(tmp_path))
     assert "the backups of shop now go to s3://old, and no longer to s3://new" in capsys.readouterr().err
 
 
@@ -212,7 +219,7 @@ async def test_a_user_who_keeps_his_password_is_not_told_to_have_none(
     await ask("PUT", "/v1/users/bob", {"password": PASSWORD}, by="ada")
     users = [{"name": "bob"}, {"name": "eve"}]
     store_access(Folder(tmp_path), {"roles": [], "users": users, "tokens": [], "schedules": []}, 5)
-    await restore_users(arguments, Folder(tmp_path))
+    await restore(arguments, Folder(tmp_path))
     assert "1 user has no password" in capsys.readouterr().err
 
 
@@ -230,7 +237,7 @@ async def test_a_token_that_may_create_no_others_still_restores_the_schedules(
     schedules = [{"database": "shop", "to": "s3://a"}]
     store_access(Folder(tmp_path), {"roles": [], "users": [], "tokens": tokens, "schedules": schedules}, 5)
     with pytest.raises(AccessDenied):
-        await restore_users(arguments, Folder(tmp_path))
+        await restore(arguments, Folder(tmp_path))
     assert (await ask("GET", "/v1/dbs/shop/backup", by="ada")).json()["to"] == "s3://a"
     assert "the token web is not restored: the token own may do less" in capsys.readouterr().err
 
@@ -246,7 +253,7 @@ async def test_a_schedule_without_its_database_is_named_and_does_not_fail_the_co
     monkeypatch.setattr(AsyncClient, "schedule_backup", schedule_backup)
     schedules = [{"database": "missing", "to": "/backups"}]
     store_access(Folder(tmp_path), {"roles": [], "users": [], "tokens": [], "schedules": schedules}, 5)
-    await restore_users(arguments, Folder(tmp_path))
+    await restore(arguments, Folder(tmp_path))
     assert "there is no database missing" in capsys.readouterr().err
 
 
@@ -255,7 +262,7 @@ async def test_a_copy_with_passwords_is_not_blamed_for_a_user_who_never_had_one(
 ) -> None:
     users = [{"name": "ada", "keys": "of the user who restores, so they are not sent"}, {"name": "robot"}]
     store_access(Folder(tmp_path), {"roles": [], "users": users, "tokens": [], "schedules": []}, 5)
-    await restore_users(arguments, Folder(tmp_path))
+    await restore(arguments, Folder(tmp_path))
     out, err = capsys.readouterr()
     assert out.startswith("0 roles, 1 user,")
     assert not err
@@ -282,7 +289,7 @@ async def test_the_largest_user_and_role_come_back(ask: Ask, arguments: argparse
     role = {"name": "copy", "grants": stored}
     user = role | {"keys": keys, "roles": roles}
     store_access(Folder(tmp_path), {"roles": [role], "users": [user], "tokens": [], "schedules": []}, 5)
-    await restore_users(arguments, Folder(tmp_path))
+    await restore(arguments, Folder(tmp_path))
     for path in "/v1/users/copy", "/v1/roles/copy":
         assert (await ask("GET", path, by="ada")).json()["grants"] == stored
 

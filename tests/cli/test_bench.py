@@ -6,8 +6,8 @@ import json
 import math
 from dataclasses import replace
 
-from raftdoc.cli.bench import _as_json, describe
 from raftdoc.tools.bench.plan import LoadReport, NodeReport, ScanReport
+from raftdoc.tools.bench.report import as_json, describe
 
 REPORT = LoadReport(
     workload="put",
@@ -42,7 +42,7 @@ def test_report_names_file_system_fsyncs_and_what_a_node_does_not_tell() -> None
 
 
 def test_json_report_is_json() -> None:
-    value = json.loads(_as_json(REPORT))
+    value = json.loads(as_json(REPORT))
     assert value["documents_per_s"] == 17_000
     assert value["nodes"][1] == {
         "url": "http://127.0.0.1:8102",
@@ -59,7 +59,7 @@ def test_scans_are_told_with_what_reads_took_without_them() -> None:
     text = describe(report)
     assert "without    p50 1.00  p90 2.00  p99 4.62  p99.9 6.00  max 9.00 ms (20,000 requests/s)" in text
     assert "8 at a time, 12 finished, 120,000 documents/s scanned; p99 of reads with / without: 2.00" in text
-    assert json.loads(_as_json(report))["scans"]["latency_ms_without"]["p99"] == 4.625
+    assert json.loads(as_json(report))["scans"]["latency_ms_without"]["p99"] == 4.625
 
 
 def test_a_run_in_which_no_request_has_ended_says_so() -> None:

@@ -6,10 +6,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftdoc.cli.diagnostics import describe_health, describe_history, describe_indexes, describe_slow, plot
 from raftdoc.cli.main import main
 from raftdoc.client.blocking import Database
 from raftdoc.testing import LocalCluster
+from raftdoc.tools.diagnostics import describe_health, describe_history, describe_indexes, describe_slow, plot
 
 
 def test_what_is_wrong_is_told_with_what_helps() -> None:
@@ -74,7 +74,7 @@ def test_a_node_that_lets_no_user_in_is_told_to_take_the_secret(
 ) -> None:
     """It says to ask another node, but it may be the last one."""
     answer = SimpleNamespace(status=503, json=lambda: {"code": "no_leader", "detail": "ask another one"})
-    monkeypatch.setattr("raftdoc.cli.diagnostics.control_of", lambda _: SimpleNamespace(ask=lambda *_: answer))
+    monkeypatch.setattr("raftdoc.cli.diagnostics.control_of", lambda _: SimpleNamespace(urls=(), ask=lambda *_: answer))
     assert main(["diagnostics", "health"]) == 1
     assert "--secret-file" in capsys.readouterr().err
 

@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 
 from raftdoc.cli.access.passwords import read_line
-from raftdoc.cli.commands import CannotRun, tell
 from raftdoc.cli.export_documents import _fault
 from raftdoc.cli.main import _run, main
 from raftdoc.cli.watch import as_json
+from raftdoc.tools.console import CannotRun, tell
 from raftdoc.tools.shell.session import _id
 from raftdoc.tools.shell.words import Word
 from raftdoc.tools.transfer.files.outputs import beside

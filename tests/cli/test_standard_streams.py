@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftdoc.cli.main import main
-from raftdoc.cli.stored_files import _standard_input
+from raftdoc.tools.transfer.stored_files import _standard_input
 
 
 def test_the_shell_waits_for_a_slow_reader_in_whatever_mode_the_pipe_was(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from raftdoc.cli.status import describe
+from raftdoc.tools.status import describe
 
 CLUSTER: dict[str, Any] = {
     "cluster_id": "shop",

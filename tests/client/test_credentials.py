@@ -15,10 +15,10 @@ from raftdoc.client.blocking import Client
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.cluster_view import ClusterView
 from raftdoc.client.credentials import Credentials, credentials_of
-from raftdoc.client.dialling import Dialler
 from raftdoc.client.nodes import parse_nodes, stays_here
 from raftdoc.client.options import CallOptions, ClientOptions
 from raftdoc.client.topology import Topology
+from raftdoc.resolver import Resolver
 from tests.client.scripted import Received, ScriptedServer, answer, echo, problem, running
 from tests.client.virtual import Cluster, Node
 
@@ -183,10 +183,10 @@ async def test_only_a_node_on_this_machine_sends_the_client_to_this_machine(
 async def test_a_node_that_is_called_by_the_name_of_this_machine_tells_of_the_others_here(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async def look_up(_: Dialler) -> list[str]:
+    async def look_up(_: Resolver) -> list[str]:
         return ["127.0.0.1"]
 
-    monkeypatch.setattr(Dialler, "_addresses", look_up)
+    monkeypatch.setattr(Resolver, "addresses", look_up)
     loop = asyncio.get_running_loop()
     async with await loop.create_server(asyncio.Protocol, "127.0.0.1", 0) as server:
         found = Topology(parse_nodes([f"http://laptop:{server.sockets[0].getsockname()[1]}"]), ClientOptions(), loop)

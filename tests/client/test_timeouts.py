@@ -9,7 +9,7 @@ from contextlib import suppress
 
 import pytest
 
-from raftdoc.client.dialling import Dialler
+from raftdoc.client.pool import Dialler
 from raftdoc.client.timeouts import timeout_at
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any, Final, NamedTuple
 
-from raftdoc.api.protocol.periods import parse_period, shown_period
 from raftdoc.errors import InvalidRequest, UnknownOption, escaped
 from raftdoc.limits import CHANGES_KEEP_MS_MAX, CHANGES_KEEP_MS_MIN
+from raftdoc.periods import parse_period, shown_period
 from raftdoc.statemachine.outcome import ChangesInfo
 
 KEEP: Final = "/changes/keep"

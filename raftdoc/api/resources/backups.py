@@ -10,11 +10,11 @@ import orjson
 from raftdoc.api.backend import BackupBackend
 from raftdoc.api.protocol.answers import json_response
 from raftdoc.api.protocol.exchange import Call, Handler, Response
-from raftdoc.api.protocol.periods import parse_period, shown_period
 from raftdoc.api.resources.cluster import members_of
 from raftdoc.api.resources.documents import checked_name
 from raftdoc.database.backups.options import DAY_MS, SECOND_MS, Schedule, check_place
 from raftdoc.errors import InvalidRequest, shown
+from raftdoc.periods import parse_period, shown_period
 from raftdoc.statemachine.backup_schedules import BackupSchedule
 
 PERIODS: Final = {

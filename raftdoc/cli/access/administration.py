@@ -6,7 +6,7 @@ import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from raftdoc.cli.commands import EXIT_BAD_NEWS, complain
+from raftdoc.tools.console import EXIT_BAD_NEWS, complain
 
 if TYPE_CHECKING:
     from raftdoc.client.access import AccessChange

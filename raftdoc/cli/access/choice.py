@@ -9,9 +9,9 @@ from typing import NamedTuple
 
 from raftdoc.cli.access.logins import NAME, Login, read_logins
 from raftdoc.cli.access.passwords import ask
-from raftdoc.cli.commands import CannotRun, complain
 from raftdoc.client.credentials import NOBODY, Credentials, credentials_of
 from raftdoc.client.errors import InvalidUse
+from raftdoc.tools.console import CannotRun, complain
 
 PROOF_MS = 5 * 60 * 1000
 """How long a proof of the cluster's secret is valid: longer than clocks may differ."""

@@ -8,9 +8,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from raftdoc.cli.commands import complain, whole_object
 from raftdoc.cli.connection import client_of, options_of
 from raftdoc.errors import shown
+from raftdoc.tools.console import complain, whole_object
+from raftdoc.tools.rights import covers_all
 
 FORM = "VERBS@DATABASE/COLLECTION, such as read,write@shop/orders* or read@shop, or VERBS such as monitor"
 
@@ -48,29 +49,6 @@ def short_form(grant: dict[str, Any]) -> str:
     place = grant.get("database", "")
     collection = grant.get("collection", "*")
     return ",".join(grant["verbs"]) + (f"@{place}" if place else "") + (f"/{collection}" if collection != "*" else "")
-
-
-def covers_all(me: dict[str, Any], verb: str, database: str, collection: str) -> bool:
-    """Return whether the caller that `whoami` describes may use a verb for all documents of a collection."""
-    from raftdoc.access.rights import EVERYTHING
-
-    return all(permit is EVERYTHING for permit in _permits(me, verb, database, collection))
-
-
-def covers_only_some(me: dict[str, Any], verb: str, database: str, collection: str) -> bool:
-    """Return whether that caller has the right, but with a filter."""
-    return None not in _permits(me, verb, database, collection) and not covers_all(me, verb, database, collection)
-
-
-def _permits(me: dict[str, Any], verb: str, database: str, collection: str) -> Iterator[object]:
-    """Yield what the caller's own grants allow, and for a token with roles, what those of its user allow."""
-    from raftdoc.access.grants import Verb, parse_grants
-    from raftdoc.access.rights import Rights
-
-    for grants in filter(None, (me["grants"], me.get("within"))):
-        # One by one: all roles together may have more grants than one list can.
-        rights = Rights(me["user"], [grant for each in grants for grant in parse_grants([each])])
-        yield rights.permit(Verb(verb), database, collection)
 
 
 @contextmanager

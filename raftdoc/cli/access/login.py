@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Any
 from raftdoc.cli.access.choice import logins_file, overruling
 from raftdoc.cli.access.logins import Login, read_logins, replace_login
 from raftdoc.cli.access.passwords import ask, read_line
-from raftdoc.cli.commands import CannotRun, Subparsers, add_command, complain
+from raftdoc.cli.commands import Subparsers, add_command
 from raftdoc.cli.connection import add_tls, add_url, tls_options_of, urls_of
+from raftdoc.tools.console import CannotRun, complain
 
 if TYPE_CHECKING:
     from raftdoc.client.client import AsyncClient

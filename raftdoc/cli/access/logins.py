@@ -17,9 +17,9 @@ from collections.abc import Collection, Iterable
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from raftdoc.cli.commands import CannotRun
 from raftdoc.storage.folder_lock import alone_in
 from raftdoc.storage.folders import make_folder, write_private_file
+from raftdoc.tools.console import CannotRun
 
 NAME: Final = "credentials"
 OF_OTHERS: Final = 0o077

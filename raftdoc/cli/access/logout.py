@@ -6,8 +6,9 @@ import argparse
 
 from raftdoc.cli.access.choice import logins_file
 from raftdoc.cli.access.logins import read_logins, replace_login
-from raftdoc.cli.commands import CannotRun, Subparsers, add_command
+from raftdoc.cli.commands import Subparsers, add_command
 from raftdoc.cli.connection import add_url, urls_of
+from raftdoc.tools.console import CannotRun
 
 DESCRIPTION = """\
 Deletes the login that `raftdoc login` has stored for this cluster, and asks no node. The session itself ends after

@@ -10,7 +10,7 @@ import sys
 import warnings
 from typing import Final
 
-from raftdoc.cli.commands import CannotRun, require_output
+from raftdoc.tools.console import CannotRun, require_output
 
 LETTERS: Final = "abcdefghjkmnpqrstuvwxyz23456789"
 """None that looks like another."""

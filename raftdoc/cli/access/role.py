@@ -7,8 +7,9 @@ import json
 
 from raftdoc.cli.access.administration import moment, report_drop, tell_pending
 from raftdoc.cli.access.grants import FORM, add_grants, short_form
-from raftdoc.cli.commands import CannotRun, Subparsers, add_group, table
+from raftdoc.cli.commands import Subparsers, add_group
 from raftdoc.cli.connection import add_action, client_of
+from raftdoc.tools.console import CannotRun, table
 
 DESCRIPTION = """\
 A role is a set of rights with a name. Some roles come with raftdoc: `raftdoc role list` shows them.

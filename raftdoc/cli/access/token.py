@@ -5,8 +5,9 @@ from __future__ import annotations
 import argparse
 
 from raftdoc.cli.access.administration import moment, report_drop, tell_pending
-from raftdoc.cli.commands import Subparsers, add_group, complain, period_ms, require_output, table
+from raftdoc.cli.commands import Subparsers, add_group, period_ms
 from raftdoc.cli.connection import add_action, client_of
+from raftdoc.tools.console import complain, require_output, table
 
 DESCRIPTION = """\
 A program should have a token instead of a password: it can do less than its user, expires, and can be deleted alone.

@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Any
 from raftdoc.cli.access.administration import moment, report_drop, tell_pending
 from raftdoc.cli.access.grants import FORM, add_grants, short_form
 from raftdoc.cli.access.passwords import add_new_password, ask, new_password
-from raftdoc.cli.commands import EXIT_BAD_NEWS, CannotRun, Subparsers, add_group, complain, table
+from raftdoc.cli.commands import Subparsers, add_group
 from raftdoc.cli.connection import add_action, client_of, login_command, tls_options_of, urls_of
+from raftdoc.tools.console import EXIT_BAD_NEWS, CannotRun, complain, table
 
 if TYPE_CHECKING:
     from raftdoc.client.blocking import Client

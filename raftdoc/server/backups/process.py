@@ -1,4 +1,4 @@
-"""A process that writes the backups of one database: see `raftdoc.cli.backup.attend`."""
+"""A process that writes the backups of one database: see `raftdoc.tools.backup.worker`."""
 
 from __future__ import annotations
 

@@ -10,18 +10,27 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import secrets
-import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from http import HTTPStatus
 from itertools import groupby
 from operator import attrgetter
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, Self
+from typing import Any, Final, NamedTuple, NoReturn, Self
 
 import orjson
 
-from raftdoc.cli.commands import complain, first_fault
+from raftdoc.client.call import NDJSON, Answer
+from raftdoc.client.client import AsyncClient
+from raftdoc.client.errors import (
+    AccessDenied,
+    Conflict,
+    InvalidRequest,
+    NotFound,
+    OutcomeUnknown,
+    RaftdocError,
+    error_of_problem,
+)
 from raftdoc.client.options import CallOptions
 from raftdoc.document import check_id, id_key, is_same_json
 from raftdoc.errors import DuplicateKey, TooLarge
@@ -32,15 +41,13 @@ from raftdoc.statemachine.checksum import Checksum
 from raftdoc.tools.backup.manifest import ArchiveFault, StoredCollection
 from raftdoc.tools.backup.records import REMOVING, Record
 from raftdoc.tools.backup.take import RESTORING, definition_of, read_checksums
+from raftdoc.tools.batches import until_decided
+from raftdoc.tools.console import complain
+from raftdoc.tools.failures import first_fault
 from raftdoc.tools.progress import Progress
 
-if TYPE_CHECKING:
-    from raftdoc.client.call import Answer
-    from raftdoc.client.client import AsyncClient
-
 JSON: Final = "application/json"
-NDJSON: Final = "application/x-ndjson"
-CALL_TIMEOUT_S: Final = 120.0
+WRITE_TIMEOUT_S: Final = 120.0
 BATCHES_IN_FLIGHT: Final = 4
 CREATED_AT_ONCE: Final = 1000
 PAUSE_S: Final = 0.5
@@ -87,7 +94,7 @@ class NewDatabase:
 
     def __init__(self, client: AsyncClient, name: str) -> None:
         self._client = client
-        self._options = CallOptions(timeout_s=CALL_TIMEOUT_S)
+        self._options = CallOptions(timeout_s=WRITE_TIMEOUT_S)
         self.name = name
         self.stored_name = name_with(name, RESTORING_SUFFIX)
         """What it is called now: it gets its name at the end."""
@@ -135,8 +142,6 @@ class NewDatabase:
         Raises:
             Conflict: there is a database of this name, or one of somebody else's in the place of the new one.
         """
-        from raftdoc.client.errors import Conflict, NotFound
-
         with suppress(NotFound), self._naming_roles():
             await self._client.call("GET", f"/v1/dbs/{self.name}", self._options)
             raise Conflict(f"there is a database {self.name}: choose another name for the new one")
@@ -161,8 +166,6 @@ class NewDatabase:
     @contextmanager
     def _naming_roles(self) -> Iterator[None]:
         """Add to a refusal which roles are needed: the user has not chosen the name that it complains about."""
-        from raftdoc.client.errors import AccessDenied
-
         try:
             yield
         except AccessDenied as error:
@@ -176,8 +179,6 @@ class NewDatabase:
     @contextmanager
     def advising(self) -> Iterator[None]:
         """Add to an error that may pass how the user goes on, if the database was begun."""
-        from raftdoc.client.errors import RaftdocError
-
         try:
             yield
         except RaftdocError as error:
@@ -206,8 +207,6 @@ class NewDatabase:
 
         The log of the database whose documents it gets went up to `index`; it has `collections`.
         """
-        from raftdoc.client.errors import NotFound
-
         with suppress(NotFound), self._naming_roles():
             await self._send_call("DELETE", "")
         # Safety: what this command has sent to the deleted database is of another attempt too.
@@ -232,8 +231,6 @@ class NewDatabase:
 
     async def _make(self, collection: str, options: Mapping[str, Any]) -> None:
         """Create a collection, if it is not there, with what says how its documents are spread."""
-        from raftdoc.client.errors import Conflict
-
         spreading = {name: value for name, value in options.items() if name in SPREADING}
         try:
             await self._send_call("PUT", f"/collections/{collection}", orjson.dumps(spreading))
@@ -283,8 +280,6 @@ class NewDatabase:
         Raises:
             ArchiveFault: another restore or copy of this name has begun anew: what is there now is not whole.
         """
-        from raftdoc.client.errors import NotFound
-
         with suppress(NotFound):
             # Safety: a late drop, schema or index would undo what the users of the database do next.
             await self._shut_out_late_writes()
@@ -304,8 +299,6 @@ class NewDatabase:
 
     async def give_up(self) -> None:
         """Delete the database, which nobody has seen."""
-        from raftdoc.client.errors import NotFound
-
         with suppress(NotFound):
             await self._send_call("DELETE", "")
 
@@ -408,21 +401,23 @@ class NewDatabase:
 
         The client repeats a request that fails as a whole. Lines that fail by themselves are sent again here.
         """
-        deadline_s = time.monotonic() + CALL_TIMEOUT_S
         refused = []
-        while True:
-            failed = await self._write_once(collection, records)
-            has_time = time.monotonic() < deadline_s
-            records = []
+
+        async def refuse(failed: Iterable[tuple[Record, dict[str, Any]]]) -> None:
             for record, line in failed:
-                if has_time and line["status"] in PASSING:
-                    records.append(record)
-                else:
-                    await self._explain(line["error"]["code"])
-                    refused.append((record._replace(collection=collection), line["error"]))
-            if not records:
-                return refused
-            await asyncio.sleep(PAUSE_S)
+                await self._explain(line["error"]["code"])
+                refused.append((record._replace(collection=collection), line["error"]))
+
+        async def send() -> list[tuple[Record, dict[str, Any]]]:
+            nonlocal records
+            failed = await self._write_once(collection, records)
+            await refuse((record, line) for record, line in failed if line["status"] not in PASSING)
+            undecided = [(record, line) for record, line in failed if line["status"] in PASSING]
+            records = [record for record, _ in undecided]
+            return undecided
+
+        await refuse(await until_decided(send))
+        return refused
 
     async def _write_once(self, collection: str, records: list[Record]) -> list[tuple[Record, dict[str, Any]]]:
         """Send one bulk; return the records that have failed, with their lines of the answer."""
@@ -475,8 +470,6 @@ class NewDatabase:
         await self._delete(f"/collections/{collection}")
 
     async def _delete(self, path: str) -> None:
-        from raftdoc.client.errors import NotFound
-
         with suppress(NotFound):
             await self._send_call("DELETE", path)
 
@@ -486,8 +479,6 @@ class NewDatabase:
         Raises:
             CannotFollow: this database has parts, and the one that is copied has none.
         """
-        from raftdoc.client.errors import Conflict, NotFound
-
         self._made.discard(collection)
         body = orjson.dumps({"to": to, "drop_target": True})
         try:
@@ -544,8 +535,6 @@ class NewDatabase:
         Raises:
             CannotFollow: this database has parts, and cannot have a unique index.
         """
-        from raftdoc.client.errors import Conflict
-
         differing = []
         for collection in collections:
             await self._make_like(collection)
@@ -614,8 +603,6 @@ class NewDatabase:
         If the outcome of an attempt is unknown, the refusal of a later one is raised as it is: the callers know what it
         means that something is gone.
         """
-        from raftdoc.client.errors import NotFound, OutcomeUnknown, error_of_problem
-
         # Safety: the name may stand for the database of another attempt by now, which has compared its documents.
         fence = RESTORING if self._holder is None else (RESTORING[0], self._holder)
         terms: dict[str, Any] = {"is_write": True, "key": None, "is_repeatable": True, "conditions": [fence]}
@@ -647,8 +634,6 @@ def naming_too_large(collection: str, records: Sequence[Record]) -> Iterator[Non
     Raises:
         ArchiveFault: the document was stored under a higher `document_bytes_max`.
     """
-    from raftdoc.client.errors import InvalidRequest
-
     try:
         yield
     except InvalidRequest as error:

@@ -7,11 +7,12 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import orjson
 
-from raftdoc.cli.commands import complain, counted
+from raftdoc.client.call import NDJSON
+from raftdoc.client.client import AsyncClient
 from raftdoc.client.options import CallOptions
 from raftdoc.document import check_id, id_key, is_same_json
 from raftdoc.errors import InvalidId
@@ -23,12 +24,10 @@ from raftdoc.tools.backup.chains import RestorePoint, rivals
 from raftdoc.tools.backup.contents import Totals, difference
 from raftdoc.tools.backup.latest import Latest
 from raftdoc.tools.backup.manifest import ArchiveFault, Manifest, StoredCollection, shown_time
-from raftdoc.tools.backup.new_database import CALL_TIMEOUT_S, NDJSON, NewDatabase, bulk_line, naming_too_large
+from raftdoc.tools.backup.new_database import WRITE_TIMEOUT_S, NewDatabase, bulk_line, naming_too_large
 from raftdoc.tools.backup.records import REMOVING, Record, in_batches
+from raftdoc.tools.console import complain, counted
 from raftdoc.tools.progress import Progress
-
-if TYPE_CHECKING:
-    from raftdoc.client.client import AsyncClient
 
 END: Final = (1 << 63) - 1
 """Behind every position."""
@@ -292,7 +291,7 @@ def newest_of(backups: Iterable[tuple[Manifest, Iterator[Record]]], names: Seque
 async def put_back(client: AsyncClient, database: str, record: Record) -> None:
     """Write a document as it was, over what is there."""
     assert record.document is not None, record
-    options = CallOptions(timeout_s=CALL_TIMEOUT_S)
+    options = CallOptions(timeout_s=WRITE_TIMEOUT_S)
     path = f"/v1/dbs/{database}/collections/{record.collection}/bulk"
     with naming_too_large(record.collection, [record]):
         answer = await client.call(

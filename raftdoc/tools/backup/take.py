@@ -7,12 +7,14 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing
 from email.utils import parsedate_to_datetime
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import orjson
 
 import raftdoc
-from raftdoc.cli.commands import complain
+from raftdoc.client.call import Answer
+from raftdoc.client.client import AsyncClient
+from raftdoc.client.errors import InvalidRequest, NotFound, RaftdocError, TimedOut, error_of_problem, missing_is_answer
 from raftdoc.client.options import CallOptions, indexes_of_documents
 from raftdoc.database.backups.options import SECOND_MS
 from raftdoc.document.shard_hash import spans
@@ -33,13 +35,10 @@ from raftdoc.tools.backup.records import Record, parse_record, without_token
 from raftdoc.tools.backup.renames import Rename
 from raftdoc.tools.backup.target import Target
 from raftdoc.tools.backup.writer import BackupWriter, time_in
-
-if TYPE_CHECKING:
-    from raftdoc.client.call import Answer
-    from raftdoc.client.client import AsyncClient
+from raftdoc.tools.batches import BATCH_TIMEOUT_S
+from raftdoc.tools.console import complain
 
 NDJSON: Final = "application/x-ndjson"
-CALL_TIMEOUT_S: Final = 60.0
 END_TIMEOUT_S: Final = 300.0
 """One moment over all parts needs a quick answer of every leader. Busy ones may need many tries."""
 ENDS_MAX: Final = 10
@@ -179,7 +178,7 @@ class Taking:
     ) -> None:
         """`on_record` is told of the number of records so far. With `token`, the feed goes on behind that."""
         self._client = client
-        self._options = CallOptions(timeout_s=CALL_TIMEOUT_S)
+        self._options = CallOptions(timeout_s=BATCH_TIMEOUT_S)
         self._options_of_end = CallOptions(timeout_s=END_TIMEOUT_S, consistency="snapshot")
         self._database = database
         self._on_record = on_record
@@ -217,7 +216,7 @@ class Taking:
             RaftdocError, OSError: see `take`.
         """
         # A schedule shows no fault while it waits. It has read nothing yet, so it loses nothing if it asks again.
-        self._options_of_end = CallOptions(timeout_s=CALL_TIMEOUT_S, consistency="snapshot")
+        self._options_of_end = CallOptions(timeout_s=BATCH_TIMEOUT_S, consistency="snapshot")
         end = await self.end(follows)
         # A database that was deleted and created again may by chance have come as far, and so may one that has lost the
         # end of its log. The feed knows.
@@ -236,8 +235,6 @@ class Taking:
         self, target: Target, follows: Manifest | None, end: End | None, *, is_lazy: bool = False
     ) -> Manifest | None:
         """`is_lazy`: nothing is written if no document has changed."""
-        from raftdoc.client.errors import InvalidRequest
-
         # Safety: all disks may have been put back from images. The feed cannot tell that from every token.
         if follows is not None and end is not None and _has_gone_back(end, follows):
             detail = f"{self._database} was replaced, or has lost changes that its last backup has"
@@ -341,14 +338,12 @@ class Taking:
                 if record.operation != "token":
                     yield record
 
-    async def records(self, *, until: str = "", patience_s: float = CALL_TIMEOUT_S) -> AsyncGenerator[Record, None]:
+    async def records(self, *, until: str = "", patience_s: float = BATCH_TIMEOUT_S) -> AsyncGenerator[Record, None]:
         """Yield what the feed tells, up to the state with a `Raftdoc-Index`, or without an end.
 
         A `token` says that nothing follows yet. It comes soon if the feed is asked anew after it was silent for
         `patience_s`. What is read is behind the reader when he asks for the next: the token is of the one before.
         """
-        from raftdoc.client.errors import RaftdocError, TimedOut
-
         loop, node = asyncio.get_running_loop(), await self._chosen()
         # When the first stream has failed since the last progress.
         lost_s: float | None = None
@@ -360,7 +355,7 @@ class Taking:
 
         while True:
             # The first answer comes at once, but a busy machine may need its time for that.
-            silent_s, reached = CALL_TIMEOUT_S, None
+            silent_s, reached = BATCH_TIMEOUT_S, None
             async with aclosing(self._pieces(until, node)) as pieces:
                 while True:
                     try:
@@ -404,8 +399,6 @@ class Taking:
 
         None: a part of a long line has come, so the stream is not silent.
         """
-        from raftdoc.client.errors import error_of_problem
-
         begin = f"since={self.token}" if self.token else "snapshot=true"
         if until:
             begin += f"&until={until}"
@@ -416,7 +409,7 @@ class Taking:
             node=node,
             database=self._database,
             accept=NDJSON,
-            silence_s=CALL_TIMEOUT_S,
+            silence_s=BATCH_TIMEOUT_S,
         )
         rest = b""
         async with aclosing(stream):
@@ -457,8 +450,6 @@ class Taking:
 
     async def _whole_end(self, known: Manifest | End | None) -> End:
         """Return a state whose collections have stayed until their indexes were read."""
-        from raftdoc.client.errors import NotFound
-
         for _ in range(ENDS_MAX - 1):
             try:
                 return await self._end(known)
@@ -515,8 +506,6 @@ class Taking:
 
     async def _check_names(self, collections: list[StoredCollection]) -> None:
         """Raise NotFound if another collection has taken one of these names: the indexes may be that one's."""
-        from raftdoc.client.errors import NotFound
-
         answer = await self._get(f"{self._path}/collections", self._options)
         ids = {info["name"]: info["id"] for info in answer.member("collections", list)}
         for each in collections:
@@ -529,8 +518,6 @@ class Taking:
         Raises:
             InvalidRequest: `database_replaced`: the answer is of another database than the earlier ones.
         """
-        from raftdoc.client.errors import InvalidRequest
-
         if not self._places:
             info = await self._whole_info()
             self._created_ms = info["created_ms"]
@@ -566,8 +553,6 @@ class Taking:
 
     async def options_of(self, collection: str) -> dict[str, Any]:
         """Return the options of the collection that has a name where the feed is; none if it is gone."""
-        from raftdoc.client.errors import missing_is_answer
-
         with missing_is_answer("collection_not_found"):
             answer = await self._get(f"{self._path}/collections/{collection}", self._options)
             return answer.member("options", dict)
@@ -575,8 +560,6 @@ class Taking:
 
     async def options_in_shards(self, collection: str) -> dict[str, Any]:
         """Return `options_of` for a copy with parts, where only a `whole` collection can have a unique index."""
-        from raftdoc.client.errors import missing_is_answer
-
         with missing_is_answer("collection_not_found"):
             if needs_whole(await self._indexes(collection)):
                 return {"whole": True}

@@ -1,6 +1,8 @@
-"""One keep-alive HTTP/1.1 connection that sends ready-made requests, one at a time, and skims the answers.
+"""One keep-alive HTTP/1.1 connection that sends ready-made requests, one at a time, and skims the responses.
 
-It is a load generator's connection, not a client's: it trusts the server to speak HTTP as raftdoc does.
+The load generator does not use the client's connection. It shares its machine with the nodes, and must spend far less
+CPU on a request than they do. So it makes no future, parses no header fields and keeps no body, and it trusts the
+server to speak HTTP as raftdoc does. `--through client` measures the real client.
 """
 
 from __future__ import annotations

@@ -51,7 +51,6 @@ def run_load(plan: LoadPlan, on_progress: Callable[[Progress], None], *, watch: 
         batch=plan.batch,
         seed=plan.seed or time.time_ns(),
         part_count=part_count,
-        shard_of=plan.shard_of,
     )
     nodes, leaders = _find_leaders(plan, part_count, control)
     _fill(plan, requests, control, leaders[0])

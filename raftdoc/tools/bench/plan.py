@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import Final, Literal, NamedTuple
 
 from raftdoc.client.options import ClientOptions
-from raftdoc.tools.bench.workload import ShardOf, Workload
+from raftdoc.tools.bench.workload import Workload
 
 THROUGH_CLIENT: Final[tuple[Workload, ...]] = ("put", "get", "mixed")
 """What can be done by calls of the client."""
@@ -27,7 +27,6 @@ class LoadPlan:
     database: str = "bench"
     parts: int | None = None
     """Of the database. None: as many as it has, or one if it is created."""
-    shard_of: ShardOf | None = None
     """Needed for a database with parts."""
     any_node: bool = False
     """Spread the connections over `urls`; else each goes to the leader of the database, or of one of its parts."""

@@ -6,14 +6,15 @@ import json
 import random
 import ssl
 from collections.abc import Awaitable, Callable
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Literal, NamedTuple
 
 from raftdoc.client.collection import AsyncCollection
 from raftdoc.client.values import Document
+from raftdoc.document import id_key
+from raftdoc.document.shard_hash import hash_of, shard_of
 from raftdoc.http.urls import parse_url
 
 Workload = Literal["put", "get", "mixed", "bulk", "query", "txn", "mixed-scan"]
-ShardOf: TypeAlias = Callable[[str, int], int]
 """The part of a key in a database with so many parts, from 0 on."""
 COLLECTION = "c"
 INDEXED = "indexed"
@@ -72,9 +73,7 @@ class Requests:
         batch: int,
         seed: int,
         part_count: int = 1,
-        shard_of: ShardOf | None = None,
     ):
-        """`shard_of` tells in which part of a database with several a key is."""
         self.workload = workload
         self.documents_per_request = batch if workload == "bulk" else 1
         self._batch = batch
@@ -88,10 +87,9 @@ class Requests:
         self._keys_of: list[list[bytes]] = [self._keys]
         """By part."""
         if part_count > 1:
-            assert shard_of is not None, part_count
             self._keys_of = [[] for _ in range(part_count)]
             for key in self._keys:
-                self._keys_of[shard_of(key.decode(), part_count)].append(key)
+                self._keys_of[shard_of_key(key.decode(), part_count)].append(key)
             if not all(self._keys_of):
                 raise ValueError(f"{key_count} keys are too few for {part_count} parts: each needs some")
         self._document = document(document_bytes)
@@ -194,3 +192,8 @@ class Requests:
         rest = self._document.removeprefix(b'{"a":1') + b"\n"
         lines = [b'{"_id":"%s","a":%d%s' % (key, i % self._value_count, rest) for i, key in enumerate(self._keys)]
         return [b"".join(lines[start : start + batch]) for start in starts]
+
+
+def shard_of_key(key: str, part_count: int) -> int:
+    """Return the part that has a document, from 0 on."""
+    return shard_of(hash_of(id_key(key)), part_count)

@@ -11,16 +11,15 @@ import subprocess
 import sys
 import time
 
-from raftdoc.cli.commands import EXIT_BAD_NEWS, complain, program
-from raftdoc.cli.connection import DEFAULT_URL
 from raftdoc.client import control
 from raftdoc.server.config import URL_VARIABLE
 from raftdoc.server.settings import BY_NAME
 from raftdoc.tls.contexts import client_context
+from raftdoc.tools.console import EXIT_BAD_NEWS, complain, program, show
 from raftdoc.tools.dev.directory import DevDirectory, NodeDirectory
 from raftdoc.tools.dev.waiting import Missing, Waiting
 
-READY_CALL_TIMEOUT_S = 2.0
+READY_TIMEOUT_S = 2.0
 READY_POLL_S = 0.05
 STOP_TIMEOUT_S = 20.0
 LOG_CHUNK_BYTES = 1 << 16
@@ -31,7 +30,9 @@ LOG_LINE_START = b"time="
 class DevCluster:
     """Runs every node of a place until a signal comes, or until none is left."""
 
-    def __init__(self, place: DevDirectory) -> None:
+    def __init__(self, place: DevDirectory, default_url: str) -> None:
+        """`default_url` is the node that other commands ask when they are given none."""
+        self._default_url = default_url
         self._place = place
         self._tls = None if place.ca is None else client_context(place.ca)
         self._processes: dict[NodeDirectory, asyncio.subprocess.Process] = {}
@@ -140,9 +141,9 @@ class DevCluster:
         ca = "" if self._place.ca is None else shlex.quote(str(self._place.ca))
         curl = "curl" + (f" --cacert {ca}" if ca else "") + (" -u USER" if is_locked else "")
         reached = f"--url {first}" + (f" --tls-ca {ca}" if ca else "")
-        exports = [] if first == DEFAULT_URL else [f"  export {URL_VARIABLE}={first}"]
+        exports = [] if first == self._default_url else [f"  export {URL_VARIABLE}={first}"]
         exports += [f"  export {BY_NAME['tls_ca'].variable}={ca}"] if ca else []
-        print(
+        lines = (
             f"\n{count} node{'s are' if count > 1 else ' is'} ready, data in {self._place.data}\n",
             *(f"  {node.name}  {node.url}  pid {self._processes[node].pid}" for node in self._place.nodes),
             *([f"\nThe cluster is locked. Log in:\n  {program()} login USER {reached}"] if is_locked else []),
@@ -157,9 +158,8 @@ class DevCluster:
             f"  {self._place.join_command()}",
             *([f"  {program()} cluster remove {self._place.nodes[-1].name} {reached}"] if count > 1 else []),
             "\nCtrl-C stops all.",
-            sep="\n",
-            flush=True,
         )
+        show("\n".join(lines))
 
     def _stop_asked(self) -> None:
         self._signal_count += 1
@@ -207,9 +207,7 @@ def _is_locked(node: NodeDirectory, tls: ssl.SSLContext | None) -> bool:
 async def _what_is_missing(node: NodeDirectory, tls: ssl.SSLContext | None) -> Missing | None:
     """Return why the node is not ready, or None if it is."""
     try:
-        answer = await asyncio.to_thread(
-            control.call, "GET", f"{node.url}/readyz", timeout_s=READY_CALL_TIMEOUT_S, tls=tls
-        )
+        answer = await asyncio.to_thread(control.call, "GET", f"{node.url}/readyz", timeout_s=READY_TIMEOUT_S, tls=tls)
     except control.NodeUnreachable:
         return Missing(node.name, "")
     if answer.status == http.HTTPStatus.OK:

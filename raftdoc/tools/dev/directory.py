@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import quote
 
-from raftdoc.cli.commands import program
 from raftdoc.limits import CERTIFICATE_WARNING_DAYS
 from raftdoc.program import own_command
 from raftdoc.storage.folders import check_links, write_private_file
 from raftdoc.tls.store import Store
+from raftdoc.tools.console import program
 
 LOOPBACK = "127.0.0.1"
 IDENTITY = "dev.json"

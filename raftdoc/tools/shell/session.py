@@ -10,16 +10,16 @@ from typing import Any, Final, NamedTuple
 
 import orjson
 
-from raftdoc.cli.commands import table
-from raftdoc.cli.diagnostics import rules_of
-from raftdoc.cli.status import describe
 from raftdoc.client.blocking import Client, Collection, Database
 from raftdoc.client.control import Control, NodeUnreachable, reaches_majority
 from raftdoc.client.errors import RaftdocError
 from raftdoc.document import parse_json
 from raftdoc.errors import MalformedJson
+from raftdoc.tools.console import table
+from raftdoc.tools.diagnostics import rules_of
 from raftdoc.tools.shell.foreign_commands import OF_SQL
 from raftdoc.tools.shell.words import BadLine, Json, Word
+from raftdoc.tools.status import describe
 
 SHOWN_MAX: Final = 20
 """Documents that `find` shows; `--limit` asks for more."""

@@ -11,7 +11,7 @@ from __future__ import annotations
 import json
 from typing import Any, NamedTuple
 
-from raftdoc.cli.commands import whole_object
+from raftdoc.tools.console import whole_object
 
 JSON_STARTS = '{["'
 

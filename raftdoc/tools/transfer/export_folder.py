@@ -21,7 +21,7 @@ from raftdoc.client.blocking import Client
 from raftdoc.client.errors import Conflict
 from raftdoc.client.options import CallOptions, ClientOptions
 from raftdoc.tools.progress import Progress
-from raftdoc.tools.transfer.export_fields import find_fields, looked_for, tell_missing
+from raftdoc.tools.transfer.export_file import find_fields, looked_for, tell_missing
 from raftdoc.tools.transfer.files.column_types import NULL, Kind, merged
 from raftdoc.tools.transfer.files.columnar import check_installed, store, write_stored
 

@@ -9,14 +9,12 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from raftdoc.client.client import AsyncClient
 from raftdoc.limits import MIB
 from raftdoc.tools.transfer.files.names import is_standard_input
 from raftdoc.tools.transfer.import_runs import CannotGoOn, Policy, Source, open_run
-
-if TYPE_CHECKING:
-    from raftdoc.client.client import AsyncClient
 
 BATCHES_IN_FLIGHT: Final = 4
 """Of release 0.1.0: any of its first batches may be the only one that was done."""

@@ -13,10 +13,12 @@ from array import array
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from itertools import islice, product
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import orjson
 
+from raftdoc.client.collection import AsyncCollection
+from raftdoc.client.errors import AccessDenied, NotFound, Refused
 from raftdoc.client.typed import read_typed, with_tagged_uuids
 from raftdoc.document import DocumentId, can_be_id, id_key, id_text, parse_json
 from raftdoc.document.tagged import tag_of
@@ -26,9 +28,6 @@ from raftdoc.tools.transfer.files.extended_json import plain
 from raftdoc.tools.transfer.files.reading import IdDoubt
 from raftdoc.tools.transfer.files.table_output import PLAIN_TAGS
 from raftdoc.tools.transfer.import_runs import CannotGoOn
-
-if TYPE_CHECKING:
-    from raftdoc.client.collection import AsyncCollection
 
 LOOKALIKES_MAX: Final = 32
 """Of one id: those of an object multiply with its members."""
@@ -110,8 +109,6 @@ def _written_as(text: str) -> list[Any]:
 
 async def may_have_lookalikes(collection: AsyncCollection[Any]) -> bool:
     """Return whether a collection has documents, and the caller may read them."""
-    from raftdoc.client.errors import AccessDenied, NotFound
-
     with suppress(NotFound, AccessDenied):
         return await collection.find_one({}, {"_id": 1}) is not None
     return False
@@ -170,8 +167,6 @@ async def _existing(collection: AsyncCollection[Any], ids: Sequence[DocumentId])
 
 async def stored_documents(collection: AsyncCollection[Any], ids: Sequence[DocumentId]) -> AsyncIterator[Any]:
     """Yield the documents that have these ids, however large they are together."""
-    from raftdoc.client.errors import Refused
-
     start, count = 0, IDS_OF_REQUEST
     while some := ids[start : start + count]:
         try:

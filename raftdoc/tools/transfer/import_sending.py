@@ -9,16 +9,25 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import orjson
 
-from raftdoc.cli.access.grants import covers_only_some
-from raftdoc.cli.commands import complain, first_fault
+from raftdoc.client.call import NDJSON, Answer, new_key, path_of
+from raftdoc.client.client import AsyncClient
+from raftdoc.client.errors import AccessDenied, Conflict, InvalidRequest, NotFound, Unavailable, error_of_problem
+from raftdoc.client.exchange import is_undecided, results_of, violation_of
+from raftdoc.client.options import CallOptions
+from raftdoc.client.values import OperationResult
 from raftdoc.document import DocumentId, id_key, is_same_json, with_id
 from raftdoc.errors import DuplicateKey, KeyReused, TooLarge
 from raftdoc.limits import DOCUMENT_BYTES_CEILING
+from raftdoc.query.validation.rules import SPREADING
+from raftdoc.tools.batches import BATCH_TIMEOUT_S, until_decided
+from raftdoc.tools.console import complain
+from raftdoc.tools.failures import first_fault
 from raftdoc.tools.progress import Progress, clear_line
+from raftdoc.tools.rights import covers_only_some
 from raftdoc.tools.transfer.files.bad_file import BadFile, Record
 from raftdoc.tools.transfer.files.notes import Hint, Notes
 from raftdoc.tools.transfer.files.reading import Reading
@@ -26,24 +35,14 @@ from raftdoc.tools.transfer.import_first_release import check_not_begun
 from raftdoc.tools.transfer.import_ids import IdCheck, may_have_lookalikes, stored_documents
 from raftdoc.tools.transfer.import_runs import REMEDIES, CannotGoOn, Policy, Run, Runs, source_of
 
-if TYPE_CHECKING:
-    from raftdoc.client.call import Answer
-    from raftdoc.client.client import AsyncClient
-    from raftdoc.client.values import OperationResult
-
 BATCH_DOCUMENTS: Final = 1000
 BATCH_BYTES: Final = 4 * 1024 * 1024
 BATCHES_IN_FLIGHT: Final = 4
-CALL_TIMEOUT_S: Final = 60.0
 LINE_BYTES_PER_S_MIN: Final = 128 * 1024
-"""Beside CALL_TIMEOUT_S, a batch gets the time that it needs on such a line, which it shares with the others."""
-UNDECIDED_S_MAX: Final = 120.0
-"""How long a batch is sent again because parts of it were not decided."""
+"""Beside BATCH_TIMEOUT_S, a batch gets the time that it needs on such a line, which it shares with the others."""
 ID_NAME: Final = re.compile(r"(?:^|[\W_])(?:id|nr|no|number|key|sku|uuid)\W*$|nr$|(?-i:[a-z]I[dD])$", re.IGNORECASE)
 VIOLATIONS: Final = re.compile(r"(.*?)(?:; (\d+) documents break rules)?")
 """The header `Raftdoc-Violation`."""
-PAUSE_S_MIN: Final = 0.1
-PAUSE_S_MAX: Final = 5.0
 DIFFERING: Final = (
     "documents without an _id that were created earlier are known by their place in the file, and now others stand "
     "there. If lines were inserted or deleted, some documents are missing or there twice: use --drop to delete the "
@@ -173,8 +172,6 @@ class Import:
                 user could not write all documents after the drop.
             RaftdocError: of the client.
         """
-        from raftdoc.client.call import new_key
-
         with Progress("documents") as progress:
             batches = batches_of(islice(source.records, skip, None), is_upsert=self._is_upsert)
             first = await asyncio.to_thread(next, batches, None)
@@ -232,8 +229,6 @@ class Import:
 
     async def _create_database(self) -> None:
         """Create the database, unless it exists with any options, such as parts."""
-        from raftdoc.client.errors import AccessDenied, Conflict
-
         try:
             await self._client.create_database(self._database)
         except Conflict as error:
@@ -246,8 +241,6 @@ class Import:
 
     async def _drop(self) -> None:
         """Drop the collection. Its successor gets the same placement, because nobody can set that later."""
-        from raftdoc.query.validation.rules import SPREADING
-
         database = self._client.database(self._database)
         options = next((info.options for info in await database.collections() if info.name == self._collection), {})
         await self._check_may_replace_all()
@@ -257,9 +250,6 @@ class Import:
 
     async def _check_may_replace_all(self) -> None:
         """Safety: a user may have the right to drop, but not to write all new documents, or to export all old ones."""
-        from raftdoc.client.call import new_key
-        from raftdoc.client.errors import NotFound
-
         # This write changes nothing.
         await self._client.database(self._database)[self._collection].delete(new_key())
         try:
@@ -341,44 +331,41 @@ class Import:
 
     async def _send(self, run: Run, position: int, number: int, batch: list[Record]) -> None:
         """Create the documents of a batch, with as many attempts as needed, and count them."""
-        from raftdoc.client.errors import Unavailable
-        from raftdoc.client.exchange import results_of, violation_of
-
         lines = [self._line(record, run.id_of(number + place)) for place, record in enumerate(batch)]
         batch = [*batch]
         key, suffix = run.key(position), ""
-        loop = asyncio.get_running_loop()
-        deadline_s, pause_s = loop.time() + UNDECIDED_S_MAX, PAUSE_S_MIN
-        while lines:
-            try:
-                answer = await self._post(key, b"\n".join(lines), batch)
-            except _DocumentTooLarge as error:
-                # Nothing was done, and the key is not used up: the others are sent without it.
-                self._refuse(_refusal(batch[error.position], str(error)))
-                del lines[error.position], batch[error.position]
-                continue
-            results = () if answer is None else results_of(answer)
-            self._tally.note_violations(None if answer is None else violation_of(answer))
-            if answer is None or any((result.error or {}).get("code") == KeyReused.code for result in results):
+        answer: Answer | None = None
+        results: Sequence[OperationResult] = ()
+
+        async def send() -> list[OperationResult]:
+            nonlocal key, suffix, answer, results
+            while lines:
+                try:
+                    answer = await self._post(key, b"\n".join(lines), batch)
+                except _DocumentTooLarge as error:
+                    # Nothing was done, and the key is not used up: the others are sent without it.
+                    self._refuse(_refusal(batch[error.position], str(error)))
+                    del lines[error.position], batch[error.position]
+                    continue
+                results = () if answer is None else results_of(answer)
+                self._tally.note_violations(None if answer is None else violation_of(answer))
+                if answer is not None and all((each.error or {}).get("code") != KeyReused.code for each in results):
+                    _check_may_go_on(results)
+                    # The next attempt has the same key, so what was decided stays as it is.
+                    return [each for each in results if each.error is not None and each.error.get("retryable")]
                 self._check_keeps(batch)
                 # Some of them may be new: what is there already stays as it is.
                 key = run.key(f"{position}-{_digest(lines)}{suffix}")
                 # Another user may have sent the same lines under that key, too.
                 suffix += "-"
-                continue
-            _check_may_go_on(results)
-            undecided = [result for result in results if result.error is not None and result.error.get("retryable")]
-            if not undecided:
-                break
-            if loop.time() > deadline_s:
-                detail = _reason(undecided[0].error or {})
-                raise Unavailable(
-                    f"the outcome of the {len(undecided)} documents from {batch[0].place} on is unknown: {detail}"
-                )
-            # Under the same key: what was decided stays as it is.
-            await asyncio.sleep(pause_s)
-            pause_s = min(pause_s * 2, PAUSE_S_MAX)
-        else:
+            return []
+
+        if undecided := await until_decided(send):
+            detail = _reason(undecided[0].error or {})
+            raise Unavailable(
+                f"the outcome of the {len(undecided)} documents from {batch[0].place} on is unknown: {detail}"
+            )
+        if answer is None or not lines:
             return
         # In a new run it is an answer that was lost, and came at the second attempt.
         is_replayed = run.is_old and answer.fields.get("Idempotency-Replayed") == "true"
@@ -396,8 +383,6 @@ class Import:
 
     async def _kept(self, batch: Sequence[Record], results: Sequence[OperationResult]) -> set[bytes]:
         """Return the texts of those documents in whose place --keep leaves a different one with the same `_id`."""
-        from raftdoc.client.errors import AccessDenied
-
         if self._policy != Policy.KEEP:
             return set()
         ids: dict[bytes, DocumentId] = {}
@@ -438,15 +423,11 @@ class Import:
 
     async def _post(self, key: str, body: bytes, batch: list[Record]) -> Answer | None:
         """Return the answer to a batch, or None if another batch was sent with its key."""
-        from raftdoc.client.call import NDJSON, path_of
-        from raftdoc.client.errors import InvalidRequest
-        from raftdoc.client.options import CallOptions
-
         path = path_of("dbs", self._database, "collections", self._collection, "bulk" if self._is_upsert else "docs")
         path += "?ordered=false" if self._is_upsert else ""
         details: dict[str, Any] = {"body": body, "media": NDJSON, "accept": NDJSON, "key": key}
         line_s = BATCHES_IN_FLIGHT * min(len(body), DOCUMENT_BYTES_CEILING) / LINE_BYTES_PER_S_MIN
-        options = CallOptions(timeout_s=CALL_TIMEOUT_S + line_s)
+        options = CallOptions(timeout_s=BATCH_TIMEOUT_S + line_s)
         try:
             return await self._client.call("POST", path, options, is_write=True, database=self._database, **details)
         except InvalidRequest as error:
@@ -498,9 +479,6 @@ class Import:
 
 def _check_may_go_on(results: Sequence[OperationResult]) -> None:
     """Raise what has ended a batch halfway, unless a retry may help: the run must stay open for the rest of it."""
-    from raftdoc.client.errors import error_of_problem
-    from raftdoc.client.exchange import is_undecided
-
     for result in results:
         if result.error is not None and is_undecided(result) and not result.error.get("retryable"):
             raise error_of_problem(result.status, result.error)

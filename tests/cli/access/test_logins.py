@@ -11,9 +11,9 @@ import pytest
 from raftdoc.cli.access.administration import tell_pending
 from raftdoc.cli.access.login import _nodes_of
 from raftdoc.cli.access.logins import Login, read_logins, replace_login, write_logins
-from raftdoc.cli.commands import CannotRun
 from raftdoc.cli.main import build_parser
 from raftdoc.client import control
+from raftdoc.tools.console import CannotRun
 
 SHOP = Login("http://127.0.0.1:8101", "rds_x", "ada", ("http://127.0.0.1:8102",))
 BANK = Login("https://bank:8101", "rdt_y")

@@ -10,9 +10,9 @@ import pytest
 
 from raftdoc.cli.access import user
 from raftdoc.cli.access.passwords import new_password, read_line
-from raftdoc.cli.commands import CannotRun
 from raftdoc.cli.main import build_parser
 from raftdoc.client.errors import OutcomeUnknown, Unreachable
+from raftdoc.tools.console import CannotRun
 
 
 @pytest.mark.parametrize("command", [["add", "ada", "--role", "root"], ["password", "ada"]], ids=["add", "password"])

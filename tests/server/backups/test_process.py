@@ -15,10 +15,10 @@ import orjson
 import pytest
 import uvloop
 
-from raftdoc.cli.backup.attend import _tell
 from raftdoc.database.backups.options import Status
 from raftdoc.server.backups import process as backup_process
 from raftdoc.server.backups.process import end_process, write_backups
+from raftdoc.tools.backup.worker import _tell
 
 
 async def test_a_cancelled_task_kills_a_process_that_does_not_end_in_time() -> None:

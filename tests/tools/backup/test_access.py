@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-import argparse
 from pathlib import Path
 from typing import Any
 
 import orjson
 import pytest
 
-from raftdoc.cli.backup.restore_users import restore_users
-from raftdoc.cli.connection import add_connection
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import Conflict, error_of_problem
 from raftdoc.tools.backup.access import FOLDER, access_at, store_access
 from raftdoc.tools.backup.encryption import KEY_BYTES, Sealed
 from raftdoc.tools.backup.manifest import ArchiveFault, shown_time
+from raftdoc.tools.backup.restore_users import restore_users
 from raftdoc.tools.backup.target import Folder
 
 STATE = {"users": [{"name": "ada"}], "roles": []}
@@ -97,12 +95,8 @@ async def test_a_token_for_which_there_is_no_room_is_not_told_to_be_there(
     token = {"name": "till", "user": "ada", "expires_ms": None}
     store_access(target, STATE | {"tokens": [token], "schedules": []}, 5)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
-    parser = argparse.ArgumentParser()
-    add_connection(parser)
-    arguments = parser.parse_args(["--url", "http://127.0.0.1:9"])
-    arguments.at = None
     with pytest.raises(Conflict) as refused:
-        await restore_users(arguments, target)
+        await restore_users(lambda: AsyncClient(["http://127.0.0.1:9"]), target, None, str(target))
     assert refused.value.code == "limit_reached"
 
 

@@ -15,7 +15,6 @@ from typing import Any
 
 import pytest
 
-from raftdoc.cli.copy_database import fill
 from raftdoc.cli.main import main
 from raftdoc.client.blocking import Client, Database
 from raftdoc.client.client import AsyncClient
@@ -24,6 +23,7 @@ from raftdoc.client.operations import ReplaceOne
 from raftdoc.limits import DOCUMENT_BYTES_MAX, NAME_LENGTH_MAX
 from raftdoc.testing.cluster import LocalCluster
 from raftdoc.tools.backup.archive import Archive
+from raftdoc.tools.backup.copy_database import fill
 from raftdoc.tools.backup.manifest import ArchiveFault, StoredCollection, shown_time
 from raftdoc.tools.backup.new_database import NewDatabase
 from raftdoc.tools.backup.records import Record
@@ -287,7 +287,7 @@ def test_a_document_that_may_have_come_back_is_named(
             raise error
 
     assert run("create", shop.name, str(tmp_path))[0] == 0
-    monkeypatch.setattr("raftdoc.tools.backup.restore.put_back", break_off)
+    monkeypatch.setattr("raftdoc.tools.backup.manual.put_back", break_off)
     only = ["--only=orders/7", "--only=notes/ä/1", "--only=orders/8"]
     _, printed, faults = run("restore", shop.name, str(tmp_path), *only)
     assert printed == f"{shop.name}: orders/7 as in the backup\n"

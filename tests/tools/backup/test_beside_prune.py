@@ -25,7 +25,7 @@ def test_verify_does_not_call_pruned_backups_damaged(
 
     for position in (1, 2):
         SmallArchive(Folder(tmp_path)).add(0, position)
-    monkeypatch.setattr("raftdoc.tools.backup.verify.verify", prune_and_verify)
+    monkeypatch.setattr("raftdoc.tools.backup.maintenance.verify", prune_and_verify)
     assert main(["backup", "verify", str(tmp_path)]) == 1
     output, errors = capsys.readouterr()
     assert "1 backup verified" in output

@@ -12,10 +12,10 @@ from typing import Final, NamedTuple, cast
 
 import pytest
 
-from raftdoc.cli.backup import main as backup
+from raftdoc.cli import backup
 from raftdoc.client.client import AsyncClient
 from raftdoc.database.backups.options import Schedule, Status
-from raftdoc.tools.backup import continuous as backup_keeping
+from raftdoc.tools.backup import continuous
 from raftdoc.tools.backup.compaction import HOUR_MS, merge, prune
 from raftdoc.tools.backup.continuous import NEWS, PROOF, ContinuousBackup
 from raftdoc.tools.backup.manifest import ArchiveFault, Manifest
@@ -190,8 +190,8 @@ class Growing:
 async def _keep(archive: SmallArchive, monkeypatch: pytest.MonkeyPatch) -> list[Status]:
     """Write, merge, verify, prune and write again, as a schedule does. Return what it tells."""
     database, told = Growing(archive), list[Status]()
-    monkeypatch.setattr(backup_keeping, "Taking", lambda *_: database)
-    monkeypatch.setattr(backup_keeping, "_now_ms", lambda: NOW * STEP_MS)
+    monkeypatch.setattr(continuous, "Taking", lambda *_: database)
+    monkeypatch.setattr(continuous, "_now_ms", lambda: NOW * STEP_MS)
     keeping = ContinuousBackup(cast(AsyncClient, None), archive, Schedule(keep_ms=KEEP_MS), tell=told.append)
     for what, step in ((NEWS, keeping._write), (PROOF, keeping._verify), (NEWS, keeping._write)):
         with keeping._told(what):

@@ -12,12 +12,12 @@ from typing import Any, TextIO, cast
 import orjson
 import pytest
 
-from raftdoc.cli import copy_database
 from raftdoc.cli.main import main
 from raftdoc.client.call import Answer
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import InvalidRequest, LoginRequired, NotFound, Unreachable
-from raftdoc.tools.backup import new_database
+from raftdoc.tools import batches
+from raftdoc.tools.backup import copy_database
 from raftdoc.tools.backup.archive import Archive
 from raftdoc.tools.backup.manifest import ArchiveFault, StoredCollection, shown_time
 from raftdoc.tools.backup.new_database import NewDatabase, Refused
@@ -224,7 +224,7 @@ def test_a_copy_that_fails_has_exit_code_1_though_nobody_reads_its_message(monke
     async def fail(*_: Any) -> None:
         raise Unreachable("no node answers")
 
-    monkeypatch.setattr(copy_database, "_copy", fail)
+    monkeypatch.setattr("raftdoc.cli.copy_database._copy", fail)
     with _pipe_without_reader() as out, _pipe_without_reader() as err, redirect_stdout(out), redirect_stderr(err):
         assert main(["copy", "shop", "shop-test"]) == 1
 
@@ -410,7 +410,7 @@ class ChangingLeaders:
 async def test_documents_that_a_change_of_the_leader_left_in_doubt_are_sent_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(new_database, "PAUSE_S", 0)
+    monkeypatch.setattr(batches, "PAUSE_S_MIN", 0)
     cluster = ChangingLeaders(3)
     async with NewDatabase(cast("AsyncClient", cluster), "shop") as new:
         await new.add(DOCUMENTS)
@@ -430,14 +430,14 @@ async def test_a_copy_that_goes_on_repeats_the_deletions_that_failed(monkeypatch
                 return await super().call(**details)
             return Answer(200, {}, b'{"collections":[{"name":"orders"}],"documents":[{"_id":2},{"_id":1},{"_id":0}]}')
 
-    monkeypatch.setattr(new_database, "PAUSE_S", 0)
+    monkeypatch.setattr(batches, "PAUSE_S_MIN", 0)
     cluster = Filled(1)
     await NewDatabase(cast("AsyncClient", cluster), "shop").cut_back("orders", 0)
     assert cluster.sent == [2, 1]
 
 
 async def test_a_document_that_stays_in_doubt_ends_a_restore(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(new_database, "CALL_TIMEOUT_S", 1e-9)
+    monkeypatch.setattr(batches, "UNDECIDED_S_MAX", -1)
     async with NewDatabase(cast("AsyncClient", ChangingLeaders(100)), "shop") as new:
         await new.add(DOCUMENTS)
         with pytest.raises(Refused, match="document 1 of orders: The outcome is unknown"):

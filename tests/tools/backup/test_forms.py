@@ -10,9 +10,9 @@ from typing import Any, cast
 import orjson
 import pytest
 
-from raftdoc.cli import copy_database
 from raftdoc.client.call import Answer
 from raftdoc.client.client import AsyncClient
+from raftdoc.tools.backup import copy_database
 from raftdoc.tools.backup.chains import Chain
 from raftdoc.tools.backup.compaction import HOUR_MS, mergeable
 from raftdoc.tools.backup.manifest import StoredCollection

@@ -13,7 +13,7 @@ from raftdoc.client.call import Answer
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import InvalidRequest, NotFound
 from raftdoc.database.backups.options import DAY_MS, Schedule, Status
-from raftdoc.tools.backup import continuous as backup_keeping
+from raftdoc.tools.backup import continuous
 from raftdoc.tools.backup.access import FOLDER, access_at, store_access
 from raftdoc.tools.backup.chains import Chain
 from raftdoc.tools.backup.continuous import NEWS, PROOF, RETRY_MS, ContinuousBackup
@@ -45,8 +45,8 @@ async def test_each_moment_can_be_brought_back_also_where_all_documents_were_wri
         async def take_news(self, _: Target, follows: Manifest) -> tuple[Manifest, int]:
             return archive.add(follows.position, now_ms, base=follows), now_ms
 
-    monkeypatch.setattr(backup_keeping, "Taking", Looking)
-    monkeypatch.setattr(backup_keeping, "_now_ms", lambda: now_ms)
+    monkeypatch.setattr(continuous, "Taking", Looking)
+    monkeypatch.setattr(continuous, "_now_ms", lambda: now_ms)
     keeping = ContinuousBackup(cast(AsyncClient, None), archive, Schedule(base_ms=2 * CHANGES))
     while len(archive.listing().chains) < 2 or len(archive.listing().chains[1].backups) < 2:
         await keeping._write()
@@ -71,8 +71,8 @@ class Resting:
 
 
 def _keeping_at_rest(archive: SmallArchive, monkeypatch: pytest.MonkeyPatch) -> ContinuousBackup:
-    monkeypatch.setattr(backup_keeping, "Taking", lambda *_: Resting(archive))
-    monkeypatch.setattr(backup_keeping, "_now_ms", lambda: REST + 1)
+    monkeypatch.setattr(continuous, "Taking", lambda *_: Resting(archive))
+    monkeypatch.setattr(continuous, "_now_ms", lambda: REST + 1)
     return ContinuousBackup(cast(AsyncClient, None), archive, Schedule(verify_ms=1))
 
 
@@ -108,7 +108,7 @@ async def test_the_last_moment_can_be_restored_after_a_backup_was_lost_while_it_
         archive.delete(lost)
         verify(archive, chain)
 
-    monkeypatch.setattr(backup_keeping, "verify", lose_and_verify)
+    monkeypatch.setattr(continuous, "verify", lose_and_verify)
     with pytest.raises(ArchiveFault, match="cannot be read"):
         await keeping._verify()
     await keeping._write()
@@ -156,9 +156,9 @@ def test_a_verification_does_not_wait_for_the_time_of_a_clock_that_was_ahead(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     keeping = ContinuousBackup(cast(AsyncClient, None), SmallArchive(Folder(tmp_path)), Schedule())
-    monkeypatch.setattr(backup_keeping, "_now_ms", lambda: 9000)
+    monkeypatch.setattr(continuous, "_now_ms", lambda: 9000)
     assert keeping._is_due(PROOF, None, 100)
-    monkeypatch.setattr(backup_keeping, "_now_ms", lambda: 1000)
+    monkeypatch.setattr(continuous, "_now_ms", lambda: 1000)
     assert keeping._is_due(PROOF, 9000, 100)
     assert not keeping._is_due(PROOF, 1010, 100), "the clock of the last leader was a little ahead"
 
@@ -392,7 +392,7 @@ async def test_a_schedule_does_not_wait_for_a_manifest_for_ever(
     target.lost = archive.add(0, 1).name
     keeping = _keeping_at_rest(archive, monkeypatch)
     for now_ms, until_ms in ((0, None), (RETRY_MS - 1, None), (RETRY_MS, REST)):
-        monkeypatch.setattr(backup_keeping, "_now_ms", lambda now_ms=now_ms: now_ms)
+        monkeypatch.setattr(continuous, "_now_ms", lambda now_ms=now_ms: now_ms)
         with keeping._told(NEWS):
             await keeping._write()
         assert keeping._status.until_ms == until_ms
@@ -435,8 +435,8 @@ async def test_a_new_writer_repeats_a_verification_that_has_found_a_fault(
     keeping = ContinuousBackup(cast(AsyncClient, None), SmallArchive(Folder(tmp_path)), Schedule(), status)
     proofs: asyncio.Queue[None] = asyncio.Queue()
     monkeypatch.setattr(keeping, "_verify", lambda: proofs.put(None))
-    monkeypatch.setattr(backup_keeping, "_now_ms", lambda: DAY_MS)
-    monkeypatch.setattr(backup_keeping, "LOOK_S", 0)
+    monkeypatch.setattr(continuous, "_now_ms", lambda: DAY_MS)
+    monkeypatch.setattr(continuous, "LOOK_S", 0)
     keeping._has_begun.set()
     proving = asyncio.create_task(keeping._prove_on())
     for _ in range(3):
@@ -455,8 +455,8 @@ async def test_a_crash_of_the_writer_does_not_hide_a_missing_file_for_a_day(
     archive.add(0, REST)
     if is_damaged:
         next(tmp_path.glob(f"*/{old.name}/*.zst")).unlink()
-    monkeypatch.setattr(backup_keeping, "Taking", lambda *_: Resting(archive))
-    monkeypatch.setattr(backup_keeping, "_now_ms", lambda: REST + 1)
+    monkeypatch.setattr(continuous, "Taking", lambda *_: Resting(archive))
+    monkeypatch.setattr(continuous, "_now_ms", lambda: REST + 1)
     status = Status(verified_ms=REST, fault="node n1: the process that writes the backups has ended")
     keeping = ContinuousBackup(cast(AsyncClient, None), archive, Schedule(), status)
     await keeping._write()
@@ -476,7 +476,7 @@ async def test_a_copy_of_the_users_does_not_claim_the_time_for_which_the_place_w
 
     SmallArchive(Folder(tmp_path)).add(0, 1)
     archive, access = SmallArchive(Slow(tmp_path)), {"users": [{"name": "ada"}]}
-    monkeypatch.setattr(backup_keeping, "_now_ms", lambda: now_ms)
+    monkeypatch.setattr(continuous, "_now_ms", lambda: now_ms)
     keeping = ContinuousBackup(cast(AsyncClient, None), archive, Schedule(), Status(until_ms=1), access=lambda: access)
     await keeping._store_access()
     assert access_at(archive.target, None)[0]["time_ms"] == 1000
@@ -508,7 +508,7 @@ async def test_a_damaged_chain_is_replaced_at_once_unless_it_has_just_replaced_a
         return len(archive.listing().chains)
 
     monkeypatch.setattr(keeping, "_take_all", take_all)
-    monkeypatch.setattr(backup_keeping, "_now_ms", lambda: now_ms)
+    monkeypatch.setattr(continuous, "_now_ms", lambda: now_ms)
     assert await bases_after_damage(RETRY_MS) == 2
     await keeping._verify()
     assert [await bases_after_damage(pause_ms) for pause_ms in (RETRY_MS, RETRY_MS, DAY_MS)] == [3, 3, 4]
@@ -544,7 +544,7 @@ async def test_a_drill_that_finds_damage_makes_a_verification_due(
     async def restore(*_: object, **__: object) -> None:
         raise faults.pop(0)
 
-    monkeypatch.setattr(backup_keeping, "restore", restore)
+    monkeypatch.setattr(continuous, "restore", restore)
     for is_due in (False, True):
         with pytest.raises(ArchiveFault):
             await keeping._drill()

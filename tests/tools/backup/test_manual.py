@@ -103,14 +103,14 @@ def test_create_writes_all_documents_if_its_base_is_pruned_meanwhile(
     base = archive.add(0, 1)
 
     async def take(
-        _arguments: object, _archive: object, _others: object, follows: Manifest | None, _show: object
+        _connect: object, _archive: object, _others: object, follows: Manifest | None, _show: object
     ) -> Manifest:
         if follows is None:
             return archive.add(0, 3)
         archive.delete(base)
         return archive.add(1, 2, base=follows)
 
-    monkeypatch.setattr("raftdoc.cli.backup.main._take", take)
+    monkeypatch.setattr("raftdoc.tools.backup.manual._take", take)
     assert main(["backup", "create", "shop", str(tmp_path)]) == 0
     assert (archive.restored(), archive.listing().faults) == ([1, 2, 3], [])
 

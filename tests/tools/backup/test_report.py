@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from raftdoc.database.backups.options import Status
-from raftdoc.tools.backup.report import KeepingReport
+from raftdoc.tools.backup.foreground import KeepingReport
 from raftdoc.tools.transfer.files.outputs import open_output
 
 

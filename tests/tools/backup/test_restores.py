@@ -12,13 +12,13 @@ from typing import Any, cast
 
 import pytest
 
-from raftdoc.cli import copy_database
 from raftdoc.cli.main import main
 from raftdoc.client.blocking import Client, Database
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.control import call
 from raftdoc.client.errors import Conflict, NotFound
 from raftdoc.testing import LocalCluster
+from raftdoc.tools.backup import copy_database
 from raftdoc.tools.backup import restore as backup_restoring
 from raftdoc.tools.backup.archive import Archive
 from raftdoc.tools.backup.manifest import MANIFEST, ArchiveFault, StoredCollection, shown_time

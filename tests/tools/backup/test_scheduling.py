@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from raftdoc.cli.backup import schedule as backup_scheduling
 from raftdoc.cli.main import main
 from raftdoc.client.blocking import Client
+from raftdoc.tools.backup import schedules
 
 NOTHING = {"database": "shop", "until_ms": None, "fault": None}
 FAILS = NOTHING | {"fault": "there is no folder /b"}
@@ -38,7 +38,7 @@ def test_a_new_schedule_is_not_told_to_work_before_it_does(
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     monkeypatch.setattr(Client, "schedule_backup", lambda *_: next(answers))
     monkeypatch.setattr(Client, "backups", lambda _: [FAILS | {"database": "other"}, next(answers, told[-1])])
-    monkeypatch.setattr(backup_scheduling, "LOOK_S", 0)
+    monkeypatch.setattr(schedules, "LOOK_S", 0)
     assert main(["backup", "schedule", "--url=http://127.0.0.1:9", "shop", "/b"]) == code
     assert says in "".join(capsys.readouterr())
 

@@ -17,7 +17,7 @@ from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import NotFound, RaftdocError
 from raftdoc.client.options import CallOptions
 from raftdoc.ids import REVISION_ORDINAL_BITS
-from raftdoc.tools.backup import take as backup_taking
+from raftdoc.tools.backup import take
 from raftdoc.tools.backup.chains import Chain
 from raftdoc.tools.backup.compaction import prune
 from raftdoc.tools.backup.manifest import MANIFEST, ArchiveFault, Manifest
@@ -213,7 +213,7 @@ async def test_a_backup_has_the_settings_of_the_change_log_although_the_database
 
 
 async def test_a_backup_goes_on_without_these_settings_and_says_so(capsys: pytest.CaptureFixture[str]) -> None:
-    end = await Taking(cast(AsyncClient, _Slow(backup_taking.INFOS_MAX)), "shop").end()
+    end = await Taking(cast(AsyncClient, _Slow(take.INFOS_MAX)), "shop").end()
     assert end.changes is None
     assert "change log" in capsys.readouterr().err
 
@@ -301,7 +301,7 @@ async def test_all_documents_do_not_come_back_for_a_time_before_they_were_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, now_ms: int, end_ms: int
 ) -> None:
     """They lack what was deleted in between, and the node names only the second."""
-    monkeypatch.setattr(backup_taking, "_now_ms", lambda: now_ms)
+    monkeypatch.setattr(take, "_now_ms", lambda: now_ms)
     archive = SmallArchive(Folder(tmp_path))
     base = await Taking(cast(AsyncClient, _Behind(5)), "shop").take(archive.target, None)
     await Taking(cast(AsyncClient, _Behind(6)), "shop").take(archive.target, base)
@@ -381,9 +381,9 @@ async def test_damage_is_noticed_also_if_the_clock_of_the_writer_has_gone_back(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lost: str
 ) -> None:
     archive = SmallArchive(Folder(tmp_path))
-    monkeypatch.setattr(backup_taking, "_now_ms", lambda: 9_000_000)
+    monkeypatch.setattr(take, "_now_ms", lambda: 9_000_000)
     base = await _take(archive, _Behind(5, now_s=9000))
-    monkeypatch.setattr(backup_taking, "_now_ms", lambda: 1000)
+    monkeypatch.setattr(take, "_now_ms", lambda: 1000)
     if lost == "last backup":
         damaged = await _take(archive, _Behind(6), base)
     else:
@@ -434,7 +434,7 @@ class _Late:
         return Answer(200, fields, orjson.dumps(self._body))
 
     async def end_ms(self, monkeypatch: pytest.MonkeyPatch, ahead_ms: int = 0) -> int:
-        monkeypatch.setattr(backup_taking, "_now_ms", lambda: self.now_ms + ahead_ms)
+        monkeypatch.setattr(take, "_now_ms", lambda: self.now_ms + ahead_ms)
         return (await Taking(cast(AsyncClient, self), "shop").end()).time_ms
 
 

@@ -16,10 +16,11 @@ from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import DeadlineExceeded, RaftdocError
 from raftdoc.client.options import CallOptions
 from raftdoc.database.backups.options import Schedule
-from raftdoc.tools.backup import continuous as backup_keeping
+from raftdoc.tools.backup import continuous
 from raftdoc.tools.backup.continuous import ContinuousBackup
-from raftdoc.tools.backup.take import CALL_TIMEOUT_S, End, Taking
+from raftdoc.tools.backup.take import End, Taking
 from raftdoc.tools.backup.target import Folder
+from raftdoc.tools.batches import BATCH_TIMEOUT_S
 from tests.client.virtual import Cluster
 
 from .archives import SmallArchive
@@ -54,7 +55,7 @@ class Stalling:
         return len([record async for record in records])
 
 
-@pytest.mark.parametrize("wait_s", [CALL_TIMEOUT_S - 1, HOUR_S], ids=["late refusal", "silence"])
+@pytest.mark.parametrize("wait_s", [BATCH_TIMEOUT_S - 1, HOUR_S], ids=["late refusal", "silence"])
 def test_a_backup_fails_if_its_feed_says_nothing_for_minutes(wait_s: float) -> None:
     with pytest.raises(RaftdocError):
         Cluster(1).run(Stalling(3, wait_s).read)
@@ -86,7 +87,7 @@ async def test_a_schedule_waits_no_longer_for_a_moment_than_for_another_answer(t
     """It shows no fault while it waits."""
 
     async def call(method: str, path: str, options: CallOptions, **_: Any) -> Answer:
-        assert (options.consistency, options.timeout_s) == ("snapshot", CALL_TIMEOUT_S)
+        assert (options.consistency, options.timeout_s) == ("snapshot", BATCH_TIMEOUT_S)
         raise DeadlineExceeded("a part does not answer")
 
     archive = SmallArchive(Folder(tmp_path))
@@ -114,8 +115,8 @@ async def test_a_schedule_pauses_for_as_long_as_a_failed_backup_has_read_not_wai
 
     keeping = ContinuousBackup(cast(AsyncClient, None), SmallArchive(Folder(tmp_path)), Schedule())
     with monkeypatch.context() as patch:
-        patch.setattr(backup_keeping, "Taking", Waiting)
-        patch.setattr(backup_keeping, "time", SimpleNamespace(monotonic=lambda: now_s, time_ns=time.time_ns))
+        patch.setattr(continuous, "Taking", Waiting)
+        patch.setattr(continuous, "time", SimpleNamespace(monotonic=lambda: now_s, time_ns=time.time_ns))
         patch.setattr(asyncio, "sleep", sleep)
         await asyncio.wait({asyncio.create_task(keeping.run())})
     assert pauses_s == [read_s]

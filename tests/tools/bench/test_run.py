@@ -11,7 +11,6 @@ from dataclasses import replace
 import pytest
 import uvloop
 
-from raftdoc.cli.bench import shard_of_key
 from raftdoc.client.control import Control, ControlResponse, NodeUnreachable
 from raftdoc.testing import LocalCluster
 from raftdoc.testing.cluster import hold_port
@@ -137,7 +136,6 @@ def test_parts_are_loaded_at_their_leaders_and_watched(raftdoc_cluster: LocalClu
         urls=tuple(raftdoc_cluster.urls),
         workload="txn",
         parts=3,
-        shard_of=shard_of_key,
         database="wide",
         connections=6,
         keys=300,

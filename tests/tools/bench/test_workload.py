@@ -6,15 +6,14 @@ import json
 
 import pytest
 
-from raftdoc.cli.bench import shard_of_key
-from raftdoc.tools.bench.workload import Requests, Target, Workload, document
+from raftdoc.tools.bench.workload import Requests, Target, Workload, document, shard_of_key
 
 TARGET = Target("127.0.0.1", 8101)
 
 
 def requests_of(workload: Workload, **changes: int) -> Requests:
     counts = {"key_count": 10, "document_bytes": 400, "batch": 3, "seed": 1} | changes
-    return Requests(workload, "bench", **counts, shard_of=shard_of_key)
+    return Requests(workload, "bench", **counts)
 
 
 def split(request: bytes) -> tuple[str, dict[str, str], bytes]:

@@ -12,7 +12,6 @@ from typing import Any
 
 import pytest
 
-from raftdoc.cli import recover
 from raftdoc.cli.main import main
 from raftdoc.errors import HistoryDiffers, LogCorrupt, WrongStore
 from raftdoc.ids import CATALOG_GROUP, BootId, ClusterId, GroupId, Incarnation, Index, NodeId, StoreId, Term
@@ -26,6 +25,7 @@ from raftdoc.storage.data_directory import DataDirectory
 from raftdoc.storage.keyspace import GroupKeys
 from raftdoc.storage.log.log import SharedLog, log_record
 from raftdoc.storage.rocksdb import RocksEngine
+from raftdoc.tools.recovery import checks, recover
 from raftdoc.tools.recovery.agreement import agree
 from raftdoc.tools.recovery.reports import (
     FENCE,
@@ -186,7 +186,7 @@ def entries_of(node: str) -> list[Entry]:
 @pytest.fixture
 def survivors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(recover, "_answers", lambda cluster, record: False)
+    monkeypatch.setattr(checks, "_answers", lambda cluster, record: False)
     make(tmp_path / "n1", 1)
     make(tmp_path / "n2", 3)
 
@@ -278,7 +278,7 @@ async def test_a_node_that_answers_only_its_peers_is_not_lost(answer: bytes, *, 
         peer = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
         known = {id: NodeRecord(id, StoreId(id), "http://", peer, "") for id in (n1, n2)}
         catalog: Any = SimpleNamespace(nodes=known)
-        reasons = await asyncio.to_thread(recover._refusal, ClusterId("c"), catalog, n1, (n1,))
+        reasons = await asyncio.to_thread(checks.refusal_of_survivors, ClusterId("c"), catalog, n1, (n1,))
     assert any("node n2 answers" in reason for reason in reasons) == is_refused
 
 
@@ -294,7 +294,7 @@ async def test_a_node_that_is_asked_whether_it_runs_refuses_nothing() -> None:
 
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
         record = NodeRecord(n2, StoreId("s"), "http://", f"127.0.0.1:{server.sockets[0].getsockname()[1]}", "")
-        assert await asyncio.to_thread(recover._answers, cluster, record)
+        assert await asyncio.to_thread(checks._answers, cluster, record)
 
 
 def start(node: str) -> None:

@@ -21,11 +21,11 @@ from prompt_toolkit.input import create_pipe_input
 from prompt_toolkit.output import DummyOutput
 
 from raftdoc.cli.main import main
-from raftdoc.cli.shell import _converse, _run, _run_all, history
 from raftdoc.client.blocking import Client, Database
 from raftdoc.client.errors import Conflict
 from raftdoc.testing import LocalCluster
-from raftdoc.tools.shell.completion import ShellCompleter, wanted
+from raftdoc.tools.shell.prompt import ShellCompleter, converse, history, wanted
+from raftdoc.tools.shell.runner import run_all, run_command
 from raftdoc.tools.shell.session import COMMANDS, COMPLETION_S_MAX, ShellSession, dbs, run_line
 from raftdoc.tools.shell.words import BadLine, Json, cut, is_open
 
@@ -84,12 +84,12 @@ def test_pasted_lines_run_command_by_command(
 ) -> None:
     ran: list[str] = []
     monkeypatch.setenv("HOME", str(tmp_path))
-    monkeypatch.setattr("raftdoc.tools.shell.session.run_line", lambda _, parts: ran.append(parts[0]))
+    monkeypatch.setattr("raftdoc.tools.shell.runner.run_line", lambda _, parts: ran.append(parts[0]))
     session: Any = SimpleNamespace(database_name=None, client=SimpleNamespace(cluster=lambda: {"members": []}))
     with create_pipe_input() as keyboard, create_app_session(keyboard, DummyOutput()):
         keyboard.send_text(f"\x1b[200~{pasted}\x1b[201~\rcount c\rexit\r")
         keyboard.close()
-        assert _converse(session) == 0
+        assert converse(session) == 0
     assert ran == commands
 
 
@@ -107,8 +107,8 @@ def test_a_script_commits_no_transaction_without_the_checks_on_its_next_line(
 ) -> None:
     ran: list[object] = []
     session: Any = None
-    monkeypatch.setattr("raftdoc.tools.shell.session.run_line", lambda _, parts: ran.append(parts))
-    _run_all(session, script.split("\n"))
+    monkeypatch.setattr("raftdoc.tools.shell.runner.run_line", lambda _, parts: ran.append(parts))
+    run_all(session, script.split("\n"))
     assert ran == [cut(command) for command in commands]
 
 
@@ -120,8 +120,8 @@ def test_other_commands_of_a_script_wait_for_no_further_line(monkeypatch: pytest
 
     ran: list[object] = []
     session: Any = None
-    monkeypatch.setattr("raftdoc.tools.shell.session.run_line", lambda _, parts: ran.append(parts))
-    assert _run_all(session, script()) == 0
+    monkeypatch.setattr("raftdoc.tools.shell.runner.run_line", lambda _, parts: ran.append(parts))
+    assert run_all(session, script()) == 0
 
 
 @pytest.mark.parametrize(
@@ -138,7 +138,7 @@ def test_a_command_of_an_option_keeps_the_arguments_on_its_next_lines(
     monkeypatch: pytest.MonkeyPatch, options: list[str], commands: list[str]
 ) -> None:
     ran: list[object] = []
-    monkeypatch.setattr("raftdoc.tools.shell.session.run_line", lambda _, parts: ran.append(parts))
+    monkeypatch.setattr("raftdoc.tools.shell.runner.run_line", lambda _, parts: ran.append(parts))
     assert main(["shell", *(f"--command={option}" for option in options)]) == 0
     assert ran == [cut(command) for command in commands]
 
@@ -152,12 +152,12 @@ def test_a_paste_says_at_which_command_it_stopped(
             raise fault
 
     monkeypatch.setenv("HOME", str(tmp_path))
-    monkeypatch.setattr("raftdoc.tools.shell.session.run_line", run)
+    monkeypatch.setattr("raftdoc.tools.shell.runner.run_line", run)
     session: Any = SimpleNamespace(database_name=None, client=SimpleNamespace(cluster=lambda: {"members": []}))
     with create_pipe_input() as keyboard, create_app_session(keyboard, DummyOutput()):
         keyboard.send_text("\x1b[200~delete c a\rdelete c b\r// next\rdelete c c\x1b[201~\rexit\r")
         keyboard.close()
-        assert _converse(session) == 0
+        assert converse(session) == 0
     assert "stopped at command 2 of 3, and ran none after it: delete c b // next\n" in capsys.readouterr().err
 
 
@@ -176,8 +176,8 @@ def test_the_shell_warns_if_it_takes_the_signs_of_other_shells_as_text(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], line: str, is_warned: bool
 ) -> None:
     session: Any = None
-    monkeypatch.setattr("raftdoc.tools.shell.session.run_line", lambda *_: "no such document")
-    assert _run(session, line)
+    monkeypatch.setattr("raftdoc.tools.shell.runner.run_line", lambda *_: "no such document")
+    assert run_command(session, line)
     assert ("was taken as the text" in capsys.readouterr().err) == is_warned
 
 
@@ -441,9 +441,9 @@ def test_the_shell_warns_before_a_write_that_may_be_done_is_typed_again(
     def fail(*_: object) -> str:
         raise Conflict("send the same request with the same key", outcome=outcome, idempotency_key="k")
 
-    monkeypatch.setattr("raftdoc.tools.shell.session.run_line", fail)
+    monkeypatch.setattr("raftdoc.tools.shell.runner.run_line", fail)
     session: Any = None
-    assert not _run(session, 'update stock {} {"$inc": {"n": 1}}')
+    assert not run_command(session, 'update stock {} {"$inc": {"n": 1}}')
     assert ("can write twice" in capsys.readouterr().err) == is_warned
 
 

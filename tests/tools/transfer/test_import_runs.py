@@ -15,7 +15,6 @@ from raftdoc.client.call import Answer
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import AccessDenied, Conflict, RaftdocError
 from raftdoc.client.values import CollectionInfo
-from raftdoc.tools.transfer import import_sending
 from raftdoc.tools.transfer.files.bad_file import BadFile, Record
 from raftdoc.tools.transfer.files.notes import Notes
 from raftdoc.tools.transfer.files.reading import Reading
@@ -288,6 +287,6 @@ async def test_a_refusal_that_the_cluster_remembers_does_not_interrupt_the_impor
 
 
 async def test_an_import_that_gives_up_on_a_batch_says_why(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(import_sending, "UNDECIDED_S_MAX", -1)
+    monkeypatch.setattr("raftdoc.tools.batches.UNDECIDED_S_MAX", -1)
     with pytest.raises(RaftdocError, match="The title"):
         await _refused_count(507, "disk_full", retryable=True)

@@ -19,8 +19,8 @@ from typing import IO, Any, Final, cast
 import orjson
 import zstandard
 
-from raftdoc.cli.commands import give_up_output, require_output
 from raftdoc.storage.folders import sync_folder
+from raftdoc.tools.console import give_up_output, require_output
 from raftdoc.tools.transfer.files.bad_file import BadFile
 from raftdoc.tools.transfer.files.columnar import write_parquet
 from raftdoc.tools.transfer.files.names import SEPARATORS, STANDARD, behind_links, is_device

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import io
+import sqlite3
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
+from itertools import islice
 from pathlib import Path
 from typing import Final, NamedTuple
 
 import orjson
 
+from raftdoc.document import id_key, id_text
 from raftdoc.tools.transfer.files.bad_file import BadFile, Record
 from raftdoc.tools.transfer.files.columnar import read_parquet
 from raftdoc.tools.transfer.files.dialects import Dialect, Row, sample_of, separators_of
-from raftdoc.tools.transfer.files.folders import files_of_table
 from raftdoc.tools.transfer.files.json_documents import read_json, record_of
 from raftdoc.tools.transfer.files.names import FORMATS, SEPARATORS, STANDARD, TABLES, format_of
 from raftdoc.tools.transfer.files.notes import Notes
@@ -49,6 +51,12 @@ MEANINGLESS: Final[Mapping[str, frozenset[str]]] = {
     **dict.fromkeys(SEPARATORS, frozenset({"--sheet", "--member"})),
 }
 """By the format of a file: options that could change nothing, though who gives them expects it."""
+VERSIONED: Final = {
+    "a Delta table": "_delta_log",
+    "an Iceberg table": "metadata/snap-*.avro",
+    "a Hudi table": ".hoodie",
+}
+"""Tables that keep the files of their older versions, and what the top folder of each has."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -230,7 +238,6 @@ class _Files:
             checked = with_ids_of(records, self._options.id, self._notes)
             if self._options.unique_ids_start is not None:
                 # Python can be built without SQLite, and other imports do not need it.
-                from raftdoc.tools.transfer.files.repeated_ids import with_unique_ids
 
                 checked = with_unique_ids(checked, start=self._options.unique_ids_start)
             for count, record in enumerate(checked, 1):
@@ -369,3 +376,71 @@ def _kind_of(file: io.BufferedReader, name: str, options: ReadOptions) -> str:
     if separators_of(sample_of(start.splitlines())):
         return "csv"
     raise BadFile(f"the format of {name} cannot be recognised: use --format csv, or another of {', '.join(FORMATS)}")
+
+
+def with_unique_ids(records: Iterator[Record], *, start: int) -> Iterator[Record]:
+    """Yield all documents, and compare the ids of those from the offset `start` on, as the nodes do.
+
+    Raises:
+        BadFile: two have the same `_id`, or the temporary folder does not take the ids.
+    """
+    yield from islice(records, start)
+    try:
+        # A file may have more ids than fit into memory. An empty name is a temporary file, which SQLite deletes.
+        with closing(sqlite3.connect("")) as store:
+            store.execute("CREATE TABLE ids (key BLOB PRIMARY KEY, place BLOB) WITHOUT ROWID")
+            for record in records:
+                _note(store, record)
+                yield record
+    except sqlite3.OperationalError as error:
+        raise BadFile(
+            f"the ids cannot be kept in a temporary file ({error}): set TMPDIR to a folder with more room"
+        ) from error
+
+
+def _note(store: sqlite3.Connection, record: Record) -> None:
+    if record.id is None:
+        return
+    key = id_key(record.id)
+    try:
+        # The name of a file need not be UTF-8.
+        store.execute("INSERT INTO ids VALUES (?, ?)", (key, record.place.encode(errors="backslashreplace")))
+    except sqlite3.IntegrityError:
+        (earlier,) = store.execute("SELECT place FROM ids WHERE key = ?", (key,)).fetchone()
+        raise BadFile(
+            f"{record.place} has the same _id as {earlier.decode()} ({id_text(record.id)}), so nothing was dropped. "
+            "Correct the file, or use --upsert to keep the last document with each _id"
+        ) from None
+
+
+def files_of_table(folder: Path, notes: Notes) -> list[Path]:
+    """Return files that are one table, as Spark and its kin write them, and `raftdoc export`.
+
+    Raises:
+        BadFile: the files of this folder are not the rows of one table.
+    """
+    _refuse_versioned(folder)
+    names = sorted(folder.iterdir())
+    # Names with these beginnings are notes of the program that wrote the folder.
+    found = [each for each in names if not each.name.startswith((".", "_"))]
+    if own := [each.name for each in names if each.name.startswith("_") and format_of(each.name) is not None]:
+        notes.guess(f"left out, as notes of the program that wrote the folder: {', '.join(own)}")
+    if inner := next((each for each in found if each.is_dir()), None):
+        column, is_partition, _ = inner.name.partition("=")
+        lacking = f". Its documents will lack {column}, unless the files have that column too" if is_partition else ""
+        raise BadFile(f"{folder} has folders in it: import each for itself, such as {inner}{lacking}")
+    if not found:
+        raise BadFile(f"the folder {folder} has no files")
+    return found
+
+
+def _refuse_versioned(folder: Path) -> None:
+    """Refuse such a table, and each of its partitions: only its own log tells which files count."""
+    whole = folder.resolve()
+    for top in (whole, *whole.parents):
+        for table, mark in VERSIONED.items():
+            if any(top.glob(mark)):
+                raise BadFile(
+                    f"{top} is {table}, whose files can also hold deleted and replaced rows: read it with a program "
+                    "for such tables, write its rows as plain Parquet to another place, and import that"
+                )

@@ -20,7 +20,7 @@ from typing import IO, Any, Final, NamedTuple, cast
 
 import zstandard
 
-from raftdoc.cli.commands import FULL
+from raftdoc.tools.console import FULL
 from raftdoc.tools.transfer.files.bad_file import BadFile
 from raftdoc.tools.transfer.files.encodings import NAMES, example_of, readings_of
 from raftdoc.tools.transfer.files.names import STANDARD

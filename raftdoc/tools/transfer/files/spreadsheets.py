@@ -9,8 +9,8 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any, Final
 
-from raftdoc.cli.commands import counted
 from raftdoc.errors.panics import is_panic
+from raftdoc.tools.console import counted
 from raftdoc.tools.transfer.files.bad_file import BadFile
 from raftdoc.tools.transfer.files.binary_workbook import with_full_cells
 from raftdoc.tools.transfer.files.dialects import Row

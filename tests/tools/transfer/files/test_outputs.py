@@ -16,8 +16,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftdoc.cli.export_documents import fields_advice
-from raftdoc.tools.transfer.export_fields import looked_for, projection_of
+from raftdoc.tools.transfer.export_file import fields_advice, looked_for, projection_of
 from raftdoc.tools.transfer.files.bad_file import BadFile
 from raftdoc.tools.transfer.files.columnar import store
 from raftdoc.tools.transfer.files.names import format_of

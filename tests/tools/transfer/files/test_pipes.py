@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from raftdoc.cli.commands import require_output
+from raftdoc.tools.console import require_output
 from raftdoc.tools.transfer.files.notes import Notes
 from raftdoc.tools.transfer.files.reading import ReadOptions, open_documents
 from tests.tools.transfer.files.test_spreadsheets import ORDERS, workbook

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from raftdoc.cli.backup import attend as backup_attending
 from raftdoc.database.backups.options import Status
 from raftdoc.program import own_command
+from raftdoc.tools.backup import worker
 from raftdoc.tools.backup.continuous import ContinuousBackup
 from raftdoc.tools.backup.encryption import make_key
 
@@ -30,7 +30,7 @@ def test_a_status_that_no_node_reads_any_more_is_no_fault(monkeypatch: pytest.Mo
     os.close(reading)
     with open(writing, "w") as pipe:
         monkeypatch.setattr(sys, "stdout", pipe)
-        backup_attending._tell(Status())
+        worker._tell(Status())
         pipe.flush()
 
 
@@ -41,14 +41,12 @@ async def test_the_cluster_learns_that_backups_are_encrypted(tmp_path: Path, mon
         keeping._note(until_ms=1)
 
     monkeypatch.setattr(ContinuousBackup, "run", run)
-    monkeypatch.setattr(backup_attending, "_tell", told.append)
+    monkeypatch.setattr(worker, "_tell", told.append)
     make_key(tmp_path / "key")
     task = {"database": "shop", "place": str(tmp_path), "schedule": {}, "status": {}, "tls_ca": None, "token": "rdt_x"}
     task["since_ms"] = 0
     for key_file in (None, str(tmp_path / "key")):
-        await backup_attending._keep(
-            {**task, "urls": ["http://127.0.0.1:9"], "key_file": key_file}, backup_attending.News()
-        )
+        await worker._keep({**task, "urls": ["http://127.0.0.1:9"], "key_file": key_file}, worker.News())
     assert [status.is_encrypted for status in told] == [False, True, True]
 
 
@@ -63,12 +61,12 @@ async def test_the_cluster_learns_of_the_key_before_the_first_backup_ends(
         pass
 
     monkeypatch.setattr(ContinuousBackup, "run", run)
-    monkeypatch.setattr(backup_attending, "_tell", told.append)
+    monkeypatch.setattr(worker, "_tell", told.append)
     if has_key_file:
         make_key(tmp_path / "key")
     task = {"database": "shop", "place": str(tmp_path), "schedule": {}, "status": {}, "tls_ca": None, "token": "rdt_x"}
     task |= {"urls": ["http://127.0.0.1:9"], "key_file": str(tmp_path / "key"), "since_ms": 0}
-    await backup_attending._keep(task, backup_attending.News())
+    await worker._keep(task, worker.News())
     assert {status.is_encrypted for status in told} == {True}
 
 
@@ -86,11 +84,11 @@ async def test_a_process_waits_for_a_folder_that_is_missing(tmp_path: Path, monk
         events.append("backups")
 
     monkeypatch.setattr(ContinuousBackup, "run", run)
-    monkeypatch.setattr(backup_attending, "_tell", tell)
-    monkeypatch.setattr(backup_attending, "FOLDER_LOOK_S", 0)
+    monkeypatch.setattr(worker, "_tell", tell)
+    monkeypatch.setattr(worker, "FOLDER_LOOK_S", 0)
     task = {"database": "shop", "place": str(folder), "schedule": {}, "status": {}, "tls_ca": None, "token": "rdt_x"}
     task |= {"urls": ["http://127.0.0.1:9"], "key_file": None, "since_ms": 0}
-    await backup_attending._keep(task, backup_attending.News())
+    await worker._keep(task, worker.News())
     assert events == [f"there is no folder {folder}"] * 2 + ["backups"]
 
 

@@ -2,23 +2,21 @@
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
-from raftdoc.api.protocol.periods import period_of, shown_period
-from raftdoc.cli.commands import complain, counted
-from raftdoc.cli.connection import options_of, urls_of
 from raftdoc.client.call import path_of
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import AccessDenied, Conflict, InvalidRequest, NotFound, RaftdocError, Refused
 from raftdoc.client.options import CallOptions
 from raftdoc.client.values import encode
+from raftdoc.periods import period_of, shown_period
 from raftdoc.tools.backup.access import access_at, later_schedules
 from raftdoc.tools.backup.manifest import ArchiveFault, shown_time
 from raftdoc.tools.backup.target import Target
+from raftdoc.tools.console import complain, counted, show
 
 TTL_MS_MIN: Final = 1000
 WAVE_RECORDS_MAX: Final = 32
@@ -27,18 +25,20 @@ WAVES_MIN: Final = 10
 """A short list needs no haste, so its records and their refusals keep their order."""
 
 
-async def restore_users(arguments: argparse.Namespace, target: Target) -> None:
+async def restore_users(
+    connect: Callable[[], AsyncClient], target: Target, at_ms: int | None, destination: str
+) -> None:
     """Set everything as it was; who is not in the backup stays, and so does the user who restores.
 
     Raises:
         ArchiveFault: there is nothing, or nobody who could go on: the cluster is open.
         Refused: the first refusal of a role, a user, a token or a schedule, after all others were set.
     """
-    state, before = access_at(target, arguments.at)
+    state, before = access_at(target, at_ms)
     moment = shown_time(state["time_ms"])
     later = later_schedules(target, state)
     refusals: list[Refused] = []
-    async with AsyncClient(urls_of(arguments), options_of(arguments)) as client:
+    async with connect() as client:
         me = (await client.whoami())["user"]
         if me is None:
             raise ArchiveFault("create an administrator first, with `raftdoc user add NAME --role root`, and log in")
@@ -61,10 +61,10 @@ async def restore_users(arguments: argparse.Namespace, target: Target) -> None:
             without -= {user["name"] for user in await client.users() if user["has_password"]}
     restored = {"role": roles, "user": users, "token": tokens, "schedule": schedules}
     counts = ", ".join(counted(len(each), what) for what, each in restored.items())
-    print(f"{counts}, as they were at {moment}")
-    if before and arguments.at is None:
+    show(f"{counts}, as they were at {moment}")
+    if before and at_ms is None:
         # A new cluster may have written its own there already.
-        complain(f"this is the newest copy in {arguments.place}: {before}")
+        complain(f"this is the newest copy in {destination}: {before}")
     if without:
         who = "1 user has" if len(without) == 1 else f"{len(without)} users have"
         complain(f"{who} no password, because these backups are not encrypted: set new ones")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import json
 import os
 import subprocess
@@ -15,13 +14,13 @@ from typing import Any
 
 import pytest
 
-from raftdoc.cli import stored_files
-from raftdoc.cli.commands import CannotRun
-from raftdoc.cli.stored_files import _fetch, _get_folder, _put_folder, files_in, run_get, run_rm
 from raftdoc.client.blocking import Client, Database
 from raftdoc.client.files import FileInfo
 from raftdoc.testing import LocalCluster
+from raftdoc.tools.console import CannotRun
+from raftdoc.tools.transfer import stored_files
 from raftdoc.tools.transfer.files.outputs import open_alone
+from raftdoc.tools.transfer.stored_files import _fetch, _get_folder, _put_folder, delete_files, files_in, get_files
 
 pytestmark = [pytest.mark.processes, pytest.mark.one_node]
 CONTENT = bytes(range(251)) * 3000
@@ -140,8 +139,7 @@ def fake(*names: str) -> Any:
 @pytest.mark.parametrize("ending", ["/", "/."])
 def test_a_target_that_is_written_as_a_folder_is_one(tmp_path: Path, ending: str) -> None:
     def get(target: str) -> int:
-        arguments = argparse.Namespace(name="a/ink", target=f"{tmp_path}/{target}{ending}", recursive=False)
-        return run_get(fake("a/ink"), arguments)
+        return get_files(fake("a/ink"), "a/ink", f"{tmp_path}/{target}{ending}")
 
     assert get("out") == 0
     assert (tmp_path / "out" / "ink").read_text() == "a/ink"
@@ -211,7 +209,7 @@ def test_an_empty_folder_is_not_called_a_missing_file(capsys: pytest.CaptureFixt
     """There may be a file of this name, and it stays."""
     database = fake()
     database.delete_file = None
-    assert run_rm(database, argparse.Namespace(names=["a"], recursive=True)) == 1
+    assert delete_files(database, ["a"], is_recursive=True) == 1
     assert capsys.readouterr().err == "raftdoc: there are no files in the folder a\n"
 
 
@@ -235,9 +233,8 @@ def test_what_has_come_of_an_earlier_version_is_deleted_when_the_file_is_there(
     old, busy, of_other = (f"{name}.{digit * 32}.raftdoc.part" for name, digit in ("a0", "a2", "b0"))
     for name in (old, of_other, "a.1.part"):
         (tmp_path / name).touch()
-    arguments = argparse.Namespace(name="" if is_recursive else "a", target=str(tmp_path), recursive=is_recursive)
     with open_alone(tmp_path / busy):
-        assert run_get(fake("a"), arguments) == 0
+        assert get_files(fake("a"), "" if is_recursive else "a", str(tmp_path), is_recursive=is_recursive) == 0
     assert set(os.listdir(tmp_path)) == {"a", "a.1.part", busy, of_other}
 
 
@@ -255,13 +252,13 @@ def test_a_stored_file_with_the_name_of_a_part_stays(tmp_path: Path) -> None:
 
 
 def test_a_database_without_files_is_told_in_a_whole_sentence(capsys: pytest.CaptureFixture[str]) -> None:
-    assert run_get(fake(), argparse.Namespace(name="/", target=None, recursive=True)) == 1
+    assert get_files(fake(), "/", None, is_recursive=True) == 1
     assert capsys.readouterr().err == "raftdoc: there are no files in the database\n"
 
 
 def test_a_slash_alone_is_not_fetched_as_a_file() -> None:
     with pytest.raises(CannotRun, match="use --recursive"):
-        run_get(fake("a"), argparse.Namespace(name="/", target=None, recursive=False))
+        get_files(fake("a"), "/", None, is_recursive=False)
 
 
 def test_a_slash_is_the_folder_of_all_files(shop: Database, tmp_path: Path) -> None:
@@ -276,7 +273,7 @@ def test_a_slash_is_the_folder_of_all_files(shop: Database, tmp_path: Path) -> N
 def test_a_variable_without_a_value_deletes_no_files(shop: Database, name: str) -> None:
     shop.upload("a/b", b"")
     with pytest.raises(CannotRun, match="name the folders"):
-        run_rm(shop, argparse.Namespace(names=["a", name], recursive=True))
+        delete_files(shop, ["a", name], is_recursive=True)
     assert [info.name for info in shop.files()] == ["a/b"]
 
 
@@ -297,33 +294,32 @@ def test_a_name_of_a_driver_that_is_no_path_takes_the_place_of_no_file(
 
 def test_a_name_with_a_slash_before_it_does_not_fetch_another_file(tmp_path: Path) -> None:
     with pytest.raises(CannotRun, match="driver"):
-        run_get(fake("/a", "a"), argparse.Namespace(name="/a", target=str(tmp_path), recursive=False))
-    assert run_get(fake("a"), argparse.Namespace(name="/a", target=str(tmp_path), recursive=False)) == 0
+        get_files(fake("/a", "a"), "/a", str(tmp_path), is_recursive=False)
+    assert get_files(fake("a"), "/a", str(tmp_path), is_recursive=False) == 0
 
 
 def test_a_name_of_a_driver_that_is_no_path_stops_no_deletion(capsys: pytest.CaptureFixture[str]) -> None:
     database, deleted = fake("d/./a", "d/b"), list[str]()
     database.delete_file = lambda name: deleted.append(name) is None
-    assert run_rm(database, argparse.Namespace(names=["d"], recursive=True)) == 1
+    assert delete_files(database, ["d"], is_recursive=True) == 1
     assert deleted == ["d/b"]
     assert capsys.readouterr().err.endswith(": 'd/./a'\n")
 
 
 @pytest.mark.parametrize(("folder", "name"), [("/d", "/d/a"), ("/d/", "/d/a"), ("d//", "d//a")])
 def test_a_folder_of_a_driver_that_is_no_path_stands_for_no_other(tmp_path: Path, folder: str, name: str) -> None:
-    get = argparse.Namespace(name=folder, target=str(tmp_path), recursive=True)
     with pytest.raises(CannotRun, match="driver"):
-        run_get(fake(name, "d/a"), get)
+        get_files(fake(name, "d/a"), folder, str(tmp_path), is_recursive=True)
     with pytest.raises(CannotRun, match="driver"):
         _put_folder(fake(name, "d/a"), tmp_path, folder)
-    assert run_get(fake("d/a"), get) == 0
+    assert get_files(fake("d/a"), folder, str(tmp_path), is_recursive=True) == 0
 
 
 def test_the_deletion_of_a_folder_that_is_no_path_deletes_no_other() -> None:
     database, deleted = fake("d//a", "d/b"), list[str]()
     database.delete_file = lambda name: deleted.append(name) is None
     with pytest.raises(CannotRun, match="driver"):
-        run_rm(database, argparse.Namespace(names=["d//"], recursive=True))
+        delete_files(database, ["d//"], is_recursive=True)
     assert not deleted
 
 
@@ -332,7 +328,7 @@ def test_a_name_that_is_too_long_for_the_disk_stops_no_other_file(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], name: str
 ) -> None:
     target = tmp_path / "new"
-    assert run_get(fake(name, "d/b"), argparse.Namespace(name="d", target=str(target), recursive=True)) == 1
+    assert get_files(fake(name, "d/b"), "d", str(target), is_recursive=True) == 1
     assert [path.name for path in target.iterdir()] == ["b"]
     assert f"too long for this disk; fetch it by itself, to another name: {name}" in capsys.readouterr().err
 
@@ -345,7 +341,6 @@ def test_a_file_that_cannot_be_written_is_named(
         raise OSError(ENOSPC, "No space left on device")
 
     monkeypatch.setattr(os, "fsync", fail)
-    arguments = argparse.Namespace(name="d" if recursive else "d/a", target=str(tmp_path), recursive=recursive)
     with pytest.raises(OSError, match="No space") as failed:
-        run_get(fake("d/a"), arguments)
+        get_files(fake("d/a"), "d" if recursive else "d/a", str(tmp_path), is_recursive=recursive)
     assert failed.value.filename == str(tmp_path / "a")

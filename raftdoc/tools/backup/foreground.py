@@ -1,14 +1,22 @@
-"""What `raftdoc backup keep` tells: lines on its output, and metrics in a file for Prometheus' node exporter."""
+"""Runs continuous backups for `raftdoc backup keep`, and reports on the output and in a file for Prometheus."""
 
 from __future__ import annotations
 
+import asyncio
+import signal
+import time
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from raftdoc.cli.commands import complain, tell
-from raftdoc.database.backups.options import Status
+from raftdoc.client.client import AsyncClient
+from raftdoc.database.backups.options import Schedule, Status
+from raftdoc.tools.backup.archive import Archive
+from raftdoc.tools.backup.continuous import ContinuousBackup
 from raftdoc.tools.backup.manifest import shown_time
+from raftdoc.tools.backup.worker import until
+from raftdoc.tools.console import complain, tell
 from raftdoc.tools.transfer.files.bad_file import BadFile
 from raftdoc.tools.transfer.files.names import output_name
 from raftdoc.tools.transfer.files.outputs import open_output
@@ -19,7 +27,25 @@ METRICS: Final = (
 )
 
 
+async def keep_until_signal(
+    connect: Callable[[], AsyncClient], archive: Archive, schedule: Schedule, metrics: Path | None
+) -> None:
+    """Write, verify and prune backups until SIGINT or SIGTERM, and then end the process."""
+
+    async def keep() -> None:
+        async with connect() as client:
+            report = KeepingReport(archive.database, metrics)
+            await ContinuousBackup(client, archive, schedule, tell=report, since_ms=time.time_ns() // 1_000_000).run()
+
+    ended = asyncio.Event()
+    for number in (signal.SIGINT, signal.SIGTERM):
+        asyncio.get_running_loop().add_signal_handler(number, ended.set)
+    await until(ended.wait(), keep())
+
+
 class KeepingReport:
+    """Prints each new status, and writes the metrics for Prometheus' node exporter."""
+
     def __init__(self, database: str, metrics: Path | None) -> None:
         self._database = database
         self._metrics = metrics

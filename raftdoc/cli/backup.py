@@ -1,0 +1,329 @@
+"""`raftdoc backup`: writes backups to a folder, tells what can be restored, proves it, and restores it."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+from collections.abc import Callable
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Final
+
+from raftdoc.cli.commands import Subparsers, add_command, database_name, named_path, not_empty, period_ms, whole_number
+from raftdoc.cli.connection import add_connection, client_of, options_of, refusal, urls_of
+from raftdoc.limits import SHARDS_MAX
+from raftdoc.tools.console import EXIT_BAD_NEWS, EXIT_USAGE, complain
+
+if TYPE_CHECKING:
+    pass
+
+
+if TYPE_CHECKING:
+    from raftdoc.client.client import AsyncClient
+    from raftdoc.tools.backup.archive import Archive
+    from raftdoc.tools.backup.target import Target
+
+DESCRIPTION = """\
+  raftdoc backup schedule shop s3://bucket/backups   the cluster does it all by itself from now on
+  raftdoc backup create shop /mnt/backups     all documents the first time, then only what has changed
+  raftdoc backup list /mnt/backups            which databases and moments can be restored
+  raftdoc backup verify /mnt/backups          read everything, and compare it with what the cluster had
+  raftdoc backup restore shop /mnt/backups --at 2026-12-19T22:15:00Z --as shop-before
+  raftdoc backup restore shop /mnt/backups --only orders/42     put one document back into the living database
+  raftdoc backup prune shop /mnt/backups --keep 30d
+  raftdoc backup keep shop s3://bucket/backups --every 1m       does all of this by itself, until Ctrl-C
+
+Run `create` as often as you want to be able to lose nothing, for example every minute. It reads the changes as `raftdoc
+watch` does, beside all other work. A backup can restore each moment that it covers, not only its end. `list`, `verify`
+and `prune` need no cluster.
+
+`prune` verifies the newest backups first, and deletes nothing if that fails. It trusts the clock of this machine: if
+that is ahead by more than --keep, only the newest backup of all documents and those that follow it stay.
+
+Exit code 0: it is done. 1: the cluster refused, or a backup is damaged or missing. 2: the folder cannot be read or
+written.
+"""
+PERIODS = {
+    "every": "how much may be lost (default: 10s)",
+    "base": "write all documents so often (default: 7d)",
+    "keep": "how far back one wants to go; older backups are deleted (default: as before, else 30d for its own)",
+    "verify": "read and compare everything so often (default: 1d)",
+    "drill": "try to restore so often (default: never)",
+}
+
+
+def add_parser(commands: Subparsers) -> None:
+    parser = add_command(commands, "backup", run, summary="back databases up and restore them", description=DESCRIPTION)
+    actions = parser.add_subparsers(dest="action", metavar="ACTION", required=True)
+    create = actions.add_parser("create", help="write a backup of a database", allow_abbrev=False)
+    restore = actions.add_parser("restore", help="make a new database from a backup", allow_abbrev=False)
+    prune = actions.add_parser("prune", help="delete backups that are no longer needed", allow_abbrev=False)
+    for action in (create, restore):
+        add_connection(action)
+    for action in (create, restore, prune):
+        action.add_argument("database", type=database_name)
+        action.add_argument("place", type=not_empty, help="a folder, or s3://BUCKET/PREFIX")
+    restore.add_argument(
+        "--only",
+        metavar="COLLECTION/ID",
+        type=_document_name,
+        action="append",
+        help="put single documents back into the living database",
+    )
+    keep = actions.add_parser("keep", help="back a database up until Ctrl-C", allow_abbrev=False)
+    add_connection(keep)
+    keep.add_argument("database", type=database_name)
+    keep.add_argument("place", type=not_empty, help="a folder, or s3://BUCKET/PREFIX")
+    keep.add_argument("--every", metavar="1m", type=period_ms, default="1m", help="how much one may lose (default: 1m)")
+    keep.add_argument("--full", metavar="7d", type=period_ms, default="7d", help="all documents so often (default: 7d)")
+    keep.add_argument("--verify", metavar="1d", type=period_ms, default="1d", help="read it all so often (default: 1d)")
+    keep.add_argument(
+        "--keep",
+        metavar="30d",
+        type=_keep_ms,
+        help="how far back one wants to go (default: 30d, and backups from before this command stay)",
+    )
+    keep.add_argument("--drill", metavar="30d", type=period_ms, help="try to restore so often (default: never)")
+    keep.add_argument(
+        "--metrics", metavar="FILE", type=named_path, help="write metrics for Prometheus' node exporter there"
+    )
+    key = actions.add_parser("key", help="make a key to encrypt backups with", allow_abbrev=False)
+    key.add_argument("file", type=named_path)
+    create.add_argument("--full", action="store_true", help="all documents, not only what has changed")
+    restore.add_argument(
+        "--at", metavar="TIME", type=_moment, help="as it was then (default: the end of the last backup)"
+    )
+    restore.add_argument(
+        "--parts", metavar="N", type=whole_number(1, SHARDS_MAX), help="spread the new database (default: as it was)"
+    )
+    restore.add_argument(
+        "--as", dest="name", metavar="NAME", type=database_name, help="name of the new database (default: its own)"
+    )
+    prune.add_argument("--keep", metavar="30d", type=_keep_ms, required=True, help="how far back one wants to go")
+    for name, text in (("list", "show what can be restored"), ("verify", "read all backups, and compare")):
+        action = actions.add_parser(name, help=text, allow_abbrev=False)
+        action.add_argument("place", type=not_empty, help="a folder, or s3://BUCKET/PREFIX")
+        action.add_argument("database", type=database_name, nargs="?", help="default: all")
+    show = actions.add_parser("show", help="show the backups of a database, and what they have", allow_abbrev=False)
+    show.add_argument("place", type=not_empty, help="a folder, or s3://BUCKET/PREFIX")
+    show.add_argument("database", type=database_name)
+    users = actions.add_parser("restore-users", help="restore users, roles, tokens and schedules", allow_abbrev=False)
+    add_connection(users)
+    users.add_argument("place", type=not_empty, help="where scheduled backups are: a folder, or s3://BUCKET/PREFIX")
+    users.add_argument("--at", metavar="TIME", type=_moment, help="as they were then (default: the last ones)")
+    scheduling = actions.add_parser("schedule", help="have the cluster do it all by itself", allow_abbrev=False)
+    add_connection(scheduling)
+    _add_schedule_arguments(scheduling)
+    # Nodes start this one themselves: it is not listed.
+    attend = actions.add_parser("attend")
+    for action in actions.choices.values():
+        if action not in (key, attend, scheduling):
+            action.add_argument("--key-file", metavar="FILE", type=named_path, help="key of encrypted backups")
+
+
+def _keep_ms(text: str) -> int:
+    """Return how long backups stay, for argparse."""
+    keep_ms = period_ms(text)
+    # Safety: an operator who means six months by 6m would lose all but the newest backups.
+    if text.endswith("m") and (count := int(text[:-1])) < 60:
+        raise argparse.ArgumentTypeError(
+            f"{text} is ambiguous: write {count * 31}d for months, or {count * 60}s for minutes"
+        )
+    return keep_ms
+
+
+def _moment(text: str) -> int:
+    """Return a time as milliseconds since 1970; without a zone it is the machine's."""
+    try:
+        moment = datetime.fromisoformat(text)
+        # A float can lose the millisecond that names a manual backup.
+        seconds = int(moment.replace(microsecond=0).timestamp())
+        # Messages show it in UTC, where its year may be out of range.
+        datetime.fromtimestamp(seconds, UTC)
+        return seconds * 1000 + moment.microsecond // 1000
+    except ValueError:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a time such as 2026-12-19T22:15:00Z") from None
+
+
+def run(arguments: argparse.Namespace) -> int:
+    from raftdoc.client.errors import RaftdocError
+    from raftdoc.errors import InvalidRequest
+    from raftdoc.server.config import add_store_times
+    from raftdoc.tools.backup.manifest import ArchiveFault
+
+    add_store_times()
+    act: Callable[[argparse.Namespace], int] = ACTIONS[arguments.action]
+    try:
+        return act(arguments)
+    except ArchiveFault as error:
+        complain(str(error))
+    except InvalidRequest as error:
+        complain(error.detail)
+        return EXIT_USAGE
+    except RaftdocError as error:
+        complain(refusal(arguments, error))
+    except OSError as error:
+        complain(str(error))
+        return EXIT_USAGE
+    return EXIT_BAD_NEWS
+
+
+def _document_name(text: str) -> str:
+    """Return a name such as `orders/42`, for argparse."""
+    collection, _, id = text.partition("/")
+    if not collection or not id:
+        raise argparse.ArgumentTypeError(
+            f"it must name one document, such as orders/42, not {text!r}. To get a whole collection back, restore the "
+            "database with --as NAME, and export the collection from there"
+        )
+    return text
+
+
+def _create(arguments: argparse.Namespace) -> int:
+    from raftdoc.client.client import AsyncClient
+    from raftdoc.tools.backup.manual import create_backup
+
+    return create_backup(_connector(arguments, AsyncClient), _archive(arguments), is_full=arguments.full)
+
+
+def _restore(arguments: argparse.Namespace) -> int:
+    from raftdoc.tools.backup.manual import restore_backup
+    from raftdoc.tools.reporting_client import ReportingClient
+
+    if arguments.only and (arguments.name or arguments.parts):
+        arguments.command_parser.error(
+            "--only puts documents back into the living database: it cannot have --as or --parts"
+        )
+    connect, name = _connector(arguments, ReportingClient), arguments.name or arguments.database
+    return restore_backup(connect, _archive(arguments), name, arguments.at, arguments.only or (), arguments.parts)
+
+
+def _list(arguments: argparse.Namespace) -> int:
+    from raftdoc.tools.backup.maintenance import list_backups
+
+    return list_backups(_archives(arguments))
+
+
+def _show(arguments: argparse.Namespace) -> int:
+    from raftdoc.tools.backup.maintenance import show_backups
+
+    return show_backups(_archive(arguments))
+
+
+def _verify(arguments: argparse.Namespace) -> int:
+    from raftdoc.tools.backup.maintenance import verify_backups
+
+    return verify_backups(_archives(arguments))
+
+
+def _prune(arguments: argparse.Namespace) -> int:
+    from raftdoc.tools.backup.maintenance import prune_backups
+
+    return prune_backups(_archive(arguments), arguments.keep)
+
+
+def _keep(arguments: argparse.Namespace) -> int:
+    from raftdoc.client.client import AsyncClient
+    from raftdoc.database.backups.options import Schedule
+    from raftdoc.tools.backup.foreground import keep_until_signal
+
+    schedule = Schedule(arguments.every, arguments.full, verify_ms=arguments.verify, drill_ms=arguments.drill or 0)
+    schedule = schedule._replace(keep_ms=arguments.keep or schedule.keep_ms, spares_earlier=arguments.keep is None)
+    asyncio.run(keep_until_signal(_connector(arguments, AsyncClient), _archive(arguments), schedule, arguments.metrics))
+    return 0
+
+
+def _restore_users(arguments: argparse.Namespace) -> int:
+    from raftdoc.client.client import AsyncClient
+    from raftdoc.tools.backup.restore_users import restore_users
+
+    asyncio.run(restore_users(_connector(arguments, AsyncClient), _target(arguments), arguments.at, arguments.place))
+    return 0
+
+
+def _attend(_: argparse.Namespace) -> int:
+    from raftdoc.tools.backup.worker import attend
+
+    asyncio.run(attend())
+    return 0
+
+
+def _key(arguments: argparse.Namespace) -> int:
+    from raftdoc.tools.backup.encryption import make_key
+
+    make_key(arguments.file)
+    print(f"{arguments.file}: keep a copy elsewhere, because nobody can read the backups without this key")
+    return 0
+
+
+def _connector(arguments: argparse.Namespace, kind: type[AsyncClient]) -> Callable[[], AsyncClient]:
+    """Return a function that makes a client. So a password is asked for only after the backups were found."""
+    return lambda: kind(urls_of(arguments), options_of(arguments))
+
+
+def _target(arguments: argparse.Namespace) -> Target:
+    """Return the place that a command names."""
+    from raftdoc.tools.backup.destinations import open_destination
+
+    return open_destination(arguments.place, arguments.key_file, is_new=arguments.action in ("create", "keep"))
+
+
+def _archive(arguments: argparse.Namespace) -> Archive:
+    from raftdoc.tools.backup.archive import Archive
+
+    return Archive(_target(arguments), arguments.database)
+
+
+def _archives(arguments: argparse.Namespace) -> list[Archive]:
+    from raftdoc.tools.backup.archive import LOOK_ABOVE, Archive, databases_in
+    from raftdoc.tools.backup.manifest import ArchiveFault
+
+    target = _target(arguments)
+    names = [arguments.database] if arguments.database else databases_in(target)
+    if not names:
+        raise ArchiveFault(f"there are no backups in {arguments.place}. {LOOK_ABOVE}")
+    return [Archive(target, name) for name in names]
+
+
+def _add_schedule_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("database", nargs="?", help="default: show all schedules")
+    parser.add_argument("place", nargs="?", type=not_empty, help="s3://BUCKET/PREFIX, or a folder that all nodes have")
+    parser.add_argument("--off", action="store_true", help="end the backups; their files stay")
+    for name, text in PERIODS.items():
+        parser.add_argument(f"--{name}", metavar="TIME", help=text)
+
+
+def _schedule(arguments: argparse.Namespace) -> int:
+    """Set, end or show schedules."""
+    from raftdoc.tools.backup.schedules import set_schedule, show_schedules
+
+    periods = {name: period for name in PERIODS if (period := getattr(arguments, name)) is not None}
+    if (arguments.off or periods) and (arguments.off == bool(arguments.place) or not arguments.database):
+        arguments.command_parser.error("name the database, and either a place or --off")
+    if arguments.off and periods:
+        arguments.command_parser.error(
+            f"--off ends all backups of the database, so it cannot have --{next(iter(periods))}. "
+            "To change a time or to end the drills, set the schedule again with its place"
+        )
+    with client_of(arguments) as client:
+        if arguments.off:
+            is_ended = client.end_backup(arguments.database)
+            print(f"{arguments.database}: no more backups" if is_ended else f"{arguments.database} had no schedule")
+            return 0
+        if arguments.place:
+            return set_schedule(client, arguments.database, arguments.place, periods)
+        return show_schedules(client, arguments.database)
+
+
+ACTIONS: Final = {
+    "create": _create,
+    "keep": _keep,
+    "attend": _attend,
+    "schedule": _schedule,
+    "restore-users": _restore_users,
+    "restore": _restore,
+    "list": _list,
+    "show": _show,
+    "verify": _verify,
+    "prune": _prune,
+    "key": _key,
+}

@@ -1,1 +1,0 @@
-"""`raftdoc backup` and its subcommands."""

@@ -1,0 +1,343 @@
+"""Copies a database while it is written to: what a backup would read goes straight into a `NewDatabase`."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+from raftdoc.client.client import AsyncClient
+from raftdoc.client.errors import RaftdocError
+from raftdoc.client.options import CallOptions
+from raftdoc.ids import REVISION_ORDINAL_BITS
+from raftdoc.statemachine.checksum import SEPARATOR
+from raftdoc.tools.backup.chains import digests_of
+from raftdoc.tools.backup.manifest import HOME, have_same_forms, shown_time
+from raftdoc.tools.backup.new_database import CannotFollow, NewDatabase
+from raftdoc.tools.backup.records import Record
+from raftdoc.tools.backup.take import End, Taking, read_checksums
+from raftdoc.tools.console import complain, counted, tell
+from raftdoc.tools.progress import Progress
+
+BATCH_RECORDS: Final = 4000
+BATCH_BYTES: Final = 4 << 20
+ROUND_S: Final = 1.0
+"""How long a copy that follows waits before it asks for the next changes."""
+NOTE_S: Final = 5.0
+"""How long one has to wait at least between two notes of how far a copy has come."""
+LAST_LOOK_S: Final = 5.0
+"""How long a finished copy waits for its database. The application pauses meanwhile."""
+ADVICE_S: Final = 2.0
+"""The same, to learn whether the database has a schedule of backups."""
+RENAME: Final = "rename"
+REMAKING: Final = frozenset({"drop", RENAME})
+"""Another collection has the name then, in the copy without what it has to have."""
+COMPACTED: Final = "compacted"
+GONE: Final = frozenset({COMPACTED, "database_replaced", "invalid_cursor"})
+"""What follows the last note cannot be had."""
+
+
+class State(NamedTuple):
+    """How far a copy has come: its note in the cluster."""
+
+    cluster: str
+    database: str
+    """What is copied, and from which cluster."""
+    parts: int | None
+    """How many were asked for."""
+    token: str = ""
+    """The feed goes on behind it."""
+    last: Sequence[Any] | None = None
+    """The collection and the id of the last document that the feed has told by then, before it has told all."""
+    has_all: bool = False
+    """The feed has told all documents: only changes follow."""
+
+
+class Batch(list["Record"]):
+    """Records that are sent together: a few that are large, or many."""
+
+    byte_count = 0
+
+    def append(self, record: Record) -> None:
+        super().append(record)
+        self.byte_count += len(record.line)
+
+    @property
+    def is_full(self) -> bool:
+        return len(self) >= BATCH_RECORDS or self.byte_count >= BATCH_BYTES
+
+    @property
+    def ends_with_rename(self) -> bool:
+        return bool(self) and self[-1].operation == RENAME
+
+
+async def backup_destination(client: AsyncClient, database: str) -> str | None:
+    """Return where the scheduled backups of a database go; None: it has none, or its cluster does not tell."""
+    options = CallOptions(timeout_s=ADVICE_S)
+    try:
+        return (await client.call("GET", f"/v1/dbs/{database}/backup", options)).member("to", str)
+    except RaftdocError:
+        # The copy is done, and this is only for advice.
+        return None
+
+
+async def fill(
+    client: AsyncClient,
+    database: str,
+    new: NewDatabase,
+    progress: Progress,
+    parts: int | None = None,
+    *,
+    follow_until: Callable[[], asyncio.Event] | None = None,
+) -> int:
+    """Copy a database as of one moment, and give the copy its name; return the number of its documents.
+
+    `follow_until` is called when the copy has all documents. The copy then follows until that event is set.
+
+    Raises:
+        ArchiveFault: the new database does not hold what was sent.
+        RaftdocError: of either cluster.
+    """
+    copy = await _first_copy(client, database, new, progress, parts)
+    if follow_until is not None:
+        ended = follow_until()
+        progress.say("")
+        tell(f"{new.stored_name}: {counted(copy.document_count, 'document')}. Ctrl-C makes it {new.name}")
+        try:
+            await follow(copy, ended)
+            progress.say("")
+            tell("the copy gets the last changes and is compared. Another Ctrl-C breaks that off")
+            await copy.make_equal()
+        except BaseException:
+            progress.say("")
+            complain(
+                f"the copy is still {new.stored_name}: run the command again. But if {database} is lost, rename the "
+                "copy, as docs/operate/copy.md says"
+            )
+            raise
+    await new.keep_changes(copy.changes)
+    # Safety: from now on nodes delete what is due. Earlier, they would go by dates and indexes that the database has
+    # changed since, and the feed does not tell those documents again.
+    await new.publish()
+    if follow_until is not None:
+        progress.say("")
+        await copy.tell_of_later_changes()
+    return copy.document_count
+
+
+async def _first_copy(
+    client: AsyncClient, database: str, new: NewDatabase, progress: Progress, parts: int | None
+) -> Copy:
+    """Return a copy that is equal to a state of the database.
+
+    An attempt that was broken off goes on, if the changes since then are still kept. One into parts begins anew when a
+    collection is renamed. One that has all documents gives way only to the database that it has them from.
+    """
+    note, taking = await new.left(), Taking(client, database)
+    state = State(await taking.cluster_id(), database, parts)
+    left = None
+    if note is not None and note.keys() == set(State._fields) and note["token"]:
+        found = State(**note)
+        if found[:3] == state[:3]:
+            left = found
+        elif found.has_all and found[:2] == state[:2]:
+            new.refuse_to_replace("it was begun with " + (f"--parts {found.parts}" if found.parts else "no --parts"))
+        elif found.has_all:
+            new.refuse_to_replace(f"it is of the database {found.database} in the cluster {found.cluster}")
+    while True:
+        # An attempt that goes on has all documents, or has got them in order.
+        is_in_order = True
+        if left is None:
+            end = await taking.end()
+            is_in_order = HOME not in end.positions
+            count = max(1, len(end.positions) - 1) if parts is None else parts
+            highest = max(end.positions.values())
+            await new.create(highest >> REVISION_ORDINAL_BITS, state._asdict(), end.collections, count)
+        copy = Copy(client, left or state, new, progress, is_in_order=is_in_order)
+        try:
+            # Safety: this ends an earlier attempt that still runs, so it comes before any document is deleted.
+            async with new:
+                if left is not None and left.last:
+                    # The feed tells what is behind it again, so the copy goes back to the documents of its note.
+                    await new.cut_back(*left.last)
+                await copy.make_equal()
+            return copy
+        except CannotFollow as error:
+            reason = str(error)
+        except RaftdocError as error:
+            if left is None or error.code not in GONE:
+                raise
+            if copy.has_all and error.code != COMPACTED:
+                new.refuse_to_replace(f"{database} was created again or restored, or has lost changes")
+            reason = error.detail
+        complain(f"{reason}: the copy begins anew")
+        left = None
+
+
+class Copy:
+    """Does in a new database what a feed tells, and notes how far that has come."""
+
+    def __init__(
+        self, client: AsyncClient, state: State, new: NewDatabase, progress: Progress, *, is_in_order: bool
+    ) -> None:
+        """`is_in_order`: the documents that the copy lacks come in the order of collections and ids."""
+        self._client = client
+        self._state = state
+        self._is_in_order = is_in_order
+        self.new = new
+        self.progress = progress
+        self._noted = state
+        self._noted_s = time.monotonic()
+        self.taking = self._read_anew()
+        self.record_count = 0
+        self.document_count = 0
+        """Of the moment that was compared last."""
+        self.changes: dict[str, Any] | None = None
+        """The settings of the change log then."""
+        self._digests: dict[str, str] = {}
+        """The state digests of the database just before that moment, by collection."""
+
+    @property
+    def has_all(self) -> bool:
+        return self._state.has_all
+
+    def _read_anew(self) -> Taking:
+        taking = Taking(self._client, self._state.database, token=self._state.token)
+        self.new.options_of = taking.options_in_shards if (self._state.parts or 1) > 1 else taking.options_of
+        return taking
+
+    async def make_equal(self) -> None:
+        """Bring the copy to the state that the database has now, and compare the documents of both.
+
+        Raises:
+            ArchiveFault: they differ.
+        """
+        checksums: dict[str, str] = {}
+        # It asks only once for the settings of the change log.
+        self.taking = self._read_anew()
+
+        async def find_end() -> End:
+            nonlocal checksums
+            end = await self.taking.end()
+            answer = await read_checksums(self._client, self._state.database, is_live=True)
+            checksums = answer.member("checksums", dict)
+            return end._replace(state=answer.fields["Raftdoc-Index"])
+
+        end = await self.take_until(await find_end() if self._state.has_all else None, find_end)
+        self.progress.say("comparing")
+        await self.new.check(checksums)
+        # The feed does not tell of a collection that went between the first list and the start of the feed.
+        await self.new.drop_others(checksums.keys())
+        # The next attempt must not send old documents again: the rules that come now may refuse them.
+        await self._note()
+        await self.new.complete(end.collections, self.progress)
+        self.document_count = sum(int(checksum.split(SEPARATOR)[1]) for checksum in checksums.values())
+        self.changes = end.changes
+        self._digests = digests_of(end.collections)
+
+    async def tell_of_later_changes(self) -> None:
+        """Warn if documents of the database have changed since `make_equal` began.
+
+        It is no failure: the copy is whole as of its moment, and documents also expire while nobody writes.
+        """
+        database, options = self._state.database, CallOptions(timeout_s=LAST_LOOK_S, consistency="linearizable")
+        try:
+            answer = await self._client.call("GET", f"/v1/dbs/{database}/collections", options, database=database)
+        except RaftdocError as error:
+            complain(f"the copy is done, but {database} does not tell whether it has changed since: {error.detail}")
+            return
+        digests = {info["name"]: info["digest"] for info in answer.member("collections", list)}
+        if changed := sorted({name for name, _ in digests.items() ^ self._digests.items()}):
+            complain(
+                f"the copy may lack changes: {', '.join(changed)} of {database} changed during the last step. "
+                "Unless documents have only expired, stop all writes, delete the copy, and copy again"
+            )
+
+    async def take_until(self, end: End | None, find_end: Callable[[], Awaitable[End]] | None = None) -> End:
+        """Do what the feed tells up to an end, and return that: see `Taking.records_until`."""
+        batch = Batch()
+        async for record in self.taking.records_until(end, find_end):
+            # Everything else may be done twice. So there is a note before a rename, and one behind it.
+            is_rename = not isinstance(record, End) and record.operation == RENAME
+            if isinstance(record, End) or batch.is_full or is_rename or batch.ends_with_rename:
+                # The token is that of the record before this one. Before an end, that is the word `ready`.
+                has_all = end is not None or isinstance(record, End)
+                await self._take(batch, has_all=has_all, is_before_rename=is_rename)
+                batch = Batch()
+            if isinstance(record, End):
+                end = record
+            else:
+                batch.append(record)
+                if end is not None and record.operation in REMAKING:
+                    end = _remade(end, record)
+        assert end is not None, "a feed ended"
+        await self._take(batch, has_all=True)
+        return end
+
+    async def _take(self, batch: Batch, *, has_all: bool, is_before_rename: bool = False) -> None:
+        await self.new.take(batch)
+        if batch:
+            self.record_count += len(batch)
+            self.progress.show(self.record_count)
+        told = [each for each in batch if each.is_of_snapshot]
+        last = (told[-1].collection, told[-1].id) if told else self._state.last
+        self._state = self._state._replace(token=self.taking.token, last=None if has_all else last, has_all=has_all)
+        # The documents of several parts come side by side: nobody could tell which ones are behind a note.
+        is_in_order = has_all or (bool(batch) and self._is_in_order)
+        if is_before_rename or batch.ends_with_rename or (is_in_order and time.monotonic() - self._noted_s >= NOTE_S):
+            await self._note()
+
+    async def _note(self) -> None:
+        # Each note is a write to the catalog, and a database may be quiet for days.
+        if self._state != self._noted:
+            await self.new.note(self._state._asdict())
+            self._noted, self._noted_s = self._state, time.monotonic()
+
+
+def _remade(end: End, record: Record) -> End:
+    """Return an end whose collections have followed a drop or a rename, unless they were listed after it.
+
+    They are listed a moment before the checksums are read, which say where the copy ends.
+    """
+    if record.position <= end.positions[record.place]:
+        return end
+    named = {each.name: each for each in end.collections}
+    collection = named.pop(record.collection, None)
+    if collection is not None and record.operation == RENAME:
+        named[record.to] = collection._replace(name=record.to)
+    return end._replace(collections=tuple(named.values()))
+
+
+async def follow(copy: Copy, ended: asyncio.Event) -> None:
+    """Bring a copy from one state of its database to the next, until `ended` is set.
+
+    The feed tells nothing of indexes and rules. They are looked up with each state, and follow behind its documents.
+    """
+    known: End | None = None
+    is_built, is_told = True, False
+    while not ended.is_set():
+        count = copy.record_count
+        end = await copy.take_until(await copy.taking.end(known))
+        if known is None or not have_same_forms(known.collections, end.collections) or copy.new.has_lifted:
+            await copy.new.align(end.collections)
+            is_built = False
+        # Moments are shown in whole seconds, so the one that is told has to be a round behind the last change.
+        if copy.record_count > count:
+            copy.progress.say(f"following, as of {shown_time(end.time_ms)}")
+            is_told = False
+        else:
+            # Changes must not wait for the build of an index.
+            if not is_built:
+                await copy.new.complete(end.collections, copy.progress)
+                is_built = True
+            news = f"up to date as of {shown_time(end.time_ms)}"
+            copy.progress.say(news if is_told else "")
+            if not is_told:
+                tell(news)
+                is_told = True
+        known = end
+        with suppress(TimeoutError):
+            async with asyncio.timeout(ROUND_S):
+                await ended.wait()

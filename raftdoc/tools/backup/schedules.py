@@ -1,0 +1,70 @@
+"""Sets and shows the schedules by which a cluster writes its own backups."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from typing import Any, Final
+
+from raftdoc.client.blocking import Client
+from raftdoc.client.errors import RaftdocError
+from raftdoc.tools.backup.manifest import shown_time
+from raftdoc.tools.console import EXIT_BAD_NEWS, complain, show, table
+
+LOOK_S: Final = 0.2
+LOOKS_MAX: Final = 50
+"""A node tries a place within seconds. All documents may take hours."""
+
+
+def set_schedule(client: Client, database: str, destination: str, periods: dict[str, str]) -> int:
+    """Set a schedule, report whether its backups work, and return the exit code."""
+    begun = client.schedule_backup(database, destination, **periods)
+    return _tell_start(_first_news(client, begun), destination)
+
+
+def show_schedules(client: Client, database: str | None) -> int:
+    """Print the schedule of a database, or those of all databases, and return the exit code."""
+    found = [each for each in client.backups() if database in (None, each["database"])]
+    if not found and database is not None and database not in client.list_database_names():
+        complain(f"there is no database {database!r} that you may see")
+        return EXIT_BAD_NEWS
+    if not found and database is None:
+        complain("no database that you may see has a schedule")
+    show(table(("database", "to", "keep", "up to", "verified up to", "node"), [_row(each) for each in found]))
+    faults = [f"{each['database']}: {each['fault']}" for each in found if each["fault"]]
+    complain(*faults)
+    return EXIT_BAD_NEWS if faults else 0
+
+
+def _first_news(client: Client, begun: dict[str, Any]) -> dict[str, Any]:
+    """Return a schedule when its backups work or fail, or after some seconds. Only the nodes can try the place."""
+    backup = begun
+    # The schedule is set, also if the cluster does not say more.
+    with suppress(RaftdocError):
+        for _ in range(LOOKS_MAX):
+            works = backup["until_ms"] and not backup["fault"]
+            # The cause of a fault from before may be gone by now.
+            if works or backup["fault"] not in (None, begun["fault"]):
+                break
+            time.sleep(LOOK_S)
+            backup = next((each for each in client.backups() if each["database"] == begun["database"]), backup)
+    return backup
+
+
+def _tell_start(backup: dict[str, Any], place: str) -> int:
+    database = backup["database"]
+    if backup["fault"]:
+        complain(
+            f"{database}: the schedule is set, but its backups fail: {backup['fault']}",
+            "the cluster tries again by itself: `raftdoc backup schedule` shows when they work",
+        )
+        return EXIT_BAD_NEWS
+    show(f"{database}: the cluster writes backups to {place}")
+    if not backup["until_ms"]:
+        show("the first one is not complete yet: `raftdoc backup schedule` shows how far they have come")
+    return 0
+
+
+def _row(backup: dict[str, Any]) -> tuple[object, ...]:
+    moments = [shown_time(ms) if (ms := backup[name]) else "-" for name in ("until_ms", "verified_until_ms")]
+    return backup["database"], backup["to"], backup["keep"], *moments, backup["node"] or "-"

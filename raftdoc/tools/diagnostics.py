@@ -1,0 +1,158 @@
+"""Asks the nodes for their diagnostics, and formats the responses for people."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import quote, urlencode
+
+from raftdoc.client.errors import error_of_problem
+from raftdoc.tools.console import table
+
+if TYPE_CHECKING:
+    from raftdoc.client.control import Control
+
+ROOT: Final = "/v1/diagnostics"
+BARS: Final = " ▁▂▃▄▅▆▇█"
+COLUMNS: Final = 60
+
+
+def ask(
+    control: Control,
+    path: str,
+    method: str = "GET",
+    body: dict[str, Any] | None = None,
+    about: str | None = None,
+    **query: str | None,
+) -> Any:
+    """Return the JSON of a node's response, or None if it has no body.
+
+    `about` is the only node that the request concerns.
+
+    Raises:
+        RaftdocError: the node refuses.
+    """
+    from raftdoc.client.control import NodeFailed
+
+    if len(control.urls) > 1:
+        # If the nodes refuse this, their response to the request itself says more.
+        with suppress(NodeFailed):
+            control.best_view(about or query.get("node"))
+    given = urlencode({name: value for name, value in query.items() if value is not None})
+    response = control.ask(method, f"{ROOT}/{path}{'?' if given else ''}{given}", body)
+    if response.status >= HTTPStatus.BAD_REQUEST:
+        raise error_of_problem(response.status, response.json())
+    return response.json() if response.body else None
+
+
+def require_database(control: Control, database: str) -> None:
+    """Raise a `RaftdocError` if the database does not exist, or is hidden from the user: its list is empty too."""
+    answer = control.ask("GET", f"/v1/dbs/{quote(database, safe='')}")
+    # Diagnostics must work without a leader, and this question needs one.
+    if HTTPStatus.BAD_REQUEST <= answer.status < HTTPStatus.INTERNAL_SERVER_ERROR:
+        raise error_of_problem(answer.status, answer.json())
+
+
+def describe_health(health: Mapping[str, Any]) -> str:
+    """Return what is wrong, in lines."""
+    findings = [f"{each['severity'].upper()}: {each['text']}\n  {each['help']}" for each in health["findings"]]
+    return "\n".join(findings) if findings else "all is well"
+
+
+def describe_history(history: Mapping[str, Any]) -> str:
+    """Return a table with a small plot in each line."""
+    rows = []
+    for node in history["nodes"]:
+        for name, numbers in node["series"].items():
+            known = [number for number in numbers if number is not None]
+            if known:
+                rows.append((node["node"], name, _short(known[-1]), _short(max(known)), plot(numbers)))
+    return table(("NODE", "SERIES", "NOW", "MOST", "LAST HOUR"), rows) if rows else "the nodes have just started"
+
+
+def plot(numbers: Sequence[float | None], columns: int = COLUMNS) -> str:
+    """Return bars for the greatest number in each part of a list; a blank where there is none."""
+    width = max(1, -(-len(numbers) // columns))
+    parts = [numbers[place : place + width] for place in range(0, len(numbers), width)]
+    heights = [max((number for number in part if number is not None), default=None) for part in parts]
+    most = max((height for height in heights if height is not None), default=0) or 1
+    return "".join(" " if each is None else BARS[max(1, round(each / most * (len(BARS) - 1)))] for each in heights)
+
+
+def describe_requests(requests: Sequence[Mapping[str, Any]]) -> str:
+    """Return a table of the requests that are in flight."""
+    rows = [
+        (each["id"], _age(each["age_ms"]), each["operation"], _namespace(each), each["user"] or "-", _examined(each))
+        for each in requests
+    ]
+    head = ("ID", "AGE", "OPERATION", "COLLECTION", "USER", "DOCUMENTS READ")
+    return table(head, rows) if rows else "the nodes are not working on any request"
+
+
+def describe_slow(slow: Mapping[str, Any]) -> str:
+    """Return a slow request, its plan and its query, each in a line."""
+    began, took, user = _local_time(slow["started_ms"]), f"{slow['took_ms']:.0f} ms", slow["user"] or "-"
+    lines = ["  ".join((began, took, slow["operation"], _namespace(slow), user, slow["node"], slow["request_id"]))]
+    plan = slow["plan"]
+    if plan is not None:
+        how = "all documents" if plan["access"] == "scan" else f"index {plan['index']}"
+        lines.append(
+            f"  read {how}, {slow['docs_examined']} documents, {slow['keys_examined']} keys; sort: {plan['sort']}"
+        )
+    if slow["query"] is not None:
+        lines.append(f"  {json.dumps(slow['query'], ensure_ascii=False)}")
+    return "\n".join(lines)
+
+
+def describe_indexes(indexes: Sequence[Mapping[str, Any]]) -> str:
+    """Return a table of indexes."""
+    rows = [
+        (
+            f"{each['database']}.{each['collection']}",
+            each["name"],
+            each["state"],
+            each["entry_count"],
+            each["bytes"],
+            each["use_count"],
+            "never" if each["last_used_ms"] is None else _local_time(each["last_used_ms"]),
+            rules_of(each),
+        )
+        for each in indexes
+    ]
+    head = ("COLLECTION", "INDEX", "STATE", "ENTRIES", "BYTES", "USED", "LAST", "RULE")
+    return table(head, rows) if rows else "there are no indexes that you may see"
+
+
+def rules_of(index: Mapping[str, Any]) -> str:
+    """Return what an index does beside serving queries, and for which documents."""
+    seconds = index.get("expire_after_s")
+    rules = ["unique"] * index["unique"] + [f"expires after {seconds} s"] * (seconds is not None)
+    if index.get("sparse"):
+        rules.append("sparse")
+    if index.get("partial"):
+        rules.append(f"only for {json.dumps(index['partial'], ensure_ascii=False, separators=(',', ':'))}")
+    return ", ".join(rules) or "-"
+
+
+def _namespace(told: Mapping[str, Any]) -> str:
+    return ".".join(name for name in (told["database"], told["collection"]) if name) or "-"
+
+
+def _examined(told: Mapping[str, Any]) -> str:
+    return "-" if told["docs_examined"] is None else str(told["docs_examined"])
+
+
+def _age(ms: int) -> str:
+    return f"{ms} ms" if ms < 1000 else f"{ms / 1000:.1f} s"
+
+
+def _local_time(ms: int) -> str:
+    return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(ms / 1000))
+
+
+def _short(number: float) -> str:
+    return f"{number:,.0f}" if number >= 100 else f"{number:.3g}"

@@ -1,0 +1,50 @@
+"""Explains to the user of a command why a request failed, and what helps."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+from raftdoc.tools.console import (
+    complain,
+)
+
+if TYPE_CHECKING:
+    pass
+
+
+def outcome_lines(outcome: str | None) -> list[str]:
+    """Return what to add to an error, so that nobody takes a change for refused that was not."""
+    if outcome == "applied":
+        return ["the cluster has made the change: only what came after it has failed"]
+    if outcome == "unknown":
+        return ["the cluster may have made the change, or may still make it: check before you run the command again"]
+    return []
+
+
+def first_fault(problem: Mapping[str, Any] | None) -> Mapping[str, Any]:
+    """Return the first of the `errors` of a problem, such as `{"line": 3, "detail": ...}`; empty if it has none."""
+    faults: Sequence[Mapping[str, Any]] = (problem or {}).get("errors") or [{}]
+    return faults[0]
+
+
+def unavailable(error: Exception) -> int:
+    """Report that the cluster cannot be reached, and return the exit code for that."""
+    from raftdoc.client.control import NodeFailed, NodeUnreachable, NodeUntrusted
+    from raftdoc.client.errors import Unreachable, Untrusted
+
+    if isinstance(error, NodeUnreachable) and error.is_in_doubt:
+        complain(str(error), *outcome_lines("unknown"))
+        return os.EX_UNAVAILABLE
+    if isinstance(error, NodeUntrusted | Untrusted):
+        complain(str(error))
+        return os.EX_UNAVAILABLE
+    if isinstance(error, NodeFailed) or (isinstance(error, Unreachable) and error.status):
+        complain(
+            str(error),
+            "the node runs: `raftdoc diagnostics health` says what it lacks; if it lets no user in, with --secret-file",
+        )
+        return os.EX_UNAVAILABLE
+    complain(str(error), "is the cluster running? `raftdoc dev` starts one on this machine; use --url for another one")
+    return os.EX_UNAVAILABLE

@@ -1,0 +1,123 @@
+"""Starts changes to the members of a cluster, and follows them to their end.
+
+The public functions print the progress, and return the exit code.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Any
+from urllib.parse import quote
+
+from raftdoc.tools.console import EXIT_BAD_NEWS, complain, show
+from raftdoc.tools.failures import outcome_lines
+
+if TYPE_CHECKING:
+    from raftdoc.client.control import Control, ControlResponse
+
+POLL_S = 0.2
+MEMBERS = "/v1/cluster/members"
+UNKNOWN = "not known yet"
+NO_ANSWER = "no answer"
+DOWN = "a member, but does not answer"
+
+
+def await_member(control: Control, node: str, wait_s: int, *, must_answer: bool = False) -> int:
+    """Wait until a node is a member, and print its state on the way."""
+    shown: list[str] = []
+
+    def is_over() -> bool:
+        answer = ask(control, "GET", f"{MEMBERS}/{quote(node, safe='')}")
+        if answer.status >= HTTPStatus.BAD_REQUEST and answer.status != HTTPStatus.NOT_FOUND:
+            # The cluster may be electing a leader.
+            if shown[-1:] != [NO_ANSWER]:
+                refused(answer)
+                shown.append(NO_ANSWER)
+            return False
+        state = str(answer.json()["state"]) if answer.status < HTTPStatus.BAD_REQUEST else UNKNOWN
+        if must_answer and state == "member" and not answer.json()["alive"]:
+            state = DOWN
+        if shown[-1:] != [state]:
+            show(f"node {node} is {state}")
+            shown.append(state)
+            if state == UNKNOWN:
+                complain(
+                    "waiting for it: start it with the cluster_id and the secret of the cluster, an empty data "
+                    "directory, addresses of its own, and the URL of any node as join. If it runs, its log says why "
+                    "it waits"
+                )
+        return state not in (UNKNOWN, "joining", DOWN)
+
+    _poll(time.monotonic() + wait_s, is_over)
+    return 0 if shown[-1:] == ["member"] else EXIT_BAD_NEWS
+
+
+def _poll(deadline: float, is_over: Callable[[], bool]) -> bool:
+    """Check again and again; return whether it was finished before the deadline."""
+    while not is_over():
+        if time.monotonic() > deadline:
+            return False
+        time.sleep(POLL_S)
+    return True
+
+
+def change(control: Control, method: str, path: str, body: dict[str, Any] | None = None, *, wait_s: int | None) -> int:
+    """Start a change, and follow its operation to the end. With a `wait_s` of None, the change has no operation."""
+    answer = ask(control, method, path, body)
+    if answer.status >= HTTPStatus.BAD_REQUEST:
+        return refused(answer)
+    return 0 if wait_s is None else follow(control, answer.json()["operation"], wait_s)
+
+
+def refused(answer: ControlResponse) -> int:
+    problem = answer.json()
+    complain(f"{problem['code']}: {problem['detail']}", *outcome_lines(problem.get("outcome")))
+    return EXIT_BAD_NEWS
+
+
+def follow(control: Control, operation: str, wait_s: int) -> int:
+    from raftdoc.client.control import NodeUnreachable
+
+    deadline = time.monotonic() + wait_s
+    shown: list[str] = []
+    fault = ""
+
+    def is_over() -> bool:
+        nonlocal fault
+        answer = ask(control, "GET", f"/v1/operations/{quote(operation, safe='')}")
+        progress = answer.json()
+        if progress.get("code") == "operation_not_found":
+            fault = f"{operation} does not run any more: another request has undone it"
+            return True
+        text = str(progress["detail"])
+        if shown[-1:] != [text]:
+            show(text)
+            shown.append(text)
+        if answer.status >= HTTPStatus.BAD_REQUEST or progress["state"] != "done":
+            return False
+        if progress["done"] < progress["total"]:
+            fault = f"{operation} has ended with steps left: see `raftdoc status`, then run the command again"
+        return True
+
+    try:
+        if not _poll(deadline, is_over):
+            fault = f"not finished within {wait_s} s; it continues: GET /v1/operations/{operation}"
+    except NodeUnreachable as error:
+        complain(
+            str(error),
+            "the change was begun, and does not need this command. A node stops when it is removed. To see the end, "
+            "run the command again with the --url of another node",
+        )
+        return os.EX_UNAVAILABLE
+    if fault:
+        complain(fault)
+    return EXIT_BAD_NEWS if fault else 0
+
+
+def ask(control: Control, method: str, path: str, body: dict[str, Any] | None = None) -> ControlResponse:
+    """Return the answer of the first node that answers."""
+    sent = None if body is None else {name: value for name, value in body.items() if value is not None}
+    return control.ask(method, path, sent)

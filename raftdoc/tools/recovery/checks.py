@@ -1,0 +1,124 @@
+"""Decides whether a recovery may run: on this directory, with these reports, and while no other node responds."""
+
+from __future__ import annotations
+
+import socket
+from pathlib import Path
+
+from raftdoc.client import control
+from raftdoc.errors import InvalidSettings, LogCorrupt, StateCorrupt, WrongStore
+from raftdoc.ids import CATALOG_GROUP, BootId, ClusterId, NodeId, StoreId
+from raftdoc.statemachine.catalog_records import NodeRecord
+from raftdoc.tools.console import complain
+from raftdoc.tools.recovery.reports import Report
+from raftdoc.tools.recovery.rewrite import Catalog
+from raftdoc.tools.recovery.stopped_node import StoppedNode
+from raftdoc.transport.handshake import NONCE_BYTES, DiallerHandshake, Local
+from raftdoc.transport.transport import Lane, parse_address
+from raftdoc.wire.frames import FrameKind, encode_frame
+
+ASK_TIMEOUT_S = 10.0
+"""A node that is only busy must not be taken for a lost one."""
+
+
+def check_node(node: StoppedNode) -> None:
+    """Refuse a node whose log cannot continue its state. Only warn of an older log: it may be all that is left."""
+    is_log_old = False
+    try:
+        node.directory.check_log()
+    except (LogCorrupt, WrongStore) as error:
+        if not node.log.groups:
+            # Safety: the node would get a new log, and its next start would delete the whole state.
+            raise
+        is_log_old = True
+        complain(f"WARNING: a recovery loses what this log lacks. A start would refuse it: {error.detail}")
+    node.check_state()
+    for report in node.groups():
+        if not node.has_later_copy(report.group):
+            continue
+        name = "catalog" if report.group == CATALOG_GROUP else report.database or "no database"
+        finding = f"state/ has a later copy of group {report.group} ({name}) than log/ knows"
+        if is_log_old and not report.applied_index:
+            # Safety: a finished install removes the copy that this log names, so the later one is the only one.
+            raise StateCorrupt(
+                f"{finding}, and a recovery would delete it; nothing was changed. Mount the log that this node used "
+                "last, or a copy of state/ that is as old as this log"
+            )
+        complain(
+            f"WARNING: {finding}, and the next start deletes it. That is right if the node stopped while it received "
+            "a snapshot. If log/ is an old copy, this is the newest data: mount the right log, or copy this directory "
+            "first"
+        )
+
+
+def refusal_of_reports(own: Report, reports: dict[Path, Report | None], survivors: tuple[NodeId, ...]) -> str | None:
+    """Return why no plan may be made from these reports, or without any."""
+    if own.node not in survivors:
+        return f"this is the directory of node {own.node}, which is not in the list of survivors"
+    for file, report in reports.items():
+        if report is None:
+            return f"{file} is not a complete report of this release: write it with --write-report, and copy it again"
+        if report.cluster != own.cluster:
+            return f"{file} is a report of cluster {report.cluster}, but this node belongs to {own.cluster}"
+        if report.node == own.node and report != own:
+            return (
+                f"node {own.node} has changed since {file} was written. If it was recovered with these reports, go on "
+                "with the other survivors. Else stop all survivors, write ALL reports again, and recover each with them"
+            )
+    nodes = tuple(sorted(report.node for report in reports.values() if report))
+    if reports and nodes != survivors:
+        return f"each of {', '.join(survivors)} needs one report, but the reports are of {', '.join(nodes)}"
+    if not reports and len(survivors) > 1 and any(log.left_out == 1 for log in own.logs.values()):
+        return (
+            f"node {own.node} was recovered with reports: to do it again, write all reports again, and give --reports"
+        )
+    return None
+
+
+def refusal_of_survivors(cluster: ClusterId, catalog: Catalog, me: NodeId, survivors: tuple[NodeId, ...]) -> list[str]:
+    """Return the reasons to refuse; none: the recovery may be done."""
+    known = {id_: record for id_, record in catalog.nodes.items() if record.state != "removed"}
+    strangers = [survivor for survivor in survivors if survivor not in known]
+    if strangers:
+        return [
+            f"the catalog does not have {', '.join(strangers)}; it has {', '.join(sorted(known)) or 'no nodes'}",
+            "a node that was removed, or had not joined yet, is no survivor: leave it out",
+        ]
+    living = [id_ for id_, record in sorted(known.items()) if id_ != me and _answers(cluster, record)]
+    if living:
+        return [
+            f"node {', '.join(living)} answers: the cluster is not lost, or not stopped",
+            "this command is only for clusters whose other nodes are lost for good; stop every survivor before you "
+            "recover it",
+            "a proxy at the http_advertise of a node counts as that node: if there is one, stop it too",
+        ]
+    return []
+
+
+def _answers(cluster: ClusterId, record: NodeRecord) -> bool:
+    # Nodes have to reach each other only at their peer addresses: the URL may be for clients elsewhere.
+    return _answers_peers(cluster, record) or _answers_clients(record.http)
+
+
+def _answers_peers(cluster: ClusterId, record: NodeRecord) -> bool:
+    """Return whether a node answers or refuses a greeting. A proxy takes connections for a dead node too."""
+    # No proof follows, so the node notes nothing. If it needs TLS, its log shows this name.
+    caller = Local(cluster, NodeId("raftdoc-cluster-recover"), StoreId(""), BootId(0), secret=b"")
+    hello = DiallerHandshake(caller, record.id, Lane.HEARTBEAT, bytes(NONCE_BYTES)).hello()
+    try:
+        with socket.create_connection(parse_address(record.peer), ASK_TIMEOUT_S) as connection:
+            connection.sendall(encode_frame(FrameKind.HANDSHAKE, hello))
+            return bool(connection.recv(1))
+    except (OSError, UnicodeError, InvalidSettings):
+        return False
+
+
+def _answers_clients(url: str) -> bool:
+    try:
+        control.call("GET", f"{url}/livez", timeout_s=ASK_TIMEOUT_S)
+    except control.NodeUntrusted:
+        # Its certificate does not matter here: it lives.
+        return True
+    except control.NodeUnreachable:
+        return False
+    return True

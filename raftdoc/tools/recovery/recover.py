@@ -1,0 +1,111 @@
+"""The steps of `raftdoc cluster recover`: check, plan, show the plan, rewrite."""
+
+from __future__ import annotations
+
+from hashlib import sha256
+from pathlib import Path
+
+from raftdoc.ids import CATALOG_GROUP, NodeId
+from raftdoc.tools.console import EXIT_BAD_NEWS, complain, show, table
+from raftdoc.tools.recovery import rewrite as recovery
+from raftdoc.tools.recovery.agreement import agree, share_of
+from raftdoc.tools.recovery.checks import check_node, refusal_of_reports, refusal_of_survivors
+from raftdoc.tools.recovery.reports import read_report, report_of, write_report
+from raftdoc.tools.recovery.rewrite import Catalog, GroupPlan
+from raftdoc.tools.recovery.stopped_node import open_stopped
+
+WITHOUT_REPORTS = """
+WARNING: without reports, each survivor plans by what it knows. One that has missed a change can undo newer writes of
+the others. Use --write-report on every survivor, and then --reports: see --help."""
+
+
+def report(path: Path, file: Path) -> int:
+    """Write what the node of a data directory has to a file, and return the exit code."""
+    with open_stopped(path) as node:
+        check_node(node)
+        write_report(file, report_of(node))
+    show(f"{file} is the report of node {node.identity.node}. Copy it to every survivor, and do not start any yet.")
+    return 0
+
+
+def recover(path: Path, survivors: tuple[NodeId, ...], files: list[Path], *, is_accepted: bool) -> int:
+    """Show the plan for a data directory, carry it out if `is_accepted`, and return the exit code."""
+    catalog: recovery.Catalog
+    with open_stopped(path) as node:
+        check_node(node)
+        me, own = node.identity.node, report_of(node)
+        reports = {file: read_report(file) for file in files}
+        if refusal := refusal_of_reports(own, reports, survivors):
+            complain(refusal)
+            return EXIT_BAD_NEWS
+        is_guess = not files and len(survivors) > 1
+        if is_guess:
+            catalog, todo = node.catalog, list(recovery.plans(node, survivors))
+            corrected, changed = recovery.correction(catalog, survivors), [plan for plan in todo if plan.is_rewritten]
+        else:
+            agreement = agree([report for report in reports.values() if report] or [own])
+            todo, catalog, corrected = agreement
+            changed = list(share_of(node, own, agreement))
+    if reasons := refusal_of_survivors(own.cluster, catalog, me, survivors):
+        complain(*reasons)
+        return EXIT_BAD_NEWS
+    lost, damaged = recovery.lost_databases(catalog, survivors), recovery.damaged_databases(catalog, survivors)
+    show(_describe(todo, catalog))
+    for record in damaged:
+        show(
+            f"\n{record.name} loses whole parts, which begin anew, empty. Restore it from a backup under another name, "
+            "and delete this one. If it has a schedule of backups, that ends. If its home group "
+            f"({record.group}) is lost, a client that creates a collection or an index deletes the documents of that "
+            "collection in the other parts: copy this directory first, and save them with `raftdoc copy`."
+        )
+    if is_guess:
+        show(WITHOUT_REPORTS)
+    if not changed:
+        complain(f"there is nothing to recover on node {me}: start the survivors")
+        return EXIT_BAD_NEWS
+    if not is_accepted:
+        complain(
+            "nothing was changed. Data that only the lost nodes had will be lost. To continue, add --accept-data-loss"
+        )
+        return EXIT_BAD_NEWS
+    recovery.rewrite(path, changed, corrected)
+    if lost and any(plan.group == CATALOG_GROUP for plan in changed):
+        show(f"\n{', '.join(record.name for record in lost)} will not exist any more: restore from a backup.")
+    show(f"\nnode {me} continues with {', '.join(survivors)}. Do the same on every survivor, then start them.")
+    if len(files) > 1:
+        show(
+            f"This is plan {_plan_name(files)}. Start no survivor until each has shown the same: with another plan, "
+            "one can undo writes of the others. If they differ, write ALL reports again, and recover each with them."
+        )
+    return 0
+
+
+def _plan_name(files: list[Path]) -> str:
+    """Return a name that differs if a report does. A node can only check its own one."""
+    return sha256(b"".join(sorted(file.read_bytes() for file in files))).hexdigest()[:8]
+
+
+def _describe(todo: list[GroupPlan], catalog: Catalog) -> str:
+    """Return what is done for each group."""
+    parts = {group: number for each in catalog.databases.values() for number, group in enumerate(each.parts, 1)}
+    rows = []
+    for plan in todo:
+        name = plan.database or ("(catalog)" if plan.group == 0 else "-")
+        if plan.group in parts:
+            name += f", part {parts[plan.group]}"
+        if plan.begins_anew:
+            what = f"LOST: begins anew, empty, with {', '.join(plan.survivors)}"
+        elif plan.group != CATALOG_GROUP and plan.survivors and not set(plan.survivors) & set(plan.voters):
+            what = f"continues with {', '.join(plan.survivors)}, whose copy of it was not complete yet"
+        elif plan.is_rewritten:
+            what = f"continues with {', '.join(plan.survivors)}"
+        elif not plan.survivors and not plan.voters:
+            what = "has nothing on this node yet: see the plans of the other survivors"
+        elif not plan.survivors:
+            what = "LOST: no survivor can continue it"
+        else:
+            what = "is not changed"
+        if plan.fenced and not plan.begins_anew:
+            what += f"; {plan.newest} has the newest log"
+        rows.append((plan.group, name, ", ".join(plan.voters), what))
+    return table(("GROUP", "DATABASE", "VOTERS", ""), rows)

@@ -1,0 +1,127 @@
+"""The interactive prompt: its loop, its history, and what the Tab key completes."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from prompt_toolkit import PromptSession
+from prompt_toolkit.auto_suggest import AutoSuggestFromHistory
+from prompt_toolkit.completion import CompleteEvent, Completer, Completion
+from prompt_toolkit.document import Document
+from prompt_toolkit.filters import Condition
+from prompt_toolkit.history import FileHistory, History, InMemoryHistory
+
+from raftdoc.client.errors import RaftdocError
+from raftdoc.tools.console import (
+    complain,
+    show,
+)
+from raftdoc.tools.shell.runner import commands_in, pieces, run_command
+from raftdoc.tools.shell.session import COMMANDS, ENDS, LEVELS, ShellSession
+from raftdoc.tools.shell.words import is_open
+
+HISTORY: Final = ".raftdoc_history"
+PRIVATE: Final = 0o600
+
+
+def wanted(line: str) -> str:
+    """Return what belongs at the end of the line: COMMAND, or a word of the usage, such as COLLECTION."""
+    words = line.split()
+    position = len(words) if not line or line[-1].isspace() else len(words) - 1
+    if position == 0:
+        return "COMMAND"
+    command = COMMANDS.get(words[0])
+    usage = command.usage.split() if command is not None else []
+    return usage[position].strip("[]") if position < len(usage) else ""
+
+
+class ShellCompleter(Completer):
+    def __init__(self, session: ShellSession) -> None:
+        self._session = session
+
+    def get_completions(self, document: Document, complete_event: CompleteEvent) -> Iterable[Completion]:
+        """Yield the words that go on as the one before the cursor does."""
+        line = document.text_before_cursor
+        start = "" if not line or line[-1].isspace() else line.split()[-1]
+        for word, meaning in self._offers(line).items():
+            if word.startswith(start):
+                yield Completion(word, start_position=-len(start), display_meta=meaning)
+
+    def _offers(self, line: str) -> dict[str, str]:
+        kind = wanted(line)
+        if kind == "COMMAND":
+            ends = dict.fromkeys(ENDS, "end the shell") if not line.startswith("help ") else {}
+            return {name: command.help for name, command in COMMANDS.items()} | ends
+        if kind == "LEVEL":
+            return dict.fromkeys(LEVELS, "")
+        # If the cluster does not answer, nothing is offered; the command itself will report the reason.
+        with contextlib.suppress(RaftdocError):
+            if kind == "NAME" and line.startswith(("use ", "drop-database ")):
+                return self._session.database_names()
+            if kind == "COLLECTION":
+                return self._session.collection_names()
+        return {}
+
+
+def converse(session: ShellSession) -> int:
+    cluster = session.client.cluster()
+    show(f"raftdoc shell, {len(cluster['members'])} nodes; `help` lists the commands, Tab completes, Ctrl-D ends")
+    if session.database_name is not None and not run_command(session, f"use {session.database_name}"):
+        session.database_name = None
+    prompt = _prompt(session)
+    while True:
+        try:
+            text = prompt.prompt(f"{session.database_name or ''}> ")
+            # A terminal hands over pasted lines as one text (bracketed paste).
+            commands = commands_in(text)
+        except KeyboardInterrupt:
+            continue
+        except EOFError:
+            return 0
+        done = 0
+        try:
+            for command in commands:
+                if command.strip() in ENDS:
+                    return 0
+                if not run_command(session, command):
+                    break
+                done += 1
+        except KeyboardInterrupt:
+            complain("interrupted; a write may still have been done")
+        if done < len(commands) and "\n" in text:
+            shown = " ".join(commands[done].split())
+            complain(f"stopped at command {done + 1} of {len(commands)}, and ran none after it: {shown:.120}")
+
+
+def _prompt(session: ShellSession) -> PromptSession[str]:
+    prompt: PromptSession[str] = PromptSession(
+        history=history(),
+        auto_suggest=AutoSuggestFromHistory(),
+        completer=ShellCompleter(session),
+        complete_while_typing=False,
+        multiline=Condition(lambda: any(map(is_open, pieces(prompt.default_buffer.text.split("\n"))))),
+    )
+    return prompt
+
+
+def history() -> History:
+    """Return the history of all prompts, which only its user can read; of this one, if he has no folder of his own."""
+
+    class TolerantHistory(FileHistory):
+        def store_string(self, string: str) -> None:
+            # On a full disk, the prompt would show a traceback before each command.
+            with suppress(OSError):
+                super().store_string(string)
+
+    try:
+        file = Path.home() / HISTORY
+        file.touch(mode=PRIVATE)
+        # Earlier releases let others read it.
+        file.chmod(PRIVATE)
+    except (OSError, RuntimeError):
+        return InMemoryHistory()
+    return TolerantHistory(str(file))

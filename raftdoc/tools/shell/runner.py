@@ -1,0 +1,126 @@
+"""Splits text into commands, runs them, and reports their errors."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final
+
+from raftdoc.client.errors import BulkWriteError, LoginRequired, RaftdocError, Unreachable
+from raftdoc.tools.console import (
+    EXIT_BAD_NEWS,
+    complain,
+    show,
+)
+from raftdoc.tools.failures import unavailable
+from raftdoc.tools.shell.foreign_commands import hint, misread
+from raftdoc.tools.shell.session import COMMANDS, ENDS, ShellSession, run_line
+from raftdoc.tools.shell.words import BadLine, cut, is_open
+
+FAILURES_SHOWN: Final = 10
+
+
+def run_all(session: ShellSession, lines: Iterable[str]) -> int:
+    # The next line of a pipe can come much later, so only a command that is unsafe without it waits.
+    for command in _commands(lines, may_go_on=_lacks_checks):
+        if command.strip() in ENDS:
+            break
+        if not run_command(session, command):
+            return EXIT_BAD_NEWS
+    return 0
+
+
+def _lacks_checks(command: str) -> bool:
+    """Return whether a command is a transaction whose checks may still follow."""
+    try:
+        return command.split(maxsplit=1)[0] == "txn" and not cut(command)[2:]
+    except BadLine:
+        return False
+
+
+def commands_in(*texts: str) -> list[str]:
+    """Return the commands of pastes or options. Each text has come as a whole, so any command in it may go on."""
+    return [command for text in texts for command in _commands(text.split("\n"), may_go_on=lambda _: True)]
+
+
+def _commands(lines: Iterable[str], *, may_go_on: Callable[[str], bool]) -> Iterator[str]:
+    """Yield the commands in some lines. One that may go on takes the following lines that begin with no command."""
+    pending = ""
+    for piece in pieces(lines):
+        words = piece.split(maxsplit=1)
+        if not words or words[0].startswith("#"):
+            continue
+        if pending and (words[0] in COMMANDS or words[0] in ENDS):
+            yield pending
+            pending = ""
+        # Safety: a transaction must not run without the checks on its next line.
+        pending = f"{pending}\n{piece}" if pending else piece
+        if not may_go_on(pending):
+            yield pending
+            pending = ""
+    if pending:
+        yield pending
+
+
+def pieces(lines: Iterable[str]) -> Iterator[str]:
+    """Yield the lines, joined while a bracket is open. Only the last piece can have an open bracket."""
+    pending = ""
+    for line in lines:
+        pending += line.rstrip("\n")
+        if is_open(pending):
+            # Within a text it is a fault, and no blank.
+            pending += "\n"
+        else:
+            yield pending
+            pending = ""
+    if pending:
+        yield pending
+
+
+def run_command(session: ShellSession, line: str) -> bool:
+    """Run a line and print its result; return whether it succeeded.
+
+    Raises:
+        LoginRequired: no other line would succeed either.
+    """
+    try:
+        # Before the line is cut: what other shells take is no JSON.
+        if answer := hint(line):
+            raise BadLine(answer)
+        if parts := cut(line):
+            show(run_line(session, parts))
+            complain(*misread(parts))
+    except BadLine as error:
+        complain(str(error))
+        return False
+    except Unreachable as error:
+        unavailable(error)
+        return False
+    except LoginRequired:
+        raise
+    except RaftdocError as error:
+        complain(f"{error.code}: {error.detail}", *_fault_locations(error))
+        if error.outcome != "not_applied" and error.idempotency_key is not None:
+            complain("check the data before you repeat this line: the shell gives it a new key, so it can write twice")
+        return False
+    return True
+
+
+def _fault_locations(error: RaftdocError) -> list[str]:
+    """Return where in the request the faults are, and what each is where the error does not say so itself."""
+    if isinstance(error, BulkWriteError) and error.results:
+        return _failures(error)
+    places = [place for place in (error.problem or {}).get("errors", ()) if "pointer" in place]
+    return [
+        f"  at {place['pointer']}" + (f": {place['detail']}" if place["detail"] != error.detail else "")
+        for place in places
+    ]
+
+
+def _failures(error: BulkWriteError) -> list[str]:
+    """Return which of many writes failed, and why."""
+    failed = [(result.id, result.error) for result in error.results if result.error is not None]
+    lines = [
+        f"  {json.dumps(id)}: {fault.get('detail') or fault.get('title')}" for id, fault in failed[:FAILURES_SHOWN]
+    ]
+    return lines + ([f"  and {len(failed) - len(lines)} more"] if len(failed) > len(lines) else [])

@@ -1,0 +1,126 @@
+"""Exports documents to one file, and names the `--fields` that no document has: they may be misspelt."""
+
+from __future__ import annotations
+
+import json
+import shlex
+from collections.abc import Iterable, Iterator, Sequence
+from typing import IO, Any
+
+from raftdoc.client.blocking import Collection
+from raftdoc.document.path import is_index, is_object
+from raftdoc.tools.console import complain
+from raftdoc.tools.progress import Progress
+from raftdoc.tools.transfer.files.columnar import stored_documents, temporarily_stored
+from raftdoc.tools.transfer.files.names import SEPARATORS
+from raftdoc.tools.transfer.files.outputs import open_output, write_documents
+from raftdoc.tools.transfer.files.table_output import columns_of, value_at, write_table
+
+
+def find_fields(
+    collection: Collection[dict[str, Any]], filter: dict[str, Any], fields: Sequence[str]
+) -> Iterable[dict[str, Any]]:
+    """Return the matching documents with their ids and these fields, or whole if no field is named."""
+    projection = projection_of(fields)
+    found = collection.find(filter, projection or None)
+    if set(projection) <= set(fields):
+        return found
+    # A projection knows no positions, and only the document shows whether a number is a position or a name.
+    paths = [name.split(".") for name in ("_id", *fields)]
+    return (_narrowed(document, paths) for document in found)
+
+
+def projection_of(fields: Sequence[str]) -> list[str]:
+    """Return the paths that have to be asked for: no path below another, and none with a place in a list."""
+    paths = []
+    for name in fields:
+        steps = name.split(".")
+        place = next((number for number, step in enumerate(steps) if number and is_index(step)), len(steps))
+        paths.append(steps[:place])
+    whole = [path for path in paths if not any(path[:length] in paths for length in range(1, len(path)))]
+    return list(dict.fromkeys(".".join(path) for path in whole))
+
+
+def _narrowed(value: Any, paths: Sequence[Sequence[str]]) -> Any:
+    """Return a value without the fields that no path leads to. A list before a number stays whole."""
+    if not all(paths):
+        return value
+    if isinstance(value, list):
+        if any(is_index(path[0]) for path in paths):
+            return value
+        return [_narrowed(element, paths) for element in value if _has_members(element)]
+    kept = {}
+    for name, member in value.items():
+        below = [path[1:] for path in paths if path[0] == name]
+        if below and (_has_members(member) or not all(below)):
+            kept[name] = _narrowed(member, below)
+    return kept
+
+
+def _has_members(value: Any) -> bool:
+    return isinstance(value, list) or is_object(value)
+
+
+def looked_for(names: set[str], documents: Iterable[dict[str, Any]]) -> Iterator[dict[str, Any]]:
+    """Hand documents on, and take away from `names` what has a value in one of them."""
+    for document in documents:
+        if names:
+            names -= {name for name in names if value_at(document, name.split(".")) is not None}
+        yield document
+
+
+def tell_missing(names: set[str], document_count: int) -> None:
+    if document_count and names:
+        complain(f"no document has a value in {', '.join(sorted(names))}")
+
+
+def export_file(
+    collection: Collection[Any],
+    name: str,
+    kind: str,
+    filter: str | None,
+    fields: list[str] | None,
+    *,
+    plain: bool,
+    verbatim: bool,
+) -> int:
+    """Write the documents that match a filter (JSON) to a file of a format, and return their number."""
+    with open_output(name) as file, Progress("documents") as progress:
+        found = find_fields(collection, json.loads(filter or "{}"), fields or ())
+        # To count the matching documents may cost as much as to export them.
+        total = None if filter else collection.estimated_document_count()
+        documents = _counted(found, progress, total)
+        if kind in SEPARATORS and not fields:
+            return _with_all_fields(file, documents, SEPARATORS[kind], plain=plain, verbatim=verbatim)
+        missing = set(fields or ())
+        count = write_documents(file, kind, looked_for(missing, documents), fields, plain=plain, verbatim=verbatim)
+    tell_missing(missing, count)
+    return count
+
+
+def _with_all_fields(
+    file: IO[bytes], documents: Iterable[dict[str, Any]], separator: str, *, plain: bool, verbatim: bool
+) -> int:
+    """Write a table with a column for each field of any document: they are known when all documents were read.
+
+    Raises:
+        BadFile: the documents have too many fields, or the temporary folder is full.
+    """
+    with temporarily_stored(documents) as (stored, _, kind):
+        columns = columns_of(kind)
+        count = write_table(file, stored_documents(stored), columns, separator, plain=plain, verbatim=verbatim)
+    complain(f"the columns are all fields of the documents{fields_advice(columns)}")
+    return count
+
+
+def fields_advice(columns: Sequence[tuple[str, ...]]) -> str:
+    """Return the words that name the option for these columns; none if the option would name other fields."""
+    names = ",".join(".".join(path) for path in columns)
+    is_same = [tuple(name.strip().split(".")) for name in names.split(",")] == list(columns)
+    return f", as with --fields {shlex.quote(names)}" if is_same else ""
+
+
+def _counted(found: Iterable[dict[str, Any]], progress: Progress, total: int | None) -> Iterator[dict[str, Any]]:
+    for count, document in enumerate(found, 1):
+        yield document
+        progress.show(count, count / total if total else None)

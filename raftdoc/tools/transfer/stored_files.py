@@ -1,0 +1,354 @@
+"""Uploads, downloads and deletes the files that a database stores beside its documents.
+
+The public functions print what they have done, and return the exit code.
+"""
+
+from __future__ import annotations
+
+import errno
+import hashlib
+import os
+import re
+import sys
+import unicodedata
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from itertools import groupby
+from pathlib import Path
+from stat import S_ISREG
+from tempfile import NamedTemporaryFile
+from typing import Final, TypeVar
+
+from raftdoc.client.blocking import Database
+from raftdoc.client.files import FileInfo
+from raftdoc.limits import FILE_NAME_BYTES_MAX
+from raftdoc.storage.folders import make_folder, mode_of, naming, sync_folder
+from raftdoc.tools.console import (
+    EXIT_BAD_NEWS,
+    CannotRun,
+    complain,
+    counted,
+    require_input,
+    show,
+)
+from raftdoc.tools.progress import Progress
+from raftdoc.tools.transfer.files.bad_file import BadFile
+from raftdoc.tools.transfer.files.names import STANDARD, behind_links, is_device, is_standard_input
+from raftdoc.tools.transfer.files.outputs import beside, keep_owner, keep_permissions, open_alone, open_output
+
+AT_ONCE: Final = 8
+"""Files that are sent or received at the same time: one small file after the other is mostly waiting."""
+PIECE_BYTES: Final = 1024 * 1024
+LEFT_OUT_SHOWN: Final = 5
+MIB: Final = 1024 * 1024
+PARTIAL_ENDING: Final = re.compile(r"\.[0-9a-f]{32}\.raftdoc\.part\Z")
+"""Of a file that `_fetch` has not completed: it names the version. Other programs have parts with such numbers too."""
+T = TypeVar("T")
+
+
+def put_files(
+    database: Database, source: str, name: str | None, *, content_type: str | None = None, is_recursive: bool = False
+) -> int:
+    """Upload a file, a folder or the standard input."""
+    if is_recursive:
+        if content_type is not None:
+            raise CannotRun("--content-type is for one file: those of a folder have the types that their names say")
+        return _put_folder(database, Path(source), name)
+    if is_standard_input(source):
+        require_input()
+    if source == STANDARD:
+        if name is None:
+            raise CannotRun("name the file: the standard input has no name")
+        info = database.upload(name, _standard_input(), content_type=content_type)
+    else:
+        path = Path(source)
+        if path.is_dir():
+            raise CannotRun(f"{path} is a folder: use --recursive")
+        with naming(path):
+            info = database.upload(name or path.name, path, content_type=content_type)
+    show(f"{info.name}: {info.length} bytes stored")
+    return 0
+
+
+def _standard_input() -> Iterator[bytes]:
+    while piece := sys.stdin.buffer.read(PIECE_BYTES):
+        yield piece
+        if len(piece) < PIECE_BYTES:
+            # A terminal reports its end only once.
+            return
+
+
+def _put_folder(database: Database, source: Path, name: str | None) -> int:
+    if not source.is_dir():
+        raise CannotRun(f"{source} is not a folder")
+    folder = (name or source.resolve().name).strip("/")
+    _check_folder(database, name or folder, folder)
+    prefix = f"{folder}/" if folder else ""
+    found, others = files_in(source)
+    _tell_left_out("there is no file behind the name, or a link to a folder", others)
+    stored = {info.name: info for info in database.files(prefix)}
+    targets = {path: f"{prefix}{path.relative_to(source).as_posix()}" for path in found}
+    unfit = [os.fsencode(path).decode(errors="backslashreplace") for path in found if not _can_be_name(targets[path])]
+    _tell_left_out(f"a name must be UTF-8, of at most {FILE_NAME_BYTES_MAX} bytes", unfit)
+    found = [path for path in found if _can_be_name(targets[path])]
+
+    def put(path: Path) -> int | None:
+        target = targets[path]
+        with naming(path):
+            return None if _is_same(path, stored.get(target)) else database.upload(target, path).length
+
+    return _report("stored", _each(put, found), len(found)) or (EXIT_BAD_NEWS if unfit else os.EX_OK)
+
+
+def _can_be_name(name: str) -> bool:
+    try:
+        return len(name.encode()) <= FILE_NAME_BYTES_MAX
+    except UnicodeEncodeError:
+        return False
+
+
+def _tell_left_out(reason: str, names: Sequence[object]) -> None:
+    if names:
+        shown = ", ".join([*map(str, names[:LEFT_OUT_SHOWN]), *(["..."] if len(names) > LEFT_OUT_SHOWN else [])])
+        complain(f"left out, as {reason}: {shown}")
+
+
+def _with_paths(infos: Sequence[FileInfo]) -> list[FileInfo]:
+    """Return the files whose names are plain paths, and name the others. A driver can give a file any name."""
+    odd = {info.name for info in infos if "\0" in info.name or {"", ".", ".."} & {*info.name.split("/")}}
+    _tell_left_out("the name is no plain path; rename the file with a driver", [*map(repr, sorted(odd))])
+    return [info for info in infos if info.name not in odd]
+
+
+def _check_folder(database: Database, given: str, folder: str) -> None:
+    """Make sure that a name with more slashes, such as `/d` or `d//`, can only mean this folder.
+
+    Raises:
+        CannotRun: a driver has stored files under the name as it is given.
+    """
+    prefix = given.removesuffix("/") + "/"
+    if folder and prefix != f"{folder}/" and any(info.name.startswith(prefix) for info in database.files(prefix)):
+        raise CannotRun(f"the folder {given} is no plain path: rename its files with a driver")
+
+
+def files_in(folder: Path) -> tuple[list[Path], list[Path]]:
+    """Return the files in a folder and in those below it, and what is no file.
+
+    Raises:
+        OSError: a folder or a file cannot be looked at. `rglob` and `is_file` would pass it over.
+    """
+
+    def fail(error: OSError) -> None:
+        raise error
+
+    found: list[Path] = []
+    others: list[Path] = []
+    for place, folders, names in os.walk(folder, onerror=fail):
+        for path in [Path(place, name) for name in names]:
+            (found if S_ISREG(mode_of(path)) else others).append(path)
+        others += [path for name in folders if (path := Path(place, name)).is_symlink()]
+    return sorted(found), sorted(others)
+
+
+def _is_same(path: Path, info: FileInfo | None) -> bool:
+    """Return whether a file here has the bytes of one in the database."""
+    if info is None or info.sha256 is None or path.stat().st_size != info.length:
+        return False
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest() == info.sha256
+
+
+def get_files(database: Database, given: str, destination: str | None, *, is_recursive: bool = False) -> int:
+    """Download a file or a folder. `given` is its name as the user typed it."""
+    name = given.strip("/")
+    own_name = name.rpartition("/")[2]
+    if is_recursive:
+        if destination == STANDARD:
+            raise CannotRun("a folder cannot be written to the standard output")
+        _check_folder(database, given, name)
+        folder = Path(destination or own_name)
+        with naming(folder):
+            return _get_folder(database, name, folder)
+    if not name:
+        raise CannotRun("/ stands for all files of the database: use --recursive")
+    if name != given and any(info.name == given for info in database.files(given)):
+        raise CannotRun(f"the name {given} is no plain path: rename the file with a driver")
+    if destination == STANDARD:
+        with open_output(STANDARD) as output:
+            output.writelines(database.download(name))
+        return 0
+    target = Path(destination or own_name)
+    if is_device(target):
+        with naming(target), target.open("wb") as device:
+            device.writelines(database.download(name))
+        return 0
+    info = database.file_info(name)
+    if info is None:
+        complain(f"there is no file {name}")
+        return EXIT_BAD_NEWS
+    # A `Path` forgets that it was written as a folder.
+    if destination is not None and destination.endswith(("/", "/.")):
+        with naming(target):
+            make_folder(target)
+    path = behind_links(target / own_name if target.is_dir() else target)
+    with naming(path), Progress("MiB") as shown:
+        _fetch(database, info, path, lambda at: shown.show(at // MIB, at / info.length if info.length else None))
+    _delete_old_partial_files({path})
+    show(f"{path}: {info.length} bytes written")
+    return 0
+
+
+def _get_folder(database: Database, name: str, target: Path) -> int:
+    listed = list(database.files(f"{name}/" if name else ""))
+    if not listed:
+        complain(f"there are no files in {name or 'the database'}")
+        return EXIT_BAD_NEWS
+    infos = _with_paths(listed)
+    _check_letters(infos, target)
+    folders = {info.name[:at] for info in infos for at, letter in enumerate(info.name) if letter == "/"}
+    beside_folders = [info.name for info in infos if info.name in folders]
+    _tell_left_out("a folder has the same name; fetch it by itself, to another name", beside_folders)
+    infos = [info for info in infos if info.name not in folders]
+    paths = {info.name: target / info.name[len(name) :].lstrip("/") for info in listed}
+    for stored, path in paths.items():
+        if "\0" not in stored and not behind_links(path).is_relative_to(target.resolve()):
+            raise CannotRun(f"{stored} would be written outside of {target}: fetch it by itself, or with a driver")
+    make_folder(target)
+    too_long = {info.name for info in infos if _is_too_long(paths[info.name], target)}
+    _tell_left_out("the name is too long for this disk; fetch it by itself, to another name", sorted(too_long))
+    infos = [info for info in infos if info.name not in too_long]
+
+    def get(info: FileInfo) -> int | None:
+        path = paths[info.name]
+        with naming(path):
+            if path.is_file() and _is_same(path, info):
+                return None
+            make_folder(path.parent)
+            _fetch(database, info, path, lambda at: None)
+        return info.length
+
+    code = _report("written", _each(get, infos), len(infos))
+    _delete_old_partial_files({paths[info.name] for info in infos})
+    return code or (EXIT_BAD_NEWS if len(infos) < len(listed) else os.EX_OK)
+
+
+def _is_too_long(path: Path, folder: Path) -> bool:
+    """Return whether the file system refuses a name on the way from a folder. Some count bytes, others letters."""
+    for name in path.relative_to(folder).parts:
+        try:
+            os.lstat(folder / name)
+        except FileNotFoundError:
+            continue
+        except OSError as error:
+            if error.errno == errno.ENAMETOOLONG:
+                return True
+            raise
+    return False
+
+
+def _check_letters(infos: Sequence[FileInfo], target: Path) -> None:
+    """Refuse files of which one would take the place of another, as their names differ only in case or Unicode form.
+
+    Raises:
+        CannotRun: so it is on this file system, as on most of macOS.
+    """
+    known: dict[str, str] = {}
+    for info in infos:
+        other = known.setdefault(unicodedata.normalize("NFD", info.name).casefold(), info.name)
+        if other != info.name:
+            make_folder(target)
+            if not _tells_letters_apart(target):
+                raise CannotRun(f"{target} takes {other} and {info.name} for one file: fetch them to another disk")
+            return
+
+
+def _tells_letters_apart(folder: Path) -> bool:
+    with NamedTemporaryFile(prefix="Raftdoc", dir=folder) as file:
+        return not folder.joinpath(Path(file.name).name.swapcase()).exists()
+
+
+def _fetch(database: Database, info: FileInfo, path: Path, on_progress: Callable[[int], None]) -> None:
+    """Write a version of a file. What has come of it stays beside `path` until all has.
+
+    Raises:
+        CannotRun: another command is fetching it; or other bytes have come than those that were stored.
+    """
+    part = beside(path, f".{info.revision.strip(chr(34))}.raftdoc.part")
+    try:
+        opened = open_alone(part)
+    except BadFile as error:
+        raise CannotRun(str(error)) from None
+    with opened as file:
+        keep_permissions(path, file)
+        at = file.seek(0, os.SEEK_END)
+        if at < info.length:
+            for piece in database.download(info.name, start=at, revision=info.revision):
+                file.write(piece)
+                at += len(piece)
+                on_progress(at)
+        file.flush()
+        if info.sha256 is not None and not _is_same(part, info):
+            part.unlink()
+            raise CannotRun(f"the bytes of {info.name} that arrived are not those that were stored: try again")
+        keep_owner(path, file.fileno())
+        os.fsync(file.fileno())
+        # Before it is closed: another command would go on writing to the file that has its name by then.
+        part.replace(path)
+    sync_folder(path.parent)
+
+
+def _delete_old_partial_files(paths: set[Path]) -> None:
+    """Delete what interrupted commands have fetched of other versions of these files: no command goes on with it."""
+    for folder, files in groupby(sorted(paths, key=lambda path: path.parent), lambda path: path.parent):
+        # The files are there. A folder that cannot be listed does not make that a failure.
+        with suppress(OSError):
+            endings = {found[0] for name in os.listdir(folder) if (found := PARTIAL_ENDING.search(name))}
+            for part in {beside(path, ending) for path in files for ending in endings} - paths:
+                if part.is_file():
+                    with suppress(BadFile), open_alone(part):
+                        part.unlink()
+
+
+def delete_files(database: Database, given: Sequence[str], *, is_recursive: bool = False) -> int:
+    """Delete files, or folders of files."""
+    # Safety: this is what "$FOLDER/" becomes if the variable has no value.
+    if is_recursive and not all(name.strip("/") for name in given):
+        raise CannotRun("rm does not delete all files of a database at once: name the folders, which `files ls` shows")
+    for name in given if is_recursive else ():
+        _check_folder(database, name, name.rstrip("/"))
+    is_incomplete = False
+    for name in given:
+        names = [name]
+        if is_recursive:
+            listed = list(database.files(name.rstrip("/") + "/"))
+            names = [info.name for info in _with_paths(listed)]
+            is_incomplete |= len(names) < len(listed)
+            if listed and not names:
+                continue
+        gone = list(_each(database.delete_file, names))
+        if not any(gone):
+            is_incomplete = True
+            complain(f"there are no files in the folder {name}" if is_recursive else f"there is no file {name}")
+    return EXIT_BAD_NEWS if is_incomplete else 0
+
+
+def _each(act: Callable[[T], int | None], items: Iterable[T]) -> Iterator[int | None]:
+    """Yield what becomes of each item, several at a time. The first error ends all that has not begun."""
+    with ThreadPoolExecutor(AT_ONCE) as threads:
+        try:
+            yield from threads.map(act, items)
+        except BaseException:
+            threads.shutdown(wait=False, cancel_futures=True)
+            raise
+
+
+def _report(verb: str, lengths: Iterable[int | None], total: int) -> int:
+    """Count what was done, and print it. None: a file was the same already."""
+    count = byte_count = same = 0
+    with Progress("files") as shown:
+        for number, length in enumerate(lengths, 1):
+            count, byte_count, same = count + (length is not None), byte_count + (length or 0), same + (length is None)
+            shown.show(number, number / total)
+    show(f"{counted(count, 'file')} {verb}, {byte_count} bytes" + (f"; {same} were the same already" if same else ""))
+    return os.EX_OK
