@@ -11,29 +11,28 @@ from typing import Protocol
 
 from raftdoc.auth.accounts import Accounts
 from raftdoc.auth.authenticator import Authenticator
+from raftdoc.cluster.descriptions import (
+    ClusterStatus,
+    JoiningNode,
+    MembershipInfo,
+    OperationInfo,
+    RebalancingInfo,
+    UpgradeInfo,
+)
 from raftdoc.cluster.diagnostics.diagnostics import Diagnostics
 from raftdoc.database.backups.schedules import BackupSchedules
 from raftdoc.database.changes.batches import FeedBatch
 from raftdoc.database.changes.feeds import Since
 from raftdoc.database.changes.scope import Scope
+from raftdoc.database.descriptions import DatabaseInfo, IndexStatus
 from raftdoc.database.files.files import Files
-from raftdoc.database.indexes.indexes import IndexStatus
 from raftdoc.database.outputs.outputs import Outputs
 from raftdoc.database.reads.cursors import CursorKey
 from raftdoc.database.store import CatalogStore, DocumentStore, IndexStore, QueryStore
 from raftdoc.database.writes.shared_puts import SharedPuts
 from raftdoc.document import DocumentId, JsonValue
 from raftdoc.ids import GroupId, Index, NodeId
-from raftdoc.routing.requests import (
-    ClusterStatus,
-    DatabaseInfo,
-    JoiningNode,
-    MembershipInfo,
-    OperationInfo,
-    RebalancingInfo,
-    Request,
-    UpgradeInfo,
-)
+from raftdoc.routing.requests import Request
 from raftdoc.statemachine.outcome import CollectionInfo, Outcome
 from raftdoc.statemachine.update_steps import ChangeKind
 

@@ -135,7 +135,7 @@ class Authenticator:
             return False
         if now_ns < caller.trusted_until_ns:
             return True
-        if not self._is_recent(self._told_ms()) or not self._callers.is_current(caller):
+        if not self._is_recent(self._catalog_age_ms()) or not self._callers.is_current(caller):
             return False
         caller.trusted_until_ns = now_ns + TRUSTED_NS
         return True
@@ -173,7 +173,7 @@ class Authenticator:
         Raises:
             NoLeader: leaders told it, and have not for too long.
         """
-        told_ms = self._told_ms()
+        told_ms = self._catalog_age_ms()
         if told_ms is not None and told_ms > self._grace_ms:
             is_full = self._node.staleness.lack_of_room(self._node.replicas[CATALOG_GROUP]) is not None
             cause = "has a full disk" if is_full else "has lost the others"
@@ -224,7 +224,7 @@ class Authenticator:
     def _proof_key(self) -> bytes:
         return self._secret or self._directory.catalog.cursor_key or b""
 
-    def _told_ms(self) -> int | None:
+    def _catalog_age_ms(self) -> int | None:
         """Return how long ago the leader told this node the state of access; None: it tells nothing by itself."""
         return self._node.staleness.staleness_ms(self._node.replicas[CATALOG_GROUP], self._now_ns())
 

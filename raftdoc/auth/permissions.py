@@ -75,10 +75,10 @@ def row_filter_of(request: Request, database: str, collection: str) -> Filter | 
     return None if filter_ is None else filter_of_grants(encode_json(filter_))
 
 
-def narrowed(request: Request, database: str, collection: str, filter: JsonValue, *, tells: bool) -> JsonValue:
+def narrowed(request: Request, database: str, collection: str, filter: JsonValue, *, reveals: bool) -> JsonValue:
     """Return the filter of an update or a deletion, for the documents that its caller may write.
 
-    `tells`: the answer tells what is in the document, so he has to be allowed to read it as well. And so he has to be
+    `reveals`: the response shows the document, so the caller needs the right to read it as well. So it is also
     if the filter does more than to name an id: else he could find that out by what it matches.
 
     Raises:
@@ -86,7 +86,7 @@ def narrowed(request: Request, database: str, collection: str, filter: JsonValue
         InvalidQuery: the filters are too large together.
     """
     filters = [filter_of(request, Verb.WRITE, database, collection)]
-    if (tells or not only_names_id(filter)) and not reads_what_he_writes(request, database, collection):
+    if (reveals or not only_names_id(filter)) and not may_read_own_writes(request, database, collection):
         filters.append(filter_of(request, Verb.READ, database, collection))
     others = [each for each in filters if each is not None]
     if not others:
@@ -180,14 +180,14 @@ def reads_all(request: Request, database: str, collection: str) -> bool:
     return caller is None or isinstance(caller.rights.permit(Verb.READ, database, collection), Everything)
 
 
-def as_told(
+def redacted_outcome(
     request: Request, database: str, collection: str, outcome: Outcome, *, is_sent_whole: bool = False
 ) -> Outcome:
     """Return the outcome of a write without what it quotes of documents that the caller may not read.
 
     `is_sent_whole`: what breaks a rule is a document that he has sent himself, and not what became of a stored one.
     """
-    if reads_what_he_writes(request, database, collection):
+    if may_read_own_writes(request, database, collection):
         return outcome
     if is_sent_whole and (outcome.is_ok or outcome.code == SchemaViolation.code):
         return outcome
@@ -200,14 +200,14 @@ def as_told(
     return outcome._replace(data=data, violations=violations and (violations[0], BROKEN))
 
 
-def reason_told(
+def redacted_reason(
     request: Request, database: str, collection: str, code: str, reason: dict[str, Any] | None
 ) -> dict[str, Any] | None:
     """Return why one document was refused, in the same way."""
-    return reason if reads_what_he_writes(request, database, collection) else _unquoted(code, reason)
+    return reason if may_read_own_writes(request, database, collection) else _unquoted(code, reason)
 
 
-def reads_what_he_writes(request: Request, database: str, collection: str) -> bool:
+def may_read_own_writes(request: Request, database: str, collection: str) -> bool:
     """Return whether the caller of a request may read all documents, or has one filter for reading and writing."""
     caller = request.caller
     if caller is None:

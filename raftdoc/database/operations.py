@@ -14,12 +14,13 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import TypeAlias
 
 from raftdoc.auth.permissions import sees
+from raftdoc.cluster.descriptions import OperationInfo
 from raftdoc.database.rpcs import OPERATION
 from raftdoc.errors import NotFound
 from raftdoc.ids import CATALOG_GROUP, GroupId
 from raftdoc.routing.directory import Directory
 from raftdoc.routing.dispatcher import RpcDispatcher
-from raftdoc.routing.requests import OperationInfo, Request
+from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
 
 Finder: TypeAlias = Callable[[Request, str], Awaitable[OperationInfo]]
@@ -53,7 +54,6 @@ class DatabaseOperations:
         self._router = router
         self._dispatcher = dispatcher
         self._finders = finders
-        dispatcher.open(OPERATION, self._get_here)
 
     async def get(self, request: Request, id: str) -> OperationInfo:
         """Return the progress of an operation, from the node that has its database.
@@ -81,5 +81,5 @@ class DatabaseOperations:
         request.bound_to = record
         return await self._dispatcher.do(OPERATION, request, record.name, id)
 
-    async def _get_here(self, request: Request, database: str, id: str) -> OperationInfo:
+    async def get_here(self, request: Request, database: str, id: str) -> OperationInfo:
         return await self._finders[id.partition("-")[0]](request, id)

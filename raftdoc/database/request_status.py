@@ -19,15 +19,17 @@ from typing import Any, Final, NamedTuple
 
 from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import reads_all
+from raftdoc.cluster.descriptions import OperationInfo
+from raftdoc.database.descriptions import UNFINISHED, RequestStatus
 from raftdoc.database.reads.documents import Reads
 from raftdoc.database.updates.progress import missed, newest, resume_of
 from raftdoc.database.writes.bulk import chunk_key, rest_key
 from raftdoc.errors import NotFound
-from raftdoc.ids import GroupId, Index
+from raftdoc.ids import GroupId
 from raftdoc.routing.directory import Directory, database_machine
 from raftdoc.routing.fingerprints import is_of
-from raftdoc.routing.outcomes import NO_COLLECTION, error_of
-from raftdoc.routing.requests import OperationInfo, Request
+from raftdoc.routing.outcomes import error_of
+from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
 from raftdoc.statemachine.catalog_machine import CatalogMachine
 from raftdoc.statemachine.database_machine import DatabaseMachine
@@ -36,54 +38,12 @@ from raftdoc.statemachine.requests import PART_MARK, has_expired, is_chunk, uuid
 from raftdoc.statemachine.service import is_claim
 from raftdoc.statemachine.update_steps import MISSING, StepResult, decode_results
 
-UNFINISHED: Final = "outcome_unknown"
-"""The request was done in part. Sent again with its key, it continues."""
 _OPERATION: Final = re.compile(r"update-(\d{1,10})-([\x20-\x7e]{1,160})")
 OWN_ANSWER: Final = b" "
 """Begins the answer of a transaction by which raftdoc does another kind of request. That of a client is stored without
 white space."""
 RECORDS_AT_ONCE: Final = 32
 """Number of records that are read before the loop gets its turn."""
-
-
-class RequestStatus(NamedTuple):
-    """The outcome of a request."""
-
-    key: str
-    outcome: Outcome
-    """Of the whole: its code is UNFINISHED where commands are missing."""
-    expires_ms: int
-    refused: int = 0
-    """Documents that were refused, of an answer that names them one by one."""
-    done: int | None = None
-    """Documents that were changed, of a request that may mean many."""
-    total: int | None = None
-    """How many it means, about."""
-    groups: int | None = None
-    """How many groups do it, of a key that home remembers for them."""
-    entry: Index | None = None
-    """The log index of the write, if a revision tells it."""
-    fingerprint: bytes = b""
-    """Of the request. Empty if several groups do it, or the catalog."""
-
-    @property
-    def is_finished(self) -> bool:
-        return self.outcome.code != UNFINISHED
-
-
-def is_done(request_status: RequestStatus | None) -> bool:
-    """Return whether a group has done a write, or a share of it.
-
-    A group that did not have the collection has done nothing. It may remember that, or that nothing has matched yet.
-    """
-    if request_status is None or is_claim(request_status.outcome.data) or request_status.outcome.code == NO_COLLECTION:
-        return False
-    return request_status.is_finished or bool(request_status.done)
-
-
-def has_succeeded(request_status: RequestStatus | None) -> bool:
-    """Return whether a group has done a write, and did not refuse it."""
-    return request_status is not None and is_done(request_status) and request_status.outcome.is_ok
 
 
 class _Tally(NamedTuple):

@@ -1,38 +1,49 @@
-"""The database, as those parts of it need it that are built on whole requests: files, and what pipelines write.
+"""The contents of databases, from any node: documents, queries, feeds, collections and indexes.
 
-`api.backend` adds what only HTTP needs.
+`Store` is a facade: its `components` decide. The functions at the end are short cuts for code that is built on it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
+from functools import partial
 from typing import Any, Protocol, TypeVar
 
 import orjson
 
-from raftdoc.access.caller import Caller
-from raftdoc.database.indexes.indexes import IndexStatus
-from raftdoc.database.outputs.lease import OutputLease
+from raftdoc.auth.permissions import require_rename
+from raftdoc.database import rpcs
+from raftdoc.database.changes.batches import FeedBatch
+from raftdoc.database.changes.feeds import Since, redacted_batch
+from raftdoc.database.changes.rpcs import FOLLOW
+from raftdoc.database.changes.scope import Scope
+from raftdoc.database.components import Components
+from raftdoc.database.descriptions import FILE_COLLECTIONS, DatabaseInfo, IndexStatus, RequestStatus
+from raftdoc.database.indexes.indexes import index_of
+from raftdoc.database.reads.documents import Page
 from raftdoc.database.reads.results import Results
-from raftdoc.database.request_status import RequestStatus
 from raftdoc.database.transactions.spec import TransactionCheck, TransactionWrite
 from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.database.updates.task import Changed
+from raftdoc.database.updates.results import Changed
+from raftdoc.database.updates.rpcs import CHANGE
+from raftdoc.database.writes.bulk import Items
 from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult
-from raftdoc.document import DocumentId
-from raftdoc.errors import Conflict, NotFound, RaftdocError
-from raftdoc.ids import GroupId, Index
-from raftdoc.query.context import Budget
+from raftdoc.document import DocumentId, JsonValue
+from raftdoc.errors import Conflict, DatabaseReplaced, InvalidRequest, NotFound, RaftdocError, Unfinished
+from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
+from raftdoc.limits import LIST_BYTES_MAX
 from raftdoc.query.reads.answers import Work, find_work
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_find
 from raftdoc.query.spill import Spill
-from raftdoc.routing.cancellation import Cancellation
-from raftdoc.routing.requests import DatabaseInfo, Request
-from raftdoc.statemachine.catalog_records import DatabaseRecord
+from raftdoc.query.validation.rules import check_options, new_options
+from raftdoc.routing.requests import Request
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.catalog_machine import DatabaseRecord
+from raftdoc.statemachine.catalog_records import RESTORING_SUFFIX
 from raftdoc.statemachine.outcome import CollectionInfo, Outcome, StoredDocument
-from raftdoc.statemachine.update_steps import Mode
+from raftdoc.statemachine.update_steps import ChangeKind, Mode
 
 Found = TypeVar("Found")
 
@@ -207,46 +218,315 @@ class IndexStore(Protocol):
     def list_indexes(self, request: Request, database: str, collection: str, /) -> Awaitable[list[IndexStatus]]: ...
 
 
-class Access(Protocol):
-    """Who may do what now."""
+class Store:
+    """What `files` and `outputs` are built on. `Database` adds them, and the administration of the cluster.
 
-    def renewed(self, caller: Caller | None, /) -> Caller | None:
-        """Return a caller whose request goes on for long with the rights that he has now.
+    Documents are bytes in normal form, `_id` first.
+    """
 
-        Raises:
-            LoginRequired: he would not get in any more.
-        """
+    def __init__(self, components: Components) -> None:
+        self.components = components
+        self._node, self._directory = components.node, components.directory
+        self._dispatcher, self._placements = components.dispatcher, components.placements
+        self._reads, self._queries = components.reads, components.queries
+        self.access = components.authenticator
+        self.results = components.results
+        self.shared_puts = components.shared_puts
+        self.intents = components.intents
+        self.early_checks = components.early_checks
+        # These are bound, not wrapped: every GET and PUT, or every document of a query, would pay for one more call.
+        self.get_document = components.reads.get
+        self.put_document = components.writes.put
+        self.aside_if_large = components.queries.aside_if_large
+        self.finish_steps = components.queries.finish
+        self.now_ns = components.node.clock.now_ns
+        """The monotonic clock that `Request.deadline_ns` counts on."""
+        self.wall_ms = components.node.time_ms
 
+    def spilling(self) -> AbstractContextManager[Spill]:
+        """Return the temporary files of one request, which end with the block."""
+        return self._queries.spilling()
 
-class Store(DocumentStore, QueryStore, CatalogStore, IndexStore, Protocol):
-    """The whole of it."""
+    def own_step(self, request: Request) -> Request:
+        """Return a step of a request that has the rights of the node itself. It stays in the same database."""
+        return self._dispatcher.own_step(request)
 
     @property
-    def access(self) -> Access: ...
+    def node(self) -> NodeId:
+        return self._node.node
 
-    def transaction_outcome(self, request: Request, database: str, key: str, /) -> Awaitable[RequestStatus]:
-        """Return the outcome of a transaction whose key did not count as fresh. Home decides these: no part is asked.
+    @property
+    def level(self) -> int:
+        """The level of the cluster (`raftdoc.levels`) that this node knows. It may have been raised since, but never
+        lowered."""
+        return self._directory.level
+
+    @property
+    def page_bytes_max(self) -> int:
+        """Return the approximate size of a page of documents, in bytes."""
+        return LIST_BYTES_MAX
+
+    # Documents ------------------------------------------------------------------------------------
+
+    async def create_document(
+        self, request: Request, database: str, collection: str, id: DocumentId, document: bytes
+    ) -> Outcome:
+        return await self.components.writes.create(request, database, collection, id, document)
+
+    async def delete_document(
+        self, request: Request, database: str, collection: str, id: DocumentId, *, if_match: int | None
+    ) -> Outcome:
+        return await self._placements.newest(self.components.writes.delete)(
+            request, database, collection, id, if_match=if_match
+        )
+
+    async def patch_document(
+        self,
+        request: Request,
+        database: str,
+        collection: str,
+        id: DocumentId,
+        *,
+        kind: ChangeKind,
+        body: JsonValue,
+        if_match: int | None,
+        bytes_max: int,
+    ) -> Outcome:
+        """Change one document inside the log. `body` was parsed according to `kind`."""
+        patch = partial(
+            self.components.updates.patch,
+            request,
+            database,
+            collection,
+            id,
+            kind=kind,
+            body=body,
+            if_match=if_match,
+            bytes_max=bytes_max,
+        )
+        return await self._placements.in_newest(request, database, patch)
+
+    async def create_documents(
+        self, request: Request, database: str, collection: str, items: Items, *, atomic: bool
+    ) -> list[Outcome]:
+        """Return one outcome for each item, in order. An item that fails raises nothing."""
+        create = self._placements.bound_to_newest(self.components.bulks.create)
+        return await create(request, database, collection, items, atomic=atomic)
+
+    async def write_bulk(
+        self, request: Request, database: str, collection: str, items: Sequence[BulkItem], *, mode: Mode, bytes_max: int
+    ) -> BulkResult:
+        """Do the operations, in one or more commands. An operation that fails raises nothing."""
+        write = self._placements.bound_to_newest(self.components.bulks.write)
+        return await write(request, database, collection, items, mode=mode, bytes_max=bytes_max)
+
+    async def commit_transaction(
+        self,
+        request: Request,
+        database: str,
+        checks: Sequence[TransactionCheck],
+        writes: Sequence[TransactionWrite],
+        *,
+        bytes_max: int,
+        answer: bytes | None = None,
+    ) -> BulkResult:
+        """Do all writes, if all checks hold. `answer` is JSON that is kept with the idempotency key.
 
         Raises:
-            NotFound: home has decided nothing under the key.
+            TransactionConflict: a check does not hold.
+            RaftdocError: a write was refused; nothing was done.
         """
+        commit = self._placements.newest(self.components.transactions.commit)
+        return await commit(request, database, checks, writes, bytes_max=bytes_max, answer=answer)
 
-    def output_lease(self, request: Request, database: str, collection: str, /) -> OutputLease:
-        """Return the lease of one attempt at `$out`, which is not taken yet."""
+    async def refuse_write(self, request: Request, database: str, error: RaftdocError) -> None:
+        """Raise an error, and record it under the key of the request. Return if another attempt has decided first."""
+        await self.components.transactions.refuse(request, database, error)
 
-    def aside_if_large(self, byte_count: int, work: Callable[[], Found], /) -> Awaitable[Found]:
-        """Run `work` and return its result. A thread runs it if `byte_count`, the size of its document, is large."""
+    def get_by_unique(
+        self, request: Request, database: str, collection: str, filter: Mapping[str, JsonValue]
+    ) -> list[StoredDocument] | None:
+        """See `Reads.get_by_unique`."""
+        return self._reads.get_by_unique(request, database, collection, filter, self._queries.index_uses)
 
-    def finish_steps(
-        self, steps: Iterator[Found | None], budget: Budget, deadline_ns: int, /, *, cancellation: Cancellation | None
-    ) -> Awaitable[Found]:
-        """Run steps in slices, and return their result. Raises as `Queries.finish`."""
+    async def list_documents(
+        self, request: Request, database: str, collection: str, *, after: bytes | None, limit: int
+    ) -> Page:
+        return await self._reads.page(request, database, collection, after, limit)
 
-    def wall_ms(self) -> int:
-        """Return the time of day."""
+    async def change_documents(self, request: Request, database: str, collection: str, wanted: UpdateSpec) -> Changed:
+        return await self._dispatcher.do(CHANGE, request, database, collection, wanted)
 
-    def own_step(self, request: Request, /) -> Request:
-        """Return a step of a request that has the rights of the node itself. It stays in the same database."""
+    async def run_query(
+        self, request: Request, database: str, collection: str, work: Work[Found], *, max_time_ms: int | None
+    ) -> Found:
+        """Run a query over a collection as it is now. Only a `PreparedRead` can travel to another
+        node.
+
+        Raises:
+            UpgradeUnfinished: it has pending writes, and the cluster is at level 1.
+        """
+        if isinstance(work, PreparedRead) and work.value.pending is not None:
+            commands.refuse_early(work.value.pending, self._directory.level)
+        found: Found = await self._dispatcher.do(rpcs.QUERY, request, database, collection, work, max_time_ms)
+        return found
+
+    async def follow(self, request: Request, database: str, scope: Scope, since: Since, *, wait_ms: int) -> FeedBatch:
+        """Return what comes next in a feed, from a node that has the data."""
+        known = self.primary_of(database)
+        try:
+            told = await self._dispatcher.do(FOLLOW, request, database, scope, since, wait_ms)
+        except (DatabaseReplaced, InvalidRequest):
+            # The token or the end may be of a database that got the name while this node was away.
+            if (
+                await self._placements.record(database, deadline_ns=request.deadline_ns, is_doubted=True)
+            ).group == known:
+                raise
+            told = await self._dispatcher.do(FOLLOW, request, database, scope, since, wait_ms)
+        return redacted_batch(request, database, told)
+
+    def end_feeds(self) -> None:
+        """End the feeds that wait on this node, because it stops."""
+        self.components.feeds.end()
+
+    # Collections ----------------------------------------------------------------------------------
+
+    async def create_collection(
+        self, request: Request, database: str, name: str, options: dict[str, object]
+    ) -> tuple[Outcome, CollectionInfo]:
+        check_options(options)
+        options = new_options(options)
+        return await self._dispatcher.do(rpcs.CREATE_COLLECTION, request, database, name, options)
+
+    async def set_collection(
+        self, request: Request, database: str, name: str, changes: dict[str, object]
+    ) -> tuple[Outcome, CollectionInfo]:
+        """Change options of a collection.
+
+        Raises:
+            UnknownOption, InvalidRequest: they cannot be so.
+        """
+        check_options(changes)
+        return await self._dispatcher.do(rpcs.SET_COLLECTION, request, database, name, changes)
+
+    async def drop_collection(self, request: Request, database: str, name: str) -> Outcome:
+        command = commands.drop_collection(name, idempotency=request.idempotency)
+        return await self._placements.newest(self.components.writes.write)(request, database, command, collection=name)
+
+    async def rename_collection(
+        self, request: Request, database: str, name: str, to: str, *, drop_target: bool = False
+    ) -> tuple[Outcome, CollectionInfo]:
+        """Give a collection another name, with all that it has; return what it is then.
+
+        Raises:
+            Conflict: there is a collection of the new name.
+            InvalidRequest: this collection cannot be called so.
+            OnePartOnly: the database has several parts.
+        """
+        if request.caller is not None:
+            require_rename(request.caller, database, name, to)
+        if to == name:
+            raise InvalidRequest(f"the collection is called {name} already", pointer="/to")
+        for each in (name, to):
+            if each in FILE_COLLECTIONS:
+                # Chunks that an upload has written would be elsewhere when it names them.
+                detail = f"{each} is part of the files of the database, and cannot be renamed or replaced"
+                raise InvalidRequest(detail, pointer="/to" if each == to else None)
+        command = commands.rename_collection(name, to, drop_target=drop_target, idempotency=request.idempotency)
+        return await self.components.collection_writes.write(request, database, name, command, new_name=to)
+
+    async def collections(self, request: Request, database: str, only: str | None = None) -> list[CollectionInfo]:
+        """Return the collections that the caller may know of; `only` names a single one."""
+        caller, collections = request.caller, await self._dispatcher.do(rpcs.COLLECTIONS, request, database, only)
+        return collections if caller is None else [i for i in collections if caller.rights.sees(database, i.name)]
+
+    async def collection_info(self, request: Request, database: str, name: str) -> CollectionInfo:
+        return await self._dispatcher.do(rpcs.COLLECTION, request, database, name)
+
+    # Indexes --------------------------------------------------------------------------------------
+
+    async def create_index(
+        self, request: Request, database: str, collection: str, specification: dict[str, object]
+    ) -> tuple[Outcome, IndexStatus]:
+        return await self._dispatcher.do(rpcs.CREATE_INDEX, request, database, collection, specification)
+
+    async def list_indexes(self, request: Request, database: str, collection: str) -> list[IndexStatus]:
+        return await self._dispatcher.do(rpcs.INDEXES, request, database, collection)
+
+    async def get_index(self, request: Request, database: str, collection: str, name: str) -> IndexStatus:
+        return index_of(await self.list_indexes(request, database, collection), name)
+
+    async def drop_index(
+        self, request: Request, database: str, collection: str, name: str, fields: tuple[tuple[str, int], ...] = ()
+    ) -> Outcome:
+        return await self._placements.newest(self.components.indexes.drop)(request, database, collection, name, fields)
+
+    async def drop_failed_index(
+        self, request: Request, database: str, collection: str, name: str, made: Outcome
+    ) -> None:
+        await self.components.indexes.drop_failed(request, database, collection, name, made)
+
+    # The database of a request --------------------------------------------------------------------
+
+    def renamed_at(self, group: GroupId) -> Index | None:
+        """Return the index in the catalog's log of the last rename of a group's database, or None if there was none."""
+        return self._node.renamed_at.get(group)
+
+    def catalog_index(self) -> Index:
+        """Return the index up to which this node has applied the catalog's log."""
+        return self._node.replicas[CATALOG_GROUP].machine.applied_index
+
+    def record_of(self, database: str) -> DatabaseRecord | None:
+        """Return the database that has a name, as this node knows it."""
+        return self._directory.database(database)
+
+    async def bind(self, request: Request, database: str) -> None:
+        """Keep the next steps of a request out of another database that gets the name.
+
+        Raises:
+            NotFound: no database has the name now.
+        """
+        request.bound_to = await self._placements.record(database, deadline_ns=request.deadline_ns)
+
+    async def in_one_database(self, request: Request, database: str, act: Callable[[], Awaitable[Found]]) -> Found:
+        async def do(_request: Request, _database: str) -> Found:
+            return await act()
+
+        return await self._placements.bound_to_newest(do)(request, database)
+
+    def primary_of(self, database: str) -> GroupId | None:
+        """Return the home group of a database, as this node knows it. A later database of this name has another one."""
+        record = self._directory.database(database)
+        return None if record is None else record.group
+
+    def may_be_unfinished(self, database: str) -> bool:
+        """Return whether only the catalog can tell if a database is being restored. This node may be behind."""
+        return database.endswith(RESTORING_SUFFIX) or database in self._directory.unfinished
+
+    async def refuse_unfinished(self, request: Request, database: str) -> None:
+        """Raise Unfinished if a database is being restored."""
+        # A stale read of a known database needs no leader.
+        is_local = request.consistency == "stale" and not request.min_index and self.primary_of(database) is not None
+        if self.may_be_unfinished(database) and not is_local:
+            await self.components.router.read_barrier(CATALOG_GROUP, request.deadline_ns)
+        if database in self._directory.unfinished:
+            raise Unfinished(database)
+
+    async def database_info(self, request: Request, name: str) -> DatabaseInfo:
+        return await self._placements.newest(self._describe)(request, name)
+
+    async def _describe(self, request: Request, name: str) -> DatabaseInfo:
+        info = await self.components.catalog.info(request, name)
+        parts = await self.components.sharded.sizes(request, name, info.parts)
+        return info._replace(parts=parts, changes=await self.components.change_settings.info(request, name))
+
+    def request_outcome(self, request: Request, database: str | None, key: str) -> Awaitable[RequestStatus]:
+        if database is None:
+            return self.components.statuses.get(request, database, key)
+        return self._dispatcher.do(rpcs.REQUEST, request, database, key)
+
+    def transaction_outcome(self, request: Request, database: str, key: str) -> Awaitable[RequestStatus]:
+        return self._dispatcher.do_on_primary(rpcs.REQUEST, request, database, key)
 
 
 class unless_missing(AbstractContextManager[None]):  # noqa: N801
@@ -296,7 +576,7 @@ async def find_texts(
 
 
 async def ensure_collection(
-    store: CatalogStore, request: Request, database: str, name: str, options: dict[str, object]
+    store: Store, request: Request, database: str, name: str, options: dict[str, object]
 ) -> bool:
     """Create a collection unless it exists. Return False if it exists with other options."""
     try:

@@ -244,7 +244,7 @@ class Dispatcher:
         finally:
             if command.request.is_cancelled and not transaction.is_sealed:
                 self.transactions.fail(command, WHY)
-        command.request.check_wanted()
+        command.request.check_not_cancelled()
 
     async def _do_in_transaction(self, command: Command, row: Row) -> Body:
         """Do a command of a transaction, when the ones before it are done. An error ends the transaction."""

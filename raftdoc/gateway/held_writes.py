@@ -19,7 +19,7 @@ from raftdoc.database.database import Database
 from raftdoc.database.reads.queries import refused_write
 from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.database.updates.plan import Plan, UpdateSpec
-from raftdoc.database.updates.task import Changed
+from raftdoc.database.updates.results import Changed
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_key, with_id
 from raftdoc.errors import Conflict, DuplicateKey, InvalidCursor, NotFound, RaftdocError, TooLarge
@@ -90,13 +90,13 @@ class HeldWrites:
             RaftdocError: it cannot be done.
         """
         await self._begin(transaction, command)
-        filter_ = narrowed(command.request, command.database, collection, wanted.filter, tells=wanted.tells)
+        filter_ = narrowed(command.request, command.database, collection, wanted.filter, reveals=wanted.reveals)
         parse = partial(_plan, wanted.narrowed_to(filter_), self._database.wall_ms(), seed=self._database.now_ns())
         plan = await self._parsed(parse, [filter_, wanted.update, wanted.array_filters, wanted.projection])
         request = command.step()
         found = await self._found_by_id(transaction, request, collection, plan)
         if found is None:
-            found = await self._found(transaction, command, request, collection, plan.wanted)
+            found = await self._found(transaction, command, request, collection, plan.spec)
         _note_answered(transaction, request)
         largest = plan.change_size + max(map(len, found), default=0)
         budget = Budget(on_loop=plan.is_all_brief and largest <= LARGE_DOCUMENT_BYTES)
@@ -124,7 +124,7 @@ class HeldWrites:
         self, transaction: Transaction, request: Request, collection: str, plan: Plan
     ) -> list[bytes] | None:
         """Return the document that is meant, if the filter names its id. None: it takes a query."""
-        filter_ = plan.wanted.filter
+        filter_ = plan.spec.filter
         id = named_id(filter_)
         got = None if id is None or not plan.is_brief else await self._pending.get(transaction, request, collection, id)
         if id is None or got is None:
@@ -190,7 +190,7 @@ class HeldWrites:
         while chunk := [*islice(writes, CHUNK_WRITES)]:
             if count:
                 await asyncio.sleep(0)
-                command.request.check_wanted()
+                command.request.check_not_cancelled()
             refused = await self._hold_chunk(transaction, command, collection, chunk)
             if refused is not None:
                 return refused._replace(position=count + refused.position)
@@ -340,7 +340,7 @@ def _changed(
     Raises:
         TooLarge: no transaction can hold the new documents.
     """
-    wanted, changed, writes = plan.wanted, Changed(matched=len(found)), list[HeldWrite]()
+    wanted, changed, writes = plan.spec, Changed(matched=len(found)), list[HeldWrite]()
     change, limits = _change_to_hold(plan, found, len(transaction.writes)), transaction.limits
     bytes_max = limits.byte_count if change is None else limits.work_bytes
     shown, document, byte_count = b"null", None, 0
@@ -376,7 +376,7 @@ def _changed(
 def _change_to_hold(plan: Plan, found: Sequence[bytes], held_count: int) -> EncodedChange | None:
     """Return the change that the commit does to each document. None: it stores the results."""
     if (
-        plan.wanted.is_delete
+        plan.spec.is_delete
         or not found
         or (len(found) == 1 and len(found[0]) <= RESULT_BYTES_MAX and held_count < RESULTS_MAX)
     ):

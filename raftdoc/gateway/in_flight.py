@@ -14,7 +14,7 @@ from raftdoc.gateway.connection import Connection
 from raftdoc.gateway.framing import Body
 from raftdoc.gateway.hints import in_order
 from raftdoc.gateway.values import json_of
-from raftdoc.routing.cancellation import told_if_cancelled
+from raftdoc.routing.cancellation import report_cancellation
 
 QUERY: Final = ("filter", "pipeline")
 OPTIONS: Final = ("sort", "projection", "limit", "skip")
@@ -43,7 +43,7 @@ class InFlight:
         """
         if isinstance(answer, dict):
             return answer
-        return await told_if_cancelled(
+        return await report_cancellation(
             answer, lambda: session.command is not None and session.command.request.is_cancelled
         )
 

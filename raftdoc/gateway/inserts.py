@@ -68,7 +68,7 @@ class Inserts:
         self, command: Command, collection: str, items: Mapping[int, BulkItem], first: int, *, is_ordered: bool
     ) -> dict[int, RaftdocError]:
         """Create documents; return the errors by their positions."""
-        command.request.check_wanted()
+        command.request.check_not_cancelled()
         transaction = self._transactions.around(command)
         if transaction is not None:
             refused = await self._held.create(transaction, command, collection, items)

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from raftdoc.database.database import Database
-from raftdoc.database.indexes.indexes import IndexStatus
+from raftdoc.database.descriptions import IndexStatus
 from raftdoc.errors import NotFound
 from raftdoc.gateway.command import Command, integer_of
 from raftdoc.gateway.failures import NAMESPACE_NOT_FOUND, UNKNOWN_FIELD, CommandRefused

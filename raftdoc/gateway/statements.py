@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftdoc.database.database import Database
 from raftdoc.database.updates.plan import Plan, UpdateSpec
-from raftdoc.database.updates.task import Changed
+from raftdoc.database.updates.results import Changed
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import encode_json, id_text
 from raftdoc.errors import AccessDenied, DuplicateKey, LoginRequired, NotFound, RaftdocError
@@ -201,7 +201,7 @@ class Statements:
             return [statement]
         if statement.position and not statement.position % STATEMENTS_PER_TURN:
             await asyncio.sleep(0)
-        command.request.check_wanted()
+        command.request.check_not_cancelled()
         wanted = replace(statement.wanted, following=offered, is_ordered=is_ordered) if offered else statement.wanted
         try:
             request = keyed_request(command, statement.asked, statement.position)

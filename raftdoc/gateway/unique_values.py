@@ -59,7 +59,7 @@ async def unique_values(database: Database, command: Command, collection: str) -
     """Ask for the unique indexes of a collection that are ready or being built."""
     request, indexes = command.step(), []
     # Only the home group has unique indexes, so a write does not depend on all parts for this.
-    request.part = database.primary_of(command.database)
+    request.shard = database.primary_of(command.database)
     with suppress(NotFound):
         indexes = [each.info.definition for each in await database.list_indexes(request, command.database, collection)]
     return UniqueValues([index for index in indexes if index.unique and index.state != "failed"])

@@ -21,34 +21,34 @@ WHY: Final = "somebody with the right admin has cancelled this"
 class Cancellation:
     """Of one request: all of its copies have the same."""
 
-    __slots__ = ("_told", "is_wanted")
+    __slots__ = ("_callbacks", "is_requested")
 
     def __init__(self) -> None:
-        self.is_wanted = False
-        self._told: list[Callable[[], None]] = []
+        self.is_requested = False
+        self._callbacks: list[Callable[[], None]] = []
 
-    def want(self) -> None:
+    def cancel(self) -> None:
         """Have the request end before its next step."""
-        self.is_wanted = True
-        for tell in list(self._told):
-            tell()
+        self.is_requested = True
+        for callback in list(self._callbacks):
+            callback()
 
     def check(self) -> None:
         """Raise Cancelled if the request is to end."""
-        if self.is_wanted:
+        if self.is_requested:
             raise Cancelled(WHY)
 
     @contextmanager
-    def telling(self, tell: Callable[[], None]) -> Iterator[None]:
-        """Call `tell` when the request is to end, for work that is done elsewhere in the meantime."""
-        self._told.append(tell)
+    def notifying(self, callback: Callable[[], None]) -> Iterator[None]:
+        """Call `callback` when the request is to end, for work that is done elsewhere in the meantime."""
+        self._callbacks.append(callback)
         try:
             yield
         finally:
-            self._told.remove(tell)
+            self._callbacks.remove(callback)
 
 
-async def told_if_cancelled(work: Awaitable[T], is_cancelled: Callable[[], bool]) -> T:
+async def report_cancellation(work: Awaitable[T], is_cancelled: Callable[[], bool]) -> T:
     """Return the result of a read, or of a part of it.
 
     Raises:

@@ -15,12 +15,11 @@ This loop repeats what certainly did not happen, as that of `router` does for co
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from random import Random
-from typing import Any
+from typing import Any, NamedTuple, TypeAlias
 
-from raftdoc.database.rpcs import Call, Kind, Result, decode_answer, encode_call
 from raftdoc.errors import NoLeader, NotFound, NotHosted, NotLeader, OnePartOnly, RaftdocError
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
 from raftdoc.levels import CALLS_SINCE
@@ -36,11 +35,26 @@ from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
 from raftdoc.routing.rpc.attempts import Attempts, goes_on
 from raftdoc.routing.rpc.client import RpcClient
+from raftdoc.routing.rpc.encoding import Call, Kind, Result, decode_answer, encode_call
 from raftdoc.routing.rpc.server import RpcServer
 from raftdoc.threads import finished
 
-Act = Callable[..., Any]
-"""`act(request, database, *arguments)`: does an operation on this node's own replica, at once or later."""
+Handler: TypeAlias = Callable[..., Any]
+"""`handler(request, database, *arguments)` returns the result of an RPC, or an awaitable of it. The handler of a kind
+that `is_of_node` gets no database."""
+
+
+class Handlers(NamedTuple):
+    """The code that does one kind of RPC: a row of the table that `RpcDispatcher.serve` takes."""
+
+    here: Handler
+    """Does it on this node's replica of one group, for this node or for a peer."""
+    over_shards: Handler | None = None
+    """Does it in a sharded database by RPCs to single groups, on the node that has the request. None: it is refused."""
+    for_peer: Handler | None = None
+    """Takes the place of `here` for a peer, because it can often respond without a task."""
+    lack_of: Callable[[Replica], str] | None = None
+    """Returns what the replica here lacks for this RPC, or "". If it lacks something, others are asked first."""
 
 
 class RpcDispatcher:
@@ -62,31 +76,30 @@ class RpcDispatcher:
         self._callers = callers
         self._me = node.node
         self._beside = node.beside
-        self._acts: dict[str, Act] = {}
-        self._answers: dict[str, Act] = {}
+        self._kinds: dict[str, Kind[Any]] = {}
+        self._here: dict[str, Handler] = {}
+        self._for_peers: dict[str, Handler] = {}
         self._lacks: dict[str, Callable[[Replica], str]] = {}
-        self._over_shards: dict[str, Act] = {}
-        self._caller = RpcClient(node, random.getrandbits(62))
-        self._answerer = RpcServer(node, self._perform)
+        self._over_shards: dict[str, Handler] = {}
+        self._client = RpcClient(node, random.getrandbits(62))
+        self._server = RpcServer(node, self._kinds, self._perform)
 
-    def open(
-        self, kind: Kind[Any], act: Act, *, answer: Act | None = None, lack_of: Callable[[Replica], str] | None = None
-    ) -> None:
-        """Register the code that does an operation here. For other nodes, `answer` does it, if there is a faster
-        way. If `lack_of` finds fault with the replica here, the other replicas are asked first."""
-        if lack_of is not None:
-            self._lacks[kind.name] = lack_of
-        self._acts[kind.name] = self._bound(kind, act)
-        self._answers[kind.name] = self._bound(kind, answer or act)
+    def serve(self, table: Mapping[Kind[Any], Handlers]) -> None:
+        """Take the handlers of all RPCs. They need the dispatcher themselves, so the constructor cannot take them."""
+        assert not self._kinds, "the handlers are set once"
+        for kind, handlers in table.items():
+            assert kind.name not in self._kinds, kind.name
+            self._kinds[kind.name] = kind
+            self._here[kind.name] = self._bound(kind, handlers.here)
+            self._for_peers[kind.name] = self._bound(kind, handlers.for_peer or handlers.here)
+            if handlers.over_shards is not None:
+                self._over_shards[kind.name] = self._bound(kind, handlers.over_shards)
+            if handlers.lack_of is not None:
+                self._lacks[kind.name] = handlers.lack_of
 
-    def open_over_shards(self, kind: Kind[Any], act: Act) -> None:
-        """Register the code that does an operation in a database with parts, by means of `do_in`. It runs on the node
-        that has the request."""
-        self._over_shards[kind.name] = self._bound(kind, act)
-
-    def _bound(self, kind: Kind[Any], act: Act) -> Act:
+    def _bound(self, kind: Kind[Any], handler: Handler) -> Handler:
         """Keep all steps of a write in one database, also those that read its answer."""
-        return self._placements.bound(act) if kind.is_write else act
+        return self._placements.bound(handler) if kind.is_write else handler
 
     def own_request(self, deadline_ns: int) -> Request:
         """Return a request for what no user has asked for, and the node itself needs to know."""
@@ -111,19 +124,19 @@ class RpcDispatcher:
         self, kind: Kind[Result], request: Request, database: str, arguments: tuple[Any, ...]
     ) -> Result:
         done: Result
-        is_whole = request.part is None and not request.is_sent_on
+        is_whole = request.shard is None and not request.is_forwarded
         if is_whole and self._directory.replica(database) is None:
             record = await self._placements.record(database, deadline_ns=request.deadline_ns)
             if record.parts:
-                act = self._over_shards.get(kind.name)
-                if act is None:
+                handler = self._over_shards.get(kind.name)
+                if handler is None:
                     raise OnePartOnly(f"{database} has {len(record.parts)} parts, and this does not work there yet")
-                done = await act(request, database, *arguments)
+                done = await handler(request, database, *arguments)
                 return done
         elif is_whole and not kind.is_write and kind.name not in self._lacks:
             # Nearly every read ends here, so it does not prepare a search for another node.
             try:
-                done = await self._acts[kind.name](request, database, *arguments)
+                done = await self._here[kind.name](request, database, *arguments)
             except RaftdocError as error:
                 if not goes_on(error):
                     raise
@@ -135,7 +148,7 @@ class RpcDispatcher:
         self, group: GroupId, kind: Kind[Result], request: Request, database: str, *arguments: Any
     ) -> Result:
         """Return the result of an operation in one group of a database with parts. Raises as `do` does."""
-        asked = request.in_part(group)
+        asked = request.in_shard(group)
         try:
             return await self._do(kind, asked, database, arguments)
         finally:
@@ -161,7 +174,7 @@ class RpcDispatcher:
         """
         leader = self._leaders.of(group)
         if leader is not None and leader != self._me and self._is_up(leader):
-            asked = request.in_part(group)
+            asked = request.in_shard(group)
             try:
                 return await self._ask(asked, kind, database, arguments, leader, group)
             except RaftdocError as error:
@@ -182,10 +195,10 @@ class RpcDispatcher:
             NoLeader: it cannot be reached.
             RaftdocError: whatever the operation raises there.
         """
-        asked = request.in_part(group)
+        asked = request.in_shard(group)
         try:
             if node == self._me:
-                result: Result = await self._acts[kind.name](asked, database, *arguments)
+                result: Result = await self._here[kind.name](asked, database, *arguments)
                 return result
             if not self._is_up(node):
                 raise NoLeader(f"{node} cannot be reached now")
@@ -211,12 +224,12 @@ class RpcDispatcher:
             RaftdocError: whatever the operation raises.
         """
         if node == self._me:
-            result: Result = await self._acts[kind.name](request, *arguments)
+            result: Result = await self._here[kind.name](request, *arguments)
             return result
         if self._directory.level < CALLS_SINCE or not self._is_up(node):
             raise NoLeader(f"node {node} cannot be asked now")
         operation = encode_call(kind, "", arguments, request)
-        answer = await self._caller.ask(node, CATALOG_GROUP, operation, request.deadline_ns, is_write=kind.is_write)
+        answer = await self._client.ask(node, CATALOG_GROUP, operation, request.deadline_ns, is_write=kind.is_write)
         return decode_answer(kind, answer, request)
 
     async def _do(self, kind: Kind[Result], request: Request, database: str, arguments: tuple[Any, ...]) -> Result:
@@ -225,11 +238,11 @@ class RpcDispatcher:
         while True:
             peer: NodeId | None = None
             try:
-                replica = None if request.is_sent_on else self._replica(request, database)
+                replica = None if request.is_forwarded else self._replica(request, database)
                 if replica is not None and (peer := self._stand_in(kind, replica, attempts)) is not None:
                     return await self._ask(request, kind, database, arguments, peer, replica.group)
-                if request.is_sent_on or replica is not None:
-                    result: Result = await self._acts[kind.name](request, database, *arguments)
+                if request.is_forwarded or replica is not None:
+                    result: Result = await self._here[kind.name](request, database, *arguments)
                     return result
                 place = await self._place(request, database, is_doubted=last is not None)
                 if self._me in place.hosts:
@@ -241,7 +254,7 @@ class RpcDispatcher:
                     return await self._ask(request, kind, database, arguments, peer, place.group)
                 last = last or NoLeader("none of the nodes that have this database can be reached")
             except RaftdocError as error:
-                if request.is_sent_on or self._directory.level < CALLS_SINCE or not goes_on(error):
+                if request.is_forwarded or self._directory.level < CALLS_SINCE or not goes_on(error):
                     raise
                 last = error
             if peer is None:
@@ -261,19 +274,19 @@ class RpcDispatcher:
 
     def _replica(self, request: Request, database: str) -> Replica | None:
         """Return the replica on this node that serves a request."""
-        if request.part is None:
+        if request.shard is None:
             return self._directory.replica(database)
-        return self._directory.replica_of(request.part)
+        return self._directory.replica_of(request.shard)
 
     async def _place(self, request: Request, database: str, *, is_doubted: bool) -> Placement:
         """Return where a request is served."""
         record = await self._placements.record(database, deadline_ns=request.deadline_ns, is_doubted=is_doubted)
-        if request.part is None and not record.parts:
+        if request.shard is None and not record.parts:
             return self._placements.of(record.group)
-        if request.part is None or request.part not in (record.group, *record.parts):
+        if request.shard is None or request.shard not in (record.group, *record.parts):
             # It is of an earlier database of this name.
             raise NotFound("database", database)
-        return self._placements.of(request.part)
+        return self._placements.of(request.shard)
 
     async def _ask(
         self,
@@ -286,10 +299,10 @@ class RpcDispatcher:
     ) -> Result:
         if self._directory.level < CALLS_SINCE:
             raise self._not_hosted(group)
-        request.check_wanted()
+        request.check_not_cancelled()
         request.check_bound(database, group)
         operation = encode_call(kind, database, arguments, request)
-        answer = await self._caller.ask(
+        answer = await self._client.ask(
             peer,
             group,
             operation,
@@ -313,17 +326,17 @@ class RpcDispatcher:
         """
         if call.kind.is_of_node:
             self._know_sender(call)
-            return self._answers[call.kind.name](call.request, *call.kind.decode_arguments(call.arguments))
+            return self._for_peers[call.kind.name](call.request, *call.kind.decode_arguments(call.arguments))
         owner = self._directory.owner_of(group)
         is_served = owner is not None and owner.name == call.database and owner.state == "open"
         if not is_served or self._directory.replica_of(group) is None:
             raise self._not_hosted(group)
-        call.request.part = group
+        call.request.shard = group
         self._know_sender(call)
         if call.byte_count > QUERY_PARSED_AT_ONCE_BYTES_MAX:
             return self._perform_large(call)
         arguments = call.kind.decode_arguments(call.arguments)
-        return self._answers[call.kind.name](call.request, call.database, *arguments)
+        return self._for_peers[call.kind.name](call.request, call.database, *arguments)
 
     def _know_sender(self, call: Call) -> None:
         # A node that still takes the cluster for open sends nobody.
@@ -332,7 +345,7 @@ class RpcDispatcher:
     async def _perform_large(self, call: Call) -> Any:
         """Do an operation whose arguments would take the loop long to read."""
         arguments = await finished(self._beside.query(call.kind.decode_arguments, call.arguments))
-        return await self._acts[call.kind.name](call.request, call.database, *arguments)
+        return await self._here[call.kind.name](call.request, call.database, *arguments)
 
     def _not_hosted(self, group: GroupId) -> NotHosted:
         record = self._directory.group_record(group)

@@ -16,9 +16,14 @@ from typing import Any, Concatenate, Final, NamedTuple, ParamSpec, TypeVar
 
 from raftdoc.document import DocumentId, id_key
 from raftdoc.document.shard_hash import hash_of, shard_of
-from raftdoc.errors import Moved, NotFound, OnePartOnly
+from raftdoc.errors import (
+    Moved,
+    NotFound,
+    OnePartOnly,
+)
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
 from raftdoc.node.replica import Replica
+from raftdoc.query.sharded.share import Shards
 from raftdoc.routing.directory import Directory, database_machine
 from raftdoc.routing.pacing import paced
 from raftdoc.routing.requests import Request
@@ -94,8 +99,8 @@ class Placements:
 
         None: it is elsewhere, this node does not know the database, or the request is bound to another one.
         """
-        if request.part is not None:
-            return self._directory.replica_of(request.part)
+        if request.shard is not None:
+            return self._directory.replica_of(request.shard)
         record = self._directory.database(database)
         if record is None or not record.parts or (request.bound_to or record).group != record.group:
             return None
@@ -136,7 +141,7 @@ class Placements:
         record = self._directory.group_record(group)
         return Placement(group, () if record is None else record.replicas)
 
-    def home(self, database: str) -> Placement | None:
+    def primary(self, database: str) -> Placement | None:
         """Return the place of the group that decides about collections; None: this node does not know the database."""
         record = self._directory.database(database)
         return None if record is None else self.of(record.group)
@@ -173,7 +178,7 @@ class Placements:
 
         This node may have been away while the database was deleted and created again.
         """
-        known = None if request.part is not None or request.is_sent_on else self._directory.database(database)
+        known = None if request.shard is not None or request.is_forwarded else self._directory.database(database)
         try:
             return await act()
         except NotFound as error:
@@ -253,3 +258,9 @@ class Placements:
 
     def _spread(self, record: DatabaseRecord, collection: str) -> Distribution:
         return self._spreads.get((record.group, collection), PLAIN) if self._spreads else PLAIN
+
+
+def numbered(places: Sequence[Placement], spread: Distribution) -> Shards:
+    """Return the places of a collection as queries know them."""
+    count = len(places)
+    return Shards(count, lambda id_key: shard_of(hash_of(id_key, spread.near), count))

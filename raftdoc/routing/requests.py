@@ -8,17 +8,14 @@ from typing import Final, Literal, NamedTuple
 
 from raftdoc.access.caller import Caller
 from raftdoc.errors import NoLeader, NotFound
-from raftdoc.ids import REVISION_ORDINAL_BITS, ClusterId, GroupId, Index, NodeId, StoreId, Term
-from raftdoc.levels import LEVEL_MIN
+from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Index, NodeId
 from raftdoc.query.context import Budget
 from raftdoc.routing.cancellation import Cancellation
-from raftdoc.sharding import Load, NodeState
 from raftdoc.statemachine.catalog_machine import DatabaseRecord
-from raftdoc.statemachine.outcome import ChangesInfo, Idempotency, Outcome, StoredDocument
+from raftdoc.statemachine.outcome import Idempotency, Outcome
 
 Consistency = Literal["linearizable", "stale", "snapshot"]
 """`snapshot`: linearizable, and in a database with parts all of the answer is as of one moment."""
-OperationState = Literal["running", "done", "failed"]
 UNKNOWN_AGE_MS: Final = 1 << 62
 """The staleness of a state whose age is not known. It exceeds every other, so no fresh part of an answer hides it."""
 
@@ -26,7 +23,7 @@ UNKNOWN_AGE_MS: Final = 1 << 62
 class Pin(NamedTuple):
     """Names the state of a cut that is kept for one request: see `cuts`."""
 
-    cut: str
+    snapshot: str
     """Its name, which no other has."""
     ticket: int
     """Of the request, among those that share the cut."""
@@ -45,7 +42,7 @@ class ConsistentSnapshot(NamedTuple):
     """One moment over all groups of a database: see `cuts`."""
 
     pin: Pin
-    places: tuple[Pinned, ...] = ()
+    pinned: tuple[Pinned, ...] = ()
     """Home first, then the parts in their order. Only the node that has the request needs them."""
 
     def node_of(self, group: GroupId) -> NodeId:
@@ -54,7 +51,7 @@ class ConsistentSnapshot(NamedTuple):
         Raises:
             NoLeader: the cut is of another database, which has got the name since the group was found.
         """
-        for place in self.places:
+        for place in self.pinned:
             if place.group == group:
                 return place.node
         raise NoLeader(f"the moment that was taken is not one of group {group}")
@@ -77,9 +74,9 @@ class Request:
     """The idempotency key was made for this one request: no other will ever have it."""
     caller: Caller | None = None
     """Who sends it; None: anybody, in a cluster that is open, or the node itself."""
-    is_sent_on: bool = False
+    is_forwarded: bool = False
     """Another node has sent the request to this one, because the data are here: it cannot be sent on again."""
-    part: GroupId | None = None
+    shard: GroupId | None = None
     """In a database with parts, the one group in which all of this is done; None: that is not decided yet."""
     bound_to: DatabaseRecord | None = None
     """The only database that it may write, and read under that name, even if another one gets the name. None: any."""
@@ -87,7 +84,7 @@ class Request:
     """The attempt at a restore that must have the database, or nothing is written: see `statemachine.fences`."""
     lease: tuple[str, int] | None = None
     """A collection, and the epoch that its lease must have to write documents: see `statemachine.output_leases`."""
-    cut: ConsistentSnapshot | None = None
+    snapshot: ConsistentSnapshot | None = None
     """The moment as of which this is read. None: the state as it is now."""
     asks_once: bool = False
     """An answer that no node has now is not waited for: its absence is an error at once."""
@@ -116,15 +113,15 @@ class Request:
     @property
     def is_cancelled(self) -> bool:
         """Whether somebody has cancelled it; not, if only its client has gone."""
-        return self.cancellation is not None and self.cancellation.is_wanted
+        return self.cancellation is not None and self.cancellation.is_requested
 
     def cancel(self) -> None:
         """Have it end before its next step."""
         if self.cancellation is None:
             self.cancellation = Cancellation()
-        self.cancellation.want()
+        self.cancellation.cancel()
 
-    def check_wanted(self) -> None:
+    def check_not_cancelled(self) -> None:
         """Raise Cancelled if somebody has cancelled this: nothing more is to be begun for it."""
         if self.cancellation is not None:
             self.cancellation.check()
@@ -146,10 +143,10 @@ class Request:
             barriers=self.barriers,
         )
 
-    def in_part(self, group: GroupId) -> Request:
+    def in_shard(self, group: GroupId) -> Request:
         """Return the request as it is put to one group of a database with parts."""
         return replace(
-            self, part=group, group=None, indexes=(), oldest=(), leader=None, staleness_ms=None, violations=None
+            self, shard=group, group=None, indexes=(), oldest=(), leader=None, staleness_ms=None, violations=None
         )
 
     def take_in(self, part: Request) -> None:
@@ -168,7 +165,7 @@ class Request:
 
     def take_in_entry(self, group: GroupId, outcome: Outcome) -> None:
         """Have the answer's token name the entry by which a group has taken part."""
-        seen = self.in_part(group)
+        seen = self.in_shard(group)
         index = outcome.entry_index or outcome.revision >> REVISION_ORDINAL_BITS
         seen.group, seen.indexes = group, ((group, Index(index)),)
         self.take_in(seen)
@@ -198,159 +195,3 @@ class Request:
     def _add_violations(self, more: int, text: str) -> None:
         count, first = self.violations or (0, text)
         self.violations = count + more, first
-
-
-class Page(NamedTuple):
-    documents: list[StoredDocument]
-    next_after: bytes | None
-    """The id key to continue after; None at the end."""
-
-
-class ShardInfo(NamedTuple):
-    """Where a part of a database is."""
-
-    group: GroupId
-    replicas: tuple[NodeId, ...]
-    leader: NodeId | None
-    """None: this node does not know it."""
-    document_count: int | None = None
-    """None: not asked for, or the part does not answer now. The same of `document_bytes`."""
-    document_bytes: int | None = None
-    load: Load | None = None
-    """None: this node has not heard of it yet."""
-
-
-class DatabaseInfo(NamedTuple):
-    name: str
-    group: GroupId
-    created_ms: int
-    options: dict[str, object]
-    replicas: tuple[NodeId, ...]
-    parts: tuple[ShardInfo, ...] = ()
-    """In the order of their places. None: the home group has everything."""
-    changes: ChangesInfo | None = None
-    """None: not asked for, or the database's own group does not answer now."""
-
-
-class ReplicaStatus(NamedTuple):
-    node: NodeId
-    role: str
-    applied_index: Index | None
-    """None if this node does not know it."""
-
-
-class GroupStatus(NamedTuple):
-    id: GroupId
-    database: str | None
-    """None for the catalog."""
-    leader: NodeId | None
-    term: Term
-    commit_index: Index
-    replicas: tuple[ReplicaStatus, ...]
-    part: int | None = None
-    """The number of the part that it serves, from 1 on. None: it serves none."""
-    document_bytes: int | None = None
-    """The size of all its documents. None: this node has no replica, and has not heard of it yet."""
-    load: Load | None = None
-    """None: this node has not heard of it yet."""
-
-
-class MemberStatus(NamedTuple):
-    id: NodeId
-    http: str
-    peer: str
-    host: str
-    alive: bool
-    state: NodeState
-    version: str | None
-    """The release of the node; None if this node does not know it."""
-    store_id: StoreId
-
-
-class MembershipInfo(NamedTuple):
-    """A node of the cluster, or a removed one."""
-
-    id: NodeId
-    http: str
-    peer: str
-    host: str
-    state: NodeState
-    alive: bool
-    """Whether the node that answered hears from it."""
-    groups: tuple[GroupId, ...]
-    """Of databases with a replica there."""
-    version: str | None
-    """The release of the node; None if the answering node does not know it."""
-
-
-class JoiningNode(NamedTuple):
-    """What a node says about itself when it asks to join."""
-
-    id: NodeId
-    store_id: StoreId
-    cluster_id: ClusterId
-    http: str
-    peer: str
-    host: str
-    level_max: int = LEVEL_MIN
-    """The highest level that it knows; the first release does not say."""
-
-
-class OperationInfo(NamedTuple):
-    """The progress of a change that takes long."""
-
-    id: str
-    kind: str
-    state: OperationState
-    detail: str
-    done: int
-    total: int
-    """Of documents, replicas, or whatever the operation goes through; `done` of them are done with."""
-
-
-class RebalancingStep(NamedTuple):
-    """A step that moves a replica or the leadership of a group."""
-
-    group: GroupId
-    database: str | None
-    """None: it has just been dropped."""
-    kind: Literal["replica", "leadership"]
-    source: NodeId | None
-    """None: a replica more."""
-    target: NodeId | None
-    """None: a replica less."""
-    why: str
-
-
-class RebalancingInfo(NamedTuple):
-    steps: tuple[RebalancingStep, ...]
-    """In the order in which they are done; those under way come first."""
-    operation: str | None
-    """None: nothing was begun."""
-
-
-class UpgradeInfo(NamedTuple):
-    level: int
-    """That the cluster is at."""
-    is_raised: bool
-    """It was lower before."""
-
-
-class UpgradeStatus(NamedTuple):
-    """An upgrade that can be finished, or could be finished except for some nodes."""
-
-    level: int
-    """That the cluster would come to."""
-    waits_for: tuple[str, ...]
-    """The obstacles, node by node; none: the upgrade can be finished."""
-
-
-class ClusterStatus(NamedTuple):
-    cluster_id: ClusterId
-    node: NodeId
-    members: tuple[MemberStatus, ...]
-    groups: tuple[GroupStatus, ...]
-    limits: dict[str, int]
-    level: int
-    upgrade: UpgradeStatus | None
-    """None: the cluster is at the highest level that this node knows."""

@@ -23,7 +23,8 @@ from raftdoc.api.server import HttpServer
 from raftdoc.api.settings import HttpSettings
 from raftdoc.cluster.admission import Admission, Starts
 from raftdoc.cluster.factory import RaftTuning, check_fit, load_machine
-from raftdoc.database.assembly import Assembly, NodeSettings, Platform
+from raftdoc.database.assembly import Assembly
+from raftdoc.database.dependencies import NodeSettings, Platform
 from raftdoc.errors import (
     AddressUnusable,
     DiskFailed,

@@ -74,7 +74,7 @@ def filled(documents: list[dict[str, int]]) -> Runner:
 def test_an_update_that_looks_into_documents_means_only_those_that_its_caller_may_read_and_write() -> None:
     for (request, read, write), asked, tells in product(requests(), ({"_id": 1}, {"open": 0}, {}), (False, True)):
         needed = [write, read] if tells or "open" in asked or not asked else [write]
-        narrowed = unless_denied(permissions.narrowed, request, "shop", "orders", asked, tells=tells)
+        narrowed = unless_denied(permissions.narrowed, request, "shop", "orders", asked, reveals=tells)
         if NOTHING in needed:
             assert narrowed is AccessDenied
         else:
@@ -107,7 +107,7 @@ def test_a_caller_who_reads_one_collection_whole_still_has_his_filter_in_another
 
 def test_a_change_gets_the_filter_of_a_grant_only_once() -> None:
     request = request_with(grant("shop", "orders", read=MINE, write=MINE))
-    guard = permissions.narrowed(request, "shop", "orders", {"open": 1}, tells=False)
+    guard = permissions.narrowed(request, "shop", "orders", {"open": 1}, reveals=False)
     change = update_steps.change(ChangeKind.UPDATE, {"$set": {"seen": 1}}, guard=guard)
     assert permissions.judged(request, "shop", "orders", change) == change
 
@@ -165,16 +165,18 @@ REASONS = [
 def test_an_outcome_quotes_only_documents_that_the_caller_may_read_or_has_sent() -> None:
     for (request, read, write), (code, reason, unquoted), is_sent in product(requests(), REASONS, (False, True)):
         may_read = read == WHOLE or read == write != NOTHING
-        assert permissions.reason_told(request, "shop", "orders", code, reason) == (reason if may_read else unquoted)
+        assert permissions.redacted_reason(request, "shop", "orders", code, reason) == (
+            reason if may_read else unquoted
+        )
         quoting = Outcome(code, data=reason, violations=(2, "secret"))
         silent = Outcome(code, data=unquoted, violations=(2, permissions.BROKEN))
-        told = permissions.as_told(request, "shop", "orders", quoting, is_sent_whole=is_sent)
+        told = permissions.redacted_outcome(request, "shop", "orders", quoting, is_sent_whole=is_sent)
         assert told == (quoting if may_read or (is_sent and code in ("ok", "schema_violation")) else silent)
         quoting, silent = (
             Outcome("ok", data={"results": encode_results([StepResult(code, reason=each)])})
             for each in (reason, unquoted)
         )
-        assert permissions.as_told(request, "shop", "orders", quoting) == (quoting if may_read else silent)
+        assert permissions.redacted_outcome(request, "shop", "orders", quoting) == (quoting if may_read else silent)
 
 
 def test_the_result_of_an_out_is_written_only_with_the_filter_that_it_was_staged_with() -> None:

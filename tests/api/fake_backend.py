@@ -14,11 +14,24 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any
 
+from raftdoc.cluster.descriptions import (
+    ClusterStatus,
+    GroupStatus,
+    JoiningNode,
+    MembershipInfo,
+    MemberStatus,
+    OperationInfo,
+    RebalancingInfo,
+    RebalancingStep,
+    ReplicaStatus,
+    UpgradeInfo,
+    UpgradeStatus,
+)
+from raftdoc.database.descriptions import DatabaseInfo, IndexStatus, RequestStatus
 from raftdoc.database.files.files import Files
-from raftdoc.database.indexes.indexes import IndexStatus
 from raftdoc.database.outputs.outputs import Outputs
 from raftdoc.database.reads.cursors import CursorKey, cursor_key
-from raftdoc.database.request_status import RequestStatus, status_of_bulk, status_of_one
+from raftdoc.database.request_status import status_of_bulk, status_of_one
 from raftdoc.document import DocumentId, id_key
 from raftdoc.document.json_writer import encode_json
 from raftdoc.errors import (
@@ -42,21 +55,7 @@ from raftdoc.query.indexes.definition import IndexDefinition, parse_index_defini
 from raftdoc.query.reads.answers import Work
 from raftdoc.query.spill import MemorySpillStore, Spill
 from raftdoc.query.validation.rules import check_options, merged_options
-from raftdoc.routing.requests import (
-    ClusterStatus,
-    DatabaseInfo,
-    GroupStatus,
-    JoiningNode,
-    MembershipInfo,
-    MemberStatus,
-    OperationInfo,
-    RebalancingInfo,
-    RebalancingStep,
-    ReplicaStatus,
-    Request,
-    UpgradeInfo,
-    UpgradeStatus,
-)
+from raftdoc.routing.requests import Request
 from raftdoc.sharding import NodeState
 from raftdoc.statemachine.access_records import UserRecord
 from raftdoc.statemachine.index_records import IndexInfo

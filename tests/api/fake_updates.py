@@ -9,7 +9,7 @@ import orjson
 
 from raftdoc.database.transactions.spec import TransactionCheck, TransactionWrite
 from raftdoc.database.updates.plan import Found, Plan, UpdateSpec
-from raftdoc.database.updates.task import Changed
+from raftdoc.database.updates.results import Changed
 from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult
 from raftdoc.document import DocumentId, JsonValue, id_key
 from raftdoc.errors import (

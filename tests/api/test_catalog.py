@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from raftdoc.database.descriptions import ShardInfo
 from raftdoc.ids import GroupId
 from raftdoc.levels import LEVEL_MAX
-from raftdoc.routing.requests import ShardInfo
 from raftdoc.sharding import Load
 
 from .conftest import JSON, Api

@@ -15,9 +15,9 @@ import pytest_asyncio
 
 from raftdoc.api import forwarding_http
 from raftdoc.api.server import HttpServer
+from raftdoc.database.descriptions import DatabaseInfo
 from raftdoc.errors import NotHosted, OutcomeKind
 from raftdoc.ids import GroupId, NodeId
-from raftdoc.routing.requests import DatabaseInfo
 from raftdoc.telemetry.metrics import Registry
 from raftdoc.transport.client_listener import ClientTls
 from tests.certificates import Certificates

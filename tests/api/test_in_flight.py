@@ -58,7 +58,7 @@ async def test_a_write_in_steps_is_told_to_end(
     (call,) = server.dispatcher.waiting.values()
     assert server.dispatcher.underway.cancel(doing.started_ns)
     assert call.request.cancellation is not None
-    assert call.request.cancellation.is_wanted
+    assert call.request.cancellation.is_requested
     backend.gate.set()
     await writing
     assert not server.dispatcher.underway.cancel(doing.started_ns)

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
+from raftdoc.cluster.descriptions import RebalancingStep
 from raftdoc.errors import ChangePending, NodeIdUsed, NodeUnreachable, OtherCluster, QuorumAtRisk
 from raftdoc.ids import GroupId, NodeId
-from raftdoc.routing.requests import RebalancingStep
 
 from .conftest import Api
 from .fake_backend import NODE, FakeBackend

@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 
 from raftdoc.cluster.diagnostics.activity import InFlightRequest
-from raftdoc.database.rpcs import _costs_of
 from raftdoc.errors import NotFound
 from raftdoc.ids import NodeId
 from raftdoc.limits import IDEMPOTENCY_KEPT_BYTES_MAX
@@ -17,6 +16,7 @@ from raftdoc.query.reads.answers import aggregate_work, find_work
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_aggregate, parse_find
 from raftdoc.routing.requests import Request
+from raftdoc.routing.rpc.encoding import _costs_of
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.tools.recovery.rewrite import LOST_MAX

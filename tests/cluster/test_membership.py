@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from raftdoc.cluster import group_calls
+from raftdoc.cluster.descriptions import JoiningNode
 from raftdoc.cluster.members import replica_scheduler
 from raftdoc.errors import (
     ChangePending,
@@ -27,7 +28,6 @@ from raftdoc.levels import LEVEL_MAX
 from raftdoc.limits import NS_PER_MS
 from raftdoc.node import staleness
 from raftdoc.routing import leaders
-from raftdoc.routing.requests import JoiningNode
 from raftdoc.sharding import GiveUp, GroupState, Step
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog_machine import DatabaseRecord, GroupRecord

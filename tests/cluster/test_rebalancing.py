@@ -7,10 +7,10 @@ from collections import Counter
 
 import pytest
 
+from raftdoc.cluster.descriptions import OperationInfo
 from raftdoc.cluster.members import rebalancing, replica_scheduler
 from raftdoc.errors import NotFound
 from raftdoc.ids import CATALOG_GROUP, NodeId
-from raftdoc.routing.requests import OperationInfo
 from raftdoc.sharding import View
 from raftdoc.statemachine import commands
 from tests.database.virtual_time import let_pass

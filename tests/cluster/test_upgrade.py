@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
+from raftdoc.cluster.descriptions import JoiningNode
 from raftdoc.database.catalog import janitor
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.errors import NodeTooOld, NodeUnreachable
 from raftdoc.ids import CATALOG_GROUP, ClusterId, NodeId, StoreId
 from raftdoc.levels import LEVEL_MAX, LEVEL_MIN, LEVELS
 from raftdoc.limits import MIB
-from raftdoc.routing.requests import JoiningNode
 from raftdoc.statemachine import update_commands, update_steps
 from raftdoc.statemachine.update_steps import Mode
 from tests.database.world import World

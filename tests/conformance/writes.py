@@ -106,11 +106,11 @@ def _found(database: Database, collection: str, plan: Plan) -> list[Found]:
     if plan.sort is not None:
         sort = plan.sort
         found.sort(key=lambda one: sort.key(one.document))
-    return found if plan.wanted.multi else found[:1]
+    return found if plan.spec.multi else found[:1]
 
 
 def _modify(database: Database, collection: str, plan: Plan, step: Step) -> Outcome:
-    command = commands.modify(collection, step, plan.changes(), answer=plan.wanted.answer)
+    command = commands.modify(collection, step, plan.changes(), answer=plan.spec.answer)
     outcome = database.shard_of(step[1]).apply(command)
     if not outcome.is_ok:
         raise error_of(outcome.code, {"collection": collection}, outcome.data)

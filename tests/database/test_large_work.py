@@ -77,7 +77,9 @@ async def waiting_feed(world: World) -> asyncio.Future[FeedBatch]:
     told = await database.follow(world.request(), "shop", OF_BOB, "now", wait_ms=0)
     token = encode_token(told.epoch, OF_BOB.name, told.batch.reached)
     feed = asyncio.ensure_future(database.follow(world.request(), "shop", OF_BOB, token, wait_ms=5000))
-    await world.until("the feed waits", lambda: any(tail._audience for tail in database._feeds._tails.values()))
+    await world.until(
+        "the feed waits", lambda: any(tail._audience for tail in database.components.feeds._tails.values())
+    )
     return feed
 
 

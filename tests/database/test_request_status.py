@@ -11,7 +11,7 @@ import orjson
 import pytest
 import pytest_asyncio
 
-from raftdoc.database.request_status import RequestStatus
+from raftdoc.database.descriptions import RequestStatus
 from raftdoc.database.store import get
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.writes.bulk import CHUNK_DOCUMENTS, CHUNKS_IN_FLIGHT

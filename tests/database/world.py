@@ -13,10 +13,12 @@ from itertools import combinations, repeat
 from pathlib import Path
 from random import Random
 
+from raftdoc.cluster.descriptions import JoiningNode
 from raftdoc.cluster.factory import RaftTuning
 from raftdoc.cluster.releases import Release
-from raftdoc.database.assembly import Assembly, NodeSettings, Platform
+from raftdoc.database.assembly import Assembly
 from raftdoc.database.database import Database
+from raftdoc.database.dependencies import NodeSettings, Platform
 from raftdoc.database.files.garbage_collector import ChunkCollector
 from raftdoc.errors import NodeRemoved
 from raftdoc.ids import CATALOG_GROUP, BootId, ClusterId, GroupId, NodeId, StoreId
@@ -27,7 +29,7 @@ from raftdoc.node.log_writer import Ticket
 from raftdoc.node.node import Node
 from raftdoc.query.spill import MemorySpillStore
 from raftdoc.routing.callers import Callers
-from raftdoc.routing.requests import JoiningNode, Request
+from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
 from raftdoc.statemachine.catalog_machine import NodeRecord
 from raftdoc.statemachine.outcome import Idempotency

@@ -9,17 +9,21 @@ from contextlib import suppress
 from types import NoneType
 from typing import Any, get_args, get_origin, get_type_hints
 
-from raftdoc.database import rpcs as values
+from raftdoc.cluster.diagnostics.nodes import DIAGNOSE
+from raftdoc.database import rpcs
 from raftdoc.database.changes.batches import Batch, FeedBatch
+from raftdoc.database.changes.rpcs import FOLLOW
 from raftdoc.database.changes.scope import Scope, Subject
 from raftdoc.database.changes.token import Reached
 from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.database.updates.task import Changed
+from raftdoc.database.updates.results import Changed
+from raftdoc.database.updates.rpcs import ADMIT, CHANGE, RELEASE, RESERVE
 from raftdoc.errors import NoLeader, NotFound, RaftdocError
 from raftdoc.ids import BootId, ClusterId, GroupId, Index, NodeId, StoreId
 from raftdoc.query.plans.position_token import Position
 from raftdoc.query.reads.answers import FindAnswer, Stats
-from raftdoc.routing.requests import Request
+from raftdoc.routing.requests import Pin, Pinned, Request
+from raftdoc.routing.rpc.encoding import Kind, decode_answer, decode_call, encode_answer, encode_call
 from raftdoc.statemachine.outcome import CollectionInfo, StoredDocument
 from raftdoc.transport.handshake import DialledHandshake, DiallerHandshake, Local, Refused, encode_refusal
 from raftdoc.transport.transport import Lane
@@ -29,9 +33,11 @@ from raftdoc.wire.messages import HANDSHAKE_NUMBERS, MESSAGE_NUMBERS
 
 from .inputs import MSGPACK_WORDS, cut_anywhere
 
-WORDS = [*MSGPACK_WORDS, b"[::1]:1", b"9" * 30, *(bytes([0xA0 + len(name)]) + name.encode() for name in values.KINDS)]
+KINDS = [kind for kind in vars(rpcs).values() if isinstance(kind, Kind)]
+KINDS += [CHANGE, RESERVE, ADMIT, RELEASE, FOLLOW, DIAGNOSE]
+BY_NAME = {kind.name: kind for kind in KINDS}
+WORDS = [*MSGPACK_WORDS, b"[::1]:1", b"9" * 30, *(bytes([0xA0 + len(name)]) + name.encode() for name in BY_NAME)]
 FRAMES, MESSAGES, HANDSHAKE, CALL, ANSWER = range(5)
-KINDS = [*values.KINDS.values()]
 NONCE = b"n" * 32
 ONE, TWO = (Local(ClusterId("c"), NodeId(name), StoreId("s"), BootId(1), b"secret", "a:1") for name in ("n1", "n2"))
 
@@ -71,29 +77,29 @@ def seeds() -> list[bytes]:
     handshakes = [HELLO, CHALLENGE, PROOF, WELCOME, *(encode_handshake(example(c)) for c in HANDSHAKE_NUMBERS.values())]
     request = Request(0, min_index=((GroupId(1), Index(2)),))
     calls = [
-        (values.GET, ("c", 1)),
+        (rpcs.GET, ("c", 1)),
         (
-            values.CHANGE,
+            CHANGE,
             ("c", UpdateSpec(filter={"a": 1}, update={"$set": {"b": [2]}}, following=(UpdateSpec(filter={}),))),
         ),
-        (values.FOLLOW, (Scope(Subject("c", {"a": {"$gt": 1}})), Reached(1, ("c", b"id")), 10)),
+        (FOLLOW, (Scope(Subject("c", {"a": {"$gt": 1}})), Reached(1, ("c", b"id")), 10)),
     ]
     answers = [
-        (values.GET, example(StoredDocument)),
-        (values.QUERY, FindAnswer([b"{}"], Position("p", 1, b"", b"id"), example(Stats))),
-        (values.CHANGE, Changed()),
-        (values.COLLECTIONS, [example(CollectionInfo)]),
-        (values.FOLLOW, FeedBatch(b"life", Batch((), Reached(1)), Index(1))),
-        (values.CUT, (example(values.Pin), [example(values.Pinned)])),
-        (values.GET, NotFound("collection", "c")),
-        (values.CHANGE, NoLeader("an election")),
+        (rpcs.GET, example(StoredDocument)),
+        (rpcs.QUERY, FindAnswer([b"{}"], Position("p", 1, b"", b"id"), example(Stats))),
+        (CHANGE, Changed()),
+        (rpcs.COLLECTIONS, [example(CollectionInfo)]),
+        (FOLLOW, FeedBatch(b"life", Batch((), Reached(1)), Index(1))),
+        (rpcs.TAKE_SNAPSHOT, (example(Pin), [example(Pinned)])),
+        (rpcs.GET, NotFound("collection", "c")),
+        (CHANGE, NoLeader("an election")),
     ]
     return [
         bytes([FRAMES]) + encode_frame(FrameKind.HANDSHAKE, HELLO) + encode_frame(FrameKind.MESSAGES, bodies[0]) * 2,
         *(bytes([MESSAGES]) + body for body in bodies),
         *(bytes([HANDSHAKE]) + body for body in handshakes),
-        *(bytes([CALL]) + values.encode_call(kind, "shop", arguments, request) for kind, arguments in calls),
-        *(bytes([ANSWER, KINDS.index(kind)]) + values.encode_answer(kind, request, told) for kind, told in answers),
+        *(bytes([CALL]) + encode_call(kind, "shop", arguments, request) for kind, arguments in calls),
+        *(bytes([ANSWER, KINDS.index(kind)]) + encode_answer(kind, request, told) for kind, told in answers),
     ]
 
 
@@ -144,8 +150,8 @@ def check_handshake(data: bytes) -> None:
 
 def check_call(data: bytes) -> None:
     with suppress(RaftdocError):
-        call = values.decode_call(data, 0)
-        values.encode_answer(call.kind, call.request, None if call.kind is values.GET else NoLeader("an election"))
+        call = decode_call(data, BY_NAME, 0)
+        encode_answer(call.kind, call.request, None if call.kind is rpcs.GET else NoLeader("an election"))
         # The node answers these errors of the arguments as internal ones, and goes on.
         with suppress(ValueError, TypeError, LookupError, AttributeError):
             call.kind.decode_arguments(call.arguments)
@@ -153,6 +159,6 @@ def check_call(data: bytes) -> None:
 
 def check_answer(data: bytes) -> None:
     try:
-        values.decode_answer(KINDS[sum(data[:1]) % len(KINDS)], data[1:], Request(0))
+        decode_answer(KINDS[sum(data[:1]) % len(KINDS)], data[1:], Request(0))
     except RaftdocError as error:
         assert isinstance(error.detail, str), vars(error)  # noqa: PT017  # An answer need not be an error.

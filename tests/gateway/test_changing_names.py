@@ -234,10 +234,10 @@ def swap_before_sizes(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.undo()
         for name, to in SWAP:
             await database.rename_database(world.request(), name, to)
-        return await database._parts.sizes(*arguments)
+        return await database.components.sharded.sizes(*arguments)
 
     database = world.database("n1")
-    monkeypatch.setattr(database._parts, "sizes", swap_and_ask)
+    monkeypatch.setattr(database.components.sharded, "sizes", swap_and_ask)
 
 
 @pytest.mark.parametrize("own", [{"parts": 3}], indirect=True)

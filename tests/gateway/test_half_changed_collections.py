@@ -8,7 +8,7 @@ import pytest
 from pymongo.errors import WriteError
 
 from raftdoc.database.catalog.janitor import Janitor
-from raftdoc.database.shards.primary import PrimaryShard
+from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.errors import DeadlineExceeded, NoLeader
 from raftdoc.statemachine import commands
 from tests.database.world import World

@@ -131,7 +131,7 @@ async def test_a_waiting_hello_does_not_delay_a_drain(gateway: GatewayServer, wa
 async def test_a_waiting_hello_tells_that_the_node_can_let_nobody_in(
     world: World, waiting: Wire, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(world.database("n1").access, "_told_ms", lambda: 10**9)
+    monkeypatch.setattr(world.database("n1").access, "_catalog_age_ms", lambda: 10**9)
     assert (await waiting.answer())["codeName"] == "HostUnreachable"
 
 

@@ -9,9 +9,10 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from raftdoc.database.rpcs import GET, decode_call, encode_call
+from raftdoc.database.rpcs import GET
 from raftdoc.node.node import Node
 from raftdoc.routing.requests import Request
+from raftdoc.routing.rpc.encoding import decode_call, encode_call
 from tests.database.world import World
 
 STAMP = {"$set": {"at": "$$NOW"}}
@@ -49,4 +50,4 @@ async def test_a_merge_gives_new_and_matched_documents_one_time(orders: Any) -> 
 
 def test_the_time_of_a_request_goes_with_it_to_another_node() -> None:
     call = encode_call(GET, "shop", ("orders", "a"), Request(0, now_ms=7))
-    assert decode_call(call, 0).request.now_ms == 7
+    assert decode_call(call, {GET.name: GET}, 0).request.now_ms == 7

@@ -120,7 +120,7 @@ async def test_a_member_that_can_let_nobody_in_names_the_others(
     gate = members.world.database("n1").access
     await members.world.until("the node is locked", lambda: not gate.is_open)
     if has_heard:
-        monkeypatch.setattr(gate, "_told_ms", lambda: 10**9)
+        monkeypatch.setattr(gate, "_catalog_age_ms", lambda: 10**9)
     else:
         # As after a start without the others.
         monkeypatch.setattr(greetings, "INFORMING_MS", 1)

@@ -412,7 +412,9 @@ async def test_a_transaction_with_many_writes_needs_only_the_parts_of_its_docume
             lost, _ = await world.lose_parts("spread")
             left = [each for id in world.processes for each in world.node(id).replicas.values() if each.group in lost]
             await world.until("a part has no leader", lambda: not any(each.is_leader for each in left))
-            ids = [id for id in range(200) if database._places.of_document("spread", "orders", id).group not in lost]
+            ids = [
+                id for id in range(200) if database._placements.of_document("spread", "orders", id).group not in lost
+            ]
             assert len(ids) > FEW
             async with await session.start_transaction():
                 await orders.insert_many([{"_id": id} for id in ids], session=session)

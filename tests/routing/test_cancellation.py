@@ -47,11 +47,11 @@ async def test_an_update_ends_on_the_nodes_that_do_it(parts: int, monkeypatch: p
 
         async def send_and_cancel(self: UpdateTask, *arguments: Any) -> Any:
             sent = await send(self, *arguments)
-            cancellation.want()
+            cancellation.cancel()
             own = self._request.cancellation
             assert own is not None
             async with asyncio.timeout(30):
-                while not own.is_wanted:  # noqa: ASYNC110  # what is waited for is not told by an event
+                while not own.is_requested:  # noqa: ASYNC110  # what is waited for is not told by an event
                     await asyncio.sleep(0)
             return sent
 
@@ -70,7 +70,7 @@ async def test_a_bulk_begins_no_more_chunks() -> None:
         await filled(world, 1)
         request = world.request()
         request.cancellation = Cancellation()
-        request.cancellation.want()
+        request.cancellation.cancel()
         items = [(f"p{n}", orjson.dumps({"_id": f"p{n}", "done": True})) for n in range(COUNT)]
         with pytest.raises(Cancelled):
             await world.database("n1").create_documents(request, "shop", "orders", items, atomic=False)
@@ -82,7 +82,7 @@ async def test_a_search_for_the_document_to_change_ends() -> None:
         await filled(world, 1)
         request = world.request()
         request.cancellation = Cancellation()
-        request.cancellation.want()
+        request.cancellation.cancel()
         # An expression runs in a thread, in slices.
         wanted = UpdateSpec(filter={"$expr": {"$eq": ["$done", "never"]}}, update={"$set": {"done": True}})
         with pytest.raises(Cancelled) as caught:

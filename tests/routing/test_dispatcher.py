@@ -199,7 +199,7 @@ async def test_below_level_2_requests_are_left_to_be_handed_on_by_http(elsewhere
 
 async def test_a_call_that_was_sent_on_goes_no_further(elsewhere: Elsewhere) -> None:
     request = elsewhere.request()
-    request.is_sent_on = True
+    request.is_forwarded = True
     with pytest.raises(NotHosted):
         await elsewhere.database.collections(request, "shop")
 

@@ -49,7 +49,7 @@ async def test_a_read_that_waits_for_it_goes_to_another_node_and_no_write_is_sen
         monkeypatch.setattr(world.processes[outsider].leaders, "of", lambda _: hung)
         monkeypatch.setattr(world.node(hung), "_inbox", deque(maxlen=0))
         read = asyncio.ensure_future(database.checksums(world.request(), DB))
-        await world.until("the read waits", lambda: database._dispatcher._caller._waiting)
+        await world.until("the read waits", lambda: database._dispatcher._client._waiting)
         hang(monkeypatch, world, hung)
         assert await read == {}
         waiter = asyncio.get_running_loop().create_future()
@@ -85,7 +85,7 @@ async def test_a_call_that_writes_waits_for_it_only_while_no_other_node_leads(mo
         created = (await world.database("n1").create_database(world.request(), DB, {}))[-1]
         outsider, hung = max(set(world.ids) - set(created.replicas)), created.replicas[0]
         monkeypatch.setattr(world.node(hung), "_inbox", deque(maxlen=0))
-        caller = world.database(outsider)._dispatcher._caller
+        caller = world.database(outsider)._dispatcher._client
         deadline_ns = world.request(timeout_ms=600_000).deadline_ns
         unled, led = (
             asyncio.ensure_future(caller.ask(hung, group, b"", deadline_ns, is_write=True))

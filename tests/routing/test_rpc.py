@@ -14,23 +14,13 @@ from hypothesis import strategies as st
 
 from raftdoc import errors
 from raftdoc.database.changes.batches import Batch, Event, FeedBatch
+from raftdoc.database.changes.rpcs import FOLLOW
 from raftdoc.database.changes.scope import Scope, Subject
 from raftdoc.database.changes.token import Reached
-from raftdoc.database.rpcs import (
-    CHANGE,
-    COLLECTION,
-    COLLECTIONS,
-    CREATE_COLLECTION,
-    FOLLOW,
-    GET,
-    SET_COLLECTION,
-    Kind,
-    decode_answer,
-    encode_answer,
-    encode_call,
-)
+from raftdoc.database.rpcs import COLLECTION, COLLECTIONS, CREATE_COLLECTION, GET, SET_COLLECTION
 from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.database.updates.task import Changed, RefusedUpdate
+from raftdoc.database.updates.results import Changed, RefusedUpdate
+from raftdoc.database.updates.rpcs import CHANGE
 from raftdoc.errors import (
     CATALOGUE,
     DeadlineExceeded,
@@ -56,6 +46,7 @@ from raftdoc.routing.rpc import client as caller_module
 from raftdoc.routing.rpc import server as answerer_module
 from raftdoc.routing.rpc.attempts import Attempts, goes_on
 from raftdoc.routing.rpc.client import RpcClient
+from raftdoc.routing.rpc.encoding import Kind, decode_answer, encode_answer, encode_call
 from raftdoc.routing.rpc.errors import decode_fault, encode_fault
 from raftdoc.routing.rpc.pieces import Incoming, Outgoing, Piece
 from raftdoc.routing.rpc.server import RpcServer
@@ -63,6 +54,7 @@ from raftdoc.statemachine.outcome import CollectionInfo, Idempotency, Outcome, S
 
 pytestmark = pytest.mark.real_time
 
+KINDS = {kind.name: kind for kind in (CHANGE, COLLECTION, COLLECTIONS, CREATE_COLLECTION, FOLLOW, GET, SET_COLLECTION)}
 GROUP = GroupId(7)
 
 # Results ------------------------------------------------------------------------------------------
@@ -241,7 +233,7 @@ class Pair:
         self.here, self.there = End("here"), End("there")
         self.here.other, self.there.other = self.there, self.here
         self.caller = RpcClient(self.here, 100)  # type: ignore[arg-type]
-        self.answerer = RpcServer(self.there, perform)  # type: ignore[arg-type]
+        self.answerer = RpcServer(self.there, KINDS, perform)  # type: ignore[arg-type]
 
     async def ask(self, kind: Any = COLLECTIONS, *arguments: Any, request: Request | None = None, s: float = 5) -> Any:
         request = request or Request(0)
@@ -286,7 +278,7 @@ async def test_what_a_caller_demands_and_what_it_learns_travel() -> None:
     def perform(group: GroupId, call: Any) -> Any:
         got = call.request
         assert (got.consistency, got.max_staleness_ms, got.min_index) == ("stale", 50, asked.min_index)
-        assert (got.idempotency, got.is_sent_on, list(call.arguments)) == (
+        assert (got.idempotency, got.is_forwarded, list(call.arguments)) == (
             asked.idempotency,
             True,
             ["c", {"$oid": "x"}],
@@ -312,7 +304,7 @@ async def test_too_long_answers_are_refused_to_reads_and_never_to_writes(monkeyp
     pair = Pair(lambda *_: StoredDocument(1, 2, b"x" * 2 * MIB))
     with pytest.raises(OverBudget):
         await pair.ask(GET, "c", "a")
-    from raftdoc.database.updates.task import Changed
+    from raftdoc.database.updates.results import Changed
 
     pair = Pair(lambda *_: Changed(document=b"x" * 2 * MIB))
     assert len((await pair.ask(CHANGE, *CHANGES)).document) == 2 * MIB

@@ -469,7 +469,7 @@ SERVING = (
     ),
     Fault(
         "a call without its caller's session token",
-        "raftdoc.database.rpcs",
+        "raftdoc.routing.rpc.encoding",
         "min_index=tuple([(GroupId(group), Index(index)) for group, index in min_index]),",
         "min_index=(),",
         "nodes",
@@ -477,7 +477,7 @@ SERVING = (
     ),
     Fault(
         "a call without its idempotency key",
-        "raftdoc.database.rpcs",
+        "raftdoc.routing.rpc.encoding",
         "idempotency=None if idempotency is None else Idempotency(*idempotency),",
         "idempotency=None,",
         "nodes",

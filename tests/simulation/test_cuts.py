@@ -31,8 +31,8 @@ SEEDS_OF_A_FAULT: Final = range(40)
 FIRST_SEEDS: Final = {"home keeps its state after the parts": 2, "a cut passes over locks": 6}
 """These found their faults when this was written, and seed 0 found the others."""
 
-PIN_HOME: Final = "await ask(home, calls.PIN, asked, database, *terms)"
-PIN_PARTS: Final = "await together(ask(group, calls.PIN, asked, database, *terms) for group in groups[1:])"
+PIN_HOME: Final = "await ask(home, rpcs.PIN, asked, database, *terms)"
+PIN_PARTS: Final = "await fan_out(ask(group, rpcs.PIN, asked, database, *terms) for group in groups[1:])"
 FAULTS: Final = (
     Fault(
         "groups are held one after the other",
@@ -41,15 +41,15 @@ FAULTS: Final = (
         "            found = []\n"
         "            for group in groups:\n"
         "                asked = await self._hold(request, database, (group,), name, hold_ms, hold_ms)\n"
-        "                found.append(await ask(group, calls.PIN, asked, database, *terms))\n"
+        "                found.append(await ask(group, rpcs.PIN, asked, database, *terms))\n"
         "            is_taken = True\n"
         "            return tuple(found)\n",
     ),
     Fault(
         "home keeps its state after the parts",
         CUTS,
-        f"            at_home = {PIN_HOME}\n            in_parts = {PIN_PARTS}\n",
-        f"            in_parts = {PIN_PARTS}\n            at_home = {PIN_HOME}\n",
+        f"            on_primary = {PIN_HOME}\n            in_shards = {PIN_PARTS}\n",
+        f"            in_shards = {PIN_PARTS}\n            on_primary = {PIN_HOME}\n",
     ),
     Fault("a cut passes over locks", HOLDS, " or machine.has_locks:", ":"),
     Fault(

@@ -149,7 +149,7 @@ async def _in_time(call: Call, arrival: Awaitable[T], now_ns: Callable[[], int])
             return await arrival
     except TimeoutError:
         # After a timeout, a client would send a cancelled request again.
-        call.request.check_wanted()
+        call.request.check_not_cancelled()
         raise DeadlineExceeded("the body did not arrive before the deadline") from None
 
 

@@ -370,7 +370,7 @@ async def read_lines(
     """
 
     def check() -> None:
-        call.request.check_wanted()
+        call.request.check_not_cancelled()
         if now_ns() >= call.request.deadline_ns:
             raise DeadlineExceeded("the node could not parse all lines in time: send fewer, or allow more time")
 
@@ -394,7 +394,7 @@ async def read_lines(
     arriving = asyncio.create_task(arrive())
     try:
         while piece := await pieces.get():
-            call.request.check_wanted()
+            call.request.check_not_cancelled()
             await lines.feed(piece, check)
             if arriving.done():
                 arriving.result()
@@ -417,7 +417,7 @@ async def receive_lines(
     """
     fingerprint = begin_fingerprint(call)
     items = await read_lines(call, lines, settings.bulk_bytes_max, now_ns, fingerprint.update)
-    call.request.check_wanted()
+    call.request.check_not_cancelled()
     digest = fingerprint.digest()
     if identify.derived:
         # Safety: the levels give other ids to the same lines, so an attempt must not continue that of the other one.

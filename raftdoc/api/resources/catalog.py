@@ -20,12 +20,12 @@ from raftdoc.api.resources.cluster import members_of, shown_load
 from raftdoc.api.resources.documents import checked_name
 from raftdoc.api.settings import HttpSettings
 from raftdoc.auth.permissions import reads_all, require_whole
+from raftdoc.database.descriptions import DatabaseInfo, RequestStatus
 from raftdoc.database.files.layout import file_of
 from raftdoc.database.outputs.progress import unfinished_status
-from raftdoc.database.request_status import OWN_ANSWER, RequestStatus
+from raftdoc.database.request_status import OWN_ANSWER
 from raftdoc.errors import InvalidRequest, NotFound, shown
 from raftdoc.ids import Index
-from raftdoc.routing.requests import DatabaseInfo
 from raftdoc.statemachine.outcome import CollectionInfo, Outcome
 
 

@@ -14,9 +14,9 @@ from raftdoc.api.backend import ClusterBackend
 from raftdoc.api.protocol.answers import json_response
 from raftdoc.api.protocol.bodies import parse_object
 from raftdoc.api.protocol.exchange import JSON, Call, Handler, Response
+from raftdoc.cluster.descriptions import GroupStatus
 from raftdoc.errors import InvalidRequest, NotReady, shown, unknown_member
 from raftdoc.ids import GroupId, NodeId
-from raftdoc.routing.requests import GroupStatus
 from raftdoc.sharding import Load
 from raftdoc.telemetry.metrics import CONTENT_TYPE
 

@@ -34,7 +34,7 @@ from raftdoc.database.changes.token import Holder, Joint, Reached, encode_token
 from raftdoc.document import JsonValue
 from raftdoc.errors import AccessDenied, Fatal, InvalidCursor, InvalidRequest, RaftdocError
 from raftdoc.limits import MIB, NS_PER_MS, NS_PER_S
-from raftdoc.routing.cancellation import told_if_cancelled
+from raftdoc.routing.cancellation import report_cancellation
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.guards import check_size_with_grants
 
@@ -238,10 +238,10 @@ class Feeds:
                 return
             deadline_ns = self._backend.now_ns() + (TOKEN_EVERY_MS + self._timeout_ms) * NS_PER_MS
             try:
-                call.request.check_wanted()
+                call.request.check_not_cancelled()
                 request = Request(deadline_ns, caller=self._renew(call, feed))
                 work = self._wait(request, feed, since, wait_ms)
-                told = await told_if_cancelled(self._next(work), lambda: call.request.is_cancelled)
+                told = await report_cancellation(self._next(work), lambda: call.request.is_cancelled)
                 self._renew(call, feed)
             except Fatal:
                 raise

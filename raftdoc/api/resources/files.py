@@ -147,7 +147,7 @@ class Files:
             call.request.deadline_ns = now_ns() + patience_ns
             piece = await anext(pieces, None)
             call.request.deadline_ns = now_ns() + patience_ns
-            call.request.check_wanted()
+            call.request.check_not_cancelled()
             if piece is None:
                 return
             yield piece

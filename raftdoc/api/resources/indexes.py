@@ -11,7 +11,7 @@ from raftdoc.api.protocol.exchange import Call, Response
 from raftdoc.api.resources.documents import checked_name
 from raftdoc.api.settings import HttpSettings
 from raftdoc.auth.permissions import reads_all
-from raftdoc.database.indexes.indexes import IndexStatus
+from raftdoc.database.descriptions import IndexStatus
 
 
 class Indexes:

@@ -8,11 +8,11 @@ from raftdoc.api.backend import ClusterBackend
 from raftdoc.api.protocol.answers import json_response
 from raftdoc.api.protocol.exchange import Call, Response
 from raftdoc.api.resources.cluster import members_of
+from raftdoc.cluster.descriptions import JoiningNode, MembershipInfo, RebalancingStep
 from raftdoc.document import parse_name
 from raftdoc.errors import InvalidName, InvalidRequest, InvalidSettings, shown
 from raftdoc.ids import ClusterId, NodeId, StoreId
 from raftdoc.levels import LEVEL_MIN
-from raftdoc.routing.requests import JoiningNode, MembershipInfo, RebalancingStep
 from raftdoc.transport.transport import parse_address
 
 OPERATIONS_PATH: Final = "/v1/operations"

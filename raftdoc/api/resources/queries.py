@@ -49,7 +49,7 @@ from raftdoc.query.reads.find import FindQuery
 from raftdoc.query.reads.paging import KEPT_SINCE, NO_LIMIT, Paging
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import AggregateQuery, ReadRequest
-from raftdoc.routing.cancellation import Cancellation, told_if_cancelled
+from raftdoc.routing.cancellation import Cancellation, report_cancellation
 from raftdoc.statemachine.outcome import Outcome
 
 Body: TypeAlias = dict[str, Any]
@@ -181,7 +181,7 @@ class Queries:
         """Yield the pages of a kept result. Each has the whole time of the request, however slowly the client reads."""
         request, span_ns = call.request, call.request.deadline_ns - call.started_ns
         async with aclosing(self._backend.results.pages(request, first)) as pages:
-            while (page := await told_if_cancelled(anext(pages, None), lambda: request.is_cancelled)) is not None:
+            while (page := await report_cancellation(anext(pages, None), lambda: request.is_cancelled)) is not None:
                 call.is_resting = True
                 yield page
                 call.is_resting = False
@@ -287,11 +287,11 @@ class Queries:
             if page.after is None or count >= query.limit:
                 break
             try:
-                call.request.check_wanted()
+                call.request.check_not_cancelled()
                 # His rights may have changed while he read.
                 call.request.caller = self._backend.access.renewed(call.request.caller)
                 following = self._page(call, request, query, Continuation.of(page), query.limit - count)
-                page = await told_if_cancelled(following, lambda: call.request.is_cancelled)
+                page = await report_cancellation(following, lambda: call.request.is_cancelled)
             except Fatal:
                 raise
             except RaftdocError as error:

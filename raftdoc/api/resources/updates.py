@@ -20,7 +20,7 @@ from raftdoc.api.resources.documents import checked_name
 from raftdoc.api.resources.generated_ids import IdSource, derived_id
 from raftdoc.api.settings import HttpSettings
 from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.database.updates.task import Changed
+from raftdoc.database.updates.results import Changed
 from raftdoc.document import DocumentId
 from raftdoc.errors import InvalidRequest, shown, unknown_member
 from raftdoc.limits import BODY_DEPTH_MAX

@@ -93,8 +93,6 @@ class Activity:
         self._clock = clock
         self._nodes = nodes
         self.doors: list[RequestSource] = []
-        nodes.open(REQUESTS, self._tell)
-        nodes.open(CANCEL, self._cancel_here)
 
     async def requests(self, request: Request, *, only: str | None) -> NodeReplies:
         """Return the requests under way on the nodes."""
@@ -121,7 +119,7 @@ class Activity:
         if not told.answers[NodeId(node)]:
             raise NotFound("request", id)
 
-    def _tell(self, request: Request) -> list[dict[str, Any]]:
+    def requests_here(self, request: Request) -> list[dict[str, Any]]:
         now_ns, wall_ms = self._clock.now_ns(), self._clock.wall_ms()
         under_way = sorted((each for door in self.doors for each in door.doing()), key=lambda each: each[0].started_ns)
         shown = []
@@ -131,5 +129,5 @@ class Activity:
             shown.append({**told, "age_ms": age_ms, "can_cancel": can_cancel})
         return shown
 
-    def _cancel_here(self, _request: Request, started_ns: int) -> bool:
+    def cancel_here(self, _request: Request, started_ns: int) -> bool:
         return any(door.cancel(started_ns) for door in self.doors)

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftdoc.cluster.diagnostics.activity import Activity
-from raftdoc.cluster.diagnostics.health import ClusterHealth
-from raftdoc.cluster.diagnostics.indexes import IndexOverview
-from raftdoc.cluster.diagnostics.nodes import NodeReplies, Nodes
-from raftdoc.cluster.diagnostics.slow import SlowLog
+from raftdoc.cluster.diagnostics.activity import CANCEL, REQUESTS, Activity
+from raftdoc.cluster.diagnostics.health import REPORT, ClusterHealth
+from raftdoc.cluster.diagnostics.indexes import INDEXES, IndexOverview
+from raftdoc.cluster.diagnostics.nodes import NodeReplies, Nodes, Topic
+from raftdoc.cluster.diagnostics.slow import SET, SLOW, SlowLog
 from raftdoc.cluster.members.status import Status
 from raftdoc.limits import NODE_GROUPS_MAX
 from raftdoc.node.background_tasks import BackgroundTasks
@@ -38,11 +38,19 @@ class Diagnostics:
         self.slow = SlowLog(node.node, node.clock, self.nodes)
         self.history = History()
         """Of this node. The server adds to it, and takes its steps."""
-        self.nodes.open(HISTORY, self._tell_history, is_same_for_all=True)
+        self.nodes.topics = {
+            REPORT: Topic(self.health.report_here, is_same_for_all=True),
+            HISTORY: Topic(self._history_here, is_same_for_all=True),
+            REQUESTS: Topic(self.activity.requests_here),
+            CANCEL: Topic(self.activity.cancel_here),
+            INDEXES: Topic(self.indexes.indexes_here),
+            SLOW: Topic(self.slow.slow_here),
+            SET: Topic(self.slow.set_here),
+        }
 
     async def past(self, request: Request, since_ms: int, *, only: str | None) -> NodeReplies:
         """Return the history of the nodes after a time."""
         return await self.nodes.ask(request, HISTORY, since_ms, only=only)
 
-    def _tell_history(self, _request: Request, since_ms: int) -> dict[str, Any]:
+    def _history_here(self, _request: Request, since_ms: int) -> dict[str, Any]:
         return self.history.since(since_ms)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import orjson
 
@@ -48,12 +48,12 @@ class ClusterHealth:
         """What the process knows of itself; the server sets it."""
         self.fault: Callable[[NodeId], str | None] = lambda _node: None
         """Why this node has no link to another; the server sets it too."""
-        nodes.open(
-            REPORT,
-            lambda _request: report(
-                node, directory.nodes(), self.vitals(), background_tasks.failing(), LAG_ENTRIES_MIN
-            ),
-            is_same_for_all=True,
+        self._background_tasks = background_tasks
+
+    def report_here(self, _request: Request) -> dict[str, Any]:
+        """Return the report of this node."""
+        return report(
+            self._node, self._directory.nodes(), self.vitals(), self._background_tasks.failing(), LAG_ENTRIES_MIN
         )
 
     async def look(self, request: Request) -> HealthInfo:

@@ -34,7 +34,6 @@ class IndexOverview:
         self._nodes = nodes
         self.uses = IndexUses(node.clock.wall_ms)
         """By queries on this node."""
-        nodes.open(INDEXES, self._tell)
 
     async def list(self, request: Request, database: str | None) -> tuple[list[Row], tuple[NodeId, ...]]:
         """Return the indexes of one database or of all, and the nodes that did not answer."""
@@ -68,7 +67,7 @@ class IndexOverview:
                 used["last_used_ms"] = max(last_ms, used["last_used_ms"] or 0)
         return [found[name] for name in sorted(found)], told.unreachable
 
-    async def _tell(self, request: Request, database: str | None) -> dict[str, Any]:
+    async def indexes_here(self, request: Request, database: str | None) -> dict[str, Any]:
         """Return the indexes in the groups that this node leads, or that have no leader as far as it knows, and the
         uses that it has counted."""
         told: list[tuple[GroupId, Index, list[Row]]] = []

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import replace
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from raftdoc.access.caller import Identity
-from raftdoc.database.rpcs import DIAGNOSE
 from raftdoc.errors import NOT_NOW, NoLeader, NotFound, Unavailable
 from raftdoc.ids import NodeId
 from raftdoc.limits import NS_PER_MS
@@ -17,12 +16,24 @@ from raftdoc.routing.callers import CLUSTER_USER
 from raftdoc.routing.directory import Directory
 from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.requests import Request
+from raftdoc.routing.rpc.encoding import (
+    Kind,
+    unchanged,
+)
+
+DIAGNOSE: Final[Kind[Any]] = Kind("diagnose", unchanged, unchanged, has_lists=True, is_of_node=True)
 
 WAIT_MS: Final = 2_000
 """For a node that does not answer. The others have answered long before."""
 
-Tell: TypeAlias = Callable[..., Any]
-"""`tell(request, *arguments)`: returns what this node knows about a topic, in msgpack's own types; at once or later."""
+
+class Topic(NamedTuple):
+    """Something that a node can be asked about itself."""
+
+    handler: Callable[..., Any]
+    """`handler(request, *arguments)` returns msgpack's own types, or an awaitable of them."""
+    is_same_for_all: bool = False
+    """The handler changes nothing, and its result does not depend on the rights of the caller."""
 
 
 class NodeReplies(NamedTuple):
@@ -37,19 +48,8 @@ class Nodes:
         self._clock = clock
         self._directory = directory
         self._dispatcher = dispatcher
-        self._topics: dict[str, Tell] = {}
-        self._same_for_all: set[str] = set()
-        dispatcher.open(DIAGNOSE, self._tell)
-
-    def open(self, topic: str, tell: Tell, *, is_same_for_all: bool = False) -> None:
-        """Register what this node tells about a topic, to all nodes.
-
-        `is_same_for_all`: it changes nothing, and the answer does not depend on the rights of the caller.
-        """
-        assert topic not in self._topics, topic
-        self._topics[topic] = tell
-        if is_same_for_all:
-            self._same_for_all.add(topic)
+        self.topics: Mapping[str, Topic] = {}
+        """By name. `Diagnostics` sets the table: its handlers need this object."""
 
     async def ask(self, request: Request, topic: str, *arguments: Any, only: str | None = None) -> NodeReplies:
         """Return what the nodes tell about a topic; `only` one of them, where that is given.
@@ -81,21 +81,20 @@ class Nodes:
         try:
             return await self._dispatcher.do_on(node, DIAGNOSE, replace(request), topic, arguments)
         except NoLeader:
-            if request.caller is None or topic not in self._same_for_all:
+            if request.caller is None or topic not in self.topics or not self.topics[topic].is_same_for_all:
                 raise
         # A node whose disk is full or hangs can lack the newest change of access, and then refuses the caller. It must
         # still tell of its disk. This node has checked the caller, so it asks again in its own name.
         own = replace(request.caller, identity=Identity(CLUSTER_USER, "secret"), number=0)
         return await self._dispatcher.do_on(node, DIAGNOSE, replace(request, caller=own), topic, arguments)
 
-    async def _tell(self, request: Request, topic: str, arguments: list[Any]) -> Any:
+    async def diagnose_here(self, request: Request, topic: str, arguments: list[Any]) -> Any:
         """Return what this node knows.
 
         Raises:
             Unavailable: the topic is of a later release.
         """
-        tell = self._topics.get(topic)
-        if tell is None:
+        if topic not in self.topics:
             raise Unavailable(f"this node knows nothing of {topic}")
-        told = tell(request, *arguments)
-        return await told if isinstance(told, Awaitable) else told
+        result = self.topics[topic].handler(request, *arguments)
+        return await result if isinstance(result, Awaitable) else result

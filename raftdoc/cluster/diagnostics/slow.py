@@ -61,8 +61,6 @@ class SlowLog:
         self._gate = RepeatGate(LOG_AGAIN_NS)
         self.after_ns = NEVER_NS
         """A request that takes at least so long is slow."""
-        nodes.open(SLOW, self._tell)
-        nodes.open(SET, self._set)
 
     @property
     def after_ms(self) -> int:
@@ -117,10 +115,10 @@ class SlowLog:
             raise NoLeader("no node has answered")
         return told
 
-    def _set(self, _request: Request, after_ms: int) -> None:
+    def set_here(self, _request: Request, after_ms: int) -> None:
         self.begin(after_ms)
 
-    def _tell(self, request: Request) -> list[dict[str, Any]]:
+    def slow_here(self, request: Request) -> list[dict[str, Any]]:
         return [_shown(slow, request.caller) for slow in reversed(self._kept)]
 
 

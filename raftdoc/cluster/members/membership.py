@@ -11,6 +11,7 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
+from raftdoc.cluster.descriptions import JoiningNode, MembershipInfo, OperationInfo
 from raftdoc.cluster.group_calls import CATCH_UP_WAIT_NS, NOT_CAUGHT_UP, NOT_LEADER, OK, GroupCalls
 from raftdoc.cluster.members.replica_scheduler import SUSPECT_MINUTES
 from raftdoc.cluster.members.status import Status
@@ -35,7 +36,7 @@ from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.routing.directory import Directory
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.outcomes import applied, result_of
-from raftdoc.routing.requests import JoiningNode, MembershipInfo, OperationInfo, Request
+from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
 from raftdoc.sharding import NodeState, View, at_risk, awaited
 from raftdoc.statemachine import commands

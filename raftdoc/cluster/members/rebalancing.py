@@ -12,13 +12,14 @@ import logging
 import re
 from typing import Final
 
+from raftdoc.cluster.descriptions import OperationInfo, RebalancingInfo, RebalancingStep
 from raftdoc.cluster.group_calls import CATCH_UP_WAIT_NS, NOT_CAUGHT_UP, OK, GroupCalls
 from raftdoc.cluster.view import ClusterView
 from raftdoc.errors import NoLeader, NotFound
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
 from raftdoc.limits import NS_PER_S
 from raftdoc.routing.directory import Directory
-from raftdoc.routing.requests import OperationInfo, RebalancingInfo, RebalancingStep, Request
+from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
 from raftdoc.sharding import Relocation, View, leaderships, relocations
 from raftdoc.statemachine import commands

@@ -6,13 +6,13 @@ import asyncio
 from collections.abc import Callable, Mapping
 
 from raftdoc import limits
+from raftdoc.cluster.descriptions import ClusterStatus, GroupStatus, MemberStatus, ReplicaStatus, UpgradeStatus
 from raftdoc.cluster.releases import Releases
 from raftdoc.ids import CATALOG_GROUP, ClusterId, GroupId, Index, NodeId, Term
 from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
 from raftdoc.routing.directory import Directory
 from raftdoc.routing.leaders import Leaders
-from raftdoc.routing.requests import ClusterStatus, GroupStatus, MemberStatus, ReplicaStatus, UpgradeStatus
 from raftdoc.statemachine.catalog_machine import DatabaseRecord, GroupRecord
 from raftdoc.statemachine.database_machine import DatabaseMachine
 

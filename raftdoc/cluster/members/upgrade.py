@@ -13,13 +13,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
+from raftdoc.cluster.descriptions import UpgradeInfo
 from raftdoc.cluster.releases import Releases
 from raftdoc.errors import NodeTooOld, NodeUnreachable
 from raftdoc.ids import CATALOG_GROUP, NodeId
 from raftdoc.levels import LEVELS
 from raftdoc.routing.directory import Directory
 from raftdoc.routing.outcomes import result_of
-from raftdoc.routing.requests import UpgradeInfo
 from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
 

@@ -36,8 +36,6 @@ class Restores:
         self._cuts = cuts
         self._writes = writes
         self._queries = queries
-        dispatcher.open(rpcs.CHECKSUMS, self._checksums_here)
-        dispatcher.open_over_shards(rpcs.CHECKSUMS, self._checksums_over_shards)
 
     async def note(self, request: Request, database: str, note: dict[str, object], above: Index | None) -> None:
         """Say how far the restore of a database has come; nobody else may use it until it is renamed.
@@ -82,17 +80,17 @@ class Restores:
     async def _tell_groups(self, request: Request, database: str, command: bytes) -> None:
         record = await self._placements.record(database, deadline_ns=request.deadline_ns)
         for group in (record.group, *record.parts):
-            asked = request.in_part(group) if record.parts else request
+            asked = request.in_shard(group) if record.parts else request
             await self._writes.write(asked, database, command)
 
-    async def _checksums_here(self, request: Request, database: str) -> dict[str, str]:
-        if request.cut is None:
+    async def checksums_here(self, request: Request, database: str) -> dict[str, str]:
+        if request.snapshot is None:
             return await self._queries.checksums(request, database)
-        assert request.part is not None, database
-        with self._cuts.pins.reading(request, request.part) as reader, closing(reader.checksums()) as steps:
+        assert request.shard is not None, database
+        with self._cuts.pins.reading(request, request.shard) as reader, closing(reader.checksums()) as steps:
             return await self._queries.finish(steps, Budget(), request.deadline_ns)
 
-    async def _checksums_over_shards(self, request: Request, database: str) -> dict[str, str]:
+    async def checksums_over_shards(self, request: Request, database: str) -> dict[str, str]:
         """Return the checksums of all parts together: with the consistency `snapshot`, as of one moment."""
         found = await self._cuts.read_each(rpcs.CHECKSUMS, request, database)
         names = dict.fromkeys([name for each in found for name in each])

@@ -6,6 +6,7 @@ from contextlib import suppress
 from typing import Any
 
 from raftdoc.cluster.view import ClusterView
+from raftdoc.database.descriptions import DatabaseInfo, ShardInfo
 from raftdoc.document.shard_hash import spans
 from raftdoc.errors import Conflict, InvalidRequest, NoLeader, NotFound, OutcomeUnknown, shown, unknown_member
 from raftdoc.ids import CATALOG_GROUP, NodeId
@@ -15,7 +16,7 @@ from raftdoc.routing.directory import Directory
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.leaders import Leaders
 from raftdoc.routing.outcomes import applied, not_applied, result_of
-from raftdoc.routing.requests import DatabaseInfo, Request, ShardInfo
+from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
 from raftdoc.sharding import choose_all
 from raftdoc.statemachine import commands

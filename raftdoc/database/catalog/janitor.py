@@ -9,15 +9,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterator
-from random import Random
+from collections.abc import Callable, Iterator
 
 from raftdoc.cluster.members.upgrade import Upgrade
+from raftdoc.cluster.releases import Releases
 from raftdoc.database.catalog.databases import Catalog
-from raftdoc.database.dependencies import Dependencies
-from raftdoc.database.shards.primary import PrimaryShard
+from raftdoc.database.dependencies import NodeSettings, Platform
+from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.errors import NOT_NOW, Fatal, NodeIdUsed, NodeRemoved, NodeTooOld, NodeUnreachable, WrongStore
-from raftdoc.ids import CATALOG_GROUP, ClusterId, GroupId
+from raftdoc.ids import CATALOG_GROUP, GroupId
 from raftdoc.limits import NS_PER_MS
 from raftdoc.node.background_tasks import BackgroundTasks
 from raftdoc.node.node import Node
@@ -26,7 +26,6 @@ from raftdoc.node.replica import Replica
 from raftdoc.routing.directory import Directory
 from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.catalog_machine import NodeRecord
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.transport.handshake import REMOVED, removal_of
@@ -52,10 +51,10 @@ class Janitor:
         router: Router,
         catalog: Catalog,
         home: PrimaryShard,
-        me: NodeRecord,
-        cluster_id: ClusterId,
-        dependencies: Dependencies,
-        random: Random,
+        platform: Platform,
+        settings: NodeSettings,
+        releases: Releases,
+        reconcile: Callable[[], None],
         background_tasks: BackgroundTasks,
     ) -> None:
         self._node = node
@@ -63,13 +62,14 @@ class Janitor:
         self._router = router
         self._catalog = catalog
         self._home = home
-        self._me = me
-        self._cluster_id = cluster_id
-        self._dependencies = dependencies
-        self._random = random
+        self._me = settings.me
+        self._cluster_id = settings.cluster_id
+        self._reconcile = reconcile
+        self._refusal = platform.transport.refusal
+        self._random = platform.random
         self._attempt = background_tasks.attempt
-        self._releases = dependencies.releases
-        self._upgrade = Upgrade(directory, router, dependencies.releases)
+        self._releases = releases
+        self._upgrade = Upgrade(directory, router, releases)
         self._founding_until_ns: int | None = None
         self._misses_founders = False
         """This node has begun the cluster, and has not heard yet from all of its first nodes."""
@@ -105,7 +105,7 @@ class Janitor:
             self._directory.is_current = True
         if self._directory.is_current:
             # Safety: this removes replicas, so any error in it stops the node, as it does within the turn.
-            self._dependencies.reconcile()
+            self._reconcile()
 
     async def _round(self) -> None:
         replica, machine = self._node.replicas[CATALOG_GROUP], self._directory.catalog
@@ -181,7 +181,7 @@ class Janitor:
         if self._directory.is_removed(self._me.id):
             raise NodeRemoved(f"the catalog says that node {self._me.id} was removed")
         for peer in self._directory.addresses():
-            refusal = self._dependencies.refusal(peer)
+            refusal = self._refusal(peer)
             # Only a refusal that names this node counts: the peer uses the same code for other nodes.
             if refusal is not None and refusal.code == REMOVED and refusal.detail == removal_of(self._me.id):
                 raise NodeRemoved(f"node {peer} says: {refusal.detail}")

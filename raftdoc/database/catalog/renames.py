@@ -13,6 +13,7 @@ from functools import partial
 from raftdoc.auth.permissions import require_database_rename
 from raftdoc.cluster.members.status import Status
 from raftdoc.database.catalog.databases import Catalog
+from raftdoc.database.descriptions import DatabaseInfo
 from raftdoc.database.rpcs import COLLECTIONS
 from raftdoc.errors import NOT_NOW, NoLeader, NotFound
 from raftdoc.ids import GroupId, Index, NodeId
@@ -22,7 +23,7 @@ from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.outcomes import applied, not_applied
 from raftdoc.routing.placement import Placements
-from raftdoc.routing.requests import DatabaseInfo, Request
+from raftdoc.routing.requests import Request
 from raftdoc.statemachine.catalog_records import RESTORING, DatabaseRecord
 from raftdoc.statemachine.outcome import Outcome
 

@@ -70,7 +70,7 @@ def _is_limited(request: Request, database: str, scope: Scope) -> bool:
     return scope.filter is not None and filter_of(request, Verb.READ, database, scope.collection or "") is not None
 
 
-def told_to(request: Request, database: str, told: FeedBatch) -> FeedBatch:
+def redacted_batch(request: Request, database: str, told: FeedBatch) -> FeedBatch:
     """Return what the caller of a request may know of the names of collections that were renamed."""
     if request.caller is None or not any(event.to for event in told.batch.events):
         return told
@@ -135,7 +135,7 @@ class Feeds:
                 epoch, _ended(scope, await self._stay(replica, reached, end, request.deadline_ns)), EVERYTHING
             )
         # A peer needs the time for another replica.
-        until_ns = self._now_ns() if request.is_sent_on and self.lack_of(replica) else until_ns
+        until_ns = self._now_ns() if request.is_forwarded and self.lack_of(replica) else until_ns
         batch = await self._next(replica, scope, reached, until_ns, request.deadline_ns)
         if epoch != (epoch := self._epoch(replica)) and isinstance(since, bytes):
             # The replica was behind: it has learnt in between that the end of the log was lost.
@@ -267,14 +267,14 @@ class Feeds:
         """Send the reader away if a full disk keeps changes from this replica. It still hears the leader."""
         if error := self._node.staleness.lack_of_room(replica):
             # After NoLeader, a peer asks another replica. This node would only ask its own again.
-            raise NoLeader(error.detail) if request.is_sent_on else error
+            raise NoLeader(error.detail) if request.is_forwarded else error
 
     def _check_contact(self, request: Request, replica: Replica) -> None:
         if lack := self.lack_of(replica):
             is_led = replica.core.leader is not None and self._stays_behind(replica)
             is_alone = not any(map(self._node.answers, replica.core.configuration.voters))
             # After NoLeader, a feed over parts would stay here, and wait for a part that goes on without this node.
-            must_leave = is_led and is_alone and request.part is not None and not request.is_sent_on
+            must_leave = is_led and is_alone and request.shard is not None and not request.is_forwarded
             raise (Unavailable if must_leave else NoLeader)(f"{lack}: ask another")
 
     def _stays_behind(self, replica: Replica) -> bool:

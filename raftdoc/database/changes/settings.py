@@ -10,7 +10,7 @@ from typing import Final
 
 from raftdoc.database.reads.documents import Reads
 from raftdoc.database.rpcs import CHANGES
-from raftdoc.database.shards.primary import PrimaryShard
+from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.database.writes.writes import Writes
 from raftdoc.errors import NOT_NOW, RaftdocError
 from raftdoc.levels import CALLS_SINCE
@@ -43,7 +43,6 @@ class ChangeSettings:
         self._reads = reads
         self._writes = writes
         self._home = home
-        dispatcher.open(CHANGES, self._info_here)
 
     async def info(self, request: Request, database: str) -> ChangesInfo | None:
         """Return the settings as they are; None: the group of the database does not answer now."""
@@ -58,7 +57,7 @@ class ChangeSettings:
         request.take_in_age(asked)
         return info
 
-    async def _info_here(self, request: Request, database: str) -> ChangesInfo:
+    async def info_here(self, request: Request, database: str) -> ChangesInfo:
         return database_machine(await self._reads.barrier(request, database)).changes_info()
 
     async def keep(self, request: Request, database: str, *, old: bool | None, keep_ms: int | None) -> Outcome:
@@ -86,7 +85,7 @@ class ChangeSettings:
         if not await self._placements.has_shards(database, request.deadline_ns):
             return await self._writes.write(request, database, command)
         record = await self._placements.record(database, deadline_ns=request.deadline_ns)
-        on_primary = request.in_part(record.group)
+        on_primary = request.in_shard(record.group)
         outcome = await self._writes.write(on_primary, database, command)
         request.take_in(on_primary)
         try:

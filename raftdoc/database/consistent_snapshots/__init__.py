@@ -1,6 +1,6 @@
 """Cuts: one moment over all groups of a database with parts, without clocks.
 
-    cut = await cuts.take(request, "shop")      the last entry of every group before the moment: `cut.places`
+    cut = await cuts.take(request, "shop")      the last entry of every group before the moment: `cut.pinned`
     await cuts.read(request, "shop", act)       `act` reads the states of all groups as of one moment
 
     pins      the states that are kept for requests, on the nodes that led their groups

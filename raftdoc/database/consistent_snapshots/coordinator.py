@@ -11,7 +11,6 @@ from typing import Any, Final, TypeAlias, TypeVar
 from raftdoc.database import rpcs
 from raftdoc.database.consistent_snapshots.holds import Holds
 from raftdoc.database.consistent_snapshots.pins import Pins
-from raftdoc.database.rpcs import Kind, Result
 from raftdoc.errors import DeadlineExceeded, NotLeader, RaftdocError, Unavailable
 from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_MS, NS_PER_S
@@ -23,6 +22,7 @@ from raftdoc.routing.placement import Placements
 from raftdoc.routing.requests import ConsistentSnapshot, Pin, Pinned, Request
 from raftdoc.routing.router import Router
 from raftdoc.routing.rpc.attempts import goes_on
+from raftdoc.routing.rpc.encoding import Kind, Result
 
 log = logging.getLogger("raftdoc.database")
 
@@ -86,8 +86,7 @@ class SnapshotCoordinator:
         self.taken_count = 0
         """The number of cuts that this node has taken."""
         self.pins = Pins(node)
-        self.holds = Holds(node, dispatcher, self.pins)
-        dispatcher.open(rpcs.CUT, self._take_here)
+        self.holds = Holds(node, self.pins)
 
     async def take(self, request: Request, database: str) -> ConsistentSnapshot:
         """Return a moment that lies between this call and its answer. Its states are kept until the request's deadline,
@@ -101,7 +100,7 @@ class SnapshotCoordinator:
         while True:
             record = await self._placements.record(database, deadline_ns=request.deadline_ns, is_doubted=attempt > 0)
             try:
-                return await self._dispatcher.do_at_leader(record.group, rpcs.CUT, request, database)
+                return await self._dispatcher.do_at_leader(record.group, rpcs.TAKE_SNAPSHOT, request, database)
             except Unavailable as error:
                 await self._router.back_off(attempt, request.deadline_ns, error)
             attempt += 1
@@ -117,7 +116,7 @@ class SnapshotCoordinator:
         attempt = 0
         while True:
             cut = await self.take(request, database)
-            asked = replace(request, cut=cut)
+            asked = replace(request, snapshot=cut)
             try:
                 found = await act(asked)
             except _Unsettled:
@@ -147,9 +146,9 @@ class SnapshotCoordinator:
             return await self._dispatcher.do_in_each((record.group, *record.parts), kind, request, database, *arguments)
 
         async def act(asked: Request) -> list[Result]:
-            assert asked.cut is not None, database
+            assert asked.snapshot is not None, database
             await self.check_settled(asked, database)
-            places = asked.cut.places
+            places = asked.snapshot.pinned
             return await fan_out(
                 self._dispatcher.do_at(each.node, each.group, kind, asked, database, *arguments) for each in places
             )
@@ -161,21 +160,21 @@ class SnapshotCoordinator:
 
         If one has not, this ends the act, and `read` does it again with another cut.
         """
-        assert request.cut is not None, database
-        home = request.cut.places[0]
+        assert request.snapshot is not None, database
+        home = request.snapshot.pinned[0]
         # A copy of the request: the answer does not depend on the documents of home.
         if not await self._dispatcher.do_at(home.node, home.group, rpcs.IS_SETTLED, replace(request), database):
             raise _Unsettled
 
     def let_go(self, request: Request, database: str, cut: ConsistentSnapshot) -> None:
         """Have all nodes forget what they keep for a request."""
-        places = {place.node: place for place in cut.places}
-        self._begin(self._let_go(request, database, places.values(), cut.pin.cut, cut.pin.ticket))
+        places = {place.node: place for place in cut.pinned}
+        self._begin(self._let_go(request, database, places.values(), cut.pin.snapshot, cut.pin.ticket))
 
     # The node that leads home -----------------------------------------------------------------------
 
-    async def _take_here(self, request: Request, database: str) -> ConsistentSnapshot:
-        home = request.part
+    async def take_here(self, request: Request, database: str) -> ConsistentSnapshot:
+        home = request.shard
         assert home is not None, database
         line, waiter = self._lines.setdefault(home, _Line()), _Waiter(request.deadline_ns)
         line.waiting.append(waiter)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 
-from raftdoc.database import rpcs
 from raftdoc.database.consistent_snapshots.pins import Pins
 from raftdoc.errors import NotLeader, Unavailable
 from raftdoc.ids import GroupId, Index
@@ -13,17 +12,13 @@ from raftdoc.node.node import Node
 from raftdoc.node.proposals import Hold
 from raftdoc.node.replica import Replica
 from raftdoc.routing.directory import database_machine
-from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.requests import Pin, Pinned, Request
 
 
 class Holds:
-    def __init__(self, node: Node, dispatcher: RpcDispatcher, pins: Pins) -> None:
+    def __init__(self, node: Node, pins: Pins) -> None:
         self._node = node
         self._pins = pins
-        dispatcher.open(rpcs.HOLD, self.hold)
-        dispatcher.open(rpcs.PIN, self.pin)
-        dispatcher.open(rpcs.LET_GO, self.let_go)
 
     async def hold(self, request: Request, database: str, name: str, hold_ms: int) -> None:
         """Hold the writes of the request's group. Return when all that came before is applied, and nothing is locked.
@@ -35,7 +30,7 @@ class Holds:
             DeadlineExceeded: something is still locked.
             Unavailable: the hold has ended before.
         """
-        replica = self._led(request.part)
+        replica = self._led(request.shard)
         if not hold_ms:
             await self._node.read_barrier(replica, request.deadline_ns)
             return
@@ -53,7 +48,7 @@ class Holds:
             NotLeader: another node leads the group, and may have let writes in.
             Unavailable: the hold has ended before.
         """
-        replica = self._led(request.part)
+        replica = self._led(request.shard)
         hold = replica.proposals.hold
         if hold is None or hold.cut != name:
             raise _ended(replica.group)

@@ -56,8 +56,8 @@ class Pins:
         Raises:
             NoLeader: it is not here, or not any more. Another cut has to be taken.
         """
-        assert request.cut is not None, request
-        kept = self._kept.get(request.cut.pin, {}).get(group)
+        assert request.snapshot is not None, request
+        kept = self._kept.get(request.snapshot.pin, {}).get(group)
         if kept is None or kept.is_read or not self._node.hosts(kept.replica):
             raise NoLeader(f"this node does not keep the state of group {group} that is asked for, or not any more")
         request.group, request.leader, request.indexes = group, kept.replica.core.leader, ((group, kept.index),)
@@ -76,7 +76,7 @@ class Pins:
 
     def give_up(self, name: str) -> None:
         """Forget everything that is kept of a cut."""
-        for pin in [pin for pin in self._kept if pin.cut == name]:
+        for pin in [pin for pin in self._kept if pin.snapshot == name]:
             self.let_go(pin)
 
     def _drop(self, pin: Pin, group: GroupId) -> None:

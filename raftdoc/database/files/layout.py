@@ -22,16 +22,14 @@ from typing import Any, Final, NamedTuple, TypeGuard
 import orjson
 from xxhash import xxh3_64_hexdigest, xxh3_128_hexdigest
 
+from raftdoc.database.descriptions import FILE_COLLECTIONS
 from raftdoc.document import DocumentId, encode_json, id_key
 from raftdoc.document.tagged import binary_of, date_ms_of
 from raftdoc.errors import InvalidDocument, InvalidName, shown
 from raftdoc.limits import FILE_NAME_BYTES_MAX, INTEGER_MAX, KIB
 from raftdoc.query.expressions.calendar import tagged_date
 
-FILES: Final = "fs.files"
-CHUNKS: Final = "fs.chunks"
-UPKEEP: Final = "fs.upkeep"
-COLLECTIONS: Final = (FILES, CHUNKS, UPKEEP)
+FILES, CHUNKS, UPKEEP = FILE_COLLECTIONS
 CHUNK_BYTES: Final = 255 * KIB
 """As drivers have it: with its other fields, a chunk stays below 256 KiB there."""
 BINARY: Final = "application/octet-stream"

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import filter_of
-from raftdoc.database.files.layout import CHUNKS, COLLECTIONS, FILES, UPKEEP
+from raftdoc.database.descriptions import FILE_COLLECTIONS
+from raftdoc.database.files.layout import CHUNKS, FILES, UPKEEP
 from raftdoc.routing.requests import Request
 
 
@@ -15,7 +16,7 @@ def check_rights(request: Request, verb: Verb, database: str) -> None:
         AccessDenied: names the right that is missing.
     """
     if verb == Verb.WRITE:
-        for collection in COLLECTIONS:
+        for collection in FILE_COLLECTIONS:
             filter_of(request, Verb.WRITE, database, collection)
         # To change a file, one has to know its versions.
         filter_of(request, Verb.READ, database, UPKEEP)

@@ -9,9 +9,11 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from raftdoc.auth.permissions import reads_all, sees
+from raftdoc.cluster.descriptions import OperationInfo, OperationState
+from raftdoc.database.descriptions import IndexStatus
 from raftdoc.database.reads.documents import Reads
 from raftdoc.database.writes.writes import Writes
 from raftdoc.errors import NotFound, UpgradeUnfinished
@@ -19,7 +21,7 @@ from raftdoc.ids import GroupId
 from raftdoc.query.indexes.definition import IndexDefinition, IndexState, parse_index_definition
 from raftdoc.routing.directory import Directory, database_machine
 from raftdoc.routing.outcomes import applied
-from raftdoc.routing.requests import OperationInfo, OperationState, Request
+from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.index_records import IndexInfo
 from raftdoc.statemachine.outcome import CollectionInfo, Outcome
@@ -27,13 +29,6 @@ from raftdoc.statemachine.outcome import CollectionInfo, Outcome
 OPERATION = re.compile(r"index-(\d{1,9})-(\d{1,9})-(\d{1,9})", re.ASCII)
 """Id of a build: group, collection id, index id."""
 HIDDEN_FAILURE: Final = "a document does not fit into the index: those who may read the whole collection see which"
-
-
-class IndexStatus(NamedTuple):
-    info: IndexInfo
-    operation: str
-    documents_total: int
-    """Of the collection, as of now."""
 
 
 class Indexes:

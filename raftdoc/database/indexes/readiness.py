@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Final
 from weakref import WeakValueDictionary
 
-from raftdoc.database.indexes.indexes import IndexStatus
+from raftdoc.database.descriptions import IndexStatus
 from raftdoc.ids import GroupId, Term
 from raftdoc.limits import NS_PER_S
 from raftdoc.pauses import doubled

@@ -6,21 +6,19 @@ Without it, two requests would delete each other's documents, or keep those of b
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 from contextlib import suppress
 from dataclasses import replace
-from random import Random
 from typing import Final, TypeVar
 
+from raftdoc.database.store import Store
 from raftdoc.errors import DeadlineExceeded, RaftdocError
 from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.pauses import doubled
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.outcomes import error_of, not_applied, result_of
-from raftdoc.routing.placement import Placements
 from raftdoc.routing.requests import Request
-from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog_records import DatabaseRecord
 from raftdoc.statemachine.outcome import Outcome
@@ -38,20 +36,11 @@ GIVE_UP_NS: Final = NS_PER_S
 
 
 class OutputLease:
-    def __init__(
-        self,
-        router: Router,
-        places: Placements,
-        now_ns: Callable[[], int],
-        random: Random,
-        request: Request,
-        database: str,
-        collection: str,
-    ) -> None:
-        self._router = router
-        self._placements = places
-        self._now_ns = now_ns
-        self._random = random
+    def __init__(self, store: Store, request: Request, database: str, collection: str) -> None:
+        self._router = store.components.router
+        self._placements = store.components.placements
+        self._now_ns = store.now_ns
+        self._random = random = store.components.random
         self._request = request
         self._database = database
         self.attempt = attempt = random.getrandbits(63)
@@ -154,7 +143,7 @@ class OutputLease:
             if self._now_ns() + wait_s * NS_PER_S >= deadline_ns:
                 raise DeadlineExceeded("the deadline came while this request waited for another $out")
             await asyncio.sleep(wait_s)
-            self._request.check_wanted()
+            self._request.check_not_cancelled()
             wait_count += 1
 
     async def _renew(self, attempt: int | None, lease_ms: int, deadline_ns: int) -> None:

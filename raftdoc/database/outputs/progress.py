@@ -10,9 +10,9 @@ from typing import Final, NamedTuple
 
 import orjson
 
+from raftdoc.database.descriptions import UNFINISHED, RequestStatus
 from raftdoc.database.outputs.lease import OutputLease
 from raftdoc.database.outputs.spec import Output
-from raftdoc.database.request_status import UNFINISHED, RequestStatus
 from raftdoc.database.store import Store, status_of_request
 from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.document import encode_json
@@ -91,7 +91,7 @@ class Progress:
         Raises:
             Conflict: this attempt stalled, and another request has taken the lease.
         """
-        lease = self._store.output_lease(self._request, self._output.database, self._output.collection)
+        lease = OutputLease(self._store, self._request, self._output.database, self._output.collection)
         try:
             await lease.take()
             self._lease = lease
@@ -264,7 +264,7 @@ class Progress:
             Cancelled: this is not wanted any more.
             RaftdocError: what refused a write; nothing was done.
         """
-        self._request.check_wanted()
+        self._request.check_not_cancelled()
         await self.keep_lease()
         key = self._key(self._number + 1)
         self._number += 1

@@ -14,7 +14,7 @@ from typing import Final
 
 from raftdoc.access.grants import Verb
 from raftdoc.access.staging import EVERYTHING, Staged, parse_staged
-from raftdoc.auth.permissions import filter_of, reads_what_he_writes, scope_of
+from raftdoc.auth.permissions import filter_of, may_read_own_writes, scope_of
 from raftdoc.database.outputs.progress import ALL, BEGUN, Progress
 from raftdoc.database.outputs.results import MadeDocuments
 from raftdoc.database.outputs.spec import Output
@@ -50,7 +50,7 @@ class Staging:
     async def has_hidden(self) -> bool:
         """Return whether a grant hides documents from the pipeline that its result would replace."""
         request, database, target = self._progress.step(), self._output.database, self._output.collection
-        if not self._output.is_fed_back or reads_what_he_writes(request, database, target):
+        if not self._output.is_fed_back or may_read_own_writes(request, database, target):
             return False
         writable = filter_of(request, Verb.WRITE, database, target) or {}
         hidden: JsonValue = {"$and": [writable], "$nor": [filter_of(request, Verb.READ, database, target)]}

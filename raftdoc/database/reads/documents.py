@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Final, Protocol, TypeAlias, TypeVar
+from functools import partial
+from typing import Final, NamedTuple, Protocol, TypeAlias, TypeVar
 
 import orjson
 
 from raftdoc.auth.permissions import row_filter_of
 from raftdoc.cluster.diagnostics.index_uses import IndexUses
+from raftdoc.database.rpcs import GET
 from raftdoc.document import DocumentId, JsonValue, id_key
 from raftdoc.errors import Moved, NotFound, NotHosted, StalenessNotMet
 from raftdoc.ids import CATALOG_GROUP, GroupId
@@ -19,13 +21,20 @@ from raftdoc.node.replica import READ_US, Replica
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.routing.directory import Directory, database_machine
+from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.placement import Placements
-from raftdoc.routing.requests import UNKNOWN_AGE_MS, Page, Request
+from raftdoc.routing.requests import UNKNOWN_AGE_MS, Request
 from raftdoc.routing.router import Router
 from raftdoc.statemachine.catalog_records import DatabaseRecord
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.open_transactions import OpenTransactions
-from raftdoc.statemachine.outcome import CollectionInfo, Idempotency, Outcome, RequestRecord, StoredDocument
+from raftdoc.statemachine.outcome import (
+    CollectionInfo,
+    Idempotency,
+    Outcome,
+    RequestRecord,
+    StoredDocument,
+)
 from raftdoc.statemachine.requests import has_expired
 
 SeeCommitted: TypeAlias = Callable[[Request, Replica, Sequence[bytes]], Awaitable[bool]]
@@ -43,9 +52,21 @@ JUDGED_AT_ONCE_BYTES_MAX: Final = 256 * KIB
 """Of documents that the loop judges for grants in one turn, for all requests together: some milliseconds."""
 
 
+class Page(NamedTuple):
+    documents: list[StoredDocument]
+    next_after: bytes | None
+    """The id key to continue after; None at the end."""
+
+
 class Reads:
     def __init__(
-        self, node: Node, directory: Directory, router: Router, places: Placements, see_committed: SeeCommitted
+        self,
+        node: Node,
+        directory: Directory,
+        router: Router,
+        places: Placements,
+        dispatcher: RpcDispatcher,
+        see_committed: SeeCommitted,
     ) -> None:
         self._node = node
         self._directory = directory
@@ -56,7 +77,7 @@ class Reads:
         self._see_committed = see_committed
         self._now_ns = self.now_ns = node.clock.now_ns
         self.wall_ms = node.time_ms
-        self.get_later: GetLater = self.get_here
+        self.get_later: GetLater = partial(dispatcher.do, GET)
         """What gets a document that cannot be answered at once: from here, or from wherever it is."""
 
     def get(
@@ -165,8 +186,8 @@ class Reads:
 
     def near(self, request: Request, database: str, collection: str, id: DocumentId) -> Request:
         """Return a request as it is put to the part that has a document, if this node has a replica of that part."""
-        replica = None if request.part is not None else self._placements.replica(request, database, collection, id)
-        return request if replica is None else request.in_part(replica.group)
+        replica = None if request.shard is not None else self._placements.replica(request, database, collection, id)
+        return request if replica is None else request.in_shard(replica.group)
 
     def stored_here(self, request: Request, database: str, collection: str, id_key: bytes) -> StoredDocument | None:
         """Return a document as this node has it, which may be a little old; None also if this node has no replica."""
@@ -199,7 +220,7 @@ class Reads:
 
     def _replica_here(self, request: Request, database: str) -> Replica | None:
         """Return this node's replica of a database with one part, or of the part that the request is for."""
-        return self._directory.replica(database) if request.part is None else self._directory.replica_of(request.part)
+        return self._directory.replica(database) if request.shard is None else self._directory.replica_of(request.shard)
 
     async def page(self, request: Request, database: str, collection: str, after: bytes | None, limit: int) -> Page:
         """Return up to limit documents in id order, those after the id key `after`."""
@@ -267,7 +288,7 @@ class Reads:
 
     async def _state(self, request: Request, database: str) -> Replica:
         """Return the replica, when it has every entry that it needs for the requested consistency."""
-        replica = self._directory.replica(database) if request.part is None else None
+        replica = self._directory.replica(database) if request.shard is None else None
         if replica is None:
             replica = await self.find(request, database)
         if request.bound_to is not None:
@@ -320,8 +341,8 @@ class Reads:
         Raises:
             NotFound: there is no such database in the catalog as of now.
         """
-        if request.part is not None:
-            return await self._router.hosted(request.part, request.deadline_ns)
+        if request.shard is not None:
+            return await self._router.hosted(request.shard, request.deadline_ns)
         replica = self._directory.replica(database)
         if replica is not None:
             return replica

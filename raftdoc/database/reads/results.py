@@ -11,11 +11,11 @@ that he had. It is not replicated: a find can go on from its last key without it
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Awaitable
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from random import Random
-from typing import Final
+from typing import Final, TypeVar
 
 from raftdoc.access.caller import check_same_rights
 from raftdoc.database import rpcs
@@ -24,11 +24,14 @@ from raftdoc.errors import AccessDenied, InvalidCursor, OverBudget, RaftdocError
 from raftdoc.limits import MIB, NS_PER_MS, NS_PER_S
 from raftdoc.node.node import Node
 from raftdoc.query.context import Budget
-from raftdoc.query.reads.answers import FindAnswer, Stats
+from raftdoc.query.reads.answers import FindAnswer, Stats, Work
 from raftdoc.query.reads.paging import NO_LIMIT, Bookmark, Paging, Rest, read_page
+from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.requests import Request
 from raftdoc.routing.rpc.attempts import goes_on
+
+Found = TypeVar("Found")
 
 RESULTS_MAX: Final = 20_000
 RENEW_S: Final = 30
@@ -68,8 +71,6 @@ class Results:
         self._kept: dict[int, _Kept] = {}
         self._sweep: asyncio.TimerHandle | None = None
         self._closing: set[asyncio.Future[None]] = set()
-        dispatcher.open(rpcs.RESULT_PAGE, self._page_here)
-        dispatcher.open(rpcs.CLOSE_RESULT, self._close_here)
 
     def __len__(self) -> int:
         return len(self._kept)
@@ -106,7 +107,7 @@ class Results:
         try:
             yield page.documents
             while isinstance(page.rest, Bookmark):
-                request.check_wanted()
+                request.check_not_cancelled()
                 page = await self.page(request.step(), page.rest, STREAMED)
                 yield page.documents
         finally:
@@ -135,6 +136,21 @@ class Results:
         return None if kept is None else kept.rest
 
     # The node that keeps --------------------------------------------------------------------------
+
+    def query_here(
+        self, request: Request, database: str, collection: str, work: Work[Found], max_time_ms: int | None
+    ) -> Awaitable[Found | FindAnswer]:
+        """Run a query on the replica here. If it is read in pages, keep what the first page does not hold."""
+        if isinstance(work, PreparedRead) and work.paging is not None:
+            return self._run_and_keep(request, database, collection, work, max_time_ms)
+        return self._queries.run(request, database, collection, work, max_time_ms=max_time_ms)
+
+    async def _run_and_keep(
+        self, request: Request, database: str, collection: str, work: PreparedRead[FindAnswer], max_time_ms: int | None
+    ) -> FindAnswer:
+        self.make_room()
+        answer = await self._queries.run(request, database, collection, work, max_time_ms=max_time_ms)
+        return self.keep(request, answer)
 
     def keep(self, request: Request, answer: FindAnswer) -> FindAnswer:
         """Keep the rest of an answer, whose file the caller hands over. Return the answer with a bookmark for it.
@@ -186,7 +202,7 @@ class Results:
             if not kept.reader_count:
                 kept.rest.spool.file.close()
 
-    async def _page_here(self, request: Request, result: int, offset: int, limit: int, bytes_max: int) -> FindAnswer:
+    async def page_here(self, request: Request, result: int, offset: int, limit: int, bytes_max: int) -> FindAnswer:
         kept = self._kept.get(result)
         if kept is None or offset >= len(kept.rest.spool):
             raise InvalidCursor(
@@ -220,7 +236,7 @@ class Results:
         if state.staleness_ms is not None:
             request.staleness_ms = state.staleness_ms + (kept.read_ns - kept.kept_ns) // NS_PER_MS
 
-    async def _close_here(self, _request: Request, result: int) -> None:
+    async def close_here(self, _request: Request, result: int) -> None:
         self._forget(result)
 
     def _forget(self, result: int) -> None:

@@ -15,11 +15,12 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import TypeVar
 
-from raftdoc.database.shards.primary import PrimaryShard
+from raftdoc.database.transactions.bulks import JoinedBulks
 from raftdoc.database.writes.bulk import Bulk, Items, error_of_all, failed_outcome
 from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult, BulkWrites, failed_results, permitted_items
+from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import DocumentId
 from raftdoc.errors import Moved, RaftdocError
 from raftdoc.limits import DOCUMENT_BYTES_MAX
@@ -36,26 +37,11 @@ class _Divided(Exception):
     """Documents that are written together are in several groups."""
 
 
-class Joined(Protocol):
-    """See `database.transactions.bulks`, which stands above this."""
-
-    async def write(
-        self,
-        request: Request,
-        database: str,
-        collection: str,
-        items: Sequence[BulkItem],
-        *,
-        mode: Mode,
-        bytes_max: int,
-    ) -> BulkResult: ...
-
-
 class ShardedBulks:
     """The bulks of all databases: those of one part go on to `Bulk` and `BulkWrites` as they are."""
 
     def __init__(
-        self, places: Placements, home: PrimaryShard, bulk: Bulk, bulk_writes: BulkWrites, joined: Joined
+        self, places: Placements, home: PrimaryShard, bulk: Bulk, bulk_writes: BulkWrites, joined: JoinedBulks
     ) -> None:
         self._placements = places
         self._home = home
@@ -156,7 +142,7 @@ class ShardedBulks:
                 if moved.is_missing or moved.is_whole or moved.near is not None or moved.outcome == "unknown":
                     raise
                 record = await self._placements.record(database, deadline_ns=request.deadline_ns)
-                if part.part not in record.parts:
+                if part.shard not in record.parts:
                     raise
             # A part that still lacks a `near` collection takes it for an ordinary one, and would mislead this node.
             with not_applied():
@@ -185,7 +171,7 @@ class ShardedBulks:
                 # Safety: only apply knows whether one command is enough.
                 claiming = replace(request, is_key_fresh=False)
             await self._home.claim(claiming, database, collection, whole, spread)
-            asked = [request.in_part(group) for group in pieces]
+            asked = [request.in_shard(group) for group in pieces]
             acts = [do(part, positions) for part, positions in zip(asked, pieces.values(), strict=True)]
             answers = await asyncio.gather(*acts, return_exceptions=True)
             for part in asked:

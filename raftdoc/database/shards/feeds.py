@@ -14,6 +14,7 @@ from raftdoc.database import rpcs
 from raftdoc.database.changes.batches import Batch, Event, FeedBatch
 from raftdoc.database.changes.feeds import Since, has_ended
 from raftdoc.database.changes.joining import join, put_off
+from raftdoc.database.changes.rpcs import FOLLOW
 from raftdoc.database.changes.scope import Scope
 from raftdoc.database.changes.token import (
     BEGINNING,
@@ -25,7 +26,7 @@ from raftdoc.database.changes.token import (
     joint_epoch_of,
 )
 from raftdoc.database.consistent_snapshots.coordinator import SnapshotCoordinator
-from raftdoc.database.shards.primary import PrimaryShard
+from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document.shard_hash import spans
 from raftdoc.errors import DatabaseReplaced, InvalidRequest, OverBudget, RaftdocError
 from raftdoc.ids import GroupId, Index
@@ -61,8 +62,6 @@ class ShardedFeeds:
         self._now_ns = now_ns
         self._turns: dict[int, asyncio.Semaphore] = {}
         """By the number of groups that a feed asks."""
-        dispatcher.open(rpcs.IS_SETTLED, self._is_settled_here)
-        dispatcher.open_over_shards(rpcs.FOLLOW, self.follow)
 
     async def follow(self, request: Request, database: str, scope: Scope, since: Since, wait_ms: int) -> FeedBatch:
         """Return what comes next in a feed: nothing, if nothing does within the time. See `Feeds.follow`.
@@ -126,11 +125,11 @@ class ShardedFeeds:
         watermark = BEGINNING if has_documents else None
 
         async def settled(as_of: Request) -> tuple[Reached, ...] | None:
-            assert as_of.cut is not None
-            home = as_of.cut.places[0]
+            assert as_of.snapshot is not None
+            home = as_of.snapshot.pinned[0]
             if not await self._dispatcher.do_at(home.node, home.group, rpcs.IS_SETTLED, as_of, database):
                 return None
-            return tuple([Reached(end_of(Index(place.index)), watermark) for place in as_of.cut.places])
+            return tuple([Reached(end_of(Index(place.index)), watermark) for place in as_of.snapshot.pinned])
 
         while (reached := await self._cuts.read(request, database, settled)) is None:
             record = await self._placements.record(database, deadline_ns=request.deadline_ns)
@@ -139,10 +138,10 @@ class ShardedFeeds:
             await self._ask(request, database, scope, groups, ["now"] * len(groups))
         return reached
 
-    async def _is_settled_here(self, request: Request, database: str) -> bool:
+    async def is_settled_here(self, request: Request, database: str) -> bool:
         """Return whether every part has the collections of home, which is the request's group, as of a cut."""
-        assert request.part is not None, database
-        with self._cuts.pins.reading(request, request.part) as reader:
+        assert request.shard is not None, database
+        with self._cuts.pins.reading(request, request.shard) as reader:
             return reader.is_settled
 
     # What comes next --------------------------------------------------------------------------------
@@ -169,7 +168,7 @@ class ShardedFeeds:
 
         async def ask(group: GroupId, its_scope: Scope, each: Since) -> FeedBatch:
             try:
-                return await self._dispatcher.do_in(group, rpcs.FOLLOW, request, database, its_scope, each, 0)
+                return await self._dispatcher.do_in(group, FOLLOW, request, database, its_scope, each, 0)
             except ELSEWHERE as error:
                 if needs_all:
                     raise
@@ -214,7 +213,7 @@ class ShardedFeeds:
         left_out = put_off(reached)
         follow = self._dispatcher.do_in
         waiting: dict[asyncio.Future[FeedBatch], int] = {
-            asyncio.ensure_future(follow(group, rpcs.FOLLOW, request, database, scope, each, wait_ms)): number
+            asyncio.ensure_future(follow(group, FOLLOW, request, database, scope, each, wait_ms)): number
             for number, (group, each) in enumerate(zip(groups, reached, strict=True))
             if number not in left_out
         }

@@ -10,17 +10,19 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from raftdoc.auth.permissions import sees
+from raftdoc.cluster.descriptions import OperationInfo
 from raftdoc.database import rpcs
 from raftdoc.database.consistent_snapshots.coordinator import SnapshotCoordinator
-from raftdoc.database.indexes.indexes import IndexStatus, created_index, progress_of
+from raftdoc.database.descriptions import IndexStatus, RequestStatus, ShardInfo, has_succeeded, is_done
+from raftdoc.database.indexes.indexes import created_index, progress_of
 from raftdoc.database.reads.documents import Reads
-from raftdoc.database.request_status import RequestStatus, has_succeeded, is_done, progress_of_change, status_of_shards
-from raftdoc.database.rpcs import Kind
-from raftdoc.database.shards.primary import PrimaryShard
+from raftdoc.database.request_status import progress_of_change, status_of_shards
 from raftdoc.database.shards.updates import together_changed
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.updates.progress import operation_id
-from raftdoc.database.updates.task import Changed
+from raftdoc.database.updates.results import Changed
+from raftdoc.database.updates.rpcs import CHANGE
+from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import DocumentId, is_same_json
 from raftdoc.errors import NOT_NOW, KeyExpired, Moved, NotFound, OnePartOnly, RaftdocError
 from raftdoc.ids import GroupId
@@ -30,7 +32,8 @@ from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.outcomes import applied
 from raftdoc.routing.placement import Placements
-from raftdoc.routing.requests import OperationInfo, Request, ShardInfo
+from raftdoc.routing.requests import Request
+from raftdoc.routing.rpc.encoding import Kind
 from raftdoc.statemachine.collection import documents_digest
 from raftdoc.statemachine.outcome import ChangesInfo, CollectionInfo, Outcome, StoredDocument, Whole
 from raftdoc.statemachine.service import is_claim
@@ -59,18 +62,6 @@ class ShardedOperations:
         self._cuts = cuts
         self._reads = reads
         self._now_ns = now_ns
-        dispatcher.open(rpcs.COLLECTIONS, self._collections_here)
-        dispatcher.open_over_shards(rpcs.GET, self.get)
-        dispatcher.open_over_shards(rpcs.CHANGE, self.change)
-        dispatcher.open_over_shards(rpcs.COLLECTIONS, self.collections)
-        dispatcher.open_over_shards(rpcs.COLLECTION, self.collection)
-        dispatcher.open_over_shards(rpcs.CREATE_COLLECTION, partial(self._set_collection, rpcs.CREATE_COLLECTION))
-        dispatcher.open_over_shards(rpcs.SET_COLLECTION, partial(self._set_collection, rpcs.SET_COLLECTION))
-        dispatcher.open_over_shards(rpcs.INDEXES, self.indexes)
-        dispatcher.open_over_shards(rpcs.CREATE_INDEX, self.create_index)
-        dispatcher.open_over_shards(rpcs.OPERATION, self.operation)
-        dispatcher.open_over_shards(rpcs.REQUEST, self.request)
-        dispatcher.open_over_shards(rpcs.CHANGES, self.changes)
 
     # Documents ------------------------------------------------------------------------------------
 
@@ -85,7 +76,7 @@ class ShardedOperations:
         """
         id = named_id(wanted.filter)
         if id is not None:
-            return await self._in_group_of(id, rpcs.CHANGE, request, database, collection, wanted)
+            return await self._in_group_of(id, CHANGE, request, database, collection, wanted)
         if wanted.multi and not wanted.atomic and not wanted.upsert:
             return await self._home.follow(
                 request,
@@ -101,7 +92,7 @@ class ShardedOperations:
         groups = self._groups_of(database, collection)
         if len(groups) == 1:
             try:
-                return await self._dispatcher.do_in(groups[0], rpcs.CHANGE, request, database, collection, wanted)
+                return await self._dispatcher.do_in(groups[0], CHANGE, request, database, collection, wanted)
             except KeyExpired:
                 # The collection may not be whole. Home does not say `moved` if it has claimed the key for the parts.
                 await self._home.learn(request, database, collection, creates=False)
@@ -115,7 +106,7 @@ class ShardedOperations:
         request.now_ms = self._reads.wall_ms()
 
         async def change(group: GroupId) -> Changed:
-            act = partial(self._dispatcher.do_in, group, rpcs.CHANGE, request, database, collection, share)
+            act = partial(self._dispatcher.do_in, group, CHANGE, request, database, collection, share)
             try:
                 return await act()
             except (Moved, NotFound) as refusal:
@@ -155,7 +146,7 @@ class ShardedOperations:
         """Change documents of a collection that has to be whole."""
         home, _ = await self._groups(request, database)
         try:
-            return await self._dispatcher.do_in(home, rpcs.CHANGE, request, database, collection, wanted)
+            return await self._dispatcher.do_in(home, CHANGE, request, database, collection, wanted)
         except Moved as moved:
             self._placements.learn(database, collection, moved)
             options = " and ".join(["atomic"] * wanted.atomic + ["upsert"] * wanted.upsert)
@@ -187,11 +178,11 @@ class ShardedOperations:
                     found[info.name].append(info)
         return [_together(infos) for infos in found.values()]
 
-    async def _collections_here(self, request: Request, database: str, only: str | None = None) -> list[CollectionInfo]:
+    async def collections_here(self, request: Request, database: str, only: str | None = None) -> list[CollectionInfo]:
         """Return what one group has of the collections, or of the one that `only` names."""
-        if request.cut is not None:
-            assert request.part is not None, database
-            with self._cuts.pins.reading(request, request.part) as reader:
+        if request.snapshot is not None:
+            assert request.shard is not None, database
+            with self._cuts.pins.reading(request, request.shard) as reader:
                 return [info for info in reader.collections() if only in (None, info.name)]
         if only is None:
             return await self._reads.collections(request, database)
@@ -207,7 +198,7 @@ class ShardedOperations:
             return info
         raise NotFound("collection", name)
 
-    async def _set_collection(
+    async def write_collection(
         self,
         kind: Kind[tuple[Outcome, CollectionInfo]],
         request: Request,
@@ -215,6 +206,7 @@ class ShardedOperations:
         name: str,
         options: dict[str, object],
     ) -> tuple[Outcome, CollectionInfo]:
+        """Do an RPC that creates or changes a collection on the primary shard, then make the other shards follow."""
         record = await self._placements.record(database, deadline_ns=request.deadline_ns)
         outcome, _ = await self._dispatcher.do_in(record.group, kind, request, database, name, options)
         with applied():

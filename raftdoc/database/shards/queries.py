@@ -24,8 +24,7 @@ from raftdoc.database.reads.queries import Queries
 from raftdoc.database.reads.results import Results
 from raftdoc.database.rpcs import ShareOfShard
 from raftdoc.database.shards.pending import PendingShare, PendingWrites, ask_all, divide_pending
-from raftdoc.database.shards.primary import PrimaryShard
-from raftdoc.document.shard_hash import hash_of, shard_of
+from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import (
     InvalidCursor,
@@ -53,7 +52,7 @@ from raftdoc.query.spill import Spill
 from raftdoc.routing.directory import Directory, database_machine
 from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.fan_out import fan_out
-from raftdoc.routing.placement import Placement, Placements
+from raftdoc.routing.placement import Placement, Placements, numbered
 from raftdoc.routing.requests import ConsistentSnapshot, Request
 from raftdoc.routing.router import Router
 from raftdoc.statemachine.database_machine import DatabaseMachine
@@ -106,8 +105,6 @@ class ShardedQueries:
         self._cuts = cuts
         self._reads = reads
         self._queries = queries
-        dispatcher.open(rpcs.SHARES, self._answer_here)
-        dispatcher.open_over_shards(rpcs.QUERY, self.run)
 
     # The node that has the request ----------------------------------------------------------------
 
@@ -248,11 +245,11 @@ class ShardedQueries:
         if not self._has_its_name(reading):
             return
         database, known = reading.database, {group for group, _ in request.indexes}
-        kept = {each.group: Index(each.index) for each in (() if request.cut is None else request.cut.places)}
+        kept = {each.group: Index(each.index) for each in (() if request.snapshot is None else request.snapshot.pinned)}
         for group in {place.group for name in collections for place in self._placements.all(database, name)} - known:
             index = kept.get(group) or self._router.reached(group)
             if index:
-                state = request.in_part(group)
+                state = request.in_shard(group)
                 state.indexes = ((group, index),)
                 request.take_in(state)
 
@@ -313,7 +310,7 @@ class ShardedQueries:
                 groups = [reading.places[part].group for part in terms]
                 if missing.what != "collection":
                     raise
-                if request.cut is not None:
+                if request.snapshot is not None:
                     # Safety: one part may lack a collection that has documents in the others.
                     await self._cuts.check_settled(request, reading.database)
                     # A transaction checks later that it is still missing in every part.
@@ -354,12 +351,12 @@ class ShardedQueries:
             wanted = [*zip(groups, parts, map(terms.__getitem__, parts), writes, strict=True)]
             group = groups[0]
             arguments = request, reading.database, reading.collection, reading.shared, reading.spread, wanted
-            if request.cut is not None:
-                return await self._dispatcher.do_at(request.cut.node_of(group), group, rpcs.SHARES, *arguments)
+            if request.snapshot is not None:
+                return await self._dispatcher.do_at(request.snapshot.node_of(group), group, rpcs.SHARES, *arguments)
             do = self._dispatcher.do_at_leader if is_shared_out else self._dispatcher.do_in
             return await do(group, rpcs.SHARES, *arguments)
 
-        batches = self._by_node(places, terms, request.cut, is_shared_out=is_shared_out)
+        batches = self._by_node(places, terms, request.snapshot, is_shared_out=is_shared_out)
         found: dict[int, ShareAnswer | None] = {}
         for parts, answers in zip(batches, await ask_all(ask, batches), strict=True):
             found |= zip(parts, answers, strict=True)
@@ -440,7 +437,7 @@ class ShardedQueries:
 
     # The nodes that have the parts ----------------------------------------------------------------
 
-    async def _answer_here(
+    async def shares_here(
         self,
         request: Request,
         database: str,
@@ -452,12 +449,12 @@ class ShardedQueries:
         """Return the shares of some groups. None: the group is not here."""
 
         async def answer(group: GroupId, part: int, terms: Terms, pending: Sequence[Any] | None) -> ShareAnswer | None:
-            if group != request.part and self._directory.replica_of(group) is None:
+            if group != request.shard and self._directory.replica_of(group) is None:
                 return None
             own = Request(request.deadline_ns, request.consistency, request.max_staleness_ms, request.min_index)
-            own.part, own.cut, own.barriers = group, request.cut, request.barriers
+            own.shard, own.snapshot, own.barriers = group, request.snapshot, request.barriers
             request.check_bound(database, group)
-            if own.cut is not None:
+            if own.snapshot is not None:
                 with self._cuts.pins.reading(own, group) as pinned:
                     states.append(own)
                     return await work(group, pinned, part, terms)
@@ -519,9 +516,3 @@ def _budget(shared: Shared, spill: Spill, *, is_on_loop: bool) -> Budget:
 def _add_all(pager: Pager, chunks: list[bytes]) -> None:
     for chunk in chunks:
         pager.add(chunk)
-
-
-def numbered(places: Sequence[Placement], spread: Distribution) -> Shards:
-    """Return the places of a collection as queries know them."""
-    count = len(places)
-    return Shards(count, lambda id_key: shard_of(hash_of(id_key, spread.near), count))

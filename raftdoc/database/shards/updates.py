@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from raftdoc.database.updates.task import ERRORS_SHOWN_MAX, Changed, refusal_of_all, tell_changed
+from raftdoc.database.updates.results import ERRORS_SHOWN_MAX, Changed, add_changed_count, refusal_of_all
 from raftdoc.database.writes.bulk import error_of_all
 from raftdoc.document import id_key
 from raftdoc.errors import RaftdocError
@@ -31,7 +31,7 @@ def together_changed(answers: Sequence[Changed | BaseException], key: Idempotenc
     if errors:
         error = error_of_all(errors)
         error.changed_before = modified + sum(each.changed_before for each in errors)
-        tell_changed(error, key)
+        add_changed_count(error, key)
         raise error
     # The first of each part are the first of all, in the order in which one part would meet them.
     refused = sorted([each for changed in done for each in changed.errors], key=lambda each: id_key(each.id))

@@ -12,7 +12,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from raftdoc.auth.permissions import as_told
+from raftdoc.auth.permissions import redacted_outcome
 from raftdoc.database.transactions.cross_shard import CrossShardTransactions
 from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.database.writes.bulk import check_atomic, chunk_key, done_count, rest_key, whole_of
@@ -79,7 +79,7 @@ class JoinedBulks:
             while left:
                 asked = replace(request, idempotency=key, indexes=(), violations=None)
                 try:
-                    request.check_wanted()
+                    request.check_not_cancelled()
                     send = partial(self._write_chunk, asked, database, collection, left, mode, bytes_max)
                     outcome = await earlier.replay_or_send(key, send)
                 except RaftdocError as error:
@@ -104,7 +104,7 @@ class JoinedBulks:
         SMALL.check_counts(0, len(items))
         writes = [TransactionWrite(collection, item) for item in items]
         outcome = await self._transactions.commit(request, database, [], writes, bytes_max=bytes_max, answer=None)
-        outcome = as_told(request, database, collection, outcome)
+        outcome = redacted_outcome(request, database, collection, outcome)
         result_of_items(outcome, {"database": database, "collection": collection}, [item.id for item in items])
         return BulkResult(decode_results(outcome.data["results"]), outcome.replayed, outcome.time_ms)
 
@@ -139,7 +139,7 @@ class JoinedBulks:
                 last_refused=refused,
                 skips_missing=mode == Mode.ORDERED_PAST_MISSING,
             )
-            outcome = as_told(request, database, collection, outcome)
+            outcome = redacted_outcome(request, database, collection, outcome)
             if outcome.is_ok:
                 return outcome
             if "position" not in (outcome.data or ()):

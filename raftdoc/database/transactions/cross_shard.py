@@ -22,14 +22,13 @@ from typing import Any, Final, NamedTuple
 
 import orjson
 
-from raftdoc.auth.permissions import as_told, guarded
+from raftdoc.auth.permissions import guarded, redacted_outcome
 from raftdoc.database.reads.queries import Queries
-from raftdoc.database.shards.primary import PrimaryShard
-from raftdoc.database.shards.queries import numbered
 from raftdoc.database.transactions.coordinator import Ask, Coordinator, Decided, Work, step_count
 from raftdoc.database.transactions.keeper import TransactionJanitor
 from raftdoc.database.transactions.spec import ON_LOOP_STEPS_MAX, TransactionCheck, TransactionWrite
 from raftdoc.database.writes.bulk_writes import encode_items
+from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import DocumentId
 from raftdoc.errors import KeyExpired, Moved, PreconditionFailed, RaftdocError
 from raftdoc.ids import GroupId
@@ -38,7 +37,7 @@ from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.sharded.targets import choices_of_shards
 from raftdoc.query.spec_size import SHORT
 from raftdoc.routing.outcomes import CLAIMED_EARLIER, error_of, refuse_claim
-from raftdoc.routing.placement import Placement, Placements
+from raftdoc.routing.placement import Placement, Placements, numbered
 from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
@@ -111,7 +110,7 @@ class CrossShardTransactions:
             if outcome.code != Moved.code:
                 for group, told in answers.items():
                     request.take_in_entry(group, told)
-                    self._router.note_violations(request, as_told(request, database, "", told))
+                    self._router.note_violations(request, redacted_outcome(request, database, "", told))
                 refuse_claim(outcome)
                 if outcome.is_ok and not isinstance(outcome.data, dict):
                     # Home did the write as that of one group: the collection was created again since then.
@@ -149,7 +148,7 @@ class CrossShardTransactions:
 
     async def on_primary(self, request: Request, database: str) -> Request:
         """Return a request for the home group, which has the records of ordered bulks."""
-        return request.in_part((await self._placements.record(database, deadline_ns=request.deadline_ns)).group)
+        return request.in_shard((await self._placements.record(database, deadline_ns=request.deadline_ns)).group)
 
     async def _check_refusal(
         self,

@@ -36,7 +36,6 @@ class EarlyChecks:
         self._dispatcher = dispatcher
         self._reads = reads
         self._queries = queries
-        dispatcher.open(OUTDATED, self._are_outdated_here)
 
     async def has_all_here(self, request: Request, database: str) -> bool:
         """Return whether the database that has a name now has one group, of which this node has a replica.
@@ -75,7 +74,7 @@ class EarlyChecks:
         if len(replicas) > 1 or (replica := replicas.pop()) is None:
             return False
         filter_of(request, Verb.READ, database, collection)
-        command, asked = permitted(request, database, pending), request.in_part(replica.group)
+        command, asked = permitted(request, database, pending), request.in_shard(replica.group)
         try:
             draft = await self._reads.pinned(asked, database, DatabaseMachine.draft)
         except (NotFound, NotHosted):
@@ -136,12 +135,12 @@ class EarlyChecks:
             return None
         if request.barriers is None or request.barriers.get(group) is not replica:
             try:
-                replica = await self._reads.barrier(request.in_part(group), database)
+                replica = await self._reads.barrier(request.in_shard(group), database)
             except NotHosted:
                 return None
         return database_machine(replica)
 
-    async def _are_outdated_here(self, request: Request, database: str, reads: Sequence[Sequence[Any]]) -> bool:
+    async def are_outdated_here(self, request: Request, database: str, reads: Sequence[Sequence[Any]]) -> bool:
         with closing(await self._reads.pinned(request, database, DatabaseMachine.draft)) as draft:
             has_changed = draft.has_changed_briefly(reads)
             return await self._queries.aside(draft.has_changed, reads) if has_changed is None else has_changed

@@ -17,17 +17,17 @@ from typing import Final, TypeAlias
 import orjson
 
 from raftdoc.access.grants import Verb
-from raftdoc.auth.permissions import as_told, filter_of
+from raftdoc.auth.permissions import filter_of, redacted_outcome
 from raftdoc.database import rpcs
 from raftdoc.database.reads.documents import Reads
 from raftdoc.database.reads.queries import Queries
 from raftdoc.database.request_status import OWN_ANSWER
 from raftdoc.database.transactions.cross_shard import CrossShardTransactions
 from raftdoc.database.transactions.spec import TransactionWrite
-from raftdoc.database.updates.contention import ContentionQueues, name_rivals
+from raftdoc.database.updates.contention import ContentionQueues, blame_contention
 from raftdoc.database.updates.plan import Found, Plan, UpdateSpec
 from raftdoc.database.updates.reservation import Reservation
-from raftdoc.database.updates.task import FORGOTTEN, Changed, change_of_one
+from raftdoc.database.updates.results import FORGOTTEN, Changed, change_of_one
 from raftdoc.database.updates.updates import Updates
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import DocumentId, JsonValue, check_id, encode_json, id_key, id_text
@@ -84,7 +84,6 @@ class FoundChanges:
         self._queries = queries
         self._change_elsewhere = change_elsewhere
         self._contention = ContentionQueues(reads.now_ns)
-        dispatcher.open_over_shards(rpcs.CHANGE, self.change)
 
     async def change(self, request: Request, database: str, collection: str, wanted: UpdateSpec) -> Changed:
         """Update, replace or delete the first document that matches, wherever it is.
@@ -117,12 +116,12 @@ class FoundChanges:
                         outcome = await self._transactions.refuse(request, database, error)
                     except DeadlineExceeded as error:
                         if attempt:
-                            name_rivals(error)
+                            blame_contention(error)
                         raise
                     finally:
                         reservation.release()
                     if outcome.code not in MISSED:
-                        told = as_told(request, database, collection, outcome)
+                        told = redacted_outcome(request, database, collection, outcome)
                         return await _changed(self._queries, told, collection, plan)
                     await self._rest(request, attempt)
                 attempt += 1
@@ -148,9 +147,9 @@ class FoundChanges:
                 # Only the refusal of a full node takes the place of a deadline. It may come from a peer, which sends
                 # just its code: so a class of its own would not tell it.
                 raise
-            key, home = request.idempotency, self._placements.home(database)
+            key, home = request.idempotency, self._placements.primary(database)
             if error.outcome == "not_applied" and key is not None and home is not None:
-                on_primary = request.in_part(home.group)
+                on_primary = request.in_shard(home.group)
                 if self._reads.has_outcome_here(on_primary, database, key.key) is not False:
                     error.outcome = "unknown"
             raise
@@ -159,7 +158,7 @@ class FoundChanges:
         self, request: Request, database: str, collection: str, plan: Plan, reservation: Reservation
     ) -> Outcome:
         """Return the outcome for the document that matches now. With a code of MISSED, nothing is decided."""
-        wanted, commit = plan.wanted, partial(self._transactions.commit, request, database, [])
+        wanted, commit = plan.spec, partial(self._transactions.commit, request, database, [])
         wanted.check_not_refused()
         found = await self._find(request, database, collection, plan, reservation)
         if found is None and not wanted.upsert:
@@ -188,7 +187,7 @@ class FoundChanges:
         self, request: Request, database: str, collection: str, plan: Plan, reservation: Reservation
     ) -> Found | None:
         """Return the first document that matches, with its revision."""
-        query = {"filter": plan.wanted.filter, "sort": plan.wanted.sort, "limit": 1}
+        query = {"filter": plan.spec.filter, "sort": plan.spec.sort, "limit": 1}
         body = {name: value for name, value in query.items() if value is not None}
         asked = PreparedRead.of(
             await self._queries.aside_if_large(0, parse_find, body, is_brief=plan.is_brief), find_work
@@ -219,7 +218,7 @@ class FoundChanges:
                 attempt += 1
         except NotFound as error:
             # Safety: a database may get its name back, and have a document that matches.
-            if not plan.wanted.upsert or error.what == "database":
+            if not plan.spec.upsert or error.what == "database":
                 request.take_in(reading)
                 raise
             return None
@@ -270,9 +269,9 @@ def _is_in_the_way(plan: Plan, stored: StoredDocument, writable: JsonValue) -> b
 def _answers(plan: Plan, found: Found | None, id: DocumentId, after: bytes) -> tuple[bytes, bytes]:
     """Return the answer to a change, and what its idempotency key remembers of that."""
     kept: dict[str, JsonValue] = {"id": id} if found is None else {}
-    if plan.wanted.answer is not ReturnDocument.NONE:
+    if plan.spec.answer is not ReturnDocument.NONE:
         before = NOTHING if found is None else encode_json(found.document)
-        shown = before if plan.wanted.answer is ReturnDocument.BEFORE else after
+        shown = before if plan.spec.answer is ReturnDocument.BEFORE else after
         kept["document"] = orjson.loads(plan.shown(shown, before=None if found is None else found.document))
     answer = OWN_ANSWER + encode_json(kept)
     if len(answer) <= TRANSACTION_ANSWER_BYTES_MAX:

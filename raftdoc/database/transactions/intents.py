@@ -60,8 +60,6 @@ class Intents:
         self._writers: WeakValueDictionary[Owner, Writer] = WeakValueDictionary()
         self._owners: OrderedDict[bytes, Owner] = OrderedDict()
         """By the digest of a document's place, the oldest first."""
-        dispatcher.open(INTEND, self._take_here)
-        dispatcher.open(ARE_WRITING, self._are_writing_here)
 
     async def take(self, writer: Writer, home: GroupId, collection: str, keys: Iterable[bytes], end_ns: int) -> bool:
         """Give a transaction the keys of ids or unique values. Return False if another one is known to have one."""
@@ -78,7 +76,7 @@ class Intents:
         except NOT_NOW:
             return True
 
-    async def _take_here(self, request: Request, fields: Sequence[Any], documents: Sequence[bytes]) -> bool:
+    async def take_here(self, request: Request, fields: Sequence[Any], documents: Sequence[bytes]) -> bool:
         owner, ended = Owner(*fields), set[Owner]()
         # Another transaction may take a document while the nodes are asked.
         while rivals := self._contention(owner, documents) - ended:
@@ -106,7 +104,7 @@ class Intents:
         except NOT_NOW:
             return False
 
-    async def _are_writing_here(self, _: Request, owners: Sequence[Sequence[Any]]) -> bool:
+    async def are_writing_here(self, _: Request, owners: Sequence[Sequence[Any]]) -> bool:
         return any(self._is_writing_here(Owner(*fields)) for fields in owners)
 
     def _is_writing_here(self, owner: Owner) -> bool:

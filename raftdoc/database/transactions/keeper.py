@@ -55,7 +55,6 @@ class TransactionJanitor:
         """When a follower here ends each prepared transaction. Log time cannot tell: it may be ahead of all clocks."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._is_over = False
-        dispatcher.open(DECISIONS, self._decisions_here)
 
     async def run(self) -> None:
         """Look for transactions that are left in the groups of this node; runs until cancelled."""
@@ -161,8 +160,8 @@ class TransactionJanitor:
         outcome = await self.ask(replica.group, commands.finish(id, is_committed=is_committed), deadline_ns)
         await self._node.wait_applied(replica, outcome.entry_index, deadline_ns)
 
-    async def _decisions_here(self, request: Request, database: str, *ids: bytes) -> list[bool | None]:
-        assert request.part is not None, database
-        replica = await self._router.read_barrier(request.part, request.deadline_ns)
+    async def decisions_here(self, request: Request, database: str, *ids: bytes) -> list[bool | None]:
+        assert request.shard is not None, database
+        replica = await self._router.read_barrier(request.shard, request.deadline_ns)
         transactions = database_machine(replica).transactions
         return [transactions.decision(id) for id in ids]

@@ -10,10 +10,10 @@ import orjson
 
 from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import (
-    as_told,
     filter_of,
     is_narrowed_by,
-    reads_what_he_writes,
+    may_read_own_writes,
+    redacted_outcome,
     row_filter_of,
     sees,
     within_row_filter,
@@ -210,7 +210,7 @@ def _upsert_within_row_filter(request: Request, database: str, write: Transactio
     Safety: apply decides. This node could not tell another user's document from that of an earlier attempt.
     """
     collection, (id, step, change, _) = write
-    if step[0] == StepKind.INSERT or not creates_document(step) or reads_what_he_writes(request, database, collection):
+    if step[0] == StepKind.INSERT or not creates_document(step) or may_read_own_writes(request, database, collection):
         return write
     if change is None:
         # A REPLACE has no guard, but an update can be a whole document too.
@@ -263,7 +263,7 @@ def _refusal(
         position = data["position"]
         collection, item = writes[position]
         names = {"database": database, "collection": collection, "document": id_text(item.id)}
-        error = refusal_at(as_told(request, database, collection, outcome), "write", position, names)
+        error = refusal_at(redacted_outcome(request, database, collection, outcome), "write", position, names)
         error.pointer = f"/writes/{position}/{StepKind(item.step[0]).name.lower()}{error.pointer or ''}"
     else:
         error = error_of(outcome.code, {"database": database}, outcome.data)

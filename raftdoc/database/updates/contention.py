@@ -32,7 +32,7 @@ Subject: TypeAlias = tuple[str, str, bytes]
 """Database, collection and id key. Without a key: whichever document a filter finds."""
 
 
-def name_rivals(error: DeadlineExceeded) -> None:
+def blame_contention(error: DeadlineExceeded) -> None:
     """Add the cause to the timeout of a writer that has lost. Alone, it blames whatever the last try waited for."""
     # The leader may have added it already.
     error.detail = OVERTAKEN + error.detail.removeprefix(OVERTAKEN)

@@ -52,7 +52,7 @@ class Holds:
         Raises:
             DeadlineExceeded: earlier holders have used up the time.
         """
-        replica = None if request.part is None else self._node.replicas.get(request.part)
+        replica = None if request.shard is None else self._node.replicas.get(request.shard)
         if replica is None or not replica.is_leader:
             return None
         held = _Held(replica, DocumentHold(collection, id_keys))

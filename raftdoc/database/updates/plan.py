@@ -94,7 +94,7 @@ class UpdateSpec:
         return self if filter is self.filter else replace(self, filter=filter, own_filter=self.filter)
 
     @property
-    def tells(self) -> bool:
+    def reveals(self) -> bool:
         """Whether the caller learns more of a document than by the filter: it is answered, or meets array filters."""
         return self.answer is not ReturnDocument.NONE or self.array_filters is not None
 
@@ -118,7 +118,7 @@ class Plan:
         Raises:
             InvalidQuery: the filter, the update, the array filters or the sort is not valid.
         """
-        self.wanted = wanted
+        self.spec = wanted
         self.context = Context(now=tagged_now(now_ms), seed=seed)
         self._rested_at = self.context.budget.steps_left
         # First, so that an error points into the request.
@@ -149,12 +149,12 @@ class Plan:
     @cached_property
     def is_brief(self) -> bool:
         """Whether the filter may check documents of ordinary size on the loop."""
-        return is_brief(self.wanted.filter)
+        return is_brief(self.spec.filter)
 
     @cached_property
     def is_all_brief(self) -> bool:
         """Whether the loop may also change and show a document of ordinary size."""
-        return self.is_brief and self.runs_at_apply and is_brief(self.wanted.projection)
+        return self.is_brief and self.runs_at_apply and is_brief(self.spec.projection)
 
     @cached_property
     def changes_by_revision(self) -> list[EncodedChange]:
@@ -219,14 +219,14 @@ class Plan:
             return document
         self.rest()
         decoded = orjson.loads(document)
-        if before is not None and self.wanted.answer is ReturnDocument.AFTER:
+        if before is not None and self.spec.answer is ReturnDocument.AFTER:
             self._projection.check_same_element(before, decoded, self._placing, self.context)
         return encode_json(self._projection.apply(decoded, self._placing, self.context))
 
     @property
     def has_to_be_shown_first(self) -> bool:
         """Whether the answer has to be worked out before anything is written: the document may not allow it."""
-        is_shown = self.wanted.answer is not ReturnDocument.NONE
+        is_shown = self.spec.answer is not ReturnDocument.NONE
         return is_shown and self._projection is not None and self._projection.may_refuse
 
     def check_shown(self, found: Found | None) -> None:
@@ -236,7 +236,7 @@ class Plan:
             InvalidQuery: as `shown`.
             UpdateRefused: the document does not take the change.
         """
-        if self.wanted.answer is ReturnDocument.BEFORE:
+        if self.spec.answer is ReturnDocument.BEFORE:
             self.shown(b"null" if found is None else encode_json(found.document))
         elif found is None:
             self.shown(self.created()[1])
@@ -245,21 +245,21 @@ class Plan:
 
     def changes(self) -> list[EncodedChange]:
         """Return the changes that the steps of this plan refer to."""
-        return self._changes(is_settled=only_names_id(self.wanted.filter))
+        return self._changes(is_settled=only_names_id(self.spec.filter))
 
     def _changes(self, *, is_settled: bool) -> list[EncodedChange]:
         if not self.runs_at_apply:
             return []
         # Where the key or the revision of a step leaves nothing to the filter, no replica has to parse and match it.
         uses_position = self._update is not None and self._update.uses_position
-        guard = self.wanted.filter if self._has_portable_filter and (uses_position or not is_settled) else None
-        body = {} if self._update is None else self.wanted.update
-        return [update_steps.change(ChangeKind.UPDATE, body, array_filters=self.wanted.array_filters, guard=guard)]
+        guard = self.spec.filter if self._has_portable_filter and (uses_position or not is_settled) else None
+        body = {} if self._update is None else self.spec.update
+        return [update_steps.change(ChangeKind.UPDATE, body, array_filters=self.spec.array_filters, guard=guard)]
 
     @property
     def can_be_guarded(self) -> bool:
         """Whether apply can change a document that was found, whatever became of it, as long as the filter matches."""
-        is_by_filter_alone = self.sort is None and self.wanted.if_match is None and not self.has_to_be_shown_first
+        is_by_filter_alone = self.sort is None and self.spec.if_match is None and not self.has_to_be_shown_first
         return is_by_filter_alone and self.runs_at_apply and self._has_portable_filter
 
     def guarded_step(self, key: bytes) -> Step:
@@ -273,18 +273,18 @@ class Plan:
     def by_id_step(self) -> Step | None:
         """Return the step that does everything at apply, if the filter has the id and all of it can be checked
         there."""
-        if not self.runs_at_apply or not self._has_portable_filter or self.wanted.multi:
+        if not self.runs_at_apply or not self._has_portable_filter or self.spec.multi:
             return None
-        if self.has_to_be_shown_first or self.wanted.refusal is not None:
+        if self.has_to_be_shown_first or self.spec.refusal is not None:
             return None
         key = _id_key(self.filter.root)
         if key is None:
             return None
-        expected = self.wanted.if_match
+        expected = self.spec.if_match
         if self._update is None:
             return update_steps.delete(key, expected=expected, change=0)
         try:
-            base = self._base() if self.wanted.upsert else None
+            base = self._base() if self.spec.upsert else None
         except RaftdocError:
             # It matters only if the document is not there: one that is may well have two values for a path.
             return None
@@ -365,9 +365,9 @@ class Plan:
         base = self._required()
         if "_id" not in base:
             made = self._applied(base, is_insert=True)
-            base = {"_id": made.get("_id", self.wanted.new_id), **base}
+            base = {"_id": made.get("_id", self.spec.new_id), **base}
         check_id(base["_id"])
-        document_of(base, bytes_max=self.wanted.bytes_max)
+        document_of(base, bytes_max=self.spec.bytes_max)
         return base
 
     def changed(self, document: dict[str, JsonValue]) -> bytes:
@@ -387,15 +387,15 @@ class Plan:
         assert self._update is not None
         made = self._applied(self._required(), is_insert=True)
         # The new id comes after the update, because a pipeline may tell a new document by its missing `_id`.
-        made = {"_id": self.wanted.new_id, **made}
+        made = {"_id": self.spec.new_id, **made}
         return check_id(made["_id"]), self._stored(made)
 
     def _stored(self, document: dict[str, JsonValue]) -> bytes:
-        return document_of(document, bytes_max=self.wanted.bytes_max).normal
+        return document_of(document, bytes_max=self.spec.bytes_max).normal
 
     def _applied(self, document: dict[str, JsonValue], *, is_insert: bool) -> dict[str, JsonValue]:
         assert self._update is not None
-        bytes_max = self.wanted.bytes_max
+        bytes_max = self.spec.bytes_max
         return self._update.apply(
             document, filter=self._placing, context=self.context, is_insert=is_insert, bytes_max=bytes_max
         )

@@ -11,13 +11,25 @@ the document, and waits for those that are in the log (`holds`). Only then is th
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import NamedTuple, Protocol
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
 
-from raftdoc.database.updates.holds import DOCUMENTS_MAX, Ticket
+from raftdoc.database.updates.holds import DOCUMENTS_MAX, HOLD_NS_MAX, Ticket
+from raftdoc.database.updates.rpcs import ADMIT, RELEASE, RESERVE
+from raftdoc.errors import RaftdocError
 from raftdoc.ids import GroupId
+from raftdoc.node.node import Node
+from raftdoc.routing.directory import Directory
+from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.requests import Request
+from raftdoc.routing.rpc.encoding import Kind
 from raftdoc.statemachine.update_steps import Step
+
+LEVEL: Final = 3
+"""From this level on, nodes know these calls. Below it, only the leader itself can reserve a document."""
+WAIT_NS_MAX: Final = 4 * HOLD_NS_MAX
+"""For earlier holders, or for a leader that does not answer."""
 
 
 class Reserved(NamedTuple):
@@ -26,25 +38,58 @@ class Reserved(NamedTuple):
     ticket: Ticket
 
 
-class Leaders(Protocol):
-    """Reaches the `Holds` of the node that leads a group. If that fails, nothing is held, and no error is raised."""
+class HoldRpcs:
+    """Reaches the `Holds` of the node that leads a group.
+
+    A reservation decides nothing. If an RPC fails, the update continues without it, and its hold expires.
+    """
+
+    def __init__(
+        self,
+        node: Node,
+        directory: Directory,
+        dispatcher: RpcDispatcher,
+        begin: Callable[[Coroutine[Any, Any, None]], None],
+    ) -> None:
+        """`begin` begins work that nobody waits for."""
+        self._node = node
+        self._directory = directory
+        self._dispatcher = dispatcher
+        self._begin = begin
 
     async def take(
         self, request: Request, database: str, group: GroupId, collection: str, id_keys: Sequence[bytes]
-    ) -> Reserved | None: ...
+    ) -> Reserved | None:
+        own = self._dispatcher.own_request(min(request.deadline_ns, self._node.clock.now_ns() + WAIT_NS_MAX))
+        ticket = None
+        with suppress(RaftdocError):
+            if self._directory.level >= LEVEL:
+                ticket = await self._dispatcher.do_at_leader(group, RESERVE, own, database, collection, id_keys)
+            else:
+                me = self._node.node
+                ticket = await self._dispatcher.do_at(me, group, RESERVE, own, database, collection, id_keys)
+        return None if ticket is None else Reserved(database, group, ticket)
 
-    async def admit(self, request: Request, reserved: Reserved, id_key: bytes, revision: int) -> None: ...
+    async def admit(self, request: Request, reserved: Reserved, id_key: bytes, revision: int) -> None:
+        await self._tell(ADMIT, reserved, request.deadline_ns, id_key, revision)
 
-    def release(self, reserved: Reserved) -> None: ...
+    def release(self, reserved: Reserved) -> None:
+        self._begin(self._tell(RELEASE, reserved, self._node.clock.now_ns() + HOLD_NS_MAX))
+
+    async def _tell(self, kind: Kind[None], reserved: Reserved, deadline_ns: int, *arguments: Any) -> None:
+        database, group, (node, number) = reserved
+        own = self._dispatcher.own_request(min(deadline_ns, self._node.clock.now_ns() + HOLD_NS_MAX))
+        with suppress(RaftdocError):
+            await self._dispatcher.do_at(node, group, kind, own, database, number, *arguments)
 
 
 class Reservation:
     """Of one update. It decides nothing: apply still checks the revisions."""
 
-    __slots__ = ("_collection", "_database", "_leaders", "_request", "_reserved", "_tried_key")
+    __slots__ = ("_collection", "_database", "_request", "_reserved", "_rpcs", "_tried_key")
 
-    def __init__(self, leaders: Leaders, request: Request, database: str, collection: str) -> None:
-        self._leaders = leaders
+    def __init__(self, rpcs: HoldRpcs, request: Request, database: str, collection: str) -> None:
+        self._rpcs = rpcs
         self._request = request
         self._database = database
         self._collection = collection
@@ -54,7 +99,7 @@ class Reservation:
     async def take(self, group: GroupId, id_keys: Sequence[bytes]) -> None:
         """Reserve the first of these documents instead of earlier ones. Call `release` later."""
         self.release()
-        self._reserved = await self._leaders.take(
+        self._reserved = await self._rpcs.take(
             self._request, self._database, group, self._collection, id_keys[:DOCUMENTS_MAX]
         )
 
@@ -68,10 +113,10 @@ class Reservation:
     async def admit(self, steps: Sequence[Step]) -> None:
         """Let the command with these steps pass."""
         if self._reserved is not None and steps and steps[0][2] is not None:
-            await self._leaders.admit(self._request, self._reserved, steps[0][1], steps[0][2])
+            await self._rpcs.admit(self._request, self._reserved, steps[0][1], steps[0][2])
 
     def release(self) -> None:
         """Let the other writes go on."""
         if self._reserved is not None:
             reserved, self._reserved = self._reserved, None
-            self._leaders.release(reserved)
+            self._rpcs.release(reserved)

@@ -135,7 +135,7 @@ class Search:
 
     def _query(self, work: Work[Answer]) -> Awaitable[Answer]:
         return self._queries.run(
-            self._request, self._database, self._collection, work, max_time_ms=None, asked=self._plan.wanted.filter
+            self._request, self._database, self._collection, work, max_time_ms=None, asked=self._plan.spec.filter
         )
 
     def _first_work(self, reader: DocumentReader, context: Context) -> Generator[_Match | None, None, None]:
@@ -191,7 +191,7 @@ class Search:
 
     def _count_max(self, replica: Replica, bounds: Bounds) -> int:
         """Return how many documents the next batch may have."""
-        if not self._plan.wanted.is_delete:
+        if not self._plan.spec.is_delete:
             return bounds.documents
         machine = database_machine(replica)
         entry_count = sum([index.entry_count for index in machine.index_infos(self._collection)])
@@ -236,7 +236,7 @@ class Search:
 
     async def check_shown(self, found: Found | None) -> None:
         """Make sure that the answer can be shown, before anything is written. Raises as `Plan.check_shown`."""
-        if self._plan.has_to_be_shown_first and (found is not None or self._plan.wanted.upsert):
+        if self._plan.has_to_be_shown_first and (found is not None or self._plan.spec.upsert):
             await self._queries.aside(self._plan.check_shown, found)
 
     async def is_other(self, key: bytes, index: str | None = None) -> bool:
@@ -407,7 +407,7 @@ class Search:
         return steps
 
     def _checked(self, found: Found) -> Found:
-        if_match = self._plan.wanted.if_match
+        if_match = self._plan.spec.if_match
         if if_match is not None and if_match != found.revision:
             raise PreconditionFailed("the document does not have the revision that the request names")
         return found
@@ -424,6 +424,6 @@ class Search:
 
     def _check_time(self) -> None:
         """Raise DeadlineExceeded where the request has no time left, and Cancelled where nobody wants it any more."""
-        self._request.check_wanted()
+        self._request.check_not_cancelled()
         if self._reads.now_ns() >= self._request.deadline_ns:
             raise DeadlineExceeded("the deadline passed during the search for the documents")

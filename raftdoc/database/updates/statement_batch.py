@@ -140,7 +140,7 @@ def decide_each(plans: Sequence[Plan], stored: dict[bytes, bytes]) -> Iterator[D
     for plan in plans:
         one = _decide_one(plan, documents)
         # Safety: apply cannot check that nothing matches. That is known only of the time before the earlier writes.
-        if one.step is None and byte_count and plans[0].wanted.is_ordered:
+        if one.step is None and byte_count and plans[0].spec.is_ordered:
             return
         yield one
         byte_count, id_bytes = byte_count + one.byte_count, id_bytes + len(one.upserted)
@@ -186,7 +186,7 @@ def _any_of(roots: Sequence[Node]) -> Node:
 
 def _decide_one(plan: Plan, documents: _Documents) -> Decided:
     found = documents.first(plan.filter)
-    if found is None and not plan.wanted.upsert:
+    if found is None and not plan.spec.upsert:
         return Decided()
     step, id, after = plan.replacement(found)
     queried = documents.stored.get(step[1])

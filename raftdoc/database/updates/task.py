@@ -7,20 +7,27 @@ the outcome may be that of an earlier attempt, which found other documents.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
-from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import orjson
 
-from raftdoc.auth.permissions import reason_told
+from raftdoc.auth.permissions import redacted_reason
 from raftdoc.database.reads.queries import Queries
 from raftdoc.database.updates.contention import ContentionQueues
 from raftdoc.database.updates.long_changes import LongChanges, Modification
 from raftdoc.database.updates.plan import Found, Plan
 from raftdoc.database.updates.progress import Resume, missed, operation_id, resume_of
 from raftdoc.database.updates.reservation import Reservation
+from raftdoc.database.updates.results import (
+    ERRORS_SHOWN_MAX,
+    Changed,
+    RefusedUpdate,
+    add_changed_count,
+    change_of_one,
+    refusal_of_all,
+)
 from raftdoc.database.updates.search import Bounds, Overtaken, Replaced, Search
 from raftdoc.database.writes.bulk import chunk_key
 from raftdoc.database.writes.earlier_chunks import RECORDS_AT_ONCE
@@ -28,7 +35,6 @@ from raftdoc.database.writes.writes import Writes
 from raftdoc.document import DocumentId, check_id, decode_key, id_key, id_text
 from raftdoc.document.json_writer import encode_json
 from raftdoc.errors import (
-    AnswerForgotten,
     Cancelled,
     DeadlineExceeded,
     DuplicateKey,
@@ -41,7 +47,7 @@ from raftdoc.errors import (
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, COMMAND_BYTES_MAX, MIB, NS_PER_S
 from raftdoc.query.filters.named import named_id
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
-from raftdoc.routing.outcomes import applied, earlier_ms, error_of
+from raftdoc.routing.outcomes import error_of
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands, update_steps
 from raftdoc.statemachine.outcome import Idempotency, Outcome
@@ -71,48 +77,8 @@ CHUNK_DELETED_ENTRIES: Final = 8192
 CHUNK: Final = Bounds(STEPS_MAX, CHUNK_BYTES, CHUNK_KEY_BYTES, CHUNK_SEARCH_NS, CHUNK_DELETED_ENTRIES)
 """An entry that holds one is applied in one go, and its answer names the keys."""
 ATOMIC: Final = Bounds(ATOMIC_STEPS_MAX, ATOMIC_BATCH_BYTES_MAX, ATOMIC_BATCH_BYTES_MAX)
-ERRORS_SHOWN_MAX: Final = 16
 NO_REVISION: Final = 1
 """No document has it: a step that expects it changes nothing."""
-FORGOTTEN: Final = "is_forgotten"
-"""The member of what is remembered that says: the document in the answer is not."""
-NOT_KEPT: Final = "the write was done, but the large document in its answer is no longer kept"
-
-
-class RefusedUpdate(NamedTuple):
-    """One of many documents that did not accept the update."""
-
-    id: DocumentId
-    error: RaftdocError
-
-
-@dataclass(slots=True)
-class Changed:
-    """The result of an update or a deletion."""
-
-    matched: int = 0
-    modified: int = 0
-    """Of a deletion: deleted."""
-    upserted_id: DocumentId | None = None
-    document: bytes | None = None
-    """What a find-and-modify shows."""
-    revision: int = 0
-    refused: int = 0
-    errors: list[RefusedUpdate] = field(default_factory=list)
-    """The first of them."""
-    replayed: bool = True
-    time_ms: int = 0
-    operation: str | None = None
-    """Of an update in chunks under a key: what tells how far it is."""
-    following: list[Changed] = field(default_factory=list)
-    """Of the caller's next statements that were done with this one. An earlier attempt may have done them, also if
-    this one has not offered any. The caller must not do them again."""
-
-    def note(self, outcome: Outcome) -> None:
-        """Take in what is the same for all of one outcome: one that is no replay makes the whole none."""
-        self.replayed = self.replayed and outcome.replayed
-        self.time_ms = earlier_ms(self.time_ms, outcome.time_ms)
-        self.revision = max(self.revision, outcome.revision)
 
 
 class UpdateTask:
@@ -166,7 +132,7 @@ class UpdateTask:
         return changed or await change_elsewhere() or await self._change_in_turn()
 
     async def _change_in_turn(self) -> Changed:
-        id = named_id(self._plan.wanted.filter)
+        id = named_id(self._plan.spec.filter)
         async with self._contention.turn(
             self._database,
             self._collection,
@@ -186,10 +152,10 @@ class UpdateTask:
     async def _change_first(self) -> Changed | None:
         """Change the first document that matches; return None if another write changed it first, or is about to."""
         try:
-            self._plan.wanted.check_not_refused()
+            self._plan.spec.check_not_refused()
             found = await self._first()
             step = None if found is None else await self._step(found)
-            made = await self._search.upsert_step() if found is None and self._plan.wanted.upsert else None
+            made = await self._search.upsert_step() if found is None and self._plan.spec.upsert else None
             await self._search.check_shown(found)
         except Overtaken:
             return None
@@ -206,7 +172,7 @@ class UpdateTask:
             self._reservation.release()
             if made is not None:
                 return await self._make_first(*made)
-            named = self._plan.wanted.named
+            named = self._plan.spec.named
             return await (self._record_nothing() if named is None else self._refuse_absent(named))
         except DuplicateKey as error:
             if made is None or error.replayed or not self._records_refusals:
@@ -259,10 +225,10 @@ class UpdateTask:
 
         Safety: if the database is gone, the write would go to the next one of its name, where nothing was searched.
         """
-        return self._plan.wanted.upsert and _is_no_collection(error) and not isinstance(error, Replaced)
+        return self._plan.spec.upsert and _is_no_collection(error) and not isinstance(error, Replaced)
 
     async def _modify(self, step: Step, *, aim: Aim) -> Changed:
-        wanted = self._plan.wanted
+        wanted = self._plan.spec
         document: DocumentId = "" if wanted.named is None else wanted.named
         if wanted.upsert:
             document = check_id(decode_key(step[1])[0])
@@ -298,7 +264,7 @@ class UpdateTask:
 
     @property
     def _records_refusals(self) -> bool:
-        return self._plan.wanted.is_refusal_final and self._request.idempotency is not None and self._writes.level >= 2
+        return self._plan.spec.is_refusal_final and self._request.idempotency is not None and self._writes.level >= 2
 
     async def _record_refusal(self, error: RaftdocError, reason: dict[str, Any] | None) -> Changed:
         """Return what another attempt has done.
@@ -338,13 +304,13 @@ class UpdateTask:
             await self._go_through()
         except RaftdocError as error:
             error.changed_before = changed.modified
-            if not self._plan.wanted.is_share:
-                tell_changed(error, self._request.idempotency)
+            if not self._plan.spec.is_share:
+                add_changed_count(error, self._request.idempotency)
             elif changed.modified and self._request.idempotency is None:
                 # Safety: without a key, another node that went on with this share would change documents twice.
                 error.outcome = "unknown"
             raise
-        if self._plan.wanted.is_share:
+        if self._plan.spec.is_share:
             return changed
         if changed.refused and not changed.modified:
             raise refusal_of_all(changed, self._request.idempotency)
@@ -364,7 +330,7 @@ class UpdateTask:
                 self._reservation.release()
                 # Large documents are left for the next chunk too, but they become fewer.
                 self.is_overtaken = 0 < tried_count <= len(left)
-            if not self._plan.wanted.upsert or changed.matched or changed.upserted_id is not None:
+            if not self._plan.spec.upsert or changed.matched or changed.upserted_id is not None:
                 return
             resume, left = await self._upsert()
 
@@ -447,7 +413,7 @@ class UpdateTask:
             self._changes_of(steps),
             mode=mode,
             resume=resume.encode(level),
-            bytes_max=self._plan.wanted.bytes_max,
+            bytes_max=self._plan.spec.bytes_max,
             idempotency=key,
         )
         return commands.at_least(min(level, 2), command)
@@ -467,7 +433,7 @@ class UpdateTask:
             matched=changed.matched + len(refused),
             refused=changed.refused + len(refused),
             refusal=None if first is None else (id_key(first.id), first.error.code, reason_of(first.error)),
-            upserts=self._plan.wanted.upsert,
+            upserts=self._plan.spec.upsert,
             epoch=self._search.epoch,
         )
 
@@ -541,7 +507,7 @@ class UpdateTask:
         changed.errors += refused[: max(0, ERRORS_SHOWN_MAX - len(changed.errors))]
 
     def _error_of(self, code: str, reason: dict[str, Any] | None) -> RaftdocError:
-        told = reason_told(self._request, self._database, self._collection, code, reason)
+        told = redacted_reason(self._request, self._database, self._collection, code, reason)
         return error_of(code, {"collection": self._collection}, told)
 
     async def _upsert(self) -> tuple[Resume, list[bytes]]:
@@ -613,7 +579,7 @@ class UpdateTask:
                 if busy:
                     await self._reservation.take(await self._search.group(), busy)
                 steps = await self._all_steps()
-                if not steps and self._plan.wanted.upsert:
+                if not steps and self._plan.spec.upsert:
                     step, new_id = await self._search.upsert_step()
                     steps = [step]
             except Replaced:
@@ -684,7 +650,7 @@ class UpdateTask:
         """
         key = chunk_key(self._request.idempotency, self._number)
         # A part may only be behind home, which decides for all shares whether the collection is missing.
-        is_first = self._number == 0 and not self._plan.wanted.is_share
+        is_first = self._number == 0 and not self._plan.spec.is_share
         if key is not None and is_first and _is_no_collection(error) and self._writes.level >= 2:
             placed_by = self._search.placed_by
             about = None if placed_by is None else (self._collection, placed_by)
@@ -728,7 +694,7 @@ class UpdateTask:
         return key
 
     def _write(self, command: bytes) -> Awaitable[Outcome]:
-        named = self._plan.wanted.named
+        named = self._plan.spec.named
         return self._writes.write(
             self._request,
             self._database,
@@ -736,87 +702,6 @@ class UpdateTask:
             collection=self._collection,
             document="" if named is None else named,
         )
-
-
-async def change_of_one(queries: Queries, outcome: Outcome, plan: Plan) -> Changed:
-    """Return what became of the one document that was meant, by an outcome that may be that of an earlier attempt.
-
-    In a database with parts, a node that does not know yet that a collection is whole has its document changed by a
-    transaction (`transactions.found`), and one that knows it does that here. So each of them reads what both record.
-
-    Raises:
-        AnswerForgotten: the document in the answer is no longer kept.
-        InvalidQuery: the change was done, but the projection cannot show the document.
-    """
-    projected = None if plan.wanted.projection is None else outcome.data.get("document")
-    byte_count = len(outcome.data.get("answer") or projected or b"")
-    is_brief = projected is None or plan.is_all_brief
-    return await queries.aside_if_large(byte_count, _change_of_one, outcome, plan, is_brief=is_brief)
-
-
-def _change_of_one(outcome: Outcome, plan: Plan) -> Changed:
-    changed, data = Changed(), outcome.data
-    changed.note(outcome)
-    if is_chunk(outcome) and (statements := resume_of(outcome).statements) is not None:
-        first, *following = _changes_of_batch(outcome, statements)
-        first.following = following
-        return first
-    if "results" in data:
-        for result in decode_results(data["results"]):
-            answer = orjson.loads(data["answer"])
-            if FORGOTTEN in answer:
-                raise AnswerForgotten(NOT_KEPT)
-            changed.revision = result.revision
-            if result.flags & Flag.CREATED:
-                changed.upserted_id = answer["id"]
-            else:
-                changed.matched, changed.modified = 1, int(bool(result.flags & Flag.MODIFIED))
-            if "document" in answer:
-                changed.document = encode_json(answer["document"])
-        return changed
-    if data.get(FORGOTTEN):
-        raise AnswerForgotten(NOT_KEPT)
-    changed.modified = int(data["modified"])
-    if outcome.created:
-        changed.upserted_id = orjson.loads(data["id"])
-    else:
-        changed.matched = 1
-    if data["document"] is not None:
-        with applied():
-            changed.document = plan.shown(data["document"])
-    return changed
-
-
-def _changes_of_batch(outcome: Outcome, statements: Sequence[bytes | None]) -> Iterator[Changed]:
-    """Yield what became of the statements of a `statement_batch` that are done."""
-    results = iter(decode_results(outcome.data["results"]))
-    for upserted in statements:
-        changed = Changed(replayed=outcome.replayed, time_ms=outcome.time_ms)
-        if upserted is not None:
-            if (result := next(results, None)) is None:
-                return
-            changed.revision = result.revision
-            if upserted:
-                changed.upserted_id = orjson.loads(upserted)
-            else:
-                changed.matched, changed.modified = 1, int(bool(result.flags))
-        yield changed
-
-
-def refusal_of_all(changed: Changed, key: Idempotency | None) -> RaftdocError:
-    """Return the error of an update that has changed no document: that of the first one that refused it."""
-    error = changed.errors[0].error
-    error.replayed = changed.replayed and key is not None
-    return error
-
-
-def tell_changed(error: RaftdocError, key: Idempotency | None) -> None:
-    """Have an error say how many documents were changed before it, and what to do. `key` is that of the request."""
-    if error.changed_before:
-        error.outcome = "unknown"
-        error.detail += f"; at least {error.changed_before} documents were already changed"
-        if key is not None and not isinstance(error, NotFound):
-            error.detail += ": send the same request with the same key, and it continues from there"
 
 
 def _is_no_collection(error: RaftdocError) -> bool:

@@ -10,30 +10,33 @@ the recorded outcomes that say how far the first attempt came: where to go on, a
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 from dataclasses import replace
 from functools import partial
 from itertools import chain
-from typing import Final, TypeAlias
+from typing import Final
 
 from raftdoc.auth.permissions import judged, narrowed
 from raftdoc.database.reads.documents import Reads
 from raftdoc.database.reads.queries import Queries
 from raftdoc.database.updates import statement_batch
-from raftdoc.database.updates.contention import BEHIND_SHARDS, ContentionQueues, name_rivals
+from raftdoc.database.updates.contention import BEHIND_SHARDS, ContentionQueues, blame_contention
 from raftdoc.database.updates.long_changes import LongChanges, Modification
 from raftdoc.database.updates.plan import Plan, UpdateSpec
-from raftdoc.database.updates.reservation import Leaders, Reservation
+from raftdoc.database.updates.reservation import HoldRpcs, Reservation
+from raftdoc.database.updates.results import Changed, change_of_one
+from raftdoc.database.updates.rpcs import CHANGE
 from raftdoc.database.updates.search import Search
-from raftdoc.database.updates.task import CHUNK_BYTES, Changed, UpdateTask, change_of_one
+from raftdoc.database.updates.task import CHUNK_BYTES, UpdateTask
 from raftdoc.database.writes.writes import Writes
 from raftdoc.document import DocumentId, JsonValue, id_key
 from raftdoc.errors import Cancelled, DeadlineExceeded, NotFound, PreconditionFailed, RaftdocError, Unavailable
-from raftdoc.ids import GroupId, NodeId
 from raftdoc.query.filters.named import named_id
 from raftdoc.query.plans.inline_cost import is_long as is_long_request
+from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.placement import Placements
 from raftdoc.routing.requests import Request
+from raftdoc.routing.rpc.attempts import goes_on
 from raftdoc.statemachine import commands, update_steps
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.update_steps import PREFIX_LEVEL, Aim, ChangeKind, Mode, ReturnDocument
@@ -43,18 +46,21 @@ SPEC_PARTS_MAX: Final = 500
 LONG_LEVEL: Final = 3
 """Below this level, the leader may run a release that refuses long filters and updates."""
 
-ChangeAt: TypeAlias = Callable[[NodeId, GroupId, Request, str, str, UpdateSpec], Awaitable[Changed | None]]
-"""Has a node do a change in a group; None: it cannot be asked."""
-
 
 class Updates:
     def __init__(
-        self, leaders: Leaders, writes: Writes, reads: Reads, queries: Queries, places: Placements, change_at: ChangeAt
+        self,
+        hold_rpcs: HoldRpcs,
+        writes: Writes,
+        reads: Reads,
+        queries: Queries,
+        places: Placements,
+        dispatcher: RpcDispatcher,
     ) -> None:
-        self._leaders = leaders
+        self._hold_rpcs = hold_rpcs
         self._placements = places
         self._writes = writes
-        self._change_at = change_at
+        self._dispatcher = dispatcher
         self._reads = reads
         self._queries = queries
         self._long_changes = LongChanges(writes, reads, queries)
@@ -90,7 +96,7 @@ class Updates:
             TooLarge: it is to be atomic, and more than one command can do.
         """
         plan = await self.plan(request, database, collection, wanted)
-        id = None if request.part is None else named_id(wanted.filter)
+        id = None if request.shard is None else named_id(wanted.filter)
         placed_by = None if id is None else id_key(id)
         if wanted.following and placed_by is None and self._writes.level >= PREFIX_LEVEL:
             changed = await self._change_together(request, database, collection, plan)
@@ -121,21 +127,21 @@ class Updates:
             return await task.change_chunks(self._large_shares if is_large else None)
         except DeadlineExceeded as error:
             if task.is_overtaken:
-                name_rivals(error)
+                blame_contention(error)
             raise
         finally:
             reservation.release()
 
     def reservation(self, request: Request, database: str, collection: str) -> Reservation:
         """Return the reservation of an update, which holds nothing yet."""
-        return Reservation(self._leaders, request, database, collection)
+        return Reservation(self._hold_rpcs, request, database, collection)
 
     async def _change_together(self, request: Request, database: str, collection: str, first: Plan) -> Changed | None:
         """Do a statement and some of those that follow it by one command. None: the statement has to be done alone."""
         now_ms, seed = self._moment(request)
         following = (
             Plan(_permitted(request, database, collection, wanted), now_ms, seed + number)
-            for number, wanted in enumerate(first.wanted.following, 1)
+            for number, wanted in enumerate(first.spec.following, 1)
         )
         work = partial(statement_batch.decide, chain([first], following))
         try:
@@ -173,13 +179,18 @@ class Updates:
         """
         replica = await self._reads.find(request, database)
         leader = replica.core.leader
-        if request.is_sent_on or replica.is_leader or leader is None:
+        if request.is_forwarded or replica.is_leader or leader is None:
             return None
         if self._writes.level < LONG_LEVEL and _is_long(wanted):
             return None
         # The answer must not name the state that was read here: it comes from the leader.
         request.indexes = request.oldest = ()
-        return await self._change_at(leader, replica.group, request, database, collection, wanted)
+        try:
+            return await self._dispatcher.do_at(leader, replica.group, CHANGE, request, database, collection, wanted)
+        except RaftdocError as error:
+            if not goes_on(error):
+                raise
+            return None
 
     async def plan(self, request: Request, database: str, collection: str, wanted: UpdateSpec) -> Plan:
         """Return the plan for what the caller of a request may change.
@@ -206,4 +217,4 @@ def _permitted(request: Request, database: str, collection: str, wanted: UpdateS
     """Return what is wanted, for the documents that the caller of a request may change."""
     if request.caller is None:
         return wanted
-    return wanted.narrowed_to(narrowed(request, database, collection, wanted.filter, tells=wanted.tells))
+    return wanted.narrowed_to(narrowed(request, database, collection, wanted.filter, reveals=wanted.reveals))

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from heapq import nlargest
 from itertools import accumulate
 
-from raftdoc.auth.permissions import as_told, guarded
+from raftdoc.auth.permissions import guarded, redacted_outcome
 from raftdoc.document import DocumentId, id_text
 from raftdoc.errors import DuplicateKey, KeyExpired, NotIndexable, RaftdocError, TooLarge
 from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Index
@@ -49,7 +49,7 @@ class Bulk:
         that for each of its documents; what stops every chunk is raised. With it all are one command of at most
         8 MiB, or nothing.
         """
-        group = request.part
+        group = request.shard
         if group is None:
             group = (await self._placements.find(database, collection, deadline_ns=request.deadline_ns)).group
         if atomic:
@@ -82,7 +82,7 @@ class Bulk:
         )
         # A refusal also tells of a state, such as that a document exists.
         self._note_state(request, group, [outcome])
-        outcome = as_told(request, database, collection, outcome, is_sent_whole=True)
+        outcome = redacted_outcome(request, database, collection, outcome, is_sent_whole=True)
         self._router.note_violations(request, outcome)
         return _split(outcome, items, {"database": database, "collection": collection})
 
@@ -99,7 +99,7 @@ class Bulk:
             key = chunk_key(request.idempotency, position, whole)
             async with gate:
                 try:
-                    request.check_wanted()
+                    request.check_not_cancelled()
                     # All tasks begin in one turn of the loop, so each encodes its chunk only behind the gate.
                     command = commands.create_many(collection, chunk, atomic=False, idempotency=key)
                     command = guarded(request, database, command)

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
-from raftdoc.auth.permissions import as_told, judged, reads_what_he_writes
+from raftdoc.auth.permissions import judged, may_read_own_writes, redacted_outcome
 from raftdoc.database.writes.bulk import (
     CHUNK_BYTES,
     check_atomic,
@@ -67,7 +67,7 @@ def permitted_items(request: Request, database: str, collection: str, items: Seq
         AccessDenied: one has conditions on what is in a document, and he may read none.
     """
     # Apply hides what the caller may not write. A copy of that filter in each operation would only be parsed again.
-    if reads_what_he_writes(request, database, collection):
+    if may_read_own_writes(request, database, collection):
         return items
     return [
         item if item.change is None else item._replace(change=judged(request, database, collection, item.change))
@@ -159,7 +159,7 @@ class _Job:
         return _Sent(sent.results[:done] + more.results, more.outcome._replace(replayed=replayed), None)
 
     async def _send(self, chunk: Sequence[BulkItem], mode: Mode, key: Idempotency | None) -> _Sent:
-        self._request.check_wanted()
+        self._request.check_not_cancelled()
         outcome = await self.earlier.replay_or_send(key, partial(self._write, chunk, mode, key))
         results = decode_results(outcome.data["results"])
         if mode == Mode.UNORDERED:
@@ -187,7 +187,7 @@ class _Job:
         if isinstance(outcome.data, dict) and "position" in outcome.data:
             # An earlier attempt sent the chunk as a transaction. Its refusal is of one line only.
             return KeyExpired(MADE_WHOLE)
-        outcome = as_told(self._request, self._database, self._collection, outcome)
+        outcome = redacted_outcome(self._request, self._database, self._collection, outcome)
         return refusal_of(outcome, {"database": self._database, "collection": self._collection})
 
     async def attempt(self, position: int, chunk: Sequence[BulkItem], mode: Mode) -> _Sent:

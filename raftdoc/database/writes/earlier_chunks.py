@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final, TypeAlias
 
-from raftdoc.auth.permissions import as_told
+from raftdoc.auth.permissions import redacted_outcome
 from raftdoc.database.writes.bulk import chunk_key, rest_key
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.outcome import Idempotency, Outcome
@@ -48,7 +48,7 @@ class EarlierChunks:
         """Return the recorded outcome of a command, or send it."""
         if key is not None and self._is_confirmed and key.key in self._outcomes:
             await asyncio.sleep(0)
-            return as_told(self._request, self._database, self._collection, self._outcomes[key.key])
+            return redacted_outcome(self._request, self._database, self._collection, self._outcomes[key.key])
         outcome = await send()
         self._confirm(key, outcome)
         return outcome

@@ -78,7 +78,7 @@ class SharedPuts:
             RaftdocError: it is unknown which puts were done.
         """
         key = Idempotency(share.key, NO_FINGERPRINT, retention_ms)
-        request = replace(request, idempotency=key, part=share.part)
+        request = replace(request, idempotency=key, shard=share.part)
         puts = [(put.key, put.fingerprint, id_key(put.id), put.document) for put in share.puts]
         command = commands.put_many(share.collection, puts, key)
         try:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Protocol, TypeAlias
+from typing import TypeAlias
 
-from raftdoc.auth.permissions import as_told, guarded
+from raftdoc.auth.permissions import guarded, redacted_outcome
+from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import DocumentId, id_text
 from raftdoc.errors import Moved, NotFound, RaftdocError
 from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Index
@@ -17,7 +18,6 @@ from raftdoc.routing.placement import Placements
 from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Gone, Router
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.catalog_records import DatabaseRecord
 from raftdoc.statemachine.outcome import Outcome
 
 Refusal: TypeAlias = Callable[[Outcome], RaftdocError]
@@ -25,28 +25,6 @@ Refusal: TypeAlias = Callable[[Outcome], RaftdocError]
 Names: TypeAlias = tuple[str, str, DocumentId, Sequence[DocumentId], Refusal | None, bool]
 """Of the database, the collection and the document that a write is about, as far as it has them; and of the
 documents of an atomic bulk. Where names do not say enough: what makes the error."""
-
-
-class PrimaryShard(Protocol):
-    """See `database.shards.primary`, which needs calls, and so this module."""
-
-    async def settle(self, record: DatabaseRecord, deadline_ns: int) -> None: ...
-
-    async def finish_drop(self, record: DatabaseRecord, deadline_ns: int) -> None: ...
-
-    async def drop(
-        self, request: Request, record: DatabaseRecord, collection: str, drop: Callable[[], Awaitable[Outcome]]
-    ) -> Outcome: ...
-
-    async def write(
-        self,
-        request: Request,
-        database: str,
-        collection: str,
-        id: DocumentId,
-        act: Callable[[], Awaitable[Outcome]],
-        refusal: Moved | NotFound | None = None,
-    ) -> Outcome: ...
 
 
 class Writes:
@@ -112,8 +90,8 @@ class Writes:
         if request.caller is not None:
             command = guarded(request, database, command)
         names = (database, collection, document, items, refusal, is_sent_whole)
-        if request.part is not None:
-            return self._send(request, request.part, command, names)
+        if request.shard is not None:
+            return self._send(request, request.shard, command, names)
         # A whole document depends on nothing that was read before, so it also fits a database that was made anew.
         # `in_newest` would cost each of these writes a task.
         gone = partial(self._write_anew, request, command, names) if is_sent_whole else None
@@ -193,7 +171,7 @@ class Writes:
             request.deadline_ns,
             has_key=request.idempotency is not None,
             # A part that has answered this request had the name after the request came. Its share ends there.
-            database=None if request.part == group and group in dict(request.indexes) else names[0],
+            database=None if request.shard == group and group in dict(request.indexes) else names[0],
             accept=partial(self._accept, request, group, names),
             moved=moved,
             gone=gone,
@@ -215,7 +193,7 @@ class Writes:
         database, collection, document, items, refusal, is_sent_whole = names
         if refusal is not None and not outcome.is_ok:
             raise refusal(outcome)
-        outcome = as_told(request, database, collection, outcome, is_sent_whole=is_sent_whole)
+        outcome = redacted_outcome(request, database, collection, outcome, is_sent_whole=is_sent_whole)
         if outcome.is_ok:
             if outcome.replayed:
                 refuse_claim(outcome)

@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 
 from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
-from raftdoc.database.updates.task import Changed
+from raftdoc.database.updates.results import Changed
 from raftdoc.errors import OverBudget, RaftdocError
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
 from raftdoc.gateway.command import Command, Row, flag_of, integer_of, parse_namespace, shown_bson

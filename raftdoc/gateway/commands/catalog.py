@@ -11,7 +11,8 @@ from bson.int64 import Int64
 
 from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
-from raftdoc.database.indexes.indexes import HIDDEN_FAILURE, IndexStatus
+from raftdoc.database.descriptions import IndexStatus
+from raftdoc.database.indexes.indexes import HIDDEN_FAILURE
 from raftdoc.database.store import ensure_collection
 from raftdoc.document import JsonValue, encode_json
 from raftdoc.document.strict_json import is_too_deep

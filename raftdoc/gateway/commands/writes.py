@@ -14,7 +14,7 @@ from typing import Final
 from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
 from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.database.updates.task import Changed
+from raftdoc.database.updates.results import Changed
 from raftdoc.errors.mongo_codes import FAILED_TO_PARSE
 from raftdoc.gateway.collations import Collation
 from raftdoc.gateway.command import NO_VARIABLES, Command, Row, flag_of, integer_of

@@ -106,7 +106,7 @@ class RpcClient:
         left_ms = left_ns // NS_PER_MS
         timeout_ms = max(1, left_ms - min(WAY_MS_MAX, left_ms // WAY_SHARE))
         self._node.send(peer, group, DatabaseCall(request_id, operation, timeout_ms))
-        is_told = nullcontext() if cancellation is None else cancellation.telling(partial(self._cancel, request_id))
+        is_told = nullcontext() if cancellation is None else cancellation.notifying(partial(self._cancel, request_id))
         try:
             with is_told:
                 async with asyncio.timeout(left_ns / NS_PER_S):

@@ -5,17 +5,17 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from inspect import isawaitable
 from typing import Any, Final, TypeAlias
 
-from raftdoc.database.rpcs import Call, decode_call, encode_answer, encode_failure
 from raftdoc.errors import Draining, Fatal, OutcomeKind, OverBudget, RaftdocError
 from raftdoc.ids import GroupId, NodeId
 from raftdoc.limits import ANSWER_PIECE_BYTES, ANSWERS_BYTES_MAX, CALLS_MAX, MIB, NS_PER_MS, NS_PER_S, PATIENT_CALLS_MAX
 from raftdoc.node.node import Node
 from raftdoc.routing.requests import Request
+from raftdoc.routing.rpc.encoding import Call, Kind, decode_call, encode_answer, encode_failure
 from raftdoc.routing.rpc.pieces import Outgoing, Piece
 from raftdoc.wire.messages import AnswerPiece, AnswerTaken, CallCancelled, DatabaseCall
 
@@ -32,8 +32,9 @@ TURN_BYTES: Final = 1 * MIB
 class RpcServer:
     """Answers the calls of peers on a node."""
 
-    def __init__(self, node: Node, perform: Perform) -> None:
+    def __init__(self, node: Node, kinds: Mapping[str, Kind[Any]], perform: Perform) -> None:
         self._node = node
+        self._kinds = kinds
         self._perform = perform
         self._tasks: dict[Name, tuple[asyncio.Future[Any], Call]] = {}
         self._patient_count = 0
@@ -69,7 +70,9 @@ class RpcServer:
     def _serve(self, peer: NodeId, group: GroupId, message: DatabaseCall) -> None:
         """Do what a peer asks: at once if possible, as for a read with a valid lease."""
         try:
-            call = decode_call(message.operation, self._node.clock.now_ns() + message.timeout_ms * NS_PER_MS)
+            call = decode_call(
+                message.operation, self._kinds, self._node.clock.now_ns() + message.timeout_ms * NS_PER_MS
+            )
         except RaftdocError as error:
             # Safety: this runs in the node's turn, where an exception stops the node.
             log.error("unreadable call peer=%s", peer, exc_info=error)
@@ -165,7 +168,7 @@ class RpcServer:
     def _cancelled(self, peer: NodeId, _group: GroupId, message: CallCancelled) -> None:
         _, call = self._tasks.get((peer, message.request_id), (None, None))
         if call is not None and call.request.cancellation is not None:
-            call.request.cancellation.want()
+            call.request.cancellation.cancel()
 
     def _drop(self, peer: NodeId, group: GroupId, request_id: int) -> None:
         """Drop an answer that nobody waits for any more."""

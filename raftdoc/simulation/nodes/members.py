@@ -7,10 +7,11 @@ from collections.abc import Coroutine
 from random import Random
 from typing import Any, Final, Protocol
 
+from raftdoc.cluster.descriptions import JoiningNode
 from raftdoc.errors import LimitReached, MembershipRefused, RaftdocError
 from raftdoc.ids import NodeId
 from raftdoc.limits import NS_PER_MS, NS_PER_S
-from raftdoc.routing.requests import JoiningNode, Request
+from raftdoc.routing.requests import Request
 from raftdoc.simulation.nodes.gateway import Ask, Gateway, Lost, Refused
 from raftdoc.simulation.nodes.process import Machine, Process
 

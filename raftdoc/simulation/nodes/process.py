@@ -9,9 +9,11 @@ from functools import partial
 from random import Random
 from typing import Any, Final, Protocol
 
+from raftdoc.cluster.descriptions import JoiningNode
 from raftdoc.cluster.factory import RaftTuning
 from raftdoc.cluster.releases import Release
-from raftdoc.database.assembly import Assembly, NodeSettings, Platform
+from raftdoc.database.assembly import Assembly
+from raftdoc.database.dependencies import NodeSettings, Platform
 from raftdoc.ids import CATALOG_GROUP, BootId, ClusterId, GroupId, NodeId, StoreId
 from raftdoc.levels import LEVEL_MAX, LEVELS
 from raftdoc.node.node import Node
@@ -19,7 +21,6 @@ from raftdoc.node.replica import Replica, StateMachine
 from raftdoc.node.snapshot_receiver import Stage
 from raftdoc.raft.invariants import require
 from raftdoc.raft.messages import Entry
-from raftdoc.routing.requests import JoiningNode
 from raftdoc.simulation.nodes.clock import MachineClock
 from raftdoc.simulation.nodes.disk import Disk, SimulatedWriter
 from raftdoc.simulation.nodes.event_loop import VirtualLoop

@@ -12,8 +12,9 @@ import pytest_asyncio
 
 from raftdoc.database.files.layout import CHUNKS, UPKEEP
 from raftdoc.database.files.versions import note_of
-from raftdoc.database.rpcs import CHANGE, GET, QUERY
+from raftdoc.database.rpcs import GET, QUERY
 from raftdoc.database.store import get
+from raftdoc.database.updates.rpcs import CHANGE
 from raftdoc.errors import NotFound
 from raftdoc.routing.dispatcher import RpcDispatcher
 from tests.database.broken_requests import ORDERS, Ask, Client

@@ -21,7 +21,6 @@ from raftdoc.database.outputs.replacing import Replacing
 from raftdoc.database.outputs.results import MadeDocuments
 from raftdoc.database.outputs.spec import split_output
 from raftdoc.database.outputs.staging import Staging
-from raftdoc.database.shards.primary import PrimaryShard
 from raftdoc.database.store import find, find_texts, get
 from raftdoc.database.transactions import intent_resolver as settler
 from raftdoc.database.transactions.coordinator import Coordinator
@@ -29,6 +28,7 @@ from raftdoc.database.transactions.found import FoundChanges
 from raftdoc.database.updates import search, task
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.updates.search import Search
+from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.errors import DeadlineExceeded, NoLeader, NotFound, PreconditionFailed, RaftdocError
 from raftdoc.limits import MIB
 from tests.database.world import World

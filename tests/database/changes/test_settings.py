@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 
 from raftdoc.database.catalog.janitor import Janitor
-from raftdoc.database.shards.primary import PrimaryShard
+from raftdoc.database.descriptions import DatabaseInfo
+from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.errors import NoLeader
 from raftdoc.ids import GroupId
 from raftdoc.limits import CHANGES_KEEP_MS
 from raftdoc.routing.directory import database_machine
-from raftdoc.routing.requests import DatabaseInfo
 from raftdoc.routing.router import Router
 from raftdoc.statemachine.catalog_records import DatabaseRecord
 from raftdoc.statemachine.changes import Change

@@ -28,7 +28,7 @@ def test_steady_readers_get_cuts_again_after_an_outage(monkeypatch: pytest.Monke
 
     async def gets_cut(world: World) -> bool:
         try:
-            await world.database("n1").cuts.take(world.request(timeout_ms=2000), "bank")
+            await world.database("n1").components.snapshots.take(world.request(timeout_ms=2000), "bank")
         except DeadlineExceeded:
             return False
         return True

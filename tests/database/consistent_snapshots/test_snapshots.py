@@ -15,9 +15,9 @@ from raftdoc.database import rpcs
 from raftdoc.database.consistent_snapshots import holds
 from raftdoc.database.consistent_snapshots.coordinator import SnapshotCoordinator
 from raftdoc.database.consistent_snapshots.holds import Holds
-from raftdoc.database.shards.primary import PrimaryShard
 from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.database.writes.bulk_writes import BulkItem
+from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import id_key
 from raftdoc.document.shard_hash import hash_of, shard_of
 from raftdoc.errors import DeadlineExceeded, NoLeader, NotLeader, Unavailable
@@ -77,7 +77,7 @@ async def transfer(world: World, node: str, random: Random) -> None:
 
 
 def kept_count(world: World) -> int:
-    return sum(len(process.database.cuts.pins) for process in world.processes.values())
+    return sum(len(process.database.components.snapshots.pins) for process in world.processes.values())
 
 
 def is_held(world: World) -> bool:
@@ -126,14 +126,14 @@ async def test_collections_are_told_as_of_one_moment(world: World) -> None:
 
 async def test_the_sizes_of_parts_are_told_as_of_one_moment(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     database = world.database("n1")
-    before, take = await database.database_info(world.request(), "bank"), database.cuts.take
+    before, take = await database.database_info(world.request(), "bank"), database.components.snapshots.take
 
     async def take_and_delete(request: Request, name: str) -> Any:
         cut = await take(request, name)
         await database.delete_document(world.request(), name, "accounts", ACCOUNTS[0], if_match=None)
         return cut
 
-    monkeypatch.setattr(database.cuts, "take", take_and_delete)
+    monkeypatch.setattr(database.components.snapshots, "take", take_and_delete)
     told = await database.database_info(snapshot(world), "bank")
     after = await database.database_info(world.request(), "bank")
     counts = [[part.document_count for part in info.parts] for info in (before, told, after)]
@@ -151,7 +151,7 @@ async def test_an_answer_names_only_the_moment_that_it_is_of(world: World) -> No
             raise NoLeader("what was kept is lost")
         return len(tried)
 
-    assert await world.processes[NodeId("n1")].database.cuts.read(request, "bank", act) == 2
+    assert await world.processes[NodeId("n1")].database.components.snapshots.read(request, "bank", act) == 2
     assert (dict(request.indexes)[group], dict(request.oldest)[group]) == (2, 2)
 
 
@@ -161,7 +161,7 @@ async def test_collections_are_told_as_of_a_moment_at_which_no_part_has_what_hom
     drop, deadline_ns = commands.drop_collection("accounts"), world.request(timeout_ms=60_000).deadline_ns
     while (await world.router("n1").write(groups.group, drop, deadline_ns, has_key=True)).code == MOVED:
         # The parts have to close it first.
-        await world.database("n1")._parts._home.settle(world.database("n1").record_of("bank"), deadline_ns)
+        await world.database("n1").components.primary.settle(world.database("n1").record_of("bank"), deadline_ns)
     assert await world.database("n2").collections(snapshot(world), "bank") == []
     for group in groups.parts:
         replicas = [process.node.replicas.get(group) for process in world.processes.values()]
@@ -191,7 +191,9 @@ async def test_documents_are_not_hidden_because_a_part_does_not_have_their_colle
     groups, router = world.processes[NodeId("n1")].directory.catalog.databases["bank"], world.router("n1")
     deadline_ns, database = world.request(timeout_ms=60_000).deadline_ns, world.database("n1")
     await router.write(groups.group, commands.create_collection("new"), deadline_ns, has_key=True)
-    unsettled = await database._parts._home._dispatcher.do_in(groups.group, rpcs.UNSETTLED, world.request(), "bank")
+    unsettled = await database.components.primary._dispatcher.do_in(
+        groups.group, rpcs.UNSETTLED, world.request(), "bank"
+    )
     part = groups.parts[shard_of(hash_of(id_key("a")), len(groups.parts))]
     await router.write(part, commands.align(*unsettled), deadline_ns, has_key=True)
     await database.put_document(world.request(), "bank", "new", "a", b'{"_id":"a"}', if_match=None, if_none_match=False)
@@ -237,7 +239,7 @@ async def test_a_database_that_has_one_part_by_now_has_moments_on_every_node(wor
     await world.database("n1").create_database(world.request(), "one", {})
     await world.database("n1").create_documents(world.request(), "one", "visits", [("v", b'{"_id":"v"}')], atomic=False)
     for node in world.ids:
-        found = await world.database(node)._parts.collections(snapshot(world), "one")
+        found = await world.database(node).components.sharded.collections(snapshot(world), "one")
         assert [(info.name, info.document_count) for info in found] == [("visits", 1)]
 
 
@@ -247,7 +249,7 @@ async def test_requests_that_wait_at_the_same_time_share_a_cut(world: World) -> 
     await asyncio.gather(
         *[ask(world, f"n{number % 4 + 1}", "find", {}, request) for number, request in enumerate(requests)]
     )
-    cuts = [process.database.cuts.taken_count for process in world.processes.values()]
+    cuts = [process.database.components.snapshots.taken_count for process in world.processes.values()]
     assert 0 < sum(cuts) < 12
 
 
@@ -266,7 +268,9 @@ async def test_who_gives_up_while_a_cut_is_taken_takes_nobody_elses_place(
     monkeypatch.setattr(SnapshotCoordinator, "_cut", slow)
     home = world.processes[NodeId("n1")].directory.catalog.databases["bank"].group
     replicas = {process: process.node.replicas.get(home) for process in world.processes.values()}
-    (cuts,) = [process.database.cuts for process, replica in replicas.items() if replica and replica.is_leader]
+    (cuts,) = [
+        process.database.components.snapshots for process, replica in replicas.items() if replica and replica.is_leader
+    ]
 
     async def take(count: int) -> list[asyncio.Task[Any]]:
         """Have some wait at the node that leads home, and return when it knows of them."""
@@ -288,12 +292,14 @@ async def test_who_gives_up_while_a_cut_is_taken_takes_nobody_elses_place(
     for gate in may_go_on:
         gate.set()
     found = await asyncio.gather(second[0], *third)
-    assert len({each.pin.cut for each in found}) == 2
+    assert len({each.pin.snapshot for each in found}) == 2
 
 
 def waiting_count(world: World) -> int:
     """Return how many wait for a cut."""
-    lines = [line for process in world.processes.values() for line in process.database.cuts._lines.values()]
+    lines = [
+        line for process in world.processes.values() for line in process.database.components.snapshots._lines.values()
+    ]
     return sum(len(line.waiting) for line in lines)
 
 
@@ -310,8 +316,8 @@ async def test_a_leader_that_may_have_lost_its_group_keeps_no_state(world: World
     assert record is not None
     group = record.parts[0]
     leader = next(process for process in world.processes.values() if process.node.replicas[group].is_leader)
-    own = leader.database.cuts.holds
-    asked = world.request(timeout_ms=100).in_part(group)
+    own = leader.database.components.snapshots.holds
+    asked = world.request(timeout_ms=100).in_shard(group)
     await own.hold(asked, "bank", "cut", 250)
     with pytest.raises(Unavailable, match="could not be held"):
         await own.pin(asked, "bank", "another cut", 1, 1000)
@@ -321,8 +327,8 @@ async def test_a_leader_that_may_have_lost_its_group_keeps_no_state(world: World
     replica = leader.node.replicas[group]
     await world.until("the lease is over", lambda: not replica.core.lease_valid(leader.node.clock.now_ns()))
     with pytest.raises((Unavailable, DeadlineExceeded)):
-        await own.pin(world.request(timeout_ms=100).in_part(group), "bank", "cut", 1, 1000)
-    assert not len(leader.database.cuts.pins)
+        await own.pin(world.request(timeout_ms=100).in_shard(group), "bank", "cut", 1, 1000)
+    assert not len(leader.database.components.snapshots.pins)
     world.hub.heal()
     await world.until("writes go on by themselves", lambda: not is_held(world))
 
@@ -335,8 +341,8 @@ async def test_no_state_is_kept_if_its_hold_has_ended_while_the_quorum_was_asked
         await world.until("nothing is kept any more", lambda: not kept_count(world))
         group = world.processes[NodeId("n1")].directory.catalog.databases["bank"].parts[0]
         leader = next(process for process in world.processes.values() if process.node.replicas[group].is_leader)
-        own, proposals = leader.database.cuts.holds, leader.node.replicas[group].proposals
-        asked = world.request().in_part(group)
+        own, proposals = leader.database.components.snapshots.holds, leader.node.replicas[group].proposals
+        asked = world.request().in_shard(group)
         await own.hold(asked, "bank", "cut", 60_000)
         pinning = asyncio.ensure_future(own.pin(asked, "bank", "cut", 1, 1000))
         await asyncio.sleep(0)
@@ -385,4 +391,4 @@ async def test_a_database_with_one_part_answers_as_of_one_moment_anyway(world: W
     asked = PreparedRead.of(parse({}), make)
     found = await world.database("n4").run_query(request, "one", "accounts", asked, max_time_ms=None)
     assert found.documents == [body]
-    assert not any(process.database.cuts.taken_count for process in world.processes.values())
+    assert not any(process.database.components.snapshots.taken_count for process in world.processes.values())

@@ -30,13 +30,13 @@ class Bank:
     """A database with two shards, as one node sees it."""
 
     def __init__(self, world: World, node: str = "n1") -> None:
-        self.world, self.node, self.cuts = world, world.node(node), world.database(node).cuts
+        self.world, self.node, self.snapshots = world, world.node(node), world.database(node).components.snapshots
         record = world.processes[NodeId(node)].directory.catalog.databases["bank"]
         self.primary, self.shard = record.group, record.parts[0]
         self.groups = record.group, *record.parts
 
     def asked(self, timeout_ms: int = 5000) -> Request:
-        return self.world.request(timeout_ms=timeout_ms).in_part(self.shard)
+        return self.world.request(timeout_ms=timeout_ms).in_shard(self.shard)
 
     def is_held(self, group: GroupId | None = None) -> bool:
         return self.node.replicas[group or self.shard].proposals.hold is not None
@@ -54,7 +54,7 @@ class Bank:
         return commands.finish(id, is_committed=False)
 
     async def take(self, timeout_ms: int = 5000) -> ConsistentSnapshot:
-        return await self.cuts.take(self.world.request(timeout_ms=timeout_ms), "bank")
+        return await self.snapshots.take(self.world.request(timeout_ms=timeout_ms), "bank")
 
 
 async def open_bank(world: World) -> Bank:
@@ -83,11 +83,11 @@ class Reader:
 def keep(bank: Bank, pins: Pins, pin: Pin, keep_ms: int = 100) -> tuple[Reader, Request]:
     reader: Any = Reader()
     pins.keep(pin, bank.node.replicas[bank.shard], reader, keep_ms)
-    return reader, replace(bank.asked(), cut=ConsistentSnapshot(pin))
+    return reader, replace(bank.asked(), snapshot=ConsistentSnapshot(pin))
 
 
 async def test_a_kept_state_is_read_by_one_at_a_time_and_closed_once_after_its_last_use(bank: Bank) -> None:
-    pins = bank.cuts.pins
+    pins = bank.snapshots.pins
     reader, request = keep(bank, pins, Pin("a", 0))
     with pins.reading(request, bank.shard) as given:
         assert (given, request.group, request.leader) == (reader, bank.shard, "n1")
@@ -104,12 +104,12 @@ async def test_a_kept_state_is_read_by_one_at_a_time_and_closed_once_after_its_l
 
 
 async def test_a_state_goes_with_its_request_its_snapshot_its_time_or_its_node(bank: Bank) -> None:
-    pins = bank.cuts.pins
+    pins = bank.snapshots.pins
     terms = [(Pin("a", 0), 9000), (Pin("a", 1), 9000), (Pin("b", 0), 100), (Pin("b", 1), 9000)]
     readers = [keep(bank, pins, *each)[0] for each in terms]
     for step in (
-        lambda: bank.cuts.holds.let_go(bank.asked(), "bank", "a", 0),
-        lambda: bank.cuts.holds.let_go(bank.asked(), "bank", "a", None),
+        lambda: bank.snapshots.holds.let_go(bank.asked(), "bank", "a", 0),
+        lambda: bank.snapshots.holds.let_go(bank.asked(), "bank", "a", None),
         lambda: let_pass(0.11),
         lambda: bank.world.stop(NodeId("n1")),
     ):
@@ -119,25 +119,25 @@ async def test_a_state_goes_with_its_request_its_snapshot_its_time_or_its_node(b
 
 
 async def test_no_state_is_kept_longer_than_the_limit(bank: Bank) -> None:
-    reader, _ = keep(bank, bank.cuts.pins, Pin("a", 0), 2 * KEPT_MS_MAX)
+    reader, _ = keep(bank, bank.snapshots.pins, Pin("a", 0), 2 * KEPT_MS_MAX)
     asyncio.get_running_loop().spend(KEPT_MS_MAX * 1_000_000)
     await let_pass(0.01)
     assert reader.closed_count == 1
 
 
 async def test_the_state_of_a_replica_that_has_gone_is_not_read(bank: Bank) -> None:
-    _, request = keep(bank, bank.cuts.pins, Pin("a", 0), 60_000)
+    _, request = keep(bank, bank.snapshots.pins, Pin("a", 0), 60_000)
     await bank.world.database("n1").drop_database(bank.world.request(), "bank")
     await bank.world.until("the replica has gone", lambda: bank.shard not in bank.node.replicas)
-    with pytest.raises(NoLeader), bank.cuts.pins.reading(request, bank.shard):
+    with pytest.raises(NoLeader), bank.snapshots.pins.reading(request, bank.shard):
         pass
     with pytest.raises(NotLeader):
-        await bank.cuts.holds.hold(bank.asked(), "bank", "a", 100)
+        await bank.snapshots.holds.hold(bank.asked(), "bank", "a", 100)
 
 
 @pytest.mark.parametrize("ending", ["pin", "give up", "time"])
 async def test_a_write_waits_until_the_hold_of_its_group_ends(bank: Bank, ending: str) -> None:
-    holds = bank.cuts.holds
+    holds = bank.snapshots.holds
     await holds.hold(bank.asked(), "bank", "trial", 0)
     assert not bank.is_held()
     with pytest.raises(Unavailable):
@@ -152,7 +152,7 @@ async def test_a_write_waits_until_the_hold_of_its_group_ends(bank: Bank, ending
     if ending == "pin":
         before = bank.node.replicas[bank.shard].machine.applied_index
         assert await holds.pin(bank.asked(), "bank", "a", 2, 100) == (bank.shard, "n1", before)
-        assert len(bank.cuts.pins) == 2
+        assert len(bank.snapshots.pins) == 2
     else:
         await (let_pass(0.05) if ending == "time" else holds.let_go(bank.asked(), "bank", "a", None))
     assert not bank.is_held()
@@ -160,7 +160,7 @@ async def test_a_write_waits_until_the_hold_of_its_group_ends(bank: Bank, ending
 
 
 async def test_a_hold_answers_only_when_all_entries_are_applied_and_no_lock_is_left(bank: Bank) -> None:
-    holds, replica = bank.cuts.holds, bank.node.replicas[bank.shard]
+    holds, replica = bank.snapshots.holds, bank.node.replicas[bank.shard]
     finish = await bank.lock()
     late = asyncio.ensure_future(holds.hold(bank.asked(), "bank", "late", 10))
     await let_pass(0.02)
@@ -191,12 +191,12 @@ async def test_only_a_leader_that_a_quorum_still_follows_takes_part() -> None:
         leader = bank.node.replicas[bank.shard].core.leader
         follower = next(id for id in world.ids if id != leader)
         with pytest.raises(NotLeader) as refused:
-            await Bank(world, follower).cuts.holds.hold(bank.asked(), "bank", "a", 100)
+            await Bank(world, follower).snapshots.holds.hold(bank.asked(), "bank", "a", 100)
         assert refused.value.leader == leader
         for other in set(world.ids) - {leader}:
             world.hub.cut(leader, other)
         with pytest.raises((Unavailable, DeadlineExceeded)):
-            await Bank(world, leader).cuts.holds.hold(bank.asked(50), "bank", "a", 0)
+            await Bank(world, leader).snapshots.holds.hold(bank.asked(50), "bank", "a", 0)
 
 
 async def test_snapshots_are_shared_by_a_limited_number_and_leave_writes_a_pause(bank: Bank) -> None:
@@ -204,13 +204,13 @@ async def test_snapshots_are_shared_by_a_limited_number_and_leave_writes_a_pause
     taken = await asyncio.gather(*[bank.take(1000 + 50 * number) for number in range(SHARED_MAX + 1)])
     assert PAUSE_S <= now_s() - begun_s < 2 * PAUSE_S
     assert [cut.pin.ticket for cut in taken] == [*range(SHARED_MAX), 0]
-    assert (len({cut.pin.cut for cut in taken}), bank.cuts.taken_count) == (2, 2)
-    assert [place.group for place in taken[0].places] == list(bank.groups)
-    bank.cuts.let_go(bank.world.request(), "bank", taken[-1])
+    assert (len({cut.pin.snapshot for cut in taken}), bank.snapshots.taken_count) == (2, 2)
+    assert [place.group for place in taken[0].pinned] == list(bank.groups)
+    bank.snapshots.let_go(bank.world.request(), "bank", taken[-1])
     # The states of one snapshot stay until the last deadline of its requests.
     for seconds, count in ((0.05, SHARED_MAX), (1.5, SHARED_MAX), (1, 0)):
         await let_pass(seconds)
-        assert len(bank.cuts.pins) == count * len(bank.groups)
+        assert len(bank.snapshots.pins) == count * len(bank.groups)
 
 
 async def test_after_each_failure_writes_are_held_longer_and_then_left_alone_longer(bank: Bank) -> None:
@@ -248,13 +248,13 @@ async def test_a_read_that_has_lost_its_states_is_repeated_and_names_only_the_la
     request, seen = bank.world.request(), []
 
     async def act(asked: Request) -> str:
-        seen.append(asked.cut.pin)
-        with bank.cuts.pins.reading(asked, bank.primary if len(seen) == 1 else bank.shard):
+        seen.append(asked.snapshot.pin)
+        with bank.snapshots.pins.reading(asked, bank.primary if len(seen) == 1 else bank.shard):
             if len(seen) == 1 or error:
                 raise NoLeader("the state has gone") if len(seen) == 1 else error
             return "read"
 
-    assert await asyncio.gather(bank.cuts.read(request, "bank", act), return_exceptions=True) == [error or "read"]
+    assert await asyncio.gather(bank.snapshots.read(request, "bank", act), return_exceptions=True) == [error or "read"]
     assert (len(set(seen)), [group for group, _ in request.indexes]) == (2, [bank.shard])
     await let_pass(0.02)
-    assert len(bank.cuts.pins) == 0
+    assert len(bank.snapshots.pins) == 0

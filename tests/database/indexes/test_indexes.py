@@ -9,6 +9,7 @@ from typing import Any
 import orjson
 import pytest
 
+from raftdoc.cluster.descriptions import OperationInfo
 from raftdoc.database.indexes.driver import IndexDriver
 from raftdoc.database.indexes.readiness import Readiness
 from raftdoc.document import id_key
@@ -17,7 +18,6 @@ from raftdoc.ids import GroupId, Term
 from raftdoc.limits import INDEX_STEPS_IN_FLIGHT_MAX, NS_PER_S
 from raftdoc.node.proposals import Proposal
 from raftdoc.routing.directory import database_machine
-from raftdoc.routing.requests import OperationInfo
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.index_reads import Build, IndexRef

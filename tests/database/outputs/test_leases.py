@@ -10,6 +10,7 @@ import orjson
 import pytest
 import pytest_asyncio
 
+from raftdoc.database.outputs.lease import OutputLease
 from raftdoc.database.outputs.progress import Written
 from raftdoc.database.outputs.spec import split_output
 from raftdoc.database.store import find
@@ -179,8 +180,8 @@ async def test_a_step_that_is_prepared_cannot_commit_after_it_was_passed(
 @pytest.mark.parametrize("world", [{"parts": 2}], indirect=True)
 async def test_an_out_works_after_home_has_lost_epochs_that_a_part_knows(world: World) -> None:
     request = world.request()
-    lease = world.database("n1").output_lease(request, "shop", "report")
-    record = await lease._places.record("shop", deadline_ns=request.deadline_ns)
+    lease = OutputLease(world.database("n1"), request, "shop", "report")
+    record = await lease._placements.record("shop", deadline_ns=request.deadline_ns)
     await lease._send(record.parts[0], raise_epoch("report", 1000), request.deadline_ns)
     await write(world, OUT, result("uvwxyz"))
     assert await report(world) == result("uvwxyz")
@@ -194,7 +195,7 @@ async def test_the_lease_of_a_dead_request_ends_although_the_time_of_the_log_sta
     async with World(1, clock=clock) as world:
         await world.create("shop")
         clock.days = 2
-        await world.database("n1").output_lease(world.request(), "shop", "report").take()
+        await OutputLease(world.database("n1"), world.request(), "shop", "report").take()
         clock.days = 0
         await write(world, OUT, result("a"))
         assert await report(world) == result("a")
@@ -202,7 +203,7 @@ async def test_the_lease_of_a_dead_request_ends_although_the_time_of_the_log_sta
 
 async def test_a_retry_does_not_wait_for_its_dead_attempt(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     set_lease(monkeypatch, LONG_MS)
-    await world.database("n2").output_lease(world.request(key="k"), "shop", "report").take()
+    await OutputLease(world.database("n2"), world.request(key="k"), "shop", "report").take()
     await write(world, OUT, result("a"), key="k")
     await write(world, OUT, result("b"))
     assert await report(world) == result("b")
@@ -228,7 +229,7 @@ async def test_a_refused_out_lets_the_next_one_in(world: World, monkeypatch: pyt
 
 async def test_an_out_that_waits_can_be_cancelled(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     set_lease(monkeypatch, LONG_MS)
-    await world.database("n2").output_lease(world.request(), "shop", "report").take()
+    await OutputLease(world.database("n2"), world.request(), "shop", "report").take()
     request = world.request()
     request.cancel()
     with pytest.raises(Cancelled):

@@ -17,6 +17,7 @@ from raftdoc.access.caller import Caller, Identity
 from raftdoc.access.grants import Grant, Verb
 from raftdoc.access.rights import Rights
 from raftdoc.access.staging import EVERYTHING, Staged
+from raftdoc.database.outputs.lease import OutputLease
 from raftdoc.database.outputs.outputs import Outputs
 from raftdoc.database.outputs.spec import split_output
 from raftdoc.database.store import find
@@ -115,7 +116,7 @@ async def kill() -> None:
 
 async def end_lease(world: World, key: str) -> None:
     """End the lease that a dead node still has."""
-    lease = world.database("n1").output_lease(world.request(key=key), "shop", "stock")
+    lease = OutputLease(world.database("n1"), world.request(key=key), "shop", "stock")
     await lease.take()
     await lease.release()
 

@@ -16,9 +16,9 @@ from raftdoc.cluster.members import replica_scheduler
 from raftdoc.database.changes import feeds
 from raftdoc.database.changes.batches import Event, FeedBatch
 from raftdoc.database.changes.feeds import Since
+from raftdoc.database.changes.rpcs import FOLLOW
 from raftdoc.database.changes.scope import Scope, Subject
 from raftdoc.database.changes.token import encode_token
-from raftdoc.database.rpcs import FOLLOW
 from raftdoc.database.shards import feeds as part_feeds
 from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.database.updates.plan import UpdateSpec

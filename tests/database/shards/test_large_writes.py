@@ -15,7 +15,8 @@ from raftdoc.database.transactions.coordinator import Coordinator, Work
 from raftdoc.database.updates import contention as rivals
 from raftdoc.database.updates import updates
 from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.database.updates.task import Changed, UpdateTask
+from raftdoc.database.updates.results import Changed
+from raftdoc.database.updates.task import UpdateTask
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_key
 from raftdoc.errors import DeadlineExceeded, OutcomeUnknown

@@ -17,11 +17,11 @@ import pytest
 
 from raftdoc.database.database import Database
 from raftdoc.database.outputs import outputs
-from raftdoc.database.shards.primary import PrimaryShard
 from raftdoc.database.store import find
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.writes import bulk
 from raftdoc.database.writes.bulk_writes import BulkItem
+from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import id_key
 from raftdoc.document.shard_hash import hash_of, shard_of
 from raftdoc.errors import Conflict, NotFound, RaftdocError

@@ -19,11 +19,11 @@ from raftdoc.auth.accounts import UserChange
 from raftdoc.database import rpcs
 from raftdoc.database.catalog import janitor
 from raftdoc.database.database import Database
-from raftdoc.database.shards.primary import PrimaryShard
 from raftdoc.database.transactions.cross_shard import CrossShardTransactions
 from raftdoc.database.transactions.spec import TransactionCheck, TransactionWrite
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult
+from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import JsonValue, id_key
 from raftdoc.document.shard_hash import hash_of, shard_of
 from raftdoc.errors import (
@@ -50,6 +50,7 @@ from raftdoc.routing.directory import database_machine
 from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
+from raftdoc.routing.rpc.encoding import Kind
 from raftdoc.statemachine import checks, commands, update_steps
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.outcome import Idempotency
@@ -788,7 +789,7 @@ async def test_what_other_groups_may_have_done_is_not_done_again(world: World) -
         raise refusal
 
     with pytest.raises(Moved):
-        await world.database("n1")._parts._home.follow(world.request(), "shop", "orders", act)
+        await world.database("n1").components.primary.follow(world.request(), "shop", "orders", act)
     assert attempts == 1
 
 
@@ -863,9 +864,7 @@ async def test_a_bulk_that_begins_while_its_outcome_is_looked_up_is_not_told_by_
     late = world.processes[NodeId("n1")].directory.catalog.databases["shop"].parts[0]
     others: list[asyncio.Task[Any] | None] = []
 
-    async def ask_one_part_late(
-        dispatcher: RpcDispatcher, group: GroupId, kind: rpcs.Kind[Any], *arguments: Any
-    ) -> Any:
+    async def ask_one_part_late(dispatcher: RpcDispatcher, group: GroupId, kind: Kind[Any], *arguments: Any) -> Any:
         if kind is rpcs.REQUEST and group != late:
             others.append(asyncio.current_task())
         elif kind is rpcs.REQUEST:

@@ -17,7 +17,7 @@ from raftdoc.access.rights import Rights
 from raftdoc.database.transactions.found import FoundChanges
 from raftdoc.database.updates import contention as rivals
 from raftdoc.database.updates.plan import Plan, UpdateSpec
-from raftdoc.database.updates.task import Changed
+from raftdoc.database.updates.results import Changed
 from raftdoc.database.updates.updates import Updates
 from raftdoc.errors import AccessDenied, AnswerForgotten, DeadlineExceeded, DuplicateKey, NotFound, UpdateRefused
 from raftdoc.limits import TRANSACTION_ANSWER_BYTES_MAX

@@ -12,7 +12,7 @@ import pytest_asyncio
 
 from raftdoc.database.store import find
 from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.database.updates.task import Changed
+from raftdoc.database.updates.results import Changed
 from raftdoc.document import id_key
 from raftdoc.node.document_holds import DocumentHold
 from raftdoc.statemachine import commands

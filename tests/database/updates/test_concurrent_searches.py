@@ -17,8 +17,9 @@ from raftdoc.database.outputs.progress import Progress
 from raftdoc.database.store import find
 from raftdoc.database.transactions.cross_shard import CrossShardTransactions
 from raftdoc.database.updates.plan import UpdateSpec
+from raftdoc.database.updates.results import Changed
 from raftdoc.database.updates.search import Search
-from raftdoc.database.updates.task import Changed, UpdateTask
+from raftdoc.database.updates.task import UpdateTask
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_key
 from raftdoc.errors import DeadlineExceeded, DuplicateKey

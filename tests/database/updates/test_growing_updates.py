@@ -12,8 +12,9 @@ import pytest
 import pytest_asyncio
 
 from raftdoc.database.updates.plan import Found, Plan, UpdateSpec
+from raftdoc.database.updates.results import Changed
 from raftdoc.database.updates.search import Search
-from raftdoc.database.updates.task import CHUNK_RESULT_BYTES, Changed
+from raftdoc.database.updates.task import CHUNK_RESULT_BYTES
 from raftdoc.errors import TooLarge
 from raftdoc.limits import MIB
 from tests.database.world import World

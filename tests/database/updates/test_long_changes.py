@@ -13,7 +13,7 @@ import pytest_asyncio
 from raftdoc.database.changes.scope import Scope, Subject
 from raftdoc.database.changes.token import encode_token
 from raftdoc.database.updates.plan import UpdateSpec
-from raftdoc.database.updates.task import Changed
+from raftdoc.database.updates.results import Changed
 from raftdoc.errors import NotFound, PreconditionFailed, UpdateRefused
 from raftdoc.ids import REVISION_ORDINAL_BITS
 from raftdoc.statemachine.outcome import Outcome

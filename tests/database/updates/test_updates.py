@@ -12,8 +12,9 @@ import pytest
 import pytest_asyncio
 
 from raftdoc.database.updates.plan import Plan, UpdateSpec
+from raftdoc.database.updates.results import Changed
 from raftdoc.database.updates.search import SLICE_DOCUMENTS, Bounds, Search
-from raftdoc.database.updates.task import CHUNK, Changed, UpdateTask
+from raftdoc.database.updates.task import CHUNK, UpdateTask
 from raftdoc.database.updates.updates import Updates
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_key
@@ -432,7 +433,7 @@ async def test_who_loses_a_document_to_another_writer_goes_to_the_leader(
     """Writers there are quicker each time: of three workers, one would get all jobs."""
     await fill(world, 1, state="new")
     leader = await world.leader()
-    at_leader, change_first = world.database(leader)._updates, UpdateTask._change_first
+    at_leader, change_first = world.database(leader).components.updates, UpdateTask._change_first
 
     async def lose_elsewhere(task: UpdateTask) -> Changed | None:
         return await change_first(task) if task._contention is at_leader._contention else None

@@ -52,7 +52,7 @@ async def test_a_bulk_is_divided_in_one_way_whatever_the_node_learns_meanwhile()
     async with World(1) as world:
         database = world.database("n1")
         await database.create_database(world.request(), "shop", {"parts": 2})
-        known = database._places
+        known = database._placements
         before = await known.divide("shop", "orders", IDS)
         asyncio.get_running_loop().call_soon(known.learn, "shop", "orders", Moved(is_whole=True))
         assert await known.divide("shop", "orders", IDS) == before

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Container, Iterable, Mapping, S
 from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
-from raftdoc.database.request_status import RequestStatus, has_succeeded, is_done
+from raftdoc.database.descriptions import RequestStatus, has_succeeded, is_done
 from raftdoc.database.rpcs import COLLECTION, COLLECTIONS, REQUEST, UNSETTLED, Unsettled
 from raftdoc.document import DocumentId
 from raftdoc.errors import NOT_NOW, DeadlineExceeded, KeyExpired, KeyReused, KeysFull, Moved, NotFound, RaftdocError
@@ -51,7 +51,6 @@ class PrimaryShard:
         self._placements = places
         self._dispatcher = dispatcher
         self._turns: WeakValueDictionary[GroupId, asyncio.Lock] = WeakValueDictionary()
-        dispatcher.open(UNSETTLED, self._unsettled_here)
 
     async def follow(
         self,
@@ -465,9 +464,9 @@ class PrimaryShard:
             await self._router.write(record.group, settled, deadline_ns, has_key=True)
         return True
 
-    async def _unsettled_here(self, request: Request, database: str) -> Unsettled:
-        assert request.part is not None, database
-        replica = await self._router.read_barrier(request.part, request.deadline_ns)
+    async def unsettled_here(self, request: Request, database: str) -> Unsettled:
+        assert request.shard is not None, database
+        replica = await self._router.read_barrier(request.shard, request.deadline_ns)
         machine = database_machine(replica)
         return machine.applied_index, machine.unsettled(), machine.revisions_above
 

@@ -1,0 +1,40 @@
+"""The RPC that reads the next batch of a change feed."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+from raftdoc.database.changes.batches import Batch, Event, FeedBatch
+from raftdoc.database.changes.scope import Scope, Subject
+from raftdoc.database.changes.token import Reached
+from raftdoc.ids import Index
+from raftdoc.routing.rpc.encoding import (
+    Kind,
+    Plain,
+    unchanged,
+)
+
+
+def _decode_told(value: Plain) -> FeedBatch:
+    epoch, (events, reached), aligned, _, ends = value
+    told = [Event(operation, Reached(*its_reached), *rest) for operation, its_reached, *rest in events]
+    return FeedBatch(epoch, Batch(tuple(told), Reached(*reached)), Index(aligned), ends=tuple(ends))
+
+
+def _encode_feed(arguments: Sequence[Any]) -> Plain:
+    scope, *rest = arguments
+    return scope.subject, *rest
+
+
+def _decode_feed(arguments: Sequence[Any]) -> Sequence[Any]:
+    subject, since, wait_ms = arguments
+    if isinstance(since, list):
+        position, watermark, changed_ms = since
+        since = Reached(position, None if watermark is None else tuple(watermark), changed_ms)
+    return Scope(Subject(*subject)), since, wait_ms
+
+
+FOLLOW: Final[Kind[FeedBatch]] = Kind(
+    "follow", unchanged, _decode_told, encode_arguments=_encode_feed, decode_arguments=_decode_feed, is_patient=True
+)

@@ -1,0 +1,170 @@
+"""Builds the objects that do the work of the database on one node, each from those before it."""
+
+from __future__ import annotations
+
+from raftdoc.auth.accounts import Accounts
+from raftdoc.auth.authenticator import Authenticator
+from raftdoc.cluster.diagnostics.diagnostics import Diagnostics
+from raftdoc.cluster.group_calls import GroupCalls
+from raftdoc.cluster.members.membership import KINDS, Membership
+from raftdoc.cluster.members.rebalancing import KIND, Rebalancing
+from raftdoc.cluster.members.status import Status
+from raftdoc.cluster.members.upgrade import Upgrade
+from raftdoc.cluster.releases import Releases
+from raftdoc.cluster.view import ClusterView
+from raftdoc.database.backups.restores import Restores
+from raftdoc.database.backups.schedules import BackupSchedules
+from raftdoc.database.catalog.databases import Catalog
+from raftdoc.database.catalog.renames import Renames
+from raftdoc.database.changes.feeds import Feeds
+from raftdoc.database.changes.settings import ChangeSettings
+from raftdoc.database.consistent_snapshots.coordinator import SnapshotCoordinator
+from raftdoc.database.dependencies import NodeSettings, Platform
+from raftdoc.database.indexes.indexes import Indexes
+from raftdoc.database.operations import DatabaseOperations, Operations
+from raftdoc.database.reads.documents import Reads
+from raftdoc.database.reads.memory_breaker import MemoryBreaker
+from raftdoc.database.reads.queries import Queries
+from raftdoc.database.reads.results import Results
+from raftdoc.database.request_status import RequestStatuses
+from raftdoc.database.shards.bulks import ShardedBulks
+from raftdoc.database.shards.feeds import ShardedFeeds
+from raftdoc.database.shards.operations import ShardedOperations
+from raftdoc.database.shards.queries import ShardedQueries
+from raftdoc.database.shards.sizes import DocumentSizes
+from raftdoc.database.transactions.bulks import JoinedBulks
+from raftdoc.database.transactions.cross_shard import CrossShardTransactions
+from raftdoc.database.transactions.early_checks import EarlyChecks
+from raftdoc.database.transactions.found import FoundChanges
+from raftdoc.database.transactions.intents import Intents
+from raftdoc.database.transactions.keeper import TransactionJanitor
+from raftdoc.database.transactions.transactions import Transactions
+from raftdoc.database.updates.holds import Holds
+from raftdoc.database.updates.reservation import HoldRpcs
+from raftdoc.database.updates.updates import Updates
+from raftdoc.database.writes.bulk import Bulk
+from raftdoc.database.writes.bulk_writes import BulkWrites
+from raftdoc.database.writes.collections import CollectionWrites
+from raftdoc.database.writes.primary_shard import PrimaryShard
+from raftdoc.database.writes.shared_puts import SharedPuts
+from raftdoc.database.writes.writes import Writes
+from raftdoc.node.background_tasks import BackgroundTasks
+from raftdoc.node.node import Node
+from raftdoc.routing.callers import Callers
+from raftdoc.routing.directory import Directory
+from raftdoc.routing.dispatcher import RpcDispatcher
+from raftdoc.routing.leaders import Leaders
+from raftdoc.routing.placement import Placements
+from raftdoc.routing.router import Router
+
+
+class Components:
+    """The objects behind `Database`. It only holds them: `rpc_handlers` and `Database` call them.
+
+    Some of them draw random numbers when they are built. Another order changes what each seed of the simulation does.
+    """
+
+    def __init__(
+        self,
+        platform: Platform,
+        settings: NodeSettings,
+        node: Node,
+        directory: Directory,
+        leaders: Leaders,
+        releases: Releases,
+    ) -> None:
+        self.node, self.directory, self.random = node, directory, platform.random
+        self.background_tasks = BackgroundTasks(node.clock.now_ns, platform.registry, platform.on_bug)
+        self.status = Status(
+            node,
+            directory,
+            leaders,
+            settings.cluster_id,
+            platform.transport.connected,
+            settings.limits_in_force,
+            releases,
+        )
+        self._build_routing(settings, leaders)
+        self._build_cluster(platform, settings, leaders, releases)
+        self._build_single_group(platform, settings, leaders)
+        self._build_over_shards()
+        self._build_operations()
+
+    def _build_routing(self, settings: NodeSettings, leaders: Leaders) -> None:
+        """Build what admits a request and brings it to its group."""
+        node, directory, random = self.node, self.directory, self.random
+        self.callers = callers = Callers(directory, node.clock.wall_ms)
+        self.router = router = Router(node, random, directory, leaders, callers)
+        self.placements = placements = Placements(directory, router)
+        self.authenticator = Authenticator(
+            node, directory, router, random, callers, settings.secret, settings.access_grace_ms
+        )
+        self.accounts = Accounts(node, directory, router, random, self.status.spread)
+        self.dispatcher = dispatcher = RpcDispatcher(node, directory, router, placements, leaders, random, callers)
+        self.primary = PrimaryShard(node, router, placements, dispatcher)
+        self.transaction_janitor = TransactionJanitor(node, directory, router, dispatcher, self.background_tasks)
+
+    def _build_cluster(self, platform: Platform, settings: NodeSettings, leaders: Leaders, releases: Releases) -> None:
+        """Build what works on the catalog: nodes, databases and their replicas."""
+        node, directory, router, status = self.node, self.directory, self.router, self.status
+        groups_max = settings.node_groups_max
+        self.diagnostics = Diagnostics(node, directory, self.dispatcher, status, self.background_tasks, groups_max)
+        self.group_calls = group_calls = GroupCalls(node, leaders, self.random)
+        self.views = views = ClusterView(directory, leaders, node.loads, status.answers, node.can_lead)
+        self.catalog = Catalog(node, directory, router, views, leaders, settings.replica_count, groups_max)
+        self.renames = Renames(directory, self.placements, self.dispatcher, self.catalog, status)
+        self.membership = Membership(directory, router, views, group_calls, platform.reaches, status, node.clock.now_ns)
+        self.rebalancing = Rebalancing(directory, router, views, group_calls)
+        self.upgrade = Upgrade(directory, router, releases)
+        self.backups = BackupSchedules(directory, router)
+
+    def _build_single_group(self, platform: Platform, settings: NodeSettings, leaders: Leaders) -> None:
+        """Build what reads and writes in one group."""
+        node, directory, router = self.node, self.directory, self.router
+        placements, dispatcher, janitor = self.placements, self.dispatcher, self.transaction_janitor
+        breaker = MemoryBreaker(platform.resident_bytes, platform.object_count, settings.memory_bytes_max)
+        self.intents = Intents(node, dispatcher, leaders)
+        self.reads = reads = Reads(node, directory, router, placements, dispatcher, janitor.see_committed)
+        self.queries = queries = Queries(node, reads, self.diagnostics.indexes.uses, breaker, platform.spill)
+        self.results = Results(node, dispatcher, queries, self.random)
+        self.writes = writes = Writes(directory, router, placements, self.primary)
+        self.shared_puts = SharedPuts(directory, router, placements, writes)
+        self.collection_writes = CollectionWrites(placements, dispatcher, reads, writes)
+        self.indexes = Indexes(directory, reads, writes)
+        self.statuses = RequestStatuses(directory, reads, router, node.passed_time_ms)
+        self.document_holds = Holds(node)
+        hold_rpcs = HoldRpcs(node, directory, dispatcher, janitor.begin)
+        self.updates = Updates(hold_rpcs, writes, reads, queries, placements, dispatcher)
+        self.change_settings = ChangeSettings(directory, placements, dispatcher, reads, writes, self.primary)
+        self.feeds = Feeds(node, directory, reads, router, queries)
+        self.early_checks = EarlyChecks(directory, placements, dispatcher, reads, queries)
+
+    def _build_over_shards(self) -> None:
+        """Build what may need several groups."""
+        node, directory, router, now_ns = self.node, self.directory, self.router, self.node.clock.now_ns
+        placements, dispatcher, primary = self.placements, self.dispatcher, self.primary
+        reads, queries, writes, janitor = self.reads, self.queries, self.writes, self.transaction_janitor
+        cross_shard = CrossShardTransactions(node, router, placements, primary, janitor, queries, self.random)
+        self.transactions = Transactions(dispatcher, reads, queries, writes, placements, cross_shard)
+        sizes = DocumentSizes(placements, dispatcher, now_ns)
+        joined = JoinedBulks(cross_shard, router, reads.replay_here, sizes.mean_bytes)
+        bulk, bulk_writes = Bulk(directory, router, placements), BulkWrites(writes, reads.replay_here)
+        self.bulks = ShardedBulks(placements, primary, bulk, bulk_writes, joined)
+        self.snapshots = snapshots = SnapshotCoordinator(node, router, placements, dispatcher, janitor.begin)
+        self.sharded = ShardedOperations(placements, dispatcher, primary, snapshots, reads, now_ns)
+        self.sharded_queries = ShardedQueries(
+            directory, router, placements, dispatcher, primary, snapshots, reads, queries, self.results
+        )
+        self.sharded_feeds = ShardedFeeds(placements, dispatcher, primary, snapshots, now_ns)
+        self.found_changes = FoundChanges(
+            dispatcher, router, placements, cross_shard, self.updates, reads, queries, self.sharded.change
+        )
+        self.restores = Restores(self.catalog, placements, dispatcher, snapshots, writes, queries)
+
+    def _build_operations(self) -> None:
+        """Build what reports the progress of long operations, by the first word of their ids."""
+        in_group = {"index": self.indexes.operation, "update": self.statuses.operation}
+        self.database_operations = DatabaseOperations(self.directory, self.router, self.dispatcher, in_group)
+        finders = dict.fromkeys(KINDS, self.membership.operation)
+        finders |= dict.fromkeys(in_group, self.database_operations.get) | {KIND: self.rebalancing.operation}
+        self.operations = Operations(finders)

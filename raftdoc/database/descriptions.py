@@ -1,0 +1,93 @@
+"""Values that describe a database, an index or a past request. Several folders and RPCs share them."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from raftdoc.ids import GroupId, Index, NodeId
+from raftdoc.routing.outcomes import NO_COLLECTION
+from raftdoc.sharding import Load
+from raftdoc.statemachine.index_records import IndexInfo
+from raftdoc.statemachine.outcome import (
+    ChangesInfo,
+    Outcome,
+)
+from raftdoc.statemachine.service import is_claim
+
+FILE_COLLECTIONS: Final = ("fs.files", "fs.chunks", "fs.upkeep")
+"""The collections that hold the files of a database: see `database.files.layout`."""
+UNFINISHED: Final = "outcome_unknown"
+"""The request was done in part. Sent again with its key, it continues."""
+
+
+class ShardInfo(NamedTuple):
+    """Where a part of a database is."""
+
+    group: GroupId
+    replicas: tuple[NodeId, ...]
+    leader: NodeId | None
+    """None: this node does not know it."""
+    document_count: int | None = None
+    """None: not asked for, or the part does not answer now. The same of `document_bytes`."""
+    document_bytes: int | None = None
+    load: Load | None = None
+    """None: this node has not heard of it yet."""
+
+
+class DatabaseInfo(NamedTuple):
+    name: str
+    group: GroupId
+    created_ms: int
+    options: dict[str, object]
+    replicas: tuple[NodeId, ...]
+    parts: tuple[ShardInfo, ...] = ()
+    """In the order of their places. None: the home group has everything."""
+    changes: ChangesInfo | None = None
+    """None: not asked for, or the database's own group does not answer now."""
+
+
+class IndexStatus(NamedTuple):
+    info: IndexInfo
+    operation: str
+    documents_total: int
+    """Of the collection, as of now."""
+
+
+class RequestStatus(NamedTuple):
+    """The outcome of a request."""
+
+    key: str
+    outcome: Outcome
+    """Of the whole: its code is UNFINISHED where commands are missing."""
+    expires_ms: int
+    refused: int = 0
+    """Documents that were refused, of an answer that names them one by one."""
+    done: int | None = None
+    """Documents that were changed, of a request that may mean many."""
+    total: int | None = None
+    """How many it means, about."""
+    groups: int | None = None
+    """How many groups do it, of a key that home remembers for them."""
+    entry: Index | None = None
+    """The log index of the write, if a revision tells it."""
+    fingerprint: bytes = b""
+    """Of the request. Empty if several groups do it, or the catalog."""
+
+    @property
+    def is_finished(self) -> bool:
+        return self.outcome.code != UNFINISHED
+
+
+def is_done(request_status: RequestStatus | None) -> bool:
+    """Return whether a group has done a write, or a share of it.
+
+    A group that did not have the collection has done nothing. It may remember that, or that nothing has matched yet.
+    """
+    if request_status is None or is_claim(request_status.outcome.data) or request_status.outcome.code == NO_COLLECTION:
+        return False
+    return request_status.is_finished or bool(request_status.done)
+
+
+def has_succeeded(request_status: RequestStatus | None) -> bool:
+    """Return whether a group has done a write, and did not refuse it."""
+    return request_status is not None and is_done(request_status) and request_status.outcome.is_ok

@@ -1,0 +1,72 @@
+"""The RPC that updates or deletes documents by a filter, and those that reserve a busy document."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import fields
+from typing import Any, Final
+
+from raftdoc.database.updates.holds import Ticket
+from raftdoc.database.updates.plan import UpdateSpec
+from raftdoc.database.updates.results import Changed, RefusedUpdate
+from raftdoc.routing.rpc.encoding import (
+    Kind,
+    Plain,
+    unchanged,
+    with_lists,
+)
+from raftdoc.routing.rpc.errors import decode_fault, encode_fault
+from raftdoc.statemachine.update_steps import ReturnDocument
+
+
+def _encode_changed(changed: Changed) -> Plain:
+    members = {field.name: getattr(changed, field.name) for field in fields(changed)}
+    # Nodes below level 3 do not know this member.
+    if following := members.pop("following"):
+        members["following"] = [_encode_changed(each) for each in following]
+    return members | {"errors": [(refused.id, encode_fault(refused.error)) for refused in changed.errors]}
+
+
+def _decode_changed(value: Plain) -> Changed:
+    refused = [RefusedUpdate(with_lists(id_), decode_fault(*fault)) for id_, fault in value.pop("errors")]
+    value["upserted_id"] = with_lists(value["upserted_id"])
+    following = [_decode_changed(each) for each in value.pop("following", ())]
+    return Changed(**value, errors=refused, following=following)
+
+
+def _encode_wanted(arguments: Sequence[Any]) -> Plain:
+    collection, wanted = arguments
+    return collection, _members_of(wanted)
+
+
+def _members_of(wanted: UpdateSpec) -> Plain:
+    members = {field.name: getattr(wanted, field.name) for field in fields(wanted)}
+    # Nodes below level 3 do not know these members.
+    following, is_ordered = members.pop("following"), members.pop("is_ordered")
+    if following:
+        members |= {"following": [_members_of(each) for each in following], "is_ordered": is_ordered}
+    return members
+
+
+def _decode_wanted(arguments: Sequence[Any]) -> Sequence[Any]:
+    collection, members = arguments
+    return collection, _wanted_of(members)
+
+
+def _wanted_of(members: Plain) -> UpdateSpec:
+    following = tuple([_wanted_of(each) for each in members.get("following", ())])
+    return UpdateSpec(**(members | {"answer": ReturnDocument(members["answer"]), "following": following}))
+
+
+CHANGE: Final[Kind[Changed]] = Kind(
+    "change",
+    _encode_changed,
+    _decode_changed,
+    is_write=True,
+    encode_arguments=_encode_wanted,
+    decode_arguments=_decode_wanted,
+)
+
+RESERVE: Final[Kind[Ticket | None]] = Kind("reserve", unchanged, unchanged)
+ADMIT: Final[Kind[None]] = Kind("admit", unchanged, unchanged)
+RELEASE: Final[Kind[None]] = Kind("release", unchanged, unchanged)

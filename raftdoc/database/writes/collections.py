@@ -1,0 +1,50 @@
+"""Commands about a whole collection, whose response describes the collection afterwards."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from raftdoc.database.reads.documents import Reads
+from raftdoc.database.rpcs import COLLECTION
+from raftdoc.database.writes.writes import Writes
+from raftdoc.routing.dispatcher import RpcDispatcher
+from raftdoc.routing.outcomes import applied
+from raftdoc.routing.placement import Placements
+from raftdoc.routing.requests import Request
+from raftdoc.statemachine.outcome import CollectionInfo, Outcome
+
+
+class CollectionWrites:
+    def __init__(self, placements: Placements, dispatcher: RpcDispatcher, reads: Reads, writes: Writes) -> None:
+        self._placements = placements
+        self._dispatcher = dispatcher
+        self._reads = reads
+        self._writes = writes
+
+    async def write(
+        self, request: Request, database: str, name: str, command: bytes, *, new_name: str | None = None
+    ) -> tuple[Outcome, CollectionInfo]:
+        """Send a command from any node. Return its outcome, and the collection as it is then.
+
+        In a sharded database, `Writes` sends it to the primary shard and makes the others follow, if the command
+        `is_about_collections`. Any other command is refused there.
+        """
+        return await self._placements.bound_to_newest(self._write)(request, database, name, command, new_name or name)
+
+    async def _write(
+        self, request: Request, database: str, name: str, command: bytes, new_name: str
+    ) -> tuple[Outcome, CollectionInfo]:
+        outcome = await self._writes.write(request, database, command, collection=name)
+        request.min_index = request.indexes
+        with applied():
+            return outcome, await self._dispatcher.do(COLLECTION, request, database, new_name)
+
+    async def write_here(
+        self, make_command: Callable[..., bytes], request: Request, database: str, name: str, options: dict[str, object]
+    ) -> tuple[Outcome, CollectionInfo]:
+        """Handle an RPC that creates or changes a collection, in the group that has a replica here."""
+        command = make_command(name, options, idempotency=request.idempotency)
+        outcome = await self._writes.write(request, database, command, collection=name)
+        request.min_index = request.indexes
+        with applied():
+            return outcome, await self._reads.collection(request, database, name)

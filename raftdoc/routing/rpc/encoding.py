@@ -1,0 +1,191 @@
+"""Encodes an RPC and its response as msgpack. A `Kind` says how the arguments and the result of one RPC are encoded."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, Generic, NamedTuple, TypeVar
+
+import msgpack
+
+from raftdoc.access.caller import Identity
+from raftdoc.errors import RaftdocError
+from raftdoc.ids import GroupId, Index
+from raftdoc.query.context import Budget
+from raftdoc.routing.cancellation import Cancellation
+from raftdoc.routing.requests import ConsistentSnapshot, Pin, Request
+from raftdoc.routing.rpc.errors import decode_fault, encode_fault
+from raftdoc.statemachine.outcome import Idempotency
+
+Result = TypeVar("Result")
+Plain = Any
+"""Of msgpack's own types."""
+MUCH_EXAMINED: Final = 1000
+"""An answer that took this many documents and keys says by which plan."""
+
+
+_UNREADABLE: Final = (ValueError, TypeError, LookupError, AttributeError, RecursionError)
+"""What a decoder raises for a value of another form."""
+
+
+def unchanged(value: Plain) -> Plain:
+    return value
+
+
+@dataclass(frozen=True, slots=True)
+class Kind(Generic[Result]):
+    """One kind of operation: how its arguments and its result travel."""
+
+    name: str
+    encode: Callable[[Result], Plain]
+    decode: Callable[[Plain], Result]
+    is_write: bool = False
+    encode_arguments: Callable[[Sequence[Any]], Plain] = unchanged
+    decode_arguments: Callable[[Sequence[Any]], Sequence[Any]] = unchanged
+    has_lists: bool = False
+    """The result holds JSON, whose arrays are lists; else arrays are tuples."""
+    is_of_node: bool = False
+    """It is about the node that is asked, and not about a database."""
+    is_patient: bool = False
+    """It may wait for something to happen."""
+
+
+def with_lists(value: Plain) -> Plain:
+    """Return JSON whose arrays came as tuples."""
+    if isinstance(value, tuple):
+        return [with_lists(part) for part in value]
+    if isinstance(value, dict):
+        return {name: with_lists(part) for name, part in value.items()}
+    return value
+
+
+class Call(NamedTuple):
+    """What a node asks another to do."""
+
+    kind: Kind[Any]
+    database: str
+    arguments: Sequence[Any]
+    """As they travelled: `kind.decode_arguments` makes of them what they were, or refuses them."""
+    request: Request
+    """Without its deadline, which travels as what is left of it."""
+    byte_count: int
+    """Of all this, as it came."""
+    sender: tuple[Identity, int] | None = None
+    """Who sends the request, and the newest change of access that its node knows; None: see `Request.caller`."""
+
+
+def encode_call(kind: Kind[Any], database: str, arguments: Sequence[Any], request: Request) -> bytes:
+    """Return the operation with what the caller demands of it: consistency, tokens, idempotency key."""
+    caller = request.caller
+    sender = None if caller is None else (caller.identity, caller.number)
+    pin = None if request.snapshot is None else request.snapshot.pin
+    terms = request.consistency, request.max_staleness_ms, request.min_index, request.idempotency, sender, pin
+    return _pack((kind.name, database, kind.encode_arguments(arguments), (*terms, request.attempt, request.now_ms)))
+
+
+def decode_call(data: bytes, kinds: Mapping[str, Kind[Any]], deadline_ns: int) -> Call:
+    """Return what `encode_call` was given. The request may not be sent on once more.
+
+    Raises:
+        RaftdocError: the call is damaged, or of a kind that this release does not know.
+    """
+    try:
+        return _decode_call(data, kinds, deadline_ns)
+    except _UNREADABLE as error:
+        raise RaftdocError(f"a node cannot read the RPC of another node: {type(error).__name__}") from error
+
+
+def _decode_call(data: bytes, kinds: Mapping[str, Kind[Any]], deadline_ns: int) -> Call:
+    name, database, arguments, terms = msgpack.unpackb(data, strict_map_key=False)
+    consistency, max_staleness_ms, min_index, idempotency, sender, pin, attempt, now_ms = terms
+    kind = kinds[name]
+    request = Request(
+        deadline_ns,
+        consistency=consistency,
+        max_staleness_ms=max_staleness_ms,
+        min_index=tuple([(GroupId(group), Index(index)) for group, index in min_index]),
+        idempotency=None if idempotency is None else Idempotency(*idempotency),
+        is_forwarded=True,
+        attempt=attempt,
+        now_ms=now_ms,
+        snapshot=None if pin is None else ConsistentSnapshot(Pin(*pin)),
+        cancellation=Cancellation() if kind.is_write else None,
+    )
+    sender = None if sender is None else (Identity(*sender[0]), sender[1])
+    return Call(kind, database, arguments, request, len(data), sender)
+
+
+def encode_answer(kind: Kind[Any], request: Request, result: object) -> bytes:
+    """Return the result of a call, or its error, with what the request learned of the state that answered."""
+    if isinstance(result, RaftdocError):
+        return encode_failure(request, result)
+    return _pack((True, _state_of(request), kind.encode(result)))
+
+
+def encode_failure(request: Request, error: RaftdocError) -> bytes:
+    """Return an error as the answer to a call of any kind."""
+    return _pack((False, _state_of(request), encode_fault(error)))
+
+
+def _state_of(request: Request) -> Plain:
+    return request.group, request.indexes, request.leader, request.staleness_ms, request.violations, _costs_of(request)
+
+
+def decode_answer(kind: Kind[Result], data: bytes, request: Request) -> Result:
+    """Return the result of a call, and fill in what the request learned.
+
+    Raises:
+        RaftdocError: what the call ran into, or the answer cannot be read.
+    """
+    try:
+        return _decode_answer(kind, data, request)
+    except _UNREADABLE as error:
+        detail = f"a node cannot read the answer of another node: {type(error).__name__}"
+        raise RaftdocError(detail, outcome="unknown" if kind.is_write else "not_applied") from error
+
+
+def _decode_answer(kind: Kind[Result], data: bytes, request: Request) -> Result:
+    is_result, state, value = msgpack.unpackb(data, use_list=kind.has_lists, strict_map_key=False)
+    group, indexes, request.leader, request.staleness_ms, violations, costs = state
+    request.work = None if costs is None else Budget(costs=RemoteCosts(*costs))
+    request.violations = None if violations is None else tuple(violations)
+    request.group = group
+    request.indexes = tuple([(GroupId(group), Index(index)) for group, index in indexes])
+    if not is_result:
+        raise decode_fault(*value)
+    return kind.decode(value)
+
+
+class RemoteCosts(NamedTuple):
+    """What the reading of a request has cost on another node."""
+
+    documents_examined: int
+    keys_examined: int
+    described: Plain
+    """The plan. None: it was cheap."""
+
+    @property
+    def plan(self) -> RemoteCosts | None:
+        return None if self.described is None else self
+
+    @property
+    def index_name(self) -> str | None:
+        """The node that has read it counts its use."""
+        return None
+
+    def describe(self) -> dict[str, Any]:
+        return dict(self.described)
+
+
+def _costs_of(request: Request) -> Plain:
+    work = request.work
+    if work is None or (costs := work.costs) is None:
+        return None
+    document_count = costs.documents_examined + work.joined_count
+    plan = costs.plan if document_count + costs.keys_examined >= MUCH_EXAMINED else None
+    return document_count, costs.keys_examined, None if plan is None else plan.describe()
+
+
+def _pack(value: Plain) -> bytes:
+    packed: bytes = msgpack.packb(value)
+    return packed
