@@ -106,8 +106,12 @@ def _urls_of_environment(parser: argparse.ArgumentParser) -> list[str]:
 
 def login_command(arguments: argparse.Namespace, user: str = "") -> str:
     """Return the command that logs in to the cluster of this one."""
+    from raftdoc.tls.secret_paths import is_surely_key_path
+
     given = [f"--url={url}" for url in arguments.url or ()]
-    given += [f"--{name.replace('_', '-')}={file}" for name in TLS_FILES if (file := getattr(arguments, name, None))]
+    for name in TLS_FILES:
+        if file := getattr(arguments, name, None):
+            given.append(f"--{name.replace('_', '-')}={file if is_surely_key_path(file) else 'FILE'}")
     return shlex.join(["raftdoc", "login", *([user] if user else []), *given])
 
 

@@ -58,7 +58,7 @@ class ClientOptions:
         files = {"tls_ca": self.tls_ca, "tls_cert": self.tls_cert, "tls_key": self.tls_key}
         for name, file in files.items():
             if file is not None and not isinstance(file, str | PathLike):
-                raise InvalidUse(f"{name} must be the path of a file, not {file!r:.60}")
+                raise InvalidUse(f"{name} must be the path of a file, not {type(file).__name__}")
             if file is not None and self.tls is not None:
                 raise InvalidUse(f"give tls or {name}, but not both")
         if self.tls_key is not None and self.tls_cert is None:

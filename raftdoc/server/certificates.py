@@ -50,7 +50,7 @@ class Files:
             UnusableFile: they cannot be used, or are not valid now. Those with which the node starts need not be valid:
                 it can take others later.
         """
-        contents = {setting: read_file(path) for setting, path in self.paths.items()}
+        contents = {setting: read_file(path, setting) for setting, path in self.paths.items()}
         if contents == self._contents:
             return False
         found = {

@@ -21,6 +21,7 @@ from raftdoc.http.urls import may_hold_secret
 from raftdoc.server import setting_values
 from raftdoc.server.setting_values import Address
 from raftdoc.server.settings import BY_NAME, DERIVED, REQUIRED, SETTINGS, Settings
+from raftdoc.tls.secret_paths import is_surely_path
 
 ENVIRONMENT_PREFIX = "RAFTDOC_"
 CONFIG_VARIABLE = "RAFTDOC_CONFIG"
@@ -205,7 +206,9 @@ def _parse(given: Mapping[str, tuple[str, Any]], faults: list[str]) -> dict[str,
             try:
                 values[setting.name] = setting.parse(raw)
             except ValueError as error:
-                shown = f", not {raw!r}" if not setting.is_secret and _may_be_shown(raw) else ""
+                # In place of a path, a user may have given the secret that the file should hold.
+                is_hidden = setting.is_secret or setting.parse is setting_values.path or not _may_be_shown(raw)
+                shown = "" if is_hidden else f", not {raw!r}"
                 faults.append(f"{setting.name}, given by {source}, must be {error}{shown}")
         elif setting.default is REQUIRED:
             faults.append(f"{setting.name} is not set: {setting.help} ({setting.flag} {setting.metavar})")
@@ -368,7 +371,7 @@ def _why_unread(setting: str, file: Path, fault: str, error: OSError | UnicodeDe
     """Return the message about a file with secrets. Its name may be a secret too, given in the place of the file."""
     if isinstance(error, UnicodeDecodeError):
         return f"{setting} {file} {fault}: it is not UTF-8"
-    if os.path.lexists(file) or any(os.path.isdir(folder) for folder in file.parents if folder.name):
+    if is_surely_path(file):
         return f"{setting} {file} {fault}: {error.strerror}"
     return f"{setting} must be the path of a file that exists"
 

@@ -9,6 +9,8 @@ import ssl
 from pathlib import Path
 from typing import Final
 
+from raftdoc.tls.secret_paths import is_surely_key_path
+
 CERTIFICATE: Final = b"-----BEGIN CERTIFICATE-----"
 PRIVATE_KEY: Final = b"PRIVATE KEY-----"
 
@@ -62,9 +64,9 @@ def client_context(
 
 def _show(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
     """Have the context show a certificate."""
-    if CERTIFICATE not in read_file(certificate):
+    if CERTIFICATE not in read_file(certificate, "tls_cert"):
         raise UnusableFile(f"{certificate} must hold a certificate as PEM")
-    if PRIVATE_KEY not in read_file(key):
+    if PRIVATE_KEY not in read_file(key, "tls_key"):
         raise UnusableFile(f"{key} must hold a private key as PEM")
 
     def refuse() -> str:
@@ -85,7 +87,7 @@ def _show(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
 
 def _trust(context: ssl.SSLContext, ca: Path) -> None:
     """Have the context accept certificates of these CAs."""
-    text = read_file(ca)
+    text = read_file(ca, "tls_ca")
     try:
         context.load_verify_locations(cadata=ascii_of(text))
     except (ssl.SSLError, ValueError):
@@ -97,8 +99,8 @@ def ascii_of(pem: bytes) -> str:
     return pem.decode("ascii", "ignore")
 
 
-def read_file(path: Path) -> bytes:
-    """Return what a file of certificates or keys holds.
+def read_file(path: Path, setting: str) -> bytes:
+    """Return what a file of certificates or keys holds. An error names `setting` if the path may be a key itself.
 
     Raises:
         UnusableFile: it cannot be read.
@@ -106,4 +108,6 @@ def read_file(path: Path) -> bytes:
     try:
         return path.read_bytes()
     except OSError as error:
+        if not is_surely_key_path(path):
+            raise UnusableFile(f"{setting} must be the path of a file that exists") from None
         raise UnusableFile(f"{path} cannot be read: {error.strerror}") from None

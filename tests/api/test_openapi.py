@@ -85,6 +85,7 @@ def test_no_schema_leaves_to_defaults_what_generators_of_clients_need() -> None:
         assert "const" not in schema
         types = schema.get("type")
         types = [types] if isinstance(types, str) else types if isinstance(types, list) else []
+        assert len(set(types) - {"null"}) <= 1, schema
         assert "array" not in types or "items" in schema, schema
         assert "object" not in types or "additionalProperties" in schema, schema
         assert not any("default" in member for member in schema.get("properties", {}).values()), schema

@@ -58,7 +58,7 @@ def test_a_file_that_goes_before_openssl_opens_it_is_named(
 ) -> None:
     """Some programs delete a certificate before they write the new one."""
     pair = certificates.directory / "n1"
-    monkeypatch.setattr("raftdoc.tls.contexts.read_file", lambda path: pair.with_suffix(path.suffix).read_bytes())
+    monkeypatch.setattr("raftdoc.tls.contexts.read_file", lambda path, _: pair.with_suffix(path.suffix).read_bytes())
     with pytest.raises(UnusableFile, match=r"gone\.crt or .* cannot be read: No such file"):
         server_context(tmp_path / "gone.crt", key(pair))
 

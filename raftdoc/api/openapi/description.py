@@ -336,7 +336,7 @@ def _response(answer: ResponseSpec, operation: Operation) -> dict[str, Any]:
         described["content"] = _bytes()
     elif answer.schema is not None:
         described["content"] = {
-            media: _lines(answer.schema) if media in (NDJSON, EVENTS) else {"schema": ref(answer.schema)}
+            media: _lines(answer.schema, media) if media in (NDJSON, EVENTS) else {"schema": ref(answer.schema)}
             for media in answer.media
         }
     return described
@@ -347,12 +347,14 @@ def _bytes() -> dict[str, Any]:
     return {media: {"schema": ref("Bytes")} for media in ("application/octet-stream", ANY)}
 
 
-def _lines(name: str) -> dict[str, Any]:
+def _lines(name: str, media: str = NDJSON) -> dict[str, Any]:
     """Return the description of a body of lines. `x-line` is the schema of one line, or of a server-sent event's data.
 
     OpenAPI 3.1 has no word for it.
     """
-    return {"schema": {"type": "string"}, "x-line": ref(NDJSON_LINES[name])}
+    # Generated clients send and receive a media type that they do not know only if it is binary.
+    schema = {"type": "string", "format": "binary"} if media == NDJSON else {"type": "string"}
+    return {"schema": schema, "x-line": ref(NDJSON_LINES[name])}
 
 
 def _problem(status: int) -> dict[str, Any]:

@@ -57,6 +57,10 @@ def spelled_out(schema: Schema) -> Schema:
         spelled.setdefault("type", _TYPES[kinds.pop()])
     types = spelled.get("type", [])
     types = [types] if isinstance(types, str) else types
+    if len(set(types) - {"null"}) > 1:
+        # Of several types, openapi-generator drops "object" and "array".
+        del spelled["type"]
+        return spelled | {"anyOf": [spelled_out({"type": each}) for each in types]}
     if "array" in types:
         spelled.setdefault("items", {})
     if "object" in types:

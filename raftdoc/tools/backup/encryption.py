@@ -16,6 +16,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from raftdoc.errors import InvalidRequest
 from raftdoc.storage.folders import naming, sync_folder
+from raftdoc.tls.secret_paths import is_surely_key_path
 from raftdoc.tools.backup.manifest import SEALED, Undecrypted
 from raftdoc.tools.backup.target import Target
 
@@ -89,6 +90,10 @@ def read_key(path: Path) -> bytes:
     """
     try:
         key = base64.b64decode(path.read_text(encoding="ascii").strip(), validate=True)
+    except OSError:
+        if is_surely_key_path(path):
+            raise
+        raise FileNotFoundError("backup_key_file or --key-file must be the path of a file that exists") from None
     except ValueError:
         key = b""
     if len(key) != KEY_BYTES:

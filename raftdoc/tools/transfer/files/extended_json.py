@@ -1,7 +1,7 @@
 """The tags with which mongoexport marks types that JSON has not, made into what raftdoc stores.
 
 Dates, object ids, binary data and decimals are tagged scalars here as well. Numbers are numbers: `{"$numberLong": "5"}`
-is 5. What has no counterpart is refused by its name.
+is 5. What has no counterpart is left as it is, for `substitutes`.
 
 Source: MongoDB Extended JSON v2, and the legacy forms of `$date` and `$binary`.
 """
@@ -24,11 +24,7 @@ from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
 
 _INTEGER: Final = re.compile(r"-?[0-9]{1,19}")
 _MARKS: Final = re.compile(
-    rb'"\$(?:number(?:Long|Int|Double)|uuid|symbol|undefined|timestamp|regularExpression|regex|code|minKey|maxKey'
-    rb'|dbPointer|date"\s*:\s*[-0-9]|binary"\s*:\s*")'
-)
-WITHOUT_COUNTERPART: Final = frozenset(
-    {"$timestamp", "$regularExpression", "$regex", "$code", "$minKey", "$maxKey", "$dbPointer"}
+    rb'"\$(?:number(?:Long|Int|Double)|uuid|symbol|undefined|date"\s*:\s*[-0-9]|binary"\s*:\s*")'
 )
 
 
@@ -51,8 +47,6 @@ def _plain(value: Any) -> Any:
     tag = next((name for name in value if name in _READERS), None)
     if tag is not None and (len(value) == 1 or value.keys() == {"$binary", "$type"}):
         return _READERS[tag](value)
-    if missing := sorted(WITHOUT_COUNTERPART & value.keys()):
-        raise InvalidDocument(f"raftdoc has no type for {missing[0]}: leave the field out of the export")
     return {name: _plain(member) for name, member in value.items()}
 
 
@@ -100,5 +94,5 @@ _READERS: Final[dict[str, Callable[[dict[str, Any]], Any]]] = {
     "$symbol": lambda value: value["$symbol"],
     "$undefined": lambda _: None,
 }
-TYPE_NAMES: Final = TAGS | WITHOUT_COUNTERPART | frozenset(_READERS)
+TYPE_NAMES: Final = TAGS | frozenset(_READERS)
 """An object with one of these names is a value of that type, or a fault."""

@@ -157,9 +157,12 @@ def test_a_time_keeps_all_its_digits_wherever_it_stands(tmp_path: Path, unit: st
 
 
 @pytest.mark.parametrize(
-    ("names", "value", "says"), [("aa", 1.5, "several columns with the name 'a'"), ("ab", float("nan"), "row 1: .*nan")]
+    ("names", "value", "says"),
+    [("aa", 1.5, "several columns with the name 'a'"), ("ab", decimal.Decimal("1" * 35), "line 1: .*34 digits")],
 )
-def test_what_no_document_can_have_is_refused_by_its_place(tmp_path: Path, names: str, value: float, says: str) -> None:
+def test_what_no_document_can_have_is_refused_by_its_place(
+    tmp_path: Path, names: str, value: object, says: str
+) -> None:
     import pyarrow
     import pyarrow.parquet
 
@@ -167,6 +170,21 @@ def test_what_no_document_can_have_is_refused_by_its_place(tmp_path: Path, names
     pyarrow.parquet.write_table(table, tmp_path / "a.parquet")
     with pytest.raises(BadFile, match=says):
         read(tmp_path / "a.parquet")
+
+
+def test_nan_and_infinity_get_substitutes_and_the_import_tells_of_them(tmp_path: Path) -> None:
+    import pyarrow
+    import pyarrow.parquet
+
+    numbers = [1.5, float("nan"), float("inf"), float("-inf")]
+    columns = {"a": pyarrow.array(numbers, pyarrow.float32()), "b": [{"c": [number]} for number in numbers]}
+    pyarrow.parquet.write_table(pyarrow.table(columns), path := tmp_path / "a.parquet")
+    stored = [1.5, None, {"$numberDecimal": "Infinity"}, {"$numberDecimal": "-Infinity"}]
+    assert read(path) == [{"a": value, "b": {"c": [value]}} for value in stored]
+    assert noted(path).substituted() == [
+        "NaN cannot be stored, so it was read as null: in line 2",
+        "an infinite double cannot be stored, so it was read as an infinite decimal: in 2 documents, from line 3 on",
+    ]
 
 
 def test_a_damaged_file_is_said(tmp_path: Path) -> None:

@@ -41,11 +41,7 @@ def test_documents_are_found_however_they_stand_in_the_file(tmp_path: Path, name
         ('{"a":1}\n{"a":"\\ud800"}\n', "line 2.*surrogate"),
         ('[{"a":1},\n {"a":"\\ud800"}]', "line 2.*surrogate"),
         ('[{"a":1},\n {"a":1,\n "a":2}]', "line 3, column 2: the name"),
-        (
-            '[{"a":1},\n {"a":-Infinity}]',
-            "line 2, column 6: JSON has no Infinity: write null",
-        ),
-        ('{"a":1}\n{"a":Infinity}', "line 2, column 6: JSON has no Infinity"),
+        ('{"a":1}\n{"a":Infinit}', "line 2 is not JSON"),
         ('{"a":1}\n{"a":1,,}', "line 2 is not JSON"),
         ('{"a":1}\n/ {"a":1}', "line 2"),
         ('[{"a":1},\n {"a":1e999}]', "line 2"),
@@ -213,13 +209,12 @@ def test_what_mongoexport_writes_becomes_what_it_stands_for(tmp_path: Path, expo
 @pytest.mark.parametrize(
     "value",
     [
-        '{"$numberDouble":"Infinity"}',
+        '{"$numberDouble":"1e999"}',
         '{"$numberLong":"9223372036854775808"}',
-        '{"$timestamp":{"t":1,"i":1}}',
         '{"$uuid":"7"}',
     ],
 )
-def test_what_has_no_counterpart_is_refused_with_its_tag(tmp_path: Path, value: str) -> None:
+def test_a_tag_with_a_wrong_content_is_refused_by_its_name(tmp_path: Path, value: str) -> None:
     with pytest.raises(BadFile, match=r"line 2: .*\$"):
         read(written(tmp_path, "a.json", f'{{"a":1}}\n{{"a":{value}}}\n'))
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import pytest
@@ -21,6 +22,41 @@ def test_nan_becomes_null_with_a_word(
     out, err = capfd.readouterr()
     assert out.split() == ['{"p":"NaN"}', '{"p":null}', '{"p":[null,null]}']
     assert err == "raftdoc: NaN cannot be stored, so it was read as null: in 2 documents, from line 2 on\n"
+
+
+@pytest.mark.parametrize("word", ["Infinity", "-Infinity"])
+@pytest.mark.parametrize("form", ["%s", '{"$numberDouble": "%s"}'])
+@pytest.mark.parametrize("file", ["%s\n%s\n", "[%s,\n%s]"], ids=["lines", "array"])
+def test_an_infinite_double_becomes_an_infinite_decimal(tmp_path: Path, word: str, form: str, file: str) -> None:
+    unchanged = {"text": word, "decimal": {"$numberDecimal": word}}
+    path = written(tmp_path, "a.json", file % (json.dumps(unchanged), f'{{"p":[{form % word},NaN]}}'))
+    assert read(path) == [unchanged, {"p": [{"$numberDecimal": word}, None]}]
+    assert noted(path).substituted() == [
+        "NaN cannot be stored, so it was read as null: in line 2",
+        "an infinite double cannot be stored, so it was read as an infinite decimal: in line 2",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("exported", "stored"),
+    [
+        ({"$regex": "^a", "$options": "i"}, {"_$regex": "^a", "_$options": "i"}),
+        ({"$regularExpression": {"pattern": "^a"}}, {"_$regularExpression": {"pattern": "^a"}}),
+        ({"$timestamp": {"t": 1, "i": 2}}, {"_$timestamp": {"t": 1, "i": 2}}),
+        ({"$code": "f()", "$scope": {"n": {"$numberInt": "1"}}}, {"_$code": "f()", "_$scope": {"n": 1}}),
+        ({"$minKey": 1}, {"_$minKey": 1}),
+        ({"$maxKey": 1}, {"_$maxKey": 1}),
+        ({"$dbPointer": {"$ref": "c", "$id": 1}}, {"_$dbPointer": {"_$ref": "c", "_$id": 1}}),
+    ],
+)
+@pytest.mark.parametrize("field", ["v", "_id"])
+def test_a_type_that_raftdoc_lacks_is_kept_as_an_object(
+    tmp_path: Path, exported: object, stored: object, field: str
+) -> None:
+    path = written(tmp_path, "a.ndjson", json.dumps({field: exported}))
+    assert read(path) == [{field: stored}]
+    (told,) = noted(path).substituted()
+    assert told.endswith("with _ in front ($ref as _$ref): in line 1")
 
 
 @pytest.mark.parametrize(
