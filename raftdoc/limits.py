@@ -382,6 +382,8 @@ CLIENT_PROBE_IDLE_S: Final = 120
 CLIENT_PROBE_INTERVAL_S: Final = 20
 CLIENT_PROBES_MAX: Final = 9
 HTTP_TLS_HANDSHAKE_S_MAX: Final = 10
+HTTP_FIRST_REQUEST_S: Final = 0.5
+"""How long a node that stops waits for the first request of a new connection."""
 HTTP_LINGER_S_MAX: Final = 2
 """How long a connection that was refused in mid-body is still read, so that the answer arrives."""
 CURSOR_BYTES_MAX: Final = 6656

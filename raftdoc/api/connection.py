@@ -25,7 +25,7 @@ from raftdoc.http.bodies import NO_BODY, Body
 from raftdoc.http.fields import read_header
 from raftdoc.http.requests import RequestHead, RequestParser
 from raftdoc.http.responses import WITHOUT_BODY
-from raftdoc.limits import HTTP_PIPELINE_MAX, LOOP_BLOCK_MS_MAX, NS_PER_MS
+from raftdoc.limits import HTTP_FIRST_REQUEST_S, HTTP_PIPELINE_MAX, LOOP_BLOCK_MS_MAX, NS_PER_MS
 from raftdoc.tls.certificates import common_name
 from raftdoc.tls.progress import acknowledged_bytes, end_with_reset, has_ended
 from raftdoc.transport.acceptor import TLS_HANDSHAKE
@@ -95,6 +95,7 @@ class Connection(asyncio.Protocol):
         self._has_eof = False
         self._is_begun = False
         """The first byte of this answer was sent ahead, or its stream has started."""
+        self._has_answered = False
         self._is_over = False
         """The last answer is sent."""
         self._is_payload_full = False
@@ -403,6 +404,7 @@ class Connection(asyncio.Protocol):
         )
 
     def _answered(self, is_last: bool) -> None:
+        self._has_answered = True
         if is_last:
             self._linger()
             return
@@ -415,6 +417,14 @@ class Connection(asyncio.Protocol):
 
     def close(self) -> None:
         """End the connection if nothing is being answered on it; otherwise it ends with that answer."""
+        if self._has_answered or self._is_deaf:
+            self._close_if_idle()
+        else:
+            # The first request is probably on its way. Its sender, such as a proxy, could not know that it was not
+            # done, so it could not send it to another node.
+            self._loop.call_later(HTTP_FIRST_REQUEST_S, self._close_if_idle)
+
+    def _close_if_idle(self) -> None:
         if not self.is_busy and self._transport is not None:
             self.flush()
             self._transport.close()

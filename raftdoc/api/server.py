@@ -41,6 +41,7 @@ from raftdoc.api.resources.welcome import show_welcome
 from raftdoc.api.settings import HttpSettings
 from raftdoc.auth.audit import Audit
 from raftdoc.errors import RaftdocError, TlsRequired
+from raftdoc.limits import HTTP_FIRST_REQUEST_S
 from raftdoc.telemetry.metrics import Registry
 from raftdoc.transport.client_listener import ClientListener, ClientTls
 from raftdoc.transport.pause_detector import STOOD_STILL, PauseDetector
@@ -138,8 +139,10 @@ class HttpServer:
         """Stop accepting, let what is under way be answered for up to drain_s, then end every connection."""
         self.is_closing = True
         self._feeds.end()
-        await self._listener.close()
-        await self._listener.end_connections(drain_s, self.dispatcher.cancel)
+        loop = asyncio.get_running_loop()
+        deadline_s = loop.time() + drain_s
+        await self._listener.close(min(drain_s / 2, HTTP_FIRST_REQUEST_S))
+        await self._listener.end_connections(max(0, deadline_s - loop.time()), self.dispatcher.cancel)
 
     async def close(self, drain_s: float = 10.0) -> None:
         """Drain, then end the timers, the parser and the audit."""

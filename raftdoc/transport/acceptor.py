@@ -78,12 +78,20 @@ class Acceptor:
             listening.setblocking(False)
             self._watch(listening)
 
-    async def close(self) -> None:
-        """Stop listening, and end the connections that have no protocol yet."""
+    async def close(self, grace_s: float = 0) -> None:
+        """Stop listening, and end the connections that have no protocol after grace_s.
+
+        With grace_s, the connections in the queue of the kernel are accepted first. Otherwise the kernel resets them.
+        """
         for listening in self.sockets:
+            # This ends: no task runs meanwhile, so `arriving_max` is reached at the latest.
+            while grace_s and self._accept_one(listening):
+                pass
             asyncio.get_running_loop().remove_reader(listening)
             listening.close()
         self.sockets.clear()
+        if grace_s and self._arriving:
+            await asyncio.wait(list(self._arriving), timeout=grace_s)
         arriving = list(self._arriving)
         for task in arriving:
             self._cancel(task)

@@ -102,9 +102,9 @@ class ClientListener(Generic[G]):
         for listening in self.sockets:
             _probe_clients(listening)
 
-    async def close(self) -> None:
-        """Accept no more connections. Those that are there go on."""
-        await self._door.close()
+    async def close(self, grace_s: float = 0) -> None:
+        """Accept no more connections. Those that are there go on, and those that are arriving get grace_s for that."""
+        await self._door.close(grace_s)
 
     def turn_away(self) -> None:
         """End the connections that wait to be let in."""

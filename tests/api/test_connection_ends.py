@@ -318,6 +318,31 @@ async def test_a_draining_server_answers_what_is_under_way_and_then_ends(
     await closing
 
 
+async def test_a_draining_server_answers_the_first_request_of_a_new_connection(
+    connect: Connect, server: HttpServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftdoc.api.connection.HTTP_FIRST_REQUEST_S", TIMEOUT_S)
+    used, new = await connect(), await connect()
+    await used.call("GET", "/livez")
+    await until(lambda: server.connection_count == 2)
+    closing = asyncio.create_task(server.close(drain_s=TIMEOUT_S))
+    assert await used.rest() == b""
+    answer = await new.call("GET", "/livez")
+    assert (answer.status, answer["Connection"]) == (200, "close")
+    await new.close()
+    await closing
+
+
+@pytest.mark.parametrize("has_tls", [False])
+async def test_a_draining_server_answers_a_connection_that_it_has_not_accepted_yet(server: HttpServer) -> None:
+    # Nothing is awaited before the drain, so the connection is still in the queue of the kernel.
+    with socket.create_connection(("127.0.0.1", server.port), timeout=TIMEOUT_S) as queued:
+        queued.sendall(request_bytes("GET", "/livez"))
+        queued.shutdown(socket.SHUT_WR)
+        await server.close(drain_s=TIMEOUT_S)
+        assert queued.recv(1024).startswith(b"HTTP/1.1 200 ")
+
+
 async def test_what_is_not_answered_within_the_drain_is_cut_off(
     shop: Api, connect: Connect, backend: FakeBackend, server: HttpServer
 ) -> None:

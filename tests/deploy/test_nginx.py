@@ -1,0 +1,108 @@
+"""A real nginx with the example's settings loses no request in a rolling restart, and repeats none."""
+
+from __future__ import annotations
+
+import http.client
+import shutil
+import socket
+import subprocess
+import threading
+import time
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+import pytest
+
+from raftdoc.testing import LocalCluster
+from raftdoc.testing.cluster import hold_port
+from tests.deploy.deployment import DEPLOY
+
+NGINX = Path(shutil.which("nginx") or "/usr/sbin/nginx")
+STREAM_MODULE = NGINX.parent.parent / "lib/nginx/modules/ngx_stream_module.so"
+DOCUMENT = "/v1/dbs/shop/collections/orders/docs/1"
+
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.processes,
+    pytest.mark.skipif(not STREAM_MODULE.exists(), reason="needs nginx and libnginx-mod-stream of Debian"),
+]
+
+
+@contextmanager
+def nginx(nodes: Sequence[str], folder: Path) -> Iterator[int]:
+    """Run the example in front of these addresses, with all its files in the folder. Yield its port."""
+    with hold_port() as outer, hold_port() as inner:
+        port = outer.getsockname()[1]
+        kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
+        replacements = {
+            "include /etc/nginx/modules-enabled/*.conf;": f"load_module {STREAM_MODULE};",
+            "listen 80;": f"listen 127.0.0.1:{port};",
+            "127.0.0.1:8100": f"127.0.0.1:{inner.getsockname()[1]}",
+            "\nhttp {": "\nhttp { access_log off; " + "".join(f"{kind}_temp_path {folder};" for kind in kinds),
+        } | {f"10.0.0.{number}:8101": node for number, node in enumerate(nodes, 1)}
+        config = (DEPLOY / "nginx" / "nginx.conf").read_text()
+        for old, new in replacements.items():
+            assert old in config
+            config = config.replace(old, new)
+        assert "10.0.0." not in config
+        (folder / "nginx.conf").write_text(config)
+        alone = f"daemon off; master_process off; pid {folder}/pid;"
+        with subprocess.Popen([NGINX, "-e", "stderr", "-c", folder / "nginx.conf", "-g", alone]) as process:
+            try:
+                # It writes the file when it listens.
+                while not (folder / "pid").exists():
+                    assert process.poll() is None
+                    time.sleep(0.02)
+                yield port
+            finally:
+                process.kill()
+
+
+def status_of(port: int, method: str, path: str) -> int:
+    with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=60)) as connection:
+        connection.request(method, path, b"{}" if method == "PUT" else None, {"Content-Type": "application/json"})
+        return connection.getresponse().status
+
+
+def test_a_rolling_restart_gives_no_502(tmp_path: Path) -> None:
+    is_done = threading.Event()
+
+    def keep_asking(method: str) -> Counter[int]:
+        statuses: Counter[int] = Counter()
+        while not is_done.wait(0.005):
+            statuses[status_of(port, method, DOCUMENT)] += 1
+        return statuses
+
+    with (
+        LocalCluster(3, settings={"election-timeout-ms": "3000"}) as cluster,
+        nginx([url.removeprefix("http://") for url in cluster.urls], tmp_path) as port,
+        ThreadPoolExecutor() as pool,
+    ):
+        assert [status_of(port, "PUT", path) for path in ("/v1/dbs/shop", DOCUMENT)] == [201, 201]
+        clients = [pool.submit(keep_asking, method) for method in ("GET", "PUT") * 2]
+        try:
+            for node in cluster.nodes:
+                cluster.stop(node)
+                cluster.start(node)
+        finally:
+            is_done.set()
+        statuses = sum((client.result() for client in clients), Counter())
+    # A node that starts may refuse a request itself, and then tells whether it was done.
+    assert statuses.keys() - {503} == {200}, statuses
+
+
+@pytest.mark.parametrize("method", ["PUT", "DELETE"])
+def test_a_write_whose_answer_is_lost_goes_to_no_other_node(tmp_path: Path, method: str) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as node, ThreadPoolExecutor() as pool:
+        node.settimeout(60)
+        with nginx([f"127.0.0.1:{node.getsockname()[1]}"] * 3, tmp_path) as port:
+            status = pool.submit(status_of, port, method, DOCUMENT)
+            with node.accept()[0] as connection:
+                assert connection.recv(65536).startswith(method.encode())
+            assert status.result() == 502
+        node.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            node.accept()
