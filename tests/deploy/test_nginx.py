@@ -7,11 +7,10 @@ import shutil
 import socket
 import subprocess
 import threading
-import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -54,8 +53,8 @@ def nginx(nodes: Sequence[str], folder: Path) -> Iterator[int]:
             try:
                 # It writes the file when it listens.
                 while not (folder / "pid").exists():
-                    assert process.poll() is None
-                    time.sleep(0.02)
+                    with suppress(subprocess.TimeoutExpired):
+                        pytest.fail(f"nginx has ended with {process.wait(0.02)}")
                 yield port
             finally:
                 process.kill()
