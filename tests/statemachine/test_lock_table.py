@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import combinations
 from random import Random
 from typing import NamedTuple
 
@@ -9,14 +10,18 @@ import orjson
 import pytest
 
 from raftdoc.document import id_key
-from raftdoc.ids import GroupId
+from raftdoc.document.shard_hash import spans
+from raftdoc.ids import GroupId, Index
 from raftdoc.levels import LEVEL_MAX
+from raftdoc.query.indexes.definition import parse_index_definition
 from raftdoc.statemachine import checks, commands, update_steps
 from raftdoc.statemachine.commands import ChangesAction, Part
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import recompute_digest
-from raftdoc.statemachine.locks import FORGET_EACH_ENTRIES
+from raftdoc.statemachine.effort import BYTES_PER_US, DOCUMENT, TakesLong
+from raftdoc.statemachine.locks import FORGET_EACH_ENTRIES, patience_ms
 from raftdoc.statemachine.outcome import Idempotency, Outcome
+from raftdoc.statemachine.prepare_commands import LOCK_EFFORT, first_refusal, renumbered
 from raftdoc.statemachine.update_steps import Mode
 from raftdoc.storage.keyspace import KeyKind
 from raftdoc.storage.memory import MemoryEngine
@@ -236,3 +241,159 @@ def test_a_decision_is_kept_only_for_other_groups_and_until_they_have_finished()
     assert (shard.count(KeyKind.DECISION), shard.count(KeyKind.ENDED)) == (0, 1)
     shard.runner.one(commands.resolve(late), time_ms=LIFETIME_MS + 1)
     assert shard.count(KeyKind.ENDED) == 1
+
+
+HOLDER, OTHER = (commands.transaction_id(LIFETIME_MS, bytes([number] * 7)) for number in range(2))
+
+
+def with_conditions(count: int, level: int = LEVEL_MAX) -> Shard:
+    """Return a shard with conditions that match nothing, but that every written document must be tested by."""
+    shard = Shard(level)
+    shard.apply(commands.put("stock", 0, body(0, 1)))
+    read = [(GroupId(7), shard.runner.machine.applied_index)]
+    checked = [("stock", checks.unchanged({"digit": {"$lt": -number}}, read)) for number in range(count)]
+    assert shard.apply(commands.prepare(HOLDER, Part(checked, numbers=(range(count), ())))).is_ok
+    return shard
+
+
+@pytest.mark.parametrize(("count", "level", "code"), [(2, LEVEL_MAX, "ok"), (3, LEVEL_MAX, "locked"), (3, 2, "ok")])
+def test_a_write_that_needs_too_many_tests_waits_from_level_3_on(
+    monkeypatch: pytest.MonkeyPatch, count: int, level: int, code: str
+) -> None:
+    monkeypatch.setattr("raftdoc.statemachine.locks.TESTS_MAX", 2)
+    assert with_conditions(count, level).apply(commands.put("stock", 0, body(0, 2))).code == code
+
+
+def test_a_write_that_changes_nothing_meets_no_condition_and_one_in_a_new_collection_does() -> None:
+    shard = Shard()
+    shard.apply(commands.put("stock", 0, body(0, 1)))
+    assert shard.apply(commands.prepare(HOLDER, shard.encode(Plan([], [("stock", 1), ("new", 1)], {})))).is_ok
+    assert shard.apply(commands.create("stock", 0, body(0, 1))).code == "duplicate_key"
+    assert shard.apply(commands.put("new", 0, body(0, 1))).code == "locked"
+
+
+def test_expiry_passes_over_a_document_that_a_condition_is_about() -> None:
+    shard = Shard()
+    shard.apply(commands.create_index("stock", parse_index_definition({"fields": {"at": 1}, "expire_after_s": 0})))
+    for digit in (1, 2):
+        shard.apply(
+            commands.put("stock", digit, b'{"_id":%d,"digit":%d,"at":{"$date":{"$numberLong":"1"}}}' % (digit, digit))
+        )
+    assert shard.apply(commands.prepare(HOLDER, shard.encode(Plan([], [("stock", 1)], {})))).is_ok
+    (index,) = shard.runner.machine.expired(1000)
+    assert shard.apply(commands.expire("stock", index.collection_id, index.index_id, 10)).data == 1
+    assert shard.runner.machine.get("stock", id_key(1)) is not None
+
+
+def takes_long(shard: Shard, command: bytes, effort_max: int) -> bool:
+    machine = DatabaseMachine(shard.runner.engine, KEYS, effort_max=effort_max)
+    try:
+        machine.apply([entry(machine.applied_index + 1, [command])])
+    except TakesLong:
+        return True
+    return False
+
+
+def test_work_on_many_locks_leaves_the_event_loop_before_it_begins() -> None:
+    shard, documents = Shard(), [("stock", id) for id in range(200)]
+    writes = shard.encode(Plan([], [], dict.fromkeys(documents, 1)))
+    reads = shard.encode(Plan(documents, [], {}))
+    assert shard.apply(commands.prepare(HOLDER, writes)).is_ok
+    key = Idempotency("k", bytes(16))
+    for command, effort in (
+        (commands.drop_collection("stock"), DOCUMENT),
+        (commands.prepare(OTHER, reads), DOCUMENT),
+        (commands.prepare(OTHER, writes), DOCUMENT),
+        (commands.decide(OTHER, Part(), results=[("",)] * len(documents), idempotency=key), 1),
+        (commands.finish(HOLDER, is_committed=False), LOCK_EFFORT),
+    ):
+        assert takes_long(shard, command, effort * len(documents) - 1)
+        assert not takes_long(shard, command, 3 * effort * len(documents))
+
+
+def test_testing_large_documents_by_conditions_leaves_the_event_loop() -> None:
+    shard, size = with_conditions(2), 100_000
+    old, new = (commands.put("stock", 0, b'{"_id":0,"text":"%b"}' % (letter * size)) for letter in (b"a", b"b"))
+    shard.apply(old)
+    # Both states of the document are parsed once, and tested twice.
+    assert takes_long(shard, new, 6 * size // BYTES_PER_US)
+    assert not takes_long(shard, new, 7 * size // BYTES_PER_US)
+
+
+def test_a_vote_has_its_own_revisions_and_its_own_size_among_the_commands_of_an_entry() -> None:
+    def voted(ids: list[bytes], *, is_indexed: bool) -> list[tuple[int, int]]:
+        shard, prepares = Shard(), []
+        if is_indexed:
+            shard.apply(commands.create_index("stock", parse_index_definition({"fields": {"tags": 1}})))
+        change = update_steps.change(update_steps.ChangeKind.UPDATE, {"$set": {"tags": list(range(50))}})
+        for number, id in enumerate(ids):
+            shard.apply(commands.put("stock", number, body(number, 1)))
+            part = Part([], [("stock", update_steps.update(id_key(number)))], [change], ([], [0]))
+            prepares.append(commands.prepare(id, part))
+        votes, locked = shard.runner.run(*prepares), shard.runner.machine.transactions.locked
+        revisions = [update_steps.decode_results(vote.data["results"])[0].revision for vote in votes]
+        return [(revision, locked[id].byte_count) for revision, id in zip(revisions, ids, strict=True)]
+
+    (first, size), second = voted([HOLDER, OTHER], is_indexed=True)
+    assert second == (first + 1, size)
+    assert 0 < voted([HOLDER], is_indexed=False)[0][1] < size
+
+
+def test_a_write_that_creates_nothing_does_not_wait_for_its_collection() -> None:
+    shard = Shard()
+    outcome = shard.apply(commands.prepare(HOLDER, shard.encode(Plan([], [], {("absent", 0): None}))))
+    assert (outcome.code, outcome.data["position"]) == ("document_not_found", 0)
+
+
+def test_a_transaction_ends_once_however_often_it_is_aborted() -> None:
+    shard = Shard()
+    for command in (commands.resolve(HOLDER), commands.finish(HOLDER, is_committed=False)) * 2:
+        shard.apply(command)
+        shard.check()
+    assert shard.count(KeyKind.ENDED) == 1
+
+
+def test_each_slow_attempt_doubles_the_time_until_a_transaction_is_aborted() -> None:
+    assert [patience_ms(commands.transaction_id(0, bytes(7), count)) for count in range(4)] == [0, 1000, 3000, 7000]
+
+
+def test_the_first_refusal_is_the_one_that_a_single_group_would_meet_first() -> None:
+    in_order = [
+        Outcome("invalid_query", data={"pointer": "/checks/2/filter"}),
+        Outcome("invalid_query", data={"pointer": "/checks/10"}),
+        Outcome("transaction_conflict", data={"failed": (1,)}),
+        Outcome("database_not_found"),
+        Outcome("invalid_update", data={"position": 0, "pointer": "/checks/0"}),
+        Outcome("duplicate_key", data={"position": 1}),
+    ]
+    for earlier, later in combinations(in_order, 2):
+        assert first_refusal([earlier, later]) == first_refusal([later, earlier]) == earlier
+    numbers = range(20, 40), range(50, 60)
+    assert [renumbered(each, numbers).data for each in in_order] == [
+        {"pointer": "/checks/22/filter"},
+        {"pointer": "/checks/30"},
+        {"failed": (21,)},
+        {},
+        {"position": 50, "pointer": "/checks/0"},
+        {"position": 51},
+    ]
+
+
+def test_a_change_of_collections_that_meets_a_lock_only_closes_them() -> None:
+    """Else new locks might always keep it waiting."""
+    runner = Runner()
+    runner.one(commands.serve(spans(1)[0]))
+
+    def align(as_of: int, options: bytes = b"{}", *, is_closed: bool = False) -> Outcome:
+        return runner.one(commands.align(Index(as_of), [("stock", (5, 1000, options, (), is_closed))]))
+
+    align(1)
+    write = Part([], [("stock", update_steps.insert(0, body(0, 1)))], numbers=([], [0]))
+    assert runner.one(commands.prepare(HOLDER, write)).is_ok
+    assert align(2, b'{"on_violation":"refuse","schema":{"required":["digit"]}}').is_ok
+    before = runner.machine.service
+    assert align(3, b'{"on_violation":"refuse","schema":{"required":["name"]}}').code == "locked"
+    assert runner.machine.service == before
+    assert align(4, is_closed=True).code == "locked"
+    assert runner.machine.service == before._replace(closed={"stock"})
+    assert DatabaseMachine(runner.engine, KEYS).service == runner.machine.service

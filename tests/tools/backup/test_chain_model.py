@@ -273,3 +273,15 @@ def test_a_time_means_the_manual_backup_that_ended_then_or_over_shards_the_neare
         for nearest, expected in ((moment_in(chain, time_ms), meant), (None, points.get(time_ms))):
             found = manual_moment(backups, time_ms, nearest)
             assert (found and found.end_of) == expected, time_ms
+
+
+def test_a_manual_backup_is_no_restore_point_without_its_base() -> None:
+    orphan = backup("a3", (2,), (3,), 3, is_manual=True)
+    assert join([backup("b", None, (9,), 9), orphan])[1] == [orphan]
+
+
+def test_without_shards_a_moment_is_of_the_covering_chain_alone() -> None:
+    short, further = line("a", (1,), group_count=1), line("b", (1, 5), group_count=1)
+    moment = moment_among([short, further], short, 3)
+    assert (moment.chain, moment.covered_by) == (short, short.end)
+    assert manual_moment([*short.backups, backup("a2", (1,), (2,), 2, is_manual=True)], 3, moment) is None

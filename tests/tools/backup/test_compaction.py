@@ -205,3 +205,23 @@ def test_files_without_a_manifest_go_after_a_week_if_the_target_confirms_that_th
     target.write(f"{folders[1]}/{MANIFEST}", b"written since")
     prune(archive, listing, UNFINISHED_MS + 3, 0)
     assert target.deleted == [f"{folders[2]}/1"]
+
+
+def test_a_merge_writes_files_no_larger_than_those_of_other_backups(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A reader refuses a file that is much larger."""
+    archive = SmallArchive(Memory())
+    base = archive.add(0, 1)
+    run = archive.add(1, 3, base=base), archive.add(3, 4, base=base)
+    monkeypatch.setattr("raftdoc.tools.backup.writer.FILE_BYTES_MAX", 1)
+    assert len(merge(archive, run).files) == 3
+
+
+def test_a_renamed_folder_stays_although_what_followed_it_goes() -> None:
+    archive = SmallArchive(Memory())
+    stored, base = archive.target.stored, archive.add(0, 1)
+    loose = archive.add(1, 2, base=base)
+    for name in [name for name in stored if base.name in name]:
+        stored[name.replace(base.name, "0-copy")] = stored.pop(name)
+    assert pruned(archive, since_ms=100) == {loose.name}
+    archive.add(0, 200)
+    assert pruned(archive, since_ms=100) == set()

@@ -173,3 +173,24 @@ async def test_a_restore_that_has_all_documents_sends_none_again(tmp_path: Path)
     for new in (Noting(), again):
         await backup_restoring._fill(archive, moment, goals[-1], new, Progress("records"))
     assert again.ids == []
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_documents_come_back_under_the_last_name_of_their_collection(seed: int) -> None:
+    random, history, collections = Random(seed), [], dict[str, dict[int, bytes | None]]()
+    for position in range(1, 300):
+        (name, to), id = random.sample("abc", 2), random.randrange(30)
+        operation = random.choices(["insert", "delete", "rename", "drop"], [30, 5, 3, 1])[0]
+        history.append(record := _record(operation, name, id, position)._replace(to=to))
+        if operation == "rename":
+            collections[to] = collections.pop(name, {})
+        elif operation == "drop":
+            collections.pop(name, None)
+        else:
+            collections.setdefault(name, {})[id] = record.document
+        if position % 50 == 0:
+            with Latest() as latest:
+                found = sorted((each.collection, each.id, each.document) for each in latest.of(history[::-1]))
+            assert found == sorted(
+                (key, id, text) for key, own in collections.items() for id, text in own.items() if text
+            )
