@@ -57,6 +57,8 @@ class Trials:
         self._usual: dict[str, Run] = {}
         """The tests that pass without a mutant."""
         self._reaching: dict[str, list[str]] = {}
+        self._covered: dict[tuple[Path, str], set[str]] = {}
+        """The statements that a test file reaches in a module."""
         self._catchers: dict[tuple[str, str], set[str]] = {}
         """By module and function."""
         self._reached: set[str] = set()
@@ -78,13 +80,14 @@ class Trials:
         for name, run in self._usual.items():
             for statement in run.statements:
                 self._reaching.setdefault(statement, []).append(name)
+                self._covered.setdefault((self._items[name].path, statement.partition(":")[0]), set()).add(statement)
         return len(self._usual)
 
     def judge(self, mutant: Mutant, cpu_s_max: float) -> Verdict:
         """Run the tests that reach a mutant until one fails or hangs, or until they have used `cpu_s_max`."""
         reaching = self._reaching.get(mutant.statement, [])
         catchers = self._catchers.setdefault((mutant.module, mutant.function), set())
-        waiting, faced_count = self._choose(reaching, catchers, cpu_s_max), 0
+        waiting, faced_count = self._choose(mutant.module, reaching, catchers, cpu_s_max), 0
         while waiting:
             runs = list(self._run(waiting, partial(plant, mutant)))
             faced_count += len(runs)
@@ -95,13 +98,17 @@ class Trials:
                 return Verdict(last, faced_count, len(reaching))
         return Verdict(None, faced_count, len(reaching))
 
-    def _choose(self, names: Sequence[str], catchers: set[str], cpu_s_max: float) -> list[str]:
-        """Return first the tests that have caught a neighbour, then the quickest, with a fair share for each file."""
+    def _choose(self, module: str, names: Sequence[str], catchers: set[str], cpu_s_max: float) -> list[str]:
+        """Return first the tests that have caught a neighbour, then the quickest of each file.
+
+        A thousand tests pass through some statements. So a file gets more time the more of the module it reaches.
+        """
         spent_s: Counter[Path] = Counter()
         ranks = {}
         for name in sorted(names, key=self._cost_s):
-            spent_s[self._items[name].path] += self._cost_s(name)
-            ranks[name] = name not in catchers, spent_s[self._items[name].path]
+            path = self._items[name].path
+            spent_s[path] += self._cost_s(name)
+            ranks[name] = name not in catchers, spent_s[path] / len(self._covered[path, module]) ** 3
         chosen = []
         for name in sorted(names, key=ranks.__getitem__):
             if cpu_s_max > 0:

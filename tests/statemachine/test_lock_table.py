@@ -17,6 +17,7 @@ from raftdoc.query.indexes.definition import parse_index_definition
 from raftdoc.statemachine import checks, commands, update_steps
 from raftdoc.statemachine.commands import ChangesAction, Part
 from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.statemachine.decide_commands import is_decision
 from raftdoc.statemachine.digest import recompute_digest
 from raftdoc.statemachine.effort import BYTES_PER_US, DOCUMENT, TakesLong
 from raftdoc.statemachine.locks import FORGET_EACH_ENTRIES, patience_ms
@@ -397,3 +398,25 @@ def test_a_change_of_collections_that_meets_a_lock_only_closes_them() -> None:
     assert align(4, is_closed=True).code == "locked"
     assert runner.machine.service == before._replace(closed={"stock"})
     assert DatabaseMachine(runner.engine, KEYS).service == runner.machine.service
+
+
+def test_an_abort_before_the_vote_is_remembered_as_an_abort() -> None:
+    shard = Shard()
+    shard.apply(commands.finish(HOLDER, is_committed=False))
+    assert shard.apply(commands.resolve(HOLDER)).data is False
+
+
+def test_the_change_log_has_the_writes_that_follow_a_commit_in_its_entry() -> None:
+    shard = Shard()
+    shard.apply(commands.prepare(HOLDER, shard.encode(Plan([], [], {("stock", 0): 1}))))
+    shard.runner.run(commands.finish(HOLDER, is_committed=True), commands.put("stock", 1, body(1, 1)))
+    with shard.runner.machine.change_view() as view:
+        logged = [(each.id_key, each.over_groups) for each in view.read(view.first, 1 << 20) if each.id_key]
+    assert logged == [(id_key(0), HOLDER), (id_key(1), b"")]
+
+
+def test_only_the_outcome_of_a_commit_by_the_primary_shard_is_a_decision() -> None:
+    shard = Shard()
+    plain = commands.put("stock", 0, body(0, 1)), commands.transaction([], [])
+    decide = commands.decide(HOLDER, Part(), idempotency=Idempotency("k", bytes(16)))
+    assert [is_decision(shard.apply(each).data) for each in (*plain, decide)] == [False, False, True]

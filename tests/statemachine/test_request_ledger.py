@@ -24,7 +24,9 @@ from raftdoc.statemachine.requests import (
     INLINE_BYTES_MAX,
     PART_MARK,
     SESSION_PREFIX,
+    SHARED_KEY_BYTES,
     RequestBounds,
+    shared_key,
 )
 from raftdoc.statemachine.update_steps import ChangeKind, Mode, ReturnDocument
 from raftdoc.storage.keyspace import KeyKind
@@ -157,3 +159,35 @@ def test_an_idle_group_needs_an_entry_only_for_more_expired_records_than_one_ent
     runner.one(put(f"{prefix}-last"))
     runner.run()
     assert [runner.machine.has_to_forget(overdue_ms - early_ms) for early_ms in (1, 0)] == [False, True]
+
+
+def test_kept_records_do_not_count_against_the_bound_of_recent_ones() -> None:
+    runner = runner_with(RequestBounds(2))
+    runner.run(put("a"), put("b"), put(uuid7(1)), put(uuid7(2)))
+    assert runner.one(put(uuid7(1))).replayed
+
+
+def test_level_1_refuses_the_next_command_of_a_change_by_filter_below_the_horizon() -> None:
+    for level, code in ((1, "key_expired"), (2, "ok")):
+        runner, step = runner_with(RequestBounds(1), level), update_steps.update(id_key("a"))
+        first, second = (
+            commands.write_many(
+                "c", [step], [COUNT], mode=Mode.UNORDERED, resume=b"here", idempotency=Idempotency(key, bytes(16))
+            )
+            for key in (uuid7(1), f"{uuid7(1)}{PART_MARK}1")
+        )
+        runner.run(put(uuid7(2)), first)
+        assert runner.one(second).code == code
+
+
+@pytest.mark.parametrize(("count", "is_refused"), [(1, False), (9, False), (9, True)])
+def test_a_shared_record_counts_its_size_or_a_share_for_each_put_that_was_done(count: int, is_refused: bool) -> None:
+    runner, keys = Runner(), [uuid7(1000, number) for number in range(count)]
+    if is_refused:
+        runner.one(commands.close_database("shop"))
+    puts = [(key, bytes(16), id_key(key), document(key, 1)) for key in keys]
+    runner.one(commands.put_many("c", puts, Idempotency(shared_key(keys[0]), bytes(16))))
+    ((key, value),) = runner.engine.scan(*KEYS.kind_range(KeyKind.DEDUP))
+    share = 0 if is_refused else count * SHARED_KEY_BYTES
+    assert byte_count(stored(runner, KeyKind.DEDUP_EXPIRY)) == max(len(key + value), share)
+    assert (runner.machine.request_outcome(keys[0]) is None) == is_refused
