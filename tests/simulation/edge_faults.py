@@ -266,7 +266,7 @@ STORAGE = (
     Fault(
         "frames of an earlier life taken up again",
         "raftdoc.storage.log.recovery",
-        "            if header.life != life and not header.flags & FrameFlags.OPENING:\n                break\n",
+        "            if header.epoch != epoch and not header.flags & FrameFlags.OPENING:\n                break\n",
         "",
         test="storage/log/test_damage.py::test_p10_what_follows_a_cut_is_never_taken_up_again",
     ),
@@ -424,7 +424,7 @@ SERVING = (
         "promised = None if is_gone else HardState(",
         "promised = None if is_gone or replica else HardState(",
         "nodes",
-        test="database/test_departures.py::test_a_replica_that_comes_back_keeps_to_what_was_promised_before_it",
+        test="cluster/test_departures.py::test_a_replica_that_comes_back_keeps_to_what_was_promised_before_it",
     ),
     Fault(
         "an incarnation given again",
@@ -456,7 +456,7 @@ SERVING = (
         "or (has_key and isinstance(error, OutcomeUnknown))",
         "or isinstance(error, OutcomeUnknown)",
         "nodes",
-        test="database/test_router.py::test_write_of_which_nobody_knows_is_sent_again_only_under_a_key",
+        test="routing/test_router.py::test_write_of_which_nobody_knows_is_sent_again_only_under_a_key",
     ),
     Fault(
         "a read on the leader that does not wait for what is committed",
@@ -473,7 +473,7 @@ SERVING = (
         "min_index=tuple([(GroupId(group), Index(index)) for group, index in min_index]),",
         "min_index=(),",
         "nodes",
-        test="database/test_calls.py::test_what_a_caller_demands_and_what_it_learns_travel",
+        test="routing/test_rpc.py::test_what_a_caller_demands_and_what_it_learns_travel",
     ),
     Fault(
         "a call without its idempotency key",
@@ -481,7 +481,7 @@ SERVING = (
         "idempotency=None if idempotency is None else Idempotency(*idempotency),",
         "idempotency=None,",
         "nodes",
-        test="database/test_calls.py::test_what_a_caller_demands_and_what_it_learns_travel",
+        test="routing/test_rpc.py::test_what_a_caller_demands_and_what_it_learns_travel",
     ),
     Fault(
         "a call that is sent again when its answer is lost",
@@ -489,7 +489,7 @@ SERVING = (
         '                if waiting.is_write:\n                    waiting.fail(OutcomeUnknown(f"the link to',
         '                if not waiting:\n                    waiting.fail(OutcomeUnknown(f"the link to',
         "nodes",
-        test="database/test_calls.py::test_a_link_that_breaks_ends_a_read_and_leaves_a_write_unknown",
+        test="routing/test_rpc.py::test_a_link_that_breaks_ends_a_read_and_leaves_a_write_unknown",
     ),
     Fault(
         "a barrier under the lease that waits for nothing",

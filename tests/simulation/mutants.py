@@ -252,7 +252,7 @@ NODES = (
         "raftdoc.database.changes.batches",
         "(not is_to_come or operation in ABOVE_WATERMARK)",
         "not is_to_come",
-        test="database/test_feed_older_tokens.py",
+        test="database/changes/test_older_tokens.py",
     ),
     Fault(
         "a feed that does not say what enters its filter",
@@ -270,16 +270,16 @@ NODES = (
     Fault(
         "a part that is made like an earlier home",
         "raftdoc.statemachine.shard_commands",
-        "    if (life, as_of) < (service.life, service.aligned):\n",
+        "    if (epoch, as_of) < (service.epoch, service.aligned):\n",
         "    if False:\n",
-        test="statemachine/test_parts.py::test_a_late_alignment_does_not_bring_back_a_dropped_collection",
+        test="statemachine/test_shards.py::test_a_late_alignment_does_not_bring_back_a_dropped_collection",
     ),
     Fault(
         "a part that answers a query as of an earlier state",
         "raftdoc.database.shards.queries",
         "own = Request(request.deadline_ns, request.consistency, ",
         'own = Request(request.deadline_ns, "stale", ',
-        test="database/test_parts.py::test_a_query_waits_for_a_part_that_lags_on_its_node",
+        test="database/shards/test_shards.py::test_a_query_waits_for_a_part_that_lags_on_its_node",
     ),
     Fault(
         "collections said to be dropped before every part has done it",

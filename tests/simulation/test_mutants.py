@@ -109,6 +109,14 @@ def test_text_of_the_fault_is_there_exactly_once_and_what_takes_its_place_is_pyt
     compile(source.replace(fault.old, fault.new), fault.module, "exec", dont_inherit=True)
 
 
+def test_the_test_that_a_fault_names_is_there() -> None:
+    for fault in FAULTS.values():
+        if fault.test:
+            path, _, name = fault.test.partition("::")
+            source = (ROOT / "tests" / path).read_text()
+            assert not name or f"def {name.partition('[')[0]}(" in source, fault.test
+
+
 def test_text_that_is_not_there_exactly_once_fails_loudly() -> None:
     for old in ("no such text", "self"):
         with pytest.raises(StaleFault), planted(Fault("stale", "raftdoc.raft.lease", old, "")):
