@@ -1,4 +1,4 @@
-"""Clients that generators make of `/openapi.json` do the tour of the README. The tours are in `tours/`."""
+"""Clients that generators make of `/openapi.json` do a tour of the API. The tours are in `tours/`."""
 
 from __future__ import annotations
 

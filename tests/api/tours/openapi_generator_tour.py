@@ -1,4 +1,4 @@
-"""The tour of the README, with the client of `openapi-generator -g python`. Arguments: a database and node URLs."""
+"""A tour of the API, with the client of `openapi-generator -g python`. Arguments: a database and node URLs."""
 
 import json
 import sys

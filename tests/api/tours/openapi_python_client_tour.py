@@ -1,4 +1,4 @@
-"""The tour of the README, with the client that openapi-python-client generates. Arguments: a database and node URLs."""
+"""A tour of the API, with the client that openapi-python-client generates. Arguments: a database and node URLs."""
 
 import io
 import json

@@ -1,4 +1,4 @@
-// The tour of the README, with openapi-fetch and the types of openapi-typescript. Arguments: a database and node URLs.
+// A tour of the API, with openapi-fetch and the types of openapi-typescript. Arguments: a database and node URLs.
 
 import assert from "node:assert/strict";
 import createClient from "openapi-fetch";
