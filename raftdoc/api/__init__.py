@@ -1,6 +1,6 @@
-"""HTTP: requests in, answers out, over any backend that keeps the contract of `backend.Backend`.
+"""HTTP: requests in, answers out, over a `Database`.
 
-    server = HttpServer(backend, HttpSettings(), registry, on_fatal=crash)
+    server = HttpServer(database, HttpSettings(), registry, on_fatal=crash)
     await server.start("127.0.0.1", 8101)
     ...
     await server.close(drain_s=10)
@@ -15,14 +15,14 @@ How a request travels:
     openapi      the description, made from the same table
 
 `server` accepts the connections, within its `settings`. `audit`, `http_metrics`, `slow` and `in_flight` record the
-requests. `other_nodes` asks other nodes by HTTP. At level 1, `forwarding` and `forwarding_http` hand a request on to a
+requests. `other_nodes` asks other nodes by HTTP. At level 1, `forwarding` hands a request on to a
 node that has the database.
 
 The caller's duties:
 
 1. One HttpServer per node, made and used on the loop's thread; `start` once, `close` once. Its own thread touches
    nothing but bytes.
-2. The backend enforces the deadline in each Request: nothing here waits for a backend with a timer of its own. What
+2. The database enforces the deadline in each Request: nothing here waits for a database with a timer of its own. What
    waits for a body, or for the thread that parses it, is timed here.
 3. `on_fatal` ends the process: it is called with a Fatal, after the answer was prepared.
 4. Drain the database before `close`: requests that wait are answered, new ones on open connections as well.

@@ -17,9 +17,9 @@ NOT_LET_IN: Final = (401, 429)
 
 
 class RequestAudit:
-    def __init__(self, audit: Audit, gate: Authenticator) -> None:
+    def __init__(self, audit: Audit, authenticator: Authenticator) -> None:
         self._audit = audit
-        self._gate = gate
+        self._authenticator = authenticator
 
     def check(self, route: Route) -> None:
         """Refuse an operation that would have to be in the audit while that cannot be written.
@@ -62,7 +62,7 @@ class RequestAudit:
     def _tried(self, call: Call) -> str | None:
         """Return the user whom somebody tried to be."""
         with suppress(LoginRequired):
-            return self._gate.name_of(credential_of(call.fields, call.channel.certificate_name).user)
+            return self._authenticator.name_of(credential_of(call.fields, call.channel.certificate_name).user)
         return None
 
     def _has(self, route: Route) -> bool:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, TypeAlias
@@ -51,8 +51,7 @@ from raftdoc.api.router import Router
 from raftdoc.api.settings import HttpSettings
 from raftdoc.api.slow import note_slow
 from raftdoc.auth.audit import Audit
-from raftdoc.auth.authenticator import Authenticator
-from raftdoc.cluster.diagnostics.slow import SlowLog
+from raftdoc.database.database import Database
 from raftdoc.document.document import check_text_length, parse_name, text_room
 from raftdoc.errors import (
     Cancelled,
@@ -75,7 +74,7 @@ from raftdoc.http.bodies import Body as Payload
 from raftdoc.http.fields import Fields
 from raftdoc.http.requests import RequestHead
 from raftdoc.http.responses import WITHOUT_BODY
-from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
+from raftdoc.ids import CATALOG_GROUP
 from raftdoc.levels import LEVEL_MIN
 from raftdoc.limits import (
     ACCOUNT_BYTES_MAX,
@@ -104,48 +103,31 @@ STREAMED_BODIES: Final = frozenset({Body.DOCUMENTS, Body.LINES, Body.FILE})
 class Dispatcher:
     def __init__(
         self,
+        database: Database,
         *,
-        node: NodeId,
-        now_ns: Callable[[], int],
         handlers: Mapping[str, Handler],
         settings: HttpSettings,
         metrics: HttpMetrics,
         on_fatal: Callable[[BaseException], None],
         id_prefix: str,
-        elsewhere: Callable[[str], Sequence[str]],
-        may_be_unfinished: Callable[[str], bool],
-        refuse_unfinished: Callable[[Request, str], Awaitable[None]],
-        bind: Callable[[Request, str], Awaitable[None]],
-        renamed_at: Callable[[GroupId], Index | None],
-        catalog_index: Callable[[], Index],
-        level: Callable[[], int],
-        readiness: Callable[[], Sequence[str]],
-        gate: Authenticator,
         audit: Audit | None,
-        slow: SlowLog,
     ) -> None:
-        """`id_prefix` names this life of the node: the ids of its requests begin with it.
-
-        `elsewhere` returns the URLs to which a request about a database has to be handed on: see `forwarding`.
-        `refuse_unfinished` raises Unfinished if a database is being restored. It is needed only if `may_be_unfinished`.
-        `bind` raises NotFound if no database has a name.
-        """
-        self._node = node
-        self._now_ns = now_ns
+        """`id_prefix` begins the ids of requests. It differs each time that the node starts."""
+        self._database = database
+        self._node = database.node
+        self._now_ns = database.now_ns
         self._router = Router(OPERATIONS, handlers)
         self._metrics = metrics
-        self._slow = slow
+        self._slow = database.diagnostics.slow
         self._on_fatal = on_fatal
-        self._level = level
-        self._readiness = readiness
-        self._gate = gate
-        self._audit = None if audit is None else RequestAudit(audit, self._gate)
+        self._authenticator = database.access
+        self._audit = None if audit is None else RequestAudit(audit, self._authenticator)
         self._origin_checks = OriginChecks(
             settings.http_names,
             settings.cors_origins,
             advertised_name=settings.advertised_name,
             is_exposed=settings.is_exposed,
-            is_strict=lambda: gate.is_strict,
+            is_strict=lambda: database.access.is_strict,
         )
         self._timeout_ns = settings.request_timeout_ms * NS_PER_MS
         self._retention_ms = settings.idempotency_retention_ms
@@ -159,18 +141,15 @@ class Dispatcher:
             Body.ACCOUNT: ACCOUNT_BYTES_MAX,
             Body.WRITES: settings.transaction_bytes_max,
         }
-        self.underway = InFlight()
-        self.waiting = self.underway.calls
+        self.in_flight = InFlight()
+        self.waiting = self.in_flight.calls
         self._id_prefix = id_prefix
         self._id_count = 0
         self._refusals = RefusalLog()
-        self._forwarding = Forwarding(node, now_ns, elsewhere)
-        self._may_be_unfinished = may_be_unfinished
-        self._refuse_unfinished = refuse_unfinished
-        self._bind = bind
+        self._forwarding = Forwarding(database.node, database.now_ns, database.elsewhere)
+        self._may_be_unfinished = database.may_be_unfinished
         self._prefix = settings.advertised_prefix
-        self._renamed_at = renamed_at
-        self._catalog_index = catalog_index
+        self._renamed_at = database.renamed_at
 
     def cancel(self) -> None:
         """Give up every call that still waits; their connections end without an answer."""
@@ -242,7 +221,7 @@ class Dispatcher:
         """
         result, route = future.result(), call.route
         if not route.is_change and call.request.caller is None and route.needs is not Audience.EVERYBODY:
-            self._gate.renewed(None)
+            self._authenticator.renewed(None)
         return result
 
     def _respond(self, call: Call, reply: Reply) -> None:
@@ -291,7 +270,7 @@ class Dispatcher:
         """
         if reply.status in WITHOUT_BODY or is_forwarded(call) or EVENTS in call.route.media:
             return False
-        return "ETag: " not in reply.fields or self._level() >= 2
+        return "ETag: " not in reply.fields or self._database.level >= 2
 
     def _name(self, call: Call) -> str:
         """Give a call an id that no other of this node has."""
@@ -333,7 +312,7 @@ class Dispatcher:
             if b"origin" in known.fields:
                 self._origin_checks.check_origin(call, known.fields[b"origin"].decode("latin-1"))
             if PAGE in known.fields:
-                take_session(call, self._gate.session_name)
+                take_session(call, self._authenticator.session_name)
         resource, call.parameters = self._router.find(path)
         route = resource.routes.get(message.method)
         if route is None:
@@ -343,7 +322,7 @@ class Dispatcher:
             call.query = read_query(query, route.query)
         if not known.is_plain:
             self._take_terms(call, known.terms(route.id, message.method, route.fields, is_write=route.is_write))
-        if route.needs is not Audience.EVERYBODY and not (known.is_guest and self._gate.is_open):
+        if route.needs is not Audience.EVERYBODY and not (known.is_guest and self._authenticator.is_open):
             return self._let_in(call, known)
         return self._take_in(call)
 
@@ -363,7 +342,7 @@ class Dispatcher:
         request.consistency = terms.consistency
         request.max_staleness_ms = terms.max_staleness_ms
         request.min_index = terms.min_index
-        if is_forwarded(call) and call.route.needs is not Audience.EVERYBODY and not self._gate.is_open:
+        if is_forwarded(call) and call.route.needs is not Audience.EVERYBODY and not self._authenticator.is_open:
             raise InvalidRequest("only nodes of a cluster at level 1 send Raftdoc-Forwarded, and this one is locked")
 
     def _let_in(self, call: Call, known: KnownHeader) -> HandlerResult:
@@ -372,16 +351,16 @@ class Dispatcher:
         admitted = channel.admitted
         if admitted is not None and admitted[0] == call.fields.get(b"authorization"):
             caller = admitted[1]
-            if self._gate.still_admits(caller, call.started_ns):
+            if self._authenticator.still_admits(caller, call.started_ns):
                 call.request.caller = caller  # the audit says who was refused
                 check_rights(caller, call.route, call.parameters)
                 return self._take_in(call)
         credential = credential_of(call.fields, channel.certificate_name)
-        if self._gate.is_open and not credential.secret.startswith(CLUSTER):
+        if self._authenticator.is_open and not credential.secret.startswith(CLUSTER):
             self._origin_checks.check(call)
             known.is_guest = True
             return self._take_in(call)
-        admission = self._gate.admit(credential, channel.address, call.request.deadline_ns)
+        admission = self._authenticator.admit(credential, channel.address, call.request.deadline_ns)
         if admission is None or isinstance(admission, Caller):
             return self._admitted(call, admission)
         return self._let_in_later(call, admission)
@@ -416,7 +395,7 @@ class Dispatcher:
         if route.has_database and waits_for_continue(call):
             # On a copy: the handler decides to which database the request is bound.
             database = parse_name(call.parameters[0])
-            return self._take_in_after(call, route, partial(self._bind, replace(call.request), database))
+            return self._take_in_after(call, route, partial(self._database.bind, replace(call.request), database))
         return self._take_in_now(call, route)
 
     async def _take_in_after(self, call: Call, route: Route, step: Callable[[], Awaitable[None]]) -> Reply:
@@ -476,10 +455,10 @@ class Dispatcher:
         # The route does not tell yet whether a pipeline writes.
         if call.message.method not in ("GET", "HEAD") and call.channel.is_given_up(call):
             raise Unavailable(GIVEN_UP)
-        if route.level > LEVEL_MIN and self._level() < route.level:
+        if route.level > LEVEL_MIN and self._database.level < route.level:
             # A node that is new, or behind, does not know the level of its cluster yet.
-            missing = self._readiness()
-            raise NotReady(tuple(missing)) if missing else UpgradeUnfinished(route.level, self._level())
+            missing = self._database.readiness()
+            raise NotReady(tuple(missing)) if missing else UpgradeUnfinished(route.level, self._database.level)
         restore = call.fields.get(b"raftdoc-restore")
         if restore is not None:
             call.request.attempt = read_attempt(restore, route.id)
@@ -487,11 +466,11 @@ class Dispatcher:
             return route.handler(call)
         if restore is None and self._may_be_unfinished(call.parameters[0]):
             return self._handle_if_finished(call, route)
-        return self._forwarding.hand_on(call) or route.handler(call)
+        return self._forwarding.forward(call) or route.handler(call)
 
     async def _handle_if_finished(self, call: Call, route: Route) -> Reply:
-        await self._refuse_unfinished(call.request, call.parameters[0])
-        return await _settled(call, self._forwarding.hand_on(call) or route.handler(call))
+        await self._database.refuse_unfinished(call.request, call.parameters[0])
+        return await _settled(call, self._forwarding.forward(call) or route.handler(call))
 
     async def _receive(self, call: Call, route: Route, limit: int, room: int) -> Reply:
         call.body = await read_whole(call, limit, self._now_ns, room)
@@ -527,9 +506,9 @@ class Dispatcher:
             may_go_on = isinstance(error, NotHosted) and error.outcome == "not_applied"
             if may_go_on and call.route.has_database and call.route.body not in STREAMED_BODIES:
                 # The database has moved, or was created, since the request came: its nodes are known by now.
-                handed_on = self._forwarding.hand_on(call)
-                if handed_on is not None:
-                    return handed_on
+                forwarded = self._forwarding.forward(call)
+                if forwarded is not None:
+                    return forwarded
             return self._problem(call, error) if call.payload.is_whole else self._discard(call, error)
         except Exception as error:  # noqa: BLE001  # one of the edges, see below
             # Unexpected errors of a handler are logged, and answered without details.
@@ -538,7 +517,9 @@ class Dispatcher:
     def _problem(self, call: Call, error: RaftdocError) -> Response:
         if isinstance(error, NotFound) and error.what == "database":
             # Safety: else the next stale read of a session could find the database again, on a node that is behind.
-            call.request.indexes = tuple({**dict(call.request.indexes), CATALOG_GROUP: self._catalog_index()}.items())
+            call.request.indexes = tuple(
+                {**dict(call.request.indexes), CATALOG_GROUP: self._database.catalog_index()}.items()
+            )
         request_id = call.request_id or self._name(call)
         response = problem_response(error, node=self._node, request_id=request_id, is_of_page=PAGE in call.fields)
         self._refusals.note(call, response.status, error)

@@ -1,51 +1,178 @@
-"""The old way to a database that has no replica on this node: the request itself is handed on by HTTP.
+"""Forwards a request by HTTP to a node that has a replica of its database. Only a cluster at version 1 does this.
 
-Only in a cluster at level 1, whose nodes may be of release 0.1.0 and know no other: see `raftdoc.levels`. From level 2
-on `routing.dispatcher` reaches the data over the peer links, whatever the request came by. This module,
-`forwarding_http`, `Backend.elsewhere` and the header Raftdoc-Forwarded can go with the release that no longer runs at
-level 1.
+A cluster is at version 1 from when it opens the data of release 0.1.0 until its upgrade is finished (see
+`raftdoc.levels`). It must not use RPCs yet, so without this module a node could serve only its own databases. From
+version 2 on, `Database.elsewhere` returns no URL, and `routing.dispatcher` reaches the data by RPC. This module, that
+method and the header Raftdoc-Forwarded can go with the first release that no longer opens a cluster at version 1.
+
+A request makes at most one hop: a node never forwards a request with that header. The second node repeats all checks,
+and gets the rest of the caller's timeout.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING, Final
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from typing import Final
 
-from raftdoc.api.protocol.exchange import Call, Reply
+from raftdoc.api.other_nodes import ConnectionLost, NodeClient, NodeResponse, NotConnected, exact_url, read_body
+from raftdoc.api.protocol.bodies import parse_object, read_pieces
+from raftdoc.api.protocol.exchange import Call, Reply, Response, Streamed
+from raftdoc.errors import DeadlineExceeded, InvalidRequest, NoLeader, OutcomeKind, OutcomeUnknown
 from raftdoc.ids import NodeId
-
-if TYPE_CHECKING:
-    from raftdoc.api.forwarding_http import HttpForwarding
+from raftdoc.limits import BODY_DEPTH_MAX, BULK_BYTES_MAX, NS_PER_MS, NS_PER_S
+from raftdoc.query.aggregate import is_writing
 
 FORWARDED: Final = "Raftdoc-Forwarded"
 _FORWARDED: Final = FORWARDED.lower().encode()
+CONNECT_TIMEOUT_S: Final = 1.0
+GRACE_S: Final = 1.0
+"""How long after the deadline the other node may still report the outcome of a request."""
+
+_OWN: Final = frozenset(
+    {
+        b"accept-encoding",
+        b"connection",
+        b"content-encoding",
+        b"content-length",
+        b"expect",
+        b"host",
+        b"keep-alive",
+        b"raftdoc-forwarded",
+        b"raftdoc-timeout",
+        b"te",
+        b"trailer",
+        b"transfer-encoding",
+        b"upgrade",
+        b"x-request-id",
+    }
+)
+"""The request headers that are not forwarded: they belong to one connection, or this node sets them."""
+
+_ANSWERED: Final = frozenset(
+    {
+        b"accept-patch",
+        b"allow",
+        b"content-type",
+        b"etag",
+        b"idempotency-expires",
+        b"idempotency-replayed",
+        b"last-modified",
+        b"location",
+        b"raftdoc-index",
+        b"raftdoc-leader",
+        b"raftdoc-staleness",
+        b"retry-after",
+    }
+)
+"""The response headers that are passed back. The others belong to one connection, or this node sets them."""
 
 
 class Forwarding:
     def __init__(self, node: NodeId, now_ns: Callable[[], int], elsewhere: Callable[[str], Sequence[str]]) -> None:
-        """`elsewhere` returns the URLs of the nodes that have a database, the best first; nothing: this one answers."""
+        """`elsewhere` returns the URLs of the nodes that have a database, best first. Empty: this node serves it."""
         self._node = node
         self._now_ns = now_ns
         self._elsewhere = elsewhere
-        self._http: HttpForwarding | None = None
+        self._client = NodeClient(connect_timeout_s=CONNECT_TIMEOUT_S)
 
-    def hand_on(self, call: Call) -> Awaitable[Reply] | None:
-        """Return the answer of a node that has the database of a call; None: this node answers by itself."""
+    def forward(self, call: Call) -> Awaitable[Reply] | None:
+        """Return the response of a node that has the database of a call. None: this node handles the call."""
         urls = self._elsewhere(call.parameters[0])
         if not urls or is_forwarded(call):
             return None
-        if self._http is None:
-            # Loading the HTTP client takes a third of the time in which a node starts, and hardly any node needs it.
-            from raftdoc.api.forwarding_http import HttpForwarding
-
-            self._http = HttpForwarding((FORWARDED, str(self._node)), self._now_ns)
-        return self._http.forward(call, urls)
+        return self._ask_in_turn(call, urls)
 
     async def close(self) -> None:
-        if self._http is not None:
-            await self._http.close()
+        await self._client.aclose()
+
+    async def _ask_in_turn(self, call: Call, urls: Sequence[str]) -> Reply:
+        """Return the response of the first reachable node. A read whose response was lost goes to the next node.
+
+        Raises:
+            NoLeader: no node is reachable.
+            OutcomeUnknown: a write was sent, and its response did not come.
+            DeadlineExceeded: the response did not come in time.
+            RaftdocError: as `read_pieces`.
+        """
+        for url in urls:
+            try:
+                return await self._ask(call, url)
+            except NotConnected:
+                continue
+            except TimeoutError:
+                outcome: OutcomeKind = "unknown" if _is_write(call) else "not_applied"
+                raise DeadlineExceeded(f"{url} did not answer in time", outcome=outcome) from None
+            except ConnectionLost as error:
+                if _is_write(call):
+                    raise OutcomeUnknown(f"the connection to {url} broke after the write was sent") from error
+        raise NoLeader("none of the nodes that have this database can be reached", retry_after_ms=500)
+
+    async def _ask(self, call: Call, url: str) -> Reply:
+        left_ns = max(NS_PER_MS, call.request.deadline_ns - self._now_ns())
+        wait_s = left_ns / NS_PER_S + GRACE_S
+        async with asyncio.timeout(wait_s):
+            # The route of a HEAD has the method GET. This node's connection leaves the body out.
+            response = await self._client.send(
+                call.route.method,
+                exact_url(url, call.message.target),
+                self._headers(call, left_ns // NS_PER_MS),
+                self._body(call),
+                call.channel.nodes_tls,
+            )
+        fields = "".join(
+            f"{name.decode()}: {_text(value)}\r\n" for name, value in response.raw_headers if name.lower() in _ANSWERED
+        )
+        if response.headers.get("Transfer-Encoding", "").lower() == "chunked":
+            if call.message.method == "HEAD":
+                # Nobody will read the pieces, and aiohttp would keep the connection for them.
+                response.close()
+            return Streamed(response.status, fields, _pieces(response, wait_s))
+        async with response:
+            return Response(response.status, fields, b"".join([piece async for piece in read_body(response, wait_s)]))
+
+    def _headers(self, call: Call, left_ms: int) -> list[tuple[str, str]]:
+        kept = [(name.decode(), _text(value)) for name, value in call.message.header.fields.items() if name not in _OWN]
+        own = [(FORWARDED, str(self._node)), ("Raftdoc-Timeout", f"{left_ms}ms")]
+        return [*kept, *own, *([("X-Request-Id", call.request_id)] if call.request_id else [])]
+
+    def _body(self, call: Call) -> bytes | AsyncIterator[bytes] | None:
+        if call.route.is_bodiless:
+            return None
+        if call.body or call.payload.is_read:
+            return call.body
+        return read_pieces(call, BULK_BYTES_MAX, self._now_ns)
 
 
 def is_forwarded(call: Call) -> bool:
-    """Return whether another node has sent a request on."""
+    """Return whether another node has forwarded a request."""
     return _FORWARDED in call.message.header.fields
+
+
+def _text(value: bytes) -> str:
+    """Return the value of a field for aiohttp or for an answer. Both write only UTF-8."""
+    try:
+        return value.decode()
+    except UnicodeDecodeError:
+        # Safety: aiohttp drops surrogates. Without these bytes, a wrong tag or key could become a right one.
+        return value.decode("latin-1")
+
+
+def _is_write(call: Call) -> bool:
+    """Return whether a request writes. Of a pipeline, only its body tells that."""
+    if call.route.id != "aggregate_documents":
+        return call.route.is_write
+    try:
+        pipeline = parse_object(call.body, depth_max=BODY_DEPTH_MAX).get("pipeline")
+    except InvalidRequest:
+        return False
+    return is_writing(pipeline)
+
+
+async def _pieces(response: NodeResponse, wait_s: float) -> AsyncIterator[bytes]:
+    async with response:
+        try:
+            async for piece in read_body(response, wait_s):
+                yield piece
+        except (ConnectionLost, TimeoutError) as error:
+            raise OutcomeUnknown(f"{response.url.origin()} did not send the rest of its answer") from error

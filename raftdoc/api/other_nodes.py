@@ -1,18 +1,159 @@
-"""HTTP to other nodes of the cluster: to ask one for something, under a deadline."""
+"""The HTTP client by which a node calls other nodes: to join a cluster, and for `forwarding`.
+
+Only this module uses aiohttp. It imports aiohttp at the first call: that takes a third of a node's start-up time, and
+most nodes never need it.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import ssl
-from typing import Any, Final, NamedTuple
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import aclosing
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 import orjson
 
-from raftdoc.errors import Unavailable
+from raftdoc.errors import RaftdocError, Unavailable
 from raftdoc.tls.failures import explain
 
-CALL_TIMEOUT_S: Final = 15.0
+if TYPE_CHECKING:
+    from aiohttp import ClientHandlerType, ClientRequest, ClientResponse, ClientSession
+    from yarl import URL
+
+NodeResponse: TypeAlias = "ClientResponse"
+
+ASK_TIMEOUT_S: Final = 15.0
 ANSWER_BYTES_MAX: Final = 4 << 20
+CONNECTIONS_MAX: Final = 256
+CHUNK_BYTES: Final = 64 * 1024
+
+
+class NotConnected(Exception):
+    """No connection was made, so nothing was sent."""
+
+
+class TlsFailed(NotConnected):
+    """The TLS handshake failed. The message says what helps."""
+
+
+class ConnectionLost(Exception):
+    """A connection broke with a request on it. The other node may have executed the request."""
+
+
+class NodeClient:
+    """Keeps connections to other nodes. It sends a write at most once, and never follows a redirect."""
+
+    def __init__(self, *, connect_timeout_s: float | None = None) -> None:
+        self._connect_timeout_s = connect_timeout_s
+        self._session: ClientSession | None = None
+
+    async def send(
+        self,
+        method: str,
+        url: str | URL,
+        headers: Mapping[str, str] | Sequence[tuple[str, str]],
+        body: bytes | AsyncIterator[bytes] | None,
+        tls: ssl.SSLContext | None,
+    ) -> NodeResponse:
+        """Return a response as soon as its head has arrived. The caller sets the timeout, and closes the response.
+
+        `tls` has the trusted CAs. None: those of the system.
+
+        Raises:
+            NotConnected, ConnectionLost: no response came.
+            RaftdocError: `body` raised it. The other node lacks the end of the body, so it executes nothing.
+        """
+        import aiohttp
+
+        try:
+            return await self._open().request(
+                method, url, headers=headers, data=body, allow_redirects=False, ssl=tls or True
+            )
+        except aiohttp.ClientConnectorSSLError as error:
+            raise TlsFailed(explain(error.os_error, trust="set tls_ca to its file")) from error
+        except aiohttp.ClientConnectorCertificateError as error:
+            raise TlsFailed(explain(error.certificate_error, trust="set tls_ca to its file")) from error
+        except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
+            raise NotConnected(_reason(error)) from error
+        except TimeoutError:
+            raise
+        except (aiohttp.ClientError, OSError) as error:
+            if isinstance(error.__cause__, RaftdocError):
+                raise error.__cause__ from None
+            raise ConnectionLost(_reason(error)) from error
+
+    async def aclose(self) -> None:
+        if self._session is not None:
+            await self._session.close()
+
+    def _open(self) -> ClientSession:
+        import aiohttp
+
+        if self._session is None:
+            self._session = aiohttp.ClientSession(
+                connector=aiohttp.TCPConnector(limit=CONNECTIONS_MAX),
+                # aiohttp's `total` swallows a cancellation that comes in the same turn of the loop. The timer of its
+                # `sock_read` can outlast a long response, and then fails the next request on the connection.
+                timeout=aiohttp.ClientTimeout(total=None, sock_connect=self._connect_timeout_s),
+                # Bodies between nodes are never compressed, because a node of release 0.1.0 could not read them.
+                auto_decompress=False,
+                skip_auto_headers=("User-Agent", "Accept", "Accept-Encoding", "Content-Type"),
+                middlewares=(_send_once,),
+            )
+        return self._session
+
+
+async def _send_once(request: ClientRequest, send: ClientHandlerType) -> ClientResponse:
+    """Send a request, and keep aiohttp from repeating a write.
+
+    aiohttp resends PUT and DELETE if a kept connection breaks, and reports only the second attempt. An applied write
+    would then be reported as never sent, or be applied again after later writes.
+    """
+    import aiohttp
+
+    if request.method in ("GET", "HEAD"):
+        return await send(request)
+    try:
+        return await send(request)
+    except aiohttp.ClientConnectorError:
+        raise
+    except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
+        raise ConnectionLost(_reason(error)) from error
+
+
+async def read_body(response: NodeResponse, wait_s: float | None = None) -> AsyncIterator[bytes]:
+    """Yield the body of a response in pieces.
+
+    Raises:
+        TimeoutError: nothing came for `wait_s`.
+        ConnectionLost: the body broke off.
+    """
+    import aiohttp
+
+    while True:
+        try:
+            async with asyncio.timeout(wait_s):
+                piece = await response.content.read(CHUNK_BYTES)
+        except TimeoutError:
+            raise
+        except (aiohttp.ClientError, OSError) as error:
+            raise ConnectionLost(_reason(error)) from error
+        if not piece:
+            return
+        yield piece
+
+
+def exact_url(node_url: str, target: str) -> URL:
+    """Return a URL with exactly this target. A parsed URL would lose a final `?`, which counts in a fingerprint."""
+    from yarl import URL
+
+    base = URL(node_url, encoded=True)
+    return base.with_path(base.raw_path.rstrip("/") + target, encoded=True)
+
+
+def _reason(error: BaseException) -> str:
+    return str(error) or type(error).__name__
 
 
 class NodeAnswer(NamedTuple):
@@ -47,32 +188,23 @@ async def ask_node(
     Raises:
         Unavailable: it does not answer, or not as a node does.
     """
-    # Only a node that joins needs it, and it takes long to load.
-    import aiohttp
-
     headers = {"Content-Type": "application/json"} if body is not None else {}
     if secret:
         headers["Authorization"] = f"Bearer {secret}"
     data = None if body is None else orjson.dumps(body)
     try:
         async with (
-            # The timeout of aiohttp swallows a cancellation that comes in the same turn.
-            aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=None)) as session,
-            asyncio.timeout(CALL_TIMEOUT_S),
-            session.request(
-                method, url, data=data, headers=headers, allow_redirects=False, ssl=tls or True
-            ) as response,
+            aclosing(NodeClient()) as client,
+            asyncio.timeout(ASK_TIMEOUT_S),
+            await client.send(method, url, headers, data, tls) as response,
         ):
             text = bytearray()
-            # `read` with a length returns what has arrived so far.
-            async for piece in response.content.iter_any():
+            async for piece in read_body(response):
                 text += piece
                 if len(text) > ANSWER_BYTES_MAX:
                     raise ValueError(f"the answer has more than {ANSWER_BYTES_MAX} bytes")
             return NodeAnswer(response.status, orjson.loads(text) if text else {})
-    except aiohttp.ClientConnectorSSLError as error:
-        raise Unavailable(f"{url}: {explain(error.os_error, trust='set tls_ca to its file')}") from error
-    except aiohttp.ClientConnectorCertificateError as error:
-        raise Unavailable(f"{url}: {explain(error.certificate_error, trust='set tls_ca to its file')}") from error
-    except (aiohttp.ClientError, OSError, TimeoutError, ValueError) as error:
-        raise Unavailable(f"{url} did not answer like a raftdoc node: {str(error) or type(error).__name__}") from error
+    except TlsFailed as error:
+        raise Unavailable(f"{url}: {error}") from error
+    except (NotConnected, ConnectionLost, TimeoutError, ValueError) as error:
+        raise Unavailable(f"{url} did not answer like a raftdoc node: {_reason(error)}") from error

@@ -9,7 +9,6 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from raftdoc.api.backend import Backend
 from raftdoc.api.connection import Connection
 from raftdoc.api.dispatcher import Dispatcher
 from raftdoc.api.http_metrics import HttpMetrics
@@ -40,6 +39,7 @@ from raftdoc.api.resources.updates import Updates
 from raftdoc.api.resources.welcome import show_welcome
 from raftdoc.api.settings import HttpSettings
 from raftdoc.auth.audit import Audit
+from raftdoc.database.database import Database
 from raftdoc.errors import RaftdocError, TlsRequired
 from raftdoc.limits import HTTP_FIRST_REQUEST_S
 from raftdoc.telemetry.metrics import Registry
@@ -55,7 +55,7 @@ IDLE_CHECKS: Final = 5
 class HttpServer:
     def __init__(
         self,
-        backend: Backend,
+        database: Database,
         settings: HttpSettings,
         metrics: Registry,
         on_fatal: Callable[[BaseException], None],
@@ -63,39 +63,28 @@ class HttpServer:
     ) -> None:
         self._settings = settings
         self._metrics = HttpMetrics(metrics)
-        self._metrics.remember(backend.diagnostics.history)
-        self._parser = Parser(backend.now_ns)
-        self._feeds = Feeds(backend, settings)
+        self._metrics.remember(database.diagnostics.history)
+        self._parser = Parser(database.now_ns)
+        self._feeds = Feeds(database, settings)
         self.audit = None if settings.audit_file is None else Audit(settings.audit_file, settings.audit)
         """Shared with the other servers of the node, which are closed before this one."""
-        handlers = _handlers(backend, settings, metrics, self._metrics, self._parser, self.audit)
+        handlers = _handlers(database, settings, metrics, self._metrics, self._parser, self.audit)
         self.dispatcher = Dispatcher(
-            node=backend.node,
-            now_ns=backend.now_ns,
+            database,
             handlers=handlers | self._feeds.handlers(),
             settings=settings,
             metrics=self._metrics,
             on_fatal=on_fatal,
             id_prefix=secrets.token_hex(4),
-            elsewhere=backend.elsewhere,
-            may_be_unfinished=backend.may_be_unfinished,
-            refuse_unfinished=backend.refuse_unfinished,
-            bind=backend.bind,
-            renamed_at=backend.renamed_at,
-            catalog_index=backend.catalog_index,
-            level=lambda: backend.level,
-            readiness=backend.readiness,
-            gate=backend.access,
             audit=self.audit,
-            slow=backend.diagnostics.slow,
         )
-        backend.diagnostics.activity.doors.append(self.dispatcher.underway)
-        self.heads = Heads(backend.node)
+        database.diagnostics.activity.doors.append(self.dispatcher.in_flight)
+        self.heads = Heads(database.node)
         self.outbox = Outbox(asyncio.get_running_loop())
         self.linger_s = settings.linger_s_max
         self.is_closing = False
         self.tls = tls or ClientTls()
-        self.pause_detector = PauseDetector(backend.now_ns, self._drop_waiting)
+        self.pause_detector = PauseDetector(database.now_ns, self._drop_waiting)
         self._listener = ClientListener[Connection](
             lambda refusal: Connection(self, asyncio.get_running_loop(), refusal),
             self.tls,
@@ -194,7 +183,7 @@ class HttpServer:
 
 
 def _handlers(
-    backend: Backend,
+    database: Database,
     settings: HttpSettings,
     metrics: Registry,
     counted: HttpMetrics,
@@ -203,14 +192,14 @@ def _handlers(
 ) -> dict[str, Handler]:
     """Return the handlers by the ids of their operations; those of feeds are added to them."""
     ids = IdSource()
-    documents = Documents(backend, settings, parser)
-    updates = Updates(backend, settings, ids, parser)
-    catalog = Catalog(backend, settings)
-    indexes = Indexes(backend, settings)
-    cluster = Cluster(backend)
-    members = Members(backend)
+    documents = Documents(database, settings, parser)
+    updates = Updates(database, settings, ids, parser)
+    catalog = Catalog(database, settings)
+    indexes = Indexes(database, settings)
+    cluster = Cluster(database)
+    members = Members(database)
     return {
-        "welcome": show_welcome(backend.node),
+        "welcome": show_welcome(database.node),
         "list_databases": catalog.list_databases,
         "create_database": catalog.create_database,
         "get_database": catalog.get_database,
@@ -225,18 +214,18 @@ def _handlers(
         "set_collection": catalog.set_collection,
         "rename_collection": catalog.rename_collection,
         "delete_collection": catalog.delete_collection,
-        **Queries(backend, settings, ids, parser, audit).handlers(),
-        "create_documents": Bulk(backend, settings, backend.now_ns, ids, parser).post,
+        **Queries(database, settings, ids, parser, audit).handlers(),
+        "create_documents": Bulk(database, settings, database.now_ns, ids, parser).post,
         "get_document": documents.get,
         "put_document": documents.put,
         "delete_document": documents.delete,
-        "patch_document": Patches(backend, settings, parser).patch,
+        "patch_document": Patches(database, settings, parser).patch,
         "update_documents": updates.update,
         "delete_documents": updates.delete,
         "find_and_modify": updates.find_and_modify,
-        "write_bulk": BulkWrites(backend, settings, backend.now_ns, ids, parser).post,
-        "do_batch": Batches(backend, settings, backend.now_ns, ids, parser, counted.count_lines).post,
-        "commit_transaction": Transactions(backend, settings, ids, parser).commit,
+        "write_bulk": BulkWrites(database, settings, database.now_ns, ids, parser).post,
+        "do_batch": Batches(database, settings, database.now_ns, ids, parser, counted.count_lines).post,
+        "commit_transaction": Transactions(database, settings, ids, parser).commit,
         "list_indexes": indexes.list,
         "create_index": indexes.create,
         "get_index": indexes.get,
@@ -254,11 +243,11 @@ def _handlers(
         "rebalance": members.rebalance,
         "finish_upgrade": cluster.finish_upgrade,
         "get_operation": members.operation,
-        **AccessResources(backend).handlers(),
-        **Backups(backend, settings.backup_folder).handlers(),
-        **DiagnosticsResources(backend).handlers(),
+        **AccessResources(database).handlers(),
+        **Backups(database, settings.backup_folder).handlers(),
+        **DiagnosticsResources(database).handlers(),
         **Page().handlers(),
-        **Files(backend, settings).handlers(),
+        **Files(database, settings).handlers(),
         "livez": livez,
         "readyz": cluster.readyz,
         "metrics": show_metrics(metrics.exposition),

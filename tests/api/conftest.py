@@ -1,10 +1,11 @@
-"""A real HttpServer over the fake backend, and a client whose exchanges are held against the OpenAPI description."""
+"""A real HttpServer over the database of one node, and a client whose exchanges are checked against OpenAPI."""
 
 from __future__ import annotations
 
 import asyncio
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
 from typing import Any, Protocol
 
 import orjson
@@ -14,15 +15,18 @@ import uvloop
 
 from raftdoc.api.server import HttpServer
 from raftdoc.api.settings import HttpSettings
+from raftdoc.database.database import Database
 from raftdoc.telemetry.metrics import Registry
 from raftdoc.transport.client_listener import ClientTls
 from tests.certificates import Certificates
+from tests.database.world import World
 
 from .contract import Contract
-from .fake_backend import FakeBackend
+from .observed import Observed
 from .wire import Answer, Wire
 
 JSON = "application/json"
+ON_BOTH_LOOPS = ("test_connection_ends.py", "test_pauses.py", "test_tls.py")
 SMALL = HttpSettings(
     document_bytes_max=64 * 1024,
     bulk_bytes_max=1 << 20,
@@ -33,14 +37,24 @@ SMALL = HttpSettings(
 )
 
 
-def pytest_asyncio_loop_factories() -> dict[str, Callable[[], asyncio.AbstractEventLoop]]:
-    """Everything here runs on both loops: their transports differ in how connections end."""
-    return {"asyncio": asyncio.new_event_loop, "uvloop": uvloop.new_event_loop}
+def pytest_asyncio_loop_factories(
+    config: pytest.Config, item: pytest.Item
+) -> dict[str, Callable[[], asyncio.AbstractEventLoop]]:
+    """Nodes run on uvloop. The transports of asyncio end connections in another way, so some tests run on both."""
+    if config.getoption("--long") or item.path.name in ON_BOTH_LOOPS:
+        return {"asyncio": asyncio.new_event_loop, "uvloop": uvloop.new_event_loop}
+    return {"uvloop": uvloop.new_event_loop}
+
+
+@pytest_asyncio.fixture
+async def world() -> AsyncIterator[World]:
+    async with World(1) as world:
+        yield world
 
 
 @pytest.fixture
-def backend() -> FakeBackend:
-    return FakeBackend()
+def database(world: World) -> Observed:
+    return Observed(world.database("n1"))
 
 
 class Fatalities(list[BaseException]):
@@ -95,14 +109,14 @@ def nodes_tls() -> ssl.SSLContext | None:
 
 @pytest_asyncio.fixture
 async def server(
-    backend: FakeBackend,
+    database: Observed,
     settings: HttpSettings,
     registry: Registry,
     fatalities: Fatalities,
     tls: ssl.SSLContext | None,
     nodes_tls: ssl.SSLContext | None,
 ) -> AsyncIterator[HttpServer]:
-    server = HttpServer(backend, settings, registry, fatalities.append, ClientTls(tls, nodes_tls))
+    server = HttpServer(database, settings, registry, fatalities.append, ClientTls(tls, nodes_tls))
     await server.start("127.0.0.1", 0)
     yield server
     await server.close(drain_s=5)
@@ -141,8 +155,7 @@ def contract() -> Contract:
     return Contract(orjson.loads(orjson.dumps(describe_api())))
 
 
-@pytest_asyncio.fixture
-async def api(connect: Callable[[], Awaitable[Wire]], contract: Contract) -> Api:
+def checked_api(connect: Callable[[], Awaitable[Wire]], contract: Contract) -> Api:
     """Return `await api("PUT", "/v1/dbs/shop", {...}, Header_Name="value")`, checked against the description.
 
     A body that is no bytes is sent as JSON, with its Content-Type. The connection is opened again when it has ended.
@@ -163,6 +176,24 @@ async def api(connect: Callable[[], Awaitable[Wire]], contract: Contract) -> Api
         return answer
 
     return call
+
+
+@pytest.fixture
+def api(connect: Callable[[], Awaitable[Wire]], contract: Contract) -> Api:
+    return checked_api(connect, contract)
+
+
+@asynccontextmanager
+async def serving(node: Database, contract: Contract) -> AsyncIterator[Api]:
+    """Serve a node of a cluster that a test has set up itself."""
+    server = HttpServer(node, SMALL, Registry(), [].append)
+    await server.start("127.0.0.1", 0)
+    wire = await Wire.open(server.port)
+    try:
+        yield checked_api(lambda: asyncio.sleep(0, wire), contract)
+    finally:
+        await wire.close()
+        await server.close(drain_s=5)
 
 
 @pytest_asyncio.fixture

@@ -5,9 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from raftdoc.routing.requests import Request
-
-from .fake_backend import FakeBackend
+from .observed import Observed
 from .wire import TIMEOUT_S, Wire
 
 DOCS = "/v1/dbs/shop/collections/orders/docs"
@@ -27,7 +25,7 @@ async def until(condition: Callable[[], bool]) -> None:
             await asyncio.sleep(0.001)
 
 
-async def database(backend: FakeBackend) -> str:
-    """Make the database `shop` without a request."""
-    _, info = await backend.create_database(Request(0), "shop", {})
-    return info.name
+async def create_orders(database: Observed) -> None:
+    """Create the database `shop` and its collection `orders` without a connection."""
+    await database.create_database(database.request(), "shop", {})
+    await database.create_collection(database.request(), "shop", "orders", {})

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 from pathlib import Path
 
@@ -11,10 +12,9 @@ import pytest
 from raftdoc.api.settings import HttpSettings
 from raftdoc.database.backups.options import Schedule
 from raftdoc.document import encode_json
-from raftdoc.levels import LEVEL_MAX
 
 from .conftest import SMALL, Api
-from .fake_backend import FakeBackend
+from .observed import Observed
 
 BACKUP = "/v1/dbs/shop/backup"
 STORE = "s3://bucket/backups"
@@ -25,26 +25,23 @@ def settings() -> HttpSettings:
     return replace(SMALL, backup_folder=Path("/mnt/backups"))
 
 
-@pytest.fixture
-def backend() -> FakeBackend:
-    backend = FakeBackend()
-    backend.level = LEVEL_MAX
-    return backend
-
-
-async def test_a_schedule_is_set_changed_shown_and_deleted(shop: Api, backend: FakeBackend) -> None:
+async def test_a_schedule_is_set_changed_shown_and_deleted(
+    shop: Api, database: Observed, monkeypatch: pytest.MonkeyPatch
+) -> None:
     assert (await shop("GET", BACKUP)).code == "backup_not_found"
     set_first = await shop("PUT", BACKUP, {"to": STORE, "base": "7d", "keep": "30d"})
     expected = {"to": STORE, "every": "10s", "base": "7d", "keep": "30d", "verify": "1d", "drill": None}
     assert (set_first.status, set_first.json() | expected) == (201, set_first.json())
     changed = await shop("PUT", BACKUP, {"to": "/mnt/backups/shop", "every": "90s", "drill": "14d"})
     assert (changed.status, changed.json()["every"], changed.json()["drill"]) == (200, "90s", "14d")
-    record = backend.backups.written["shop"]
     status = {"node": "n2", "until_ms": 5, "verified_until_ms": 4, "fault": "the folder is full"}
-    backend.backups.written["shop"] = record._replace(status_json=encode_json(status))
-    shown = (await shop("GET", BACKUP)).json()
+    record = (await database.backups.get(database.request(), "shop"))._replace(status_json=encode_json(status))
+    with monkeypatch.context() as reported:
+        # Only the backup task of a server reports a status.
+        reported.setattr(database.backups, "get", lambda *_: asyncio.sleep(0, record))
+        shown = (await shop("GET", BACKUP)).json()
     assert (shown["until_ms"], shown["drilled_ms"], shown["fault"]) == (5, None, "the folder is full")
-    assert (await shop("GET", "/v1/backups")).json() == {"backups": [shown]}
+    assert (await shop("GET", "/v1/backups")).json() == {"backups": [changed.json()]}
     assert (await shop("DELETE", BACKUP)).status == 204
     assert (await shop("DELETE", BACKUP)).code == "backup_not_found"
 
@@ -58,11 +55,12 @@ async def test_a_changed_schedule_keeps_its_backups_as_long_as_before_unless_it_
 
 
 async def test_a_schedule_spares_earlier_backups_until_keep_is_named_for_its_place(
-    shop: Api, backend: FakeBackend
+    shop: Api, database: Observed
 ) -> None:
     async def spares(**wanted: str) -> bool:
         await shop("PUT", BACKUP, wanted)
-        return Schedule(**orjson.loads(backend.backups.written["shop"].settings_json)).spares_earlier
+        schedule = await database.backups.get(database.request(), "shop")
+        return Schedule(**orjson.loads(schedule.settings_json)).spares_earlier
 
     assert await spares(to=STORE)
     assert await spares(to=STORE, every="1m")

@@ -12,20 +12,14 @@ from raftdoc.access.caller import Caller, Identity
 from raftdoc.access.rights import Rights
 from raftdoc.api.resources.batch import Answers
 from raftdoc.errors import NoLeader
-from raftdoc.levels import LEVEL_MAX
 
 from .conftest import Api
-from .fake_backend import FakeBackend
+from .observed import Observed
 from .wire import Answer
 
 BATCH = "/v1/dbs/shop/batch"
 ORDERS = "/v1/dbs/shop/collections/orders/docs"
 NDJSON = {"Content_Type": "application/x-ndjson"}
-
-
-@pytest.fixture(autouse=True)
-def _new_cluster(backend: FakeBackend) -> None:
-    backend.level = LEVEL_MAX
 
 
 async def send(api: Api, *lines: Any) -> Answer:
@@ -43,8 +37,8 @@ def put(id: Any, document: Any, key: str | None = None, **more: Any) -> dict[str
     return line if key is None else line | {"idempotency_key": key}
 
 
-async def test_the_history_counts_each_line_as_a_read_or_a_write(shop: Api, backend: FakeBackend) -> None:
-    history = backend.diagnostics.history
+async def test_the_history_counts_each_line_as_a_read_or_a_write(shop: Api, database: Observed) -> None:
+    history = database.diagnostics.history
     history.take(0)
     await send(shop, *[{"collection": "orders", "get": "42"}] * 3)
     history.take(1000)
@@ -75,8 +69,8 @@ async def test_reads_and_writes_of_several_collections_go_together(shop: Api) ->
     assert created["etag"] == tag
 
 
-async def test_a_line_that_fails_holds_up_no_other(shop: Api, backend: FakeBackend) -> None:
-    backend.failures = [None, NoLeader("none now"), None]
+async def test_a_line_that_fails_holds_up_no_other(shop: Api, database: Observed) -> None:
+    database.failures = [None, NoLeader("none now"), None]
     first, second, third = results(await send(shop, put("1", {}), put("2", {}), put("3", {})))
     assert (first["status"], second["status"], third["status"]) == (201, 503, 201)
     assert second["error"]["retryable"] is True
@@ -90,14 +84,14 @@ async def test_each_line_has_its_own_key(shop: Api) -> None:
     assert other["error"]["code"] == "key_reused"
 
 
-async def test_answers_come_as_they_are_ready(shop: Api, backend: FakeBackend) -> None:
+async def test_answers_come_as_they_are_ready(shop: Api, database: Observed) -> None:
     """A read that is answered at once does not wait for one that is not."""
     await shop("PUT", f"{ORDERS}/42", {"qty": 1})
-    backend.gate = asyncio.Event()
+    database.gate = asyncio.Event()
     sent = asyncio.create_task(send(shop, put("43", {}), {"collection": "orders", "get": "42"}))
-    while not backend.waiting_count:  # noqa: ASYNC110  # the backend has no event for it
+    while not database.waiting_count:  # noqa: ASYNC110  # the database has no event for it
         await asyncio.sleep(0)
-    backend.gate.set()
+    database.gate.set()
     first, second = [orjson.loads(line)["n"] for line in (await sent).body.splitlines()]
     assert (first, second) == (1, 0)
 
@@ -131,11 +125,11 @@ async def test_the_request_itself_has_no_key(shop: Api) -> None:
 
 @pytest.mark.parametrize("is_slow", [False, True], ids=["at once", "after a wait"])
 async def test_a_node_reads_only_a_few_documents_ahead_of_the_client(
-    shop: Api, backend: FakeBackend, monkeypatch: pytest.MonkeyPatch, is_slow: bool
+    shop: Api, database: Observed, monkeypatch: pytest.MonkeyPatch, is_slow: bool
 ) -> None:
     await shop("PUT", f"{ORDERS}/42", {"text": "x" * 10_000})
-    backend.is_slow = is_slow
-    get, take, held = backend.get_document, Answers.take, [0]
+    database.is_slow = is_slow
+    get, take, held = database.get_document, Answers.take, [0]
 
     def counted_get(*arguments: Any) -> Any:
         held.append(held[-1] + 1)
@@ -146,7 +140,7 @@ async def test_a_node_reads_only_a_few_documents_ahead_of_the_client(
         held.append(held[-1] - piece.count(b"\n"))
         return piece
 
-    monkeypatch.setattr(backend, "get_document", counted_get)
+    monkeypatch.setattr(database, "get_document", counted_get)
     monkeypatch.setattr(Answers, "take", counted_take)
     lines = results(await send(shop, *[{"collection": "orders", "get": "42"}] * 600, put("43", {})))
     assert [(line["n"], line["status"]) for line in lines] == list(enumerate([200] * 600 + [201]))
@@ -154,14 +148,14 @@ async def test_a_node_reads_only_a_few_documents_ahead_of_the_client(
 
 
 async def test_reads_that_have_waited_for_the_client_need_its_rights_again(
-    shop: Api, backend: FakeBackend, monkeypatch: pytest.MonkeyPatch
+    shop: Api, database: Observed, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await shop("PUT", f"{ORDERS}/42", {"text": "x" * 60_000})
     take = Answers.take
 
     def take_and_revoke(answers: Answers) -> bytes:
         bob = Caller(Identity("bob", "password"), Rights("bob", []), 0)
-        monkeypatch.setattr(backend.access, "renewed", lambda _: bob)
+        monkeypatch.setattr(database.access, "renewed", lambda _: bob)
         return take(answers)
 
     monkeypatch.setattr(Answers, "take", take_and_revoke)

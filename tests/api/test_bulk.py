@@ -19,7 +19,7 @@ from raftdoc.api.resources.bulk import Lines
 from raftdoc.errors import InvalidLine, InvalidRequest, TooLarge
 
 from .conftest import SMALL, Api
-from .fake_backend import FakeBackend
+from .observed import Observed
 from .wire import Wire
 
 DOCS = "/v1/dbs/shop/collections/orders/docs"
@@ -72,16 +72,14 @@ async def test_line_ends_may_be_crlf_lines_empty_and_the_last_end_missing(shop: 
         (b'{"$set":1}', "invalid_name"),
     ],
 )
-async def test_a_bad_line_is_named_and_nothing_is_applied(
-    shop: Api, backend: FakeBackend, bad: bytes, code: str
-) -> None:
-    written = backend.index
+async def test_a_bad_line_is_named_and_nothing_is_applied(shop: Api, database: Observed, bad: bytes, code: str) -> None:
+    written = len(database.requests)
     answer = await shop("POST", DOCS, b'{"_id":1}\n\n' + bad + b'\n{"_id":2}\n', Content_Type=NDJSON)
     assert (answer.status, answer.code) == (400, "invalid_line")
     (place,) = answer.json()["errors"]
     assert (place["line"], place["code"]) == (3, code)
     assert "line 3" in answer.json()["detail"]
-    assert backend.index == written
+    assert len(database.requests) == written
 
 
 async def test_a_body_without_a_document_is_400(shop: Api) -> None:
@@ -226,7 +224,7 @@ async def test_a_bulk_arrives_in_pieces_of_any_size(shop: Api, wire: Wire) -> No
 
 
 async def test_other_requests_are_answered_while_a_bulk_is_parsed(
-    shop: Api, connect: Callable[[], Awaitable[Wire]], backend: FakeBackend
+    shop: Api, connect: Callable[[], Awaitable[Wire]]
 ) -> None:
     bulk, other = await connect(), await connect()
     body = b"".join(b'{"_id":%d,"text":"%b"}\n' % (n, b"x" * 900) for n in range(1000))

@@ -5,23 +5,24 @@ from __future__ import annotations
 import pytest
 
 from raftdoc.database.descriptions import ShardInfo
-from raftdoc.ids import GroupId
-from raftdoc.levels import LEVEL_MAX
+from raftdoc.ids import GroupId, NodeId
+from raftdoc.levels import LEVEL_MAX, LEVEL_MIN
 from raftdoc.sharding import Load
 
 from .conftest import JSON, Api
-from .fake_backend import NODE, FakeBackend
+from .observed import Observed
 
+NODE = NodeId("n1")
 SHOP = "/v1/dbs/shop"
 ORDERS = f"{SHOP}/collections/orders"
 
 
 async def test_a_database_is_created_once_with_the_same_options(api: Api) -> None:
-    created = await api("PUT", SHOP, {"comment": "x"})
+    created = await api("PUT", SHOP, {})
     assert (created.status, created["Location"]) == (201, SHOP)
-    again = await api("PUT", SHOP, {"comment": "x"})
+    again = await api("PUT", SHOP, {})
     assert (again.status, again.json()) == (200, created.json())
-    other = await api("PUT", SHOP, {"comment": "y"})
+    other = await api("PUT", SHOP, {"parts": 2})
     assert (other.status, other.code) == (409, "conflict")
 
 
@@ -82,9 +83,9 @@ async def test_settings_that_a_database_cannot_have_are_named(shop: Api, wanted:
 
 
 async def test_collections_are_created_listed_shown_and_deleted(shop: Api) -> None:
-    created = await shop("PUT", f"{SHOP}/collections/items", {"comment": "x"})
+    created = await shop("PUT", f"{SHOP}/collections/items", {"schema": {"required": ["n"]}})
     assert (created.status, created["Location"]) == (201, f"{SHOP}/collections/items")
-    assert (await shop("PUT", f"{SHOP}/collections/items", {"comment": "x"})).status == 200
+    assert (await shop("PUT", f"{SHOP}/collections/items", {"schema": {"required": ["n"]}})).status == 200
     assert (await shop("PUT", f"{SHOP}/collections/items", {})).status == 409
     await shop("PUT", f"{ORDERS}/docs/1", {"n": 1})
     listed = (await shop("GET", f"{SHOP}/collections")).json()["collections"]
@@ -96,10 +97,7 @@ async def test_collections_are_created_listed_shown_and_deleted(shop: Api) -> No
     assert (await shop("GET", f"{ORDERS}/docs/1")).code == "collection_not_found"
 
 
-async def test_a_collection_is_renamed_once_and_takes_the_place_of_another_one_if_it_is_told_to(
-    shop: Api, backend: FakeBackend
-) -> None:
-    backend.level = LEVEL_MAX
+async def test_a_collection_is_renamed_once_and_takes_the_place_of_another_one_if_it_is_told_to(shop: Api) -> None:
     await shop("PUT", f"{ORDERS}/docs/1", {"n": 1})
     key = {"Idempotency_Key": "rename-1"}
     renamed = await shop("POST", f"{ORDERS}/rename", {"to": "old"}, **key)
@@ -115,8 +113,8 @@ async def test_a_collection_is_renamed_once_and_takes_the_place_of_another_one_i
     assert (await shop("POST", f"{ORDERS}/rename", {"to": "old"})).code == "collection_not_found"
 
 
-async def test_a_node_that_does_not_know_its_cluster_yet_asks_for_no_upgrade(shop: Api, backend: FakeBackend) -> None:
-    backend.missing = ["this node is not registered in the catalog yet"]
+async def test_a_node_that_does_not_know_its_cluster_yet_asks_for_no_upgrade(shop: Api, database: Observed) -> None:
+    database.level, database.readiness = LEVEL_MIN, lambda: ["this node is not registered in the catalog yet"]
     refused = await shop("POST", f"{ORDERS}/rename", {"to": "x"})
     assert (refused.status, refused.code) == (503, "not_ready")
 
@@ -126,10 +124,11 @@ async def test_a_node_that_does_not_know_its_cluster_yet_asks_for_no_upgrade(sho
     [({}, "/to"), ({"to": 7}, "/to"), ({"to": "x", "drop_target": 1}, "/drop_target"), ({"to": "x", "as": "y"}, "/as")],
 )
 async def test_a_rename_needs_a_new_name_and_has_one_option(
-    shop: Api, backend: FakeBackend, body: object, pointer: str
+    shop: Api, database: Observed, body: object, pointer: str
 ) -> None:
+    database.level = LEVEL_MIN
     assert (await shop("POST", f"{ORDERS}/rename", {"to": "x"})).code == "upgrade_unfinished"
-    backend.level = LEVEL_MAX
+    database.level = LEVEL_MAX
     refused = await shop("POST", f"{ORDERS}/rename", body)
     assert (refused.status, refused.json()["errors"][0]["pointer"]) == (400, pointer)
     assert (await shop("POST", f"{ORDERS}/rename", {"to": "a b"})).code == "invalid_name"
@@ -167,11 +166,10 @@ async def test_a_name_may_have_letters_digits_and_three_signs(api: Api, name: st
     assert (await api("PUT", f"/v1/dbs/{name}/collections/{name}", {})).status == 201
 
 
-async def test_a_database_with_parts_shows_where_they_are(shop: Api, backend: FakeBackend) -> None:
-    found = backend.written["shop"]
+async def test_a_database_with_parts_shows_where_they_are(shop: Api, database: Observed) -> None:
     load = Load(90, applying=41_300, serving=200_000)
     parts = (ShardInfo(GroupId(2), (NODE,), NODE, 3, 90, load), ShardInfo(GroupId(3), (NODE,), None))
-    found.info = found.info._replace(parts=parts)
+    database.edit("database_info", lambda _, info: info._replace(parts=parts))
     shown = (await shop("GET", SHOP)).json()["parts"]
     place = {"group": 2, "replicas": [NODE], "leader": NODE}
     assert shown[0] == place | {

@@ -2,30 +2,43 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable
+
 import pytest
 
-from raftdoc.levels import LEVEL_MAX
+from raftdoc.ids import GroupId, NodeId
+from raftdoc.levels import LEVEL_MAX, LEVELS
+from tests.database.world import CLUSTER, World
 
-from .conftest import JSON, Api
-from .fake_backend import FakeBackend
+from .conftest import JSON, Api, serving
+from .contract import Contract
+from .observed import Observed
 
+N2 = NodeId("n2")
 TRANSFER = "/v1/cluster/transfer-leader"
 FINISH = "/v1/cluster/finish-upgrade"
 
 
 async def test_the_cluster_is_shown_with_its_groups(shop: Api) -> None:
     cluster = (await shop("GET", "/v1/cluster")).json()
-    assert cluster["cluster_id"] == "fake"
+    assert cluster["cluster_id"] == CLUSTER
     assert [member["id"] for member in cluster["members"]] == ["n1"]
     assert [(group["id"], group["database"]) for group in cluster["groups"]] == [(0, None), (1, "shop")]
     assert cluster["groups"][1]["replicas"][0]["role"] == "leader"
     assert (await shop("GET", "/v1/cluster/groups")).json() == {"groups": cluster["groups"]}
 
 
-async def test_leadership_is_handed_over(shop: Api, backend: FakeBackend) -> None:
+async def test_leadership_is_handed_over(shop: Api, database: Observed) -> None:
+    transfers = []
+
+    def transfer(group: GroupId, target: NodeId | None, deadline_ns: int) -> Awaitable[None]:
+        transfers.append((group, target))
+        return database.real.transfer_leader(group, target, deadline_ns)
+
+    database.transfer_leader = transfer
     assert (await shop("POST", TRANSFER, {"group": 1, "to": "n1"})).status == 202
     assert (await shop("POST", TRANSFER, {"group": 1})).json() == {"group": 1, "to": None}
-    assert backend.transfers == [(1, "n1"), (1, None)]
+    assert transfers == [(1, "n1"), (1, None)]
     assert (await shop("POST", TRANSFER, {"group": 9})).code == "group_not_found"
     assert (await shop("POST", TRANSFER, {"group": 1, "to": "n9"})).code == "invalid_request"
 
@@ -42,17 +55,17 @@ async def test_an_unknown_member_is_400_with_its_pointer(shop: Api) -> None:
     assert (answer.code, answer.json()["errors"][0]["pointer"]) == ("unknown_option", "/force~1now")
 
 
-async def test_livez_answers_while_the_process_serves(api: Api, backend: FakeBackend) -> None:
-    backend.missing = ["group 1 has no leader"]
+async def test_livez_answers_while_the_process_serves(api: Api, database: Observed) -> None:
+    database.readiness = lambda: ["group 1 has no leader"]
     assert (await api("GET", "/livez")).json() == {"status": "alive"}
 
 
-async def test_readyz_says_what_is_missing(api: Api, backend: FakeBackend) -> None:
+async def test_readyz_says_what_is_missing(api: Api, database: Observed) -> None:
     assert (await api("GET", "/readyz")).json() == {"status": "ready"}
-    backend.missing = ["group 1 has no leader", "group 2 has 9000 entries to apply"]
+    database.readiness = lambda: ["group 1 has no leader", "group 2 has 9000 entries to apply"]
     answer = await api("GET", "/readyz")
     assert (answer.status, answer.code) == (503, "not_ready")
-    assert [error["detail"] for error in answer.json()["errors"]] == backend.missing
+    assert [error["detail"] for error in answer.json()["errors"]] == database.readiness()
     assert answer["Retry-After"] == "1"
 
 
@@ -81,15 +94,19 @@ async def test_request_ids_are_the_callers_or_new(api: Api) -> None:
         assert answer.json()["request_id"] == answer["X-Request-Id"]
 
 
-async def test_an_upgrade_is_shown_and_finished_when_nothing_is_in_the_way(api: Api, backend: FakeBackend) -> None:
-    backend.waits_for = ("node n2 runs raftdoc 0.1.0",)
-    shown = (await api("GET", "/v1/cluster")).json()
-    assert (shown["level"], shown["members"][0]["version"]) == (1, "0.2.0")
-    assert shown["upgrade"] == {"level": LEVEL_MAX, "waits_for": ["node n2 runs raftdoc 0.1.0"]}
-    refused = await api("POST", FINISH)
-    assert (refused.status, refused.code) == (409, "node_too_old")
-    backend.waits_for = ()
-    assert (await api("POST", FINISH, {})).json() == {"level": LEVEL_MAX, "raised": True}
-    assert (await api("POST", FINISH)).json() == {"level": LEVEL_MAX, "raised": False}
-    assert (await api("GET", "/v1/cluster")).json()["upgrade"] is None
-    assert (await api("POST", FINISH, {"force": True})).code == "unknown_option"
+async def test_an_upgrade_is_shown_and_finished_when_nothing_is_in_the_way(contract: Contract) -> None:
+    async with World(2, old=["n2"]) as world, serving(world.database("n1"), contract) as api:
+        shown = (await api("GET", "/v1/cluster")).json()
+        assert (shown["level"], shown["members"][0]["version"]) == (1, LEVELS[LEVEL_MAX].release)
+        (reason,) = shown["upgrade"]["waits_for"]
+        assert (shown["upgrade"]["level"], "n2" in reason) == (LEVEL_MAX, True)
+        refused = await api("POST", FINISH)
+        assert (refused.status, refused.code) == (409, "node_too_old")
+        await world.stop(N2)
+        world.members[N2].is_old = False
+        await world.start(N2)
+        await world.until("n2 is upgraded", lambda: not world.database("n1").cluster_status().upgrade.waits_for)
+        assert (await api("POST", FINISH, {})).json() == {"level": LEVEL_MAX, "raised": True}
+        assert (await api("POST", FINISH)).json() == {"level": LEVEL_MAX, "raised": False}
+        assert (await api("GET", "/v1/cluster")).json()["upgrade"] is None
+        assert (await api("POST", FINISH, {"force": True})).code == "unknown_option"

@@ -15,23 +15,16 @@ from raftdoc.api.protocol.exchange import Streamed
 from raftdoc.api.protocol.packing import packed
 from raftdoc.api.protocol.request_fields import AcceptedCoding
 from raftdoc.http.codings import CODINGS, PART_SLICES, SLICE_BYTES, Unpacker, pack
-from raftdoc.levels import LEVEL_MAX, LEVEL_MIN
+from raftdoc.levels import LEVEL_MIN
 
 from .conftest import SMALL, Api
-from .fake_backend import FakeBackend
+from .observed import Observed
 from .requests import DOCS
 from .wire import Answer, Wire
 
 JSON = "application/json"
 NDJSON = "application/x-ndjson"
 TEXT = "all work and no play " * 100
-
-
-@pytest.fixture
-def backend() -> FakeBackend:
-    backend = FakeBackend()
-    backend.level = LEVEL_MAX
-    return backend
 
 
 def unpacked(answer: Answer) -> bytes:
@@ -130,10 +123,10 @@ async def test_no_cache_is_told_to_give_a_compressed_answer_to_who_takes_none(
 
 
 async def test_documents_are_not_compressed_while_older_nodes_may_see_their_tags(
-    shop: Api, wire: Wire, backend: FakeBackend
+    shop: Api, wire: Wire, database: Observed
 ) -> None:
     await shop("PUT", f"{DOCS}/1", {"text": TEXT})
-    backend.level = LEVEL_MIN
+    database.level = LEVEL_MIN
     assert "Content-Encoding" not in await wire.call("GET", f"{DOCS}/1", Accept_Encoding="gzip")
     assert "Content-Encoding" in await wire.call("GET", DOCS, Accept_Encoding="gzip")
 

@@ -11,13 +11,11 @@ import uvloop
 
 from raftdoc.api.connection import WRITE_BUFFER_BYTES_MAX, Connection
 from raftdoc.api.server import HttpServer, HttpSettings
-from raftdoc.routing.requests import Request
-from raftdoc.statemachine.outcome import StoredDocument
 from raftdoc.telemetry.metrics import Registry
 
 from .conftest import SMALL, Api
-from .fake_backend import FakeBackend
-from .requests import DOCS, Connect, database, put, until
+from .observed import Observed
+from .requests import DOCS, Connect, create_orders, put, until
 from .wire import TIMEOUT_S, Wire, request_bytes
 
 
@@ -45,25 +43,30 @@ async def test_http_1_0_gets_a_stream_without_chunks(shop: Api, wire: Wire) -> N
     assert answer.lines()[-1]["$end"]["count"] == 1
 
 
-async def ask_without_chunks(wire: Wire, backend: FakeBackend) -> None:
+async def list_large_documents(database: Observed, count: int, text_bytes: int) -> None:
+    """Have every list of `orders` return large documents. To store them would take longer than the test."""
+    await create_orders(database)
+    large = b'{"_id":"0","a":"%b"}' % (b"x" * text_bytes)
+    database.edit("run_query", lambda _, page: page._replace(documents=[large] * count))
+
+
+async def ask_without_chunks(wire: Wire, database: Observed) -> None:
     """Ask in HTTP/1.0 for a stream of 8 MB, which is more than the connection holds, and read its head."""
-    await backend.create_collection(Request(0), await database(backend), "orders", {})
-    large = StoredDocument(1, 1, b'{"_id":"0","a":"' + b"x" * 100_000 + b'"}')
-    backend.written["shop"].collections["orders"].documents.update((b"%d" % n, large) for n in range(80))
+    await list_large_documents(database, 80, 100_000)
     await wire.send(f"GET {DOCS} HTTP/1.0\r\nAccept: application/x-ndjson\r\n\r\n".encode())
     await wire.until(b"\r\n\r\n")
 
 
-async def test_a_long_stream_without_chunks_arrives_whole(wire: Wire, backend: FakeBackend) -> None:
-    await ask_without_chunks(wire, backend)
+async def test_a_long_stream_without_chunks_arrives_whole(wire: Wire, database: Observed) -> None:
+    await ask_without_chunks(wire, database)
     assert (await wire.rest()).splitlines()[-1].startswith(b'{"$end":{"count":80')
 
 
 async def test_a_stream_without_chunks_that_breaks_off_does_not_end_like_a_whole_one(
-    wire: Wire, backend: FakeBackend, server: HttpServer
+    wire: Wire, database: Observed, server: HttpServer
 ) -> None:
     # nginx asks in HTTP/1.0, and would give its client the last chunk.
-    await ask_without_chunks(wire, backend)
+    await ask_without_chunks(wire, database)
     server.dispatcher.cancel()
     with pytest.raises(ConnectionResetError):
         await wire.rest()
@@ -72,11 +75,9 @@ async def test_a_stream_without_chunks_that_breaks_off_does_not_end_like_a_whole
 @pytest.mark.parametrize("settings", [HttpSettings(linger_s_max=0.001)])
 @pytest.mark.parametrize("media", ["application/json", "application/x-ndjson"])
 async def test_the_last_answer_may_take_longer_than_the_lingering(
-    server: HttpServer, backend: FakeBackend, client_tls: ssl.SSLContext | None, media: str
+    server: HttpServer, database: Observed, client_tls: ssl.SSLContext | None, media: str
 ) -> None:
-    await backend.create_collection(Request(0), await database(backend), "orders", {})
-    large = StoredDocument(1, 1, b'{"_id":"0","a":"' + b"x" * 8_000_000 + b'"}')
-    backend.written["shop"].collections["orders"].documents[b"0"] = large
+    await list_large_documents(database, 1, 8_000_000)
 
     def fetch() -> bytes:
         # Not a `Wire`: uvloop drops what it has not decrypted when the other side closes.
@@ -97,14 +98,14 @@ async def test_connection_close_is_obeyed(wire: Wire) -> None:
 
 @pytest.mark.parametrize("has_tls", [False], ids=["http"])  # TLS cannot end one direction only.
 async def test_a_client_that_has_closed_its_direction_gets_its_answers(
-    shop: Api, wire: Wire, backend: FakeBackend
+    shop: Api, wire: Wire, database: Observed
 ) -> None:
-    backend.gate = asyncio.Event()
+    database.gate = asyncio.Event()
     await wire.send(put() + request_bytes("GET", "/livez"))
-    await until(lambda: backend.waiting_count == 1)
+    await until(lambda: database.waiting_count == 1)
     wire.end()
     await asyncio.sleep(0)
-    backend.gate.set()
+    database.gate.set()
     assert (await wire.answer()).status == 201
     last = await wire.answer()
     assert (last.status, last["Connection"]) == (200, "close")
@@ -112,21 +113,21 @@ async def test_a_client_that_has_closed_its_direction_gets_its_answers(
 
 
 @pytest.mark.parametrize("has_tls", [False], ids=["http"])  # TLS cannot end one direction only.
-async def test_a_client_that_ends_in_mid_body_is_told(shop: Api, wire: Wire, backend: FakeBackend) -> None:
-    written = backend.index
+async def test_a_client_that_ends_in_mid_body_is_told(shop: Api, wire: Wire, database: Observed) -> None:
+    written = len(database.requests)
     await wire.send(put(b'{"n":1}')[:-3])
     wire.end()
     answer = await wire.answer()
     assert (answer.code, answer.json()["outcome"]) == ("malformed_http", "not_applied")
-    assert backend.index == written
+    assert len(database.requests) == written
 
 
 async def test_a_read_ends_when_its_client_closes_the_connection(
-    shop: Api, wire: Wire, backend: FakeBackend, server: HttpServer
+    shop: Api, wire: Wire, database: Observed, server: HttpServer
 ) -> None:
-    backend.gate = asyncio.Event()
+    database.gate = asyncio.Event()
     await wire.send(request_bytes("GET", DOCS, Raftdoc_Timeout="600s"))
-    await until(lambda: backend.waiting_count == 1)
+    await until(lambda: database.waiting_count == 1)
     (read,) = server.dispatcher.waiting
     await wire.close()
     await until(read.cancelled)
@@ -135,23 +136,23 @@ async def test_a_read_ends_when_its_client_closes_the_connection(
 @pytest.mark.parametrize("has_tls", [False], ids=["http"])  # TLS cannot end one direction only.
 @pytest.mark.parametrize("media", ["application/json", "application/x-ndjson"])
 async def test_a_client_that_has_closed_its_direction_gets_the_whole_answer_of_a_long_read(
-    shop: Api, wire: Wire, backend: FakeBackend, media: str
+    shop: Api, wire: Wire, database: Observed, media: str
 ) -> None:
     await shop("PUT", f"{DOCS}/1", {})
-    backend.gate = asyncio.Event()
+    database.gate = asyncio.Event()
     await wire.send(request_bytes("GET", DOCS, Accept=media) * 2)
     wire.end()
     first = await wire.exactly(1)
-    backend.gate.set()
+    database.gate.set()
     before, *answers = (first + await wire.rest()).split(b"HTTP/1.1 200 OK\r\n")
     assert (before, [b'{"_id":"1"}' in answer for answer in answers]) == (b"", [True, True])
 
 
 async def test_a_change_of_the_cluster_goes_on_when_its_client_is_gone(
-    wire: Wire, backend: FakeBackend, server: HttpServer, monkeypatch: pytest.MonkeyPatch
+    wire: Wire, database: Observed, server: HttpServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     transfer = asyncio.get_running_loop().create_future()
-    monkeypatch.setattr(backend, "transfer_leader", lambda *_: transfer)
+    monkeypatch.setattr(database, "transfer_leader", lambda *_: transfer)
     await wire.send(
         request_bytes("POST", "/v1/cluster/transfer-leader", b'{"group":0}', Content_Type="application/json")
     )
@@ -165,14 +166,14 @@ async def test_a_change_of_the_cluster_goes_on_when_its_client_is_gone(
 
 
 async def test_a_client_that_vanishes_hurts_nobody(
-    shop: Api, connect: Connect, backend: FakeBackend, server: HttpServer
+    shop: Api, connect: Connect, database: Observed, server: HttpServer
 ) -> None:
-    backend.gate = asyncio.Event()
+    database.gate = asyncio.Event()
     for request in (put(), put(b'{"n":1}')[:-3], b"GET /li", request_bytes("GET", "/livez") * 50):
         gone = await connect()
         await gone.send(request)
         await gone.close()
-    backend.gate.set()
+    database.gate.set()
     await until(lambda: server.connection_count == 1)
     assert (await shop("GET", "/livez")).status == 200
 
@@ -186,25 +187,23 @@ async def test_a_connection_without_requests_is_closed(connect: Connect) -> None
 
 
 @pytest.mark.parametrize("settings", [HttpSettings(idle_s_max=0.05)])
-async def test_a_connection_that_waits_for_its_answer_is_not_idle(connect: Connect, backend: FakeBackend) -> None:
-    await database(backend)
-    backend.gate = asyncio.Event()
+async def test_a_connection_that_waits_for_its_answer_is_not_idle(connect: Connect, database: Observed) -> None:
+    await create_orders(database)
+    database.gate = asyncio.Event()
     wire = await connect()
     await wire.send(put())
-    await until(lambda: backend.waiting_count == 1)
-    asyncio.get_running_loop().call_later(0.2, backend.gate.set)
+    await until(lambda: database.waiting_count == 1)
+    asyncio.get_running_loop().call_later(0.2, database.gate.set)
     assert (await wire.answer()).status == 201
 
 
 @pytest.mark.parametrize("settings", [HttpSettings(idle_s_max=0.2)])
 async def test_a_client_that_has_closed_its_side_and_takes_no_answer_is_cut_off(
-    server: HttpServer, backend: FakeBackend, client_tls: ssl.SSLContext | None
+    server: HttpServer, database: Observed, client_tls: ssl.SSLContext | None
 ) -> None:
     if client_tls is None or not isinstance(asyncio.get_running_loop(), uvloop.Loop):
         pytest.skip("this is about the TLS of uvloop, on which nodes run")
-    await backend.create_collection(Request(0), await database(backend), "orders", {})
-    large = StoredDocument(1, 1, b'{"_id":"0","a":"' + b"x" * 8_000_000 + b'"}')
-    backend.written["shop"].collections["orders"].documents[b"0"] = large
+    await list_large_documents(database, 1, 8_000_000)
 
     def ask() -> socket.socket:
         plain = socket.create_connection(("127.0.0.1", server.port), TIMEOUT_S)
@@ -220,11 +219,9 @@ async def test_a_client_that_has_closed_its_side_and_takes_no_answer_is_cut_off(
 
 @pytest.mark.parametrize("settings", [HttpSettings(linger_s_max=0.001)])
 async def test_a_client_that_slowly_takes_a_large_answer_is_not_idle(
-    connect: Connect, server: HttpServer, backend: FakeBackend
+    connect: Connect, server: HttpServer, database: Observed
 ) -> None:
-    await backend.create_collection(Request(0), await database(backend), "orders", {})
-    large = StoredDocument(1, 1, b'{"_id":"0","a":"' + b"x" * 60_000_000 + b'"}')
-    backend.written["shop"].collections["orders"].documents[b"0"] = large
+    await list_large_documents(database, 1, 60_000_000)
     wire = await connect()
     await wire.send(request_bytes("GET", DOCS))
     for _ in range(4):
@@ -234,13 +231,10 @@ async def test_a_client_that_slowly_takes_a_large_answer_is_not_idle(
     assert await wire.exactly(40_000_000) == b"x" * 40_000_000
 
 
-async def ask_for_much(connect: Connect, backend: FakeBackend, accept: str) -> Wire:
+async def ask_for_much(connect: Connect, database: Observed, accept: str) -> Wire:
     """Return the connection of a client that asks for 60 MB, and reads nothing of it."""
     # Prepared behind the server's back: a connection that idles so briefly could not prepare it.
-    backend.page_bytes_max = 1 << 30
-    await backend.create_collection(Request(0), await database(backend), "orders", {})
-    large = StoredDocument(1, 1, b'{"_id":"0","a":"' + b"x" * 1_000_000 + b'"}')
-    backend.written["shop"].collections["orders"].documents.update((b"%d" % n, large) for n in range(60))
+    await list_large_documents(database, 60, 1_000_000)
     stuck = await connect()
     await stuck.send(request_bytes("GET", DOCS, Accept=accept))
     return stuck
@@ -249,7 +243,7 @@ async def ask_for_much(connect: Connect, backend: FakeBackend, accept: str) -> W
 @pytest.mark.parametrize("settings", [HttpSettings(idle_s_max=0.05)])
 @pytest.mark.parametrize("accept", ["application/json", "application/x-ndjson"])
 async def test_a_client_that_takes_no_answer_is_cut_off(
-    connect: Connect, server: HttpServer, backend: FakeBackend, monkeypatch: pytest.MonkeyPatch, accept: str
+    connect: Connect, server: HttpServer, database: Observed, monkeypatch: pytest.MonkeyPatch, accept: str
 ) -> None:
     make, is_made = Connection.connection_made, asyncio.Event()
 
@@ -258,7 +252,7 @@ async def test_a_client_that_takes_no_answer_is_cut_off(
         is_made.set()
 
     monkeypatch.setattr(Connection, "connection_made", connection_made)
-    stuck = await ask_for_much(connect, backend, accept)
+    stuck = await ask_for_much(connect, database, accept)
     # With TLS, a client may be through with the handshake before the server has a connection that it could cut off.
     async with asyncio.timeout(30):
         await is_made.wait()
@@ -269,7 +263,7 @@ async def test_a_client_that_takes_no_answer_is_cut_off(
 
 @pytest.mark.parametrize("has_tls", [False], ids=["http"])  # What TLS holds back itself does not matter here.
 async def test_a_client_that_takes_no_answer_does_not_keep_a_server_from_ending(
-    connect: Connect, server: HttpServer, backend: FakeBackend, monkeypatch: pytest.MonkeyPatch
+    connect: Connect, server: HttpServer, database: Observed, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pause, is_full = Connection.pause_writing, asyncio.Event()
 
@@ -278,7 +272,7 @@ async def test_a_client_that_takes_no_answer_does_not_keep_a_server_from_ending(
         is_full.set()
 
     monkeypatch.setattr(Connection, "pause_writing", pause_writing)
-    await ask_for_much(connect, backend, "application/x-ndjson")
+    await ask_for_much(connect, database, "application/x-ndjson")
     async with asyncio.timeout(30):
         await is_full.wait()
     async with asyncio.timeout(30):
@@ -301,17 +295,17 @@ async def test_one_connection_too_many_is_told_so(connect: Connect, server: Http
 
 
 async def test_a_draining_server_answers_what_is_under_way_and_then_ends(
-    shop: Api, connect: Connect, backend: FakeBackend, server: HttpServer
+    shop: Api, connect: Connect, database: Observed, server: HttpServer
 ) -> None:
-    backend.gate = asyncio.Event()
+    database.gate = asyncio.Event()
     busy, idle, port = await connect(), await connect(), server.port
     await busy.send(put())
-    await until(lambda: backend.waiting_count == 1)
+    await until(lambda: database.waiting_count == 1)
     closing = asyncio.create_task(server.close(drain_s=5))
     assert await idle.rest() == b""
     with pytest.raises(ConnectionError):
         await Wire.open(port)
-    backend.gate.set()
+    database.gate.set()
     answer = await busy.answer()
     assert (answer.status, answer["Connection"]) == (201, "close")
     await busy.close()
@@ -344,12 +338,12 @@ async def test_a_draining_server_answers_a_connection_that_it_has_not_accepted_y
 
 
 async def test_what_is_not_answered_within_the_drain_is_cut_off(
-    shop: Api, connect: Connect, backend: FakeBackend, server: HttpServer
+    shop: Api, connect: Connect, database: Observed, server: HttpServer
 ) -> None:
-    backend.gate = asyncio.Event()
+    database.gate = asyncio.Event()
     busy = await connect()
     await busy.send(put())
-    await until(lambda: backend.waiting_count == 1)
+    await until(lambda: database.waiting_count == 1)
     await server.close(drain_s=0.01)
     try:
         assert await busy.rest() == b""
@@ -357,8 +351,8 @@ async def test_what_is_not_answered_within_the_drain_is_cut_off(
         return
 
 
-async def test_a_port_that_is_taken_is_an_error_and_leaves_nothing(server: HttpServer, backend: FakeBackend) -> None:
-    second = HttpServer(backend, SMALL, Registry(), [].append)
+async def test_a_port_that_is_taken_is_an_error_and_leaves_nothing(server: HttpServer, database: Observed) -> None:
+    second = HttpServer(database, SMALL, Registry(), [].append)
     with pytest.raises(OSError, match="address"):
         await second.start("127.0.0.1", server.port)
     await second.close()
@@ -366,13 +360,13 @@ async def test_a_port_that_is_taken_is_an_error_and_leaves_nothing(server: HttpS
 
 
 async def test_a_query_ends_when_its_connection_breaks(
-    shop: Api, connect: Connect, backend: FakeBackend, server: HttpServer
+    shop: Api, connect: Connect, database: Observed, server: HttpServer
 ) -> None:
     assert (await shop("PUT", f"{DOCS}/1", {})).status == 201
-    backend.gate = asyncio.Event()
+    database.gate = asyncio.Event()
     wire = await connect()
     await wire.send(request_bytes("GET", DOCS))
-    await until(lambda: backend.waiting_count == 1)
+    await until(lambda: database.waiting_count == 1)
     (query,) = server.dispatcher.waiting
     wire.abort()
     await until(query.cancelled)

@@ -14,7 +14,7 @@ from raftdoc.limits import HTTP_HEADER_BYTES_MAX, HTTP_PIPELINE_MAX, OPTIONS_BYT
 from tests.descriptors import few_descriptors_left
 
 from .conftest import SMALL, Api
-from .fake_backend import FakeBackend
+from .observed import Observed
 from .requests import DOCS, HOST, JSON, Connect, put, until
 from .wire import Wire, request_bytes
 
@@ -190,13 +190,13 @@ async def test_a_body_that_is_here_needs_no_100(shop: Api, wire: Wire) -> None:
 
 
 async def test_a_body_that_does_not_arrive_is_504_and_nothing_was_done(
-    shop: Api, wire: Wire, backend: FakeBackend
+    shop: Api, wire: Wire, database: Observed
 ) -> None:
-    written = backend.index
+    written = len(database.requests)
     await wire.send(f"PUT {DOCS}/1 {HOST}{JSON}Raftdoc-Timeout: 20ms\r\nContent-Length: 10\r\n\r\n{{".encode())
     answer = await wire.answer()
     assert (answer.status, answer.code, answer.json()["outcome"]) == (504, "deadline_exceeded", "not_applied")
-    assert backend.index == written
+    assert len(database.requests) == written
 
 
 async def test_a_connection_outlives_a_refused_body(shop: Api, wire: Wire) -> None:
@@ -212,8 +212,8 @@ async def test_a_connection_outlives_a_refused_body(shop: Api, wire: Wire) -> No
 # Pipelines ----------------------------------------------------------------------------------------
 
 
-async def test_requests_sent_ahead_are_answered_in_order(shop: Api, wire: Wire, backend: FakeBackend) -> None:
-    backend.is_slow = True
+async def test_requests_sent_ahead_are_answered_in_order(shop: Api, wire: Wire, database: Observed) -> None:
+    database.is_slow = True
     sent = b"".join(
         put(b"{}", path=f"{DOCS}/{n}", fields=f"X-Request-Id: p{n}\r\n")
         + request_bytes("GET", f"{DOCS}/{n}", X_Request_Id=f"g{n}")
@@ -306,29 +306,27 @@ async def test_a_client_that_sends_no_more_gets_the_rest_of_its_pipeline(server:
     assert transport.names() == names
 
 
-async def test_what_precedes_garbage_is_answered_first(shop: Api, wire: Wire, backend: FakeBackend) -> None:
-    backend.gate = asyncio.Event()
+async def test_what_precedes_garbage_is_answered_first(shop: Api, wire: Wire, database: Observed) -> None:
+    database.gate = asyncio.Event()
     await wire.send(put())
-    await until(lambda: backend.waiting_count == 1)
+    await until(lambda: database.waiting_count == 1)
     await wire.send(b"garbage\r\n\r\n")
     await asyncio.sleep(0)
-    backend.gate.set()
+    database.gate.set()
     assert (await wire.answer()).status == 201
     assert (await wire.answer()).code == "malformed_http"
     assert await wire.rest() == b""
 
 
-async def test_a_client_that_does_not_read_is_not_served_ahead(
-    shop: Api, connect: Connect, backend: FakeBackend
-) -> None:
+async def test_a_client_that_does_not_read_is_not_served_ahead(shop: Api, connect: Connect, database: Observed) -> None:
     await shop("PUT", f"{DOCS}/1", {"a": "x" * 60_000})
     slow, other = await connect(), await connect()
     count = 400
-    served = len(backend.requests)
+    served = len(database.requests)
     sending = asyncio.create_task(slow.send(request_bytes("GET", f"{DOCS}/1") * count))
     for _ in range(50):
         assert (await other.call("GET", "/livez")).status == 200
-    assert len(backend.requests) - served < count
+    assert len(database.requests) - served < count
     for _ in range(count):
         assert len((await slow.answer()).body) > 60_000
     await sending

@@ -2,26 +2,45 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
 from raftdoc.api.protocol.request_fields import indexes_of
-from raftdoc.errors import DeadlineExceeded, OutcomeUnknown
+from raftdoc.errors import DeadlineExceeded, OutcomeUnknown, StalenessNotMet
+from raftdoc.ids import GroupId
 from raftdoc.limits import GROUPS_MAX, NS_PER_MS
+from raftdoc.routing.requests import Request
+from tests.database.world import World
 
 from .conftest import SMALL, Api
-from .fake_backend import FakeBackend
+from .observed import Observed
 
 DOCS = "/v1/dbs/shop/collections/orders/docs"
 READS = (f"{DOCS}/1", DOCS, "/v1/dbs", "/v1/dbs/shop", "/v1/dbs/shop/collections", "/v1/dbs/shop/collections/orders")
 
 
-async def test_every_answer_of_a_group_says_which_state_it_includes(shop: Api, backend: FakeBackend) -> None:
+def applied_index(world: World, group: int) -> int:
+    return world.node("n1").replicas[GroupId(group)].machine.applied_index
+
+
+def answer_from_groups(database: Observed, indexes: Any, oldest: Any = ()) -> None:
+    """Have each read of a document report the states of several groups."""
+
+    def report(request: Request, found: object) -> object:
+        request.group, request.indexes, request.oldest = None, indexes, oldest
+        return found
+
+    database.edit("get_document", report)
+
+
+async def test_every_answer_of_a_group_says_which_state_it_includes(shop: Api, world: World) -> None:
     put = await shop("PUT", f"{DOCS}/1", {})
-    assert put["Raftdoc-Index"] == f"1:{backend.index}"
+    assert put["Raftdoc-Index"] == f"1:{applied_index(world, 1)}"
     for target in READS:
         answer = await shop("GET", target)
-        group = "0" if target in ("/v1/dbs", "/v1/dbs/shop") else "1"
-        assert answer["Raftdoc-Index"] == f"{group}:{backend.index}"
+        group = 0 if target in ("/v1/dbs", "/v1/dbs/shop") else 1
+        assert answer["Raftdoc-Index"] == f"{group}:{applied_index(world, group)}"
         assert (answer["Raftdoc-Node"], answer["Raftdoc-Leader"]) == ("n1", "n1")
         assert "Raftdoc-Staleness" not in answer
 
@@ -32,19 +51,19 @@ async def test_an_error_of_a_group_says_which_state_decided_it(shop: Api) -> Non
     assert answer["Raftdoc-Index"].startswith("1:")
 
 
-async def test_several_groups_make_one_token_and_no_leader(shop: Api, backend: FakeBackend) -> None:
+async def test_several_groups_make_one_token_and_no_leader(shop: Api, database: Observed) -> None:
     await shop("PUT", f"{DOCS}/1", {})
-    backend.indexes = ((7, 991), (9, 12))
+    answer_from_groups(database, ((7, 991), (9, 12)))
     answer = await shop("GET", f"{DOCS}/1")
     assert answer["Raftdoc-Index"] == "7:991,9:12"
     assert "Raftdoc-Leader" not in answer
 
 
 async def test_a_token_has_the_oldest_state_as_well_of_a_group_that_was_read_twice(
-    shop: Api, backend: FakeBackend
+    shop: Api, database: Observed
 ) -> None:
     await shop("PUT", f"{DOCS}/1", {})
-    backend.indexes, backend.oldest = ((7, 991), (9, 12)), ((7, 980), (9, 12))
+    answer_from_groups(database, ((7, 991), (9, 12)), ((7, 980), (9, 12)))
     token = (await shop("GET", f"{DOCS}/1"))["Raftdoc-Index"]
     assert token == "7:991,9:12,7:980"
     # A later read is to see the newest; a transaction checks what has changed since the oldest.
@@ -57,30 +76,31 @@ def test_a_token_may_name_all_groups_that_a_cluster_can_have() -> None:
     assert len(indexes_of("Raftdoc-Min-Index", token.encode())) == GROUPS_MAX
 
 
-async def test_reads_are_linearizable_unless_they_say_otherwise(shop: Api, backend: FakeBackend) -> None:
+async def test_reads_are_linearizable_unless_they_say_otherwise(shop: Api, database: Observed) -> None:
     await shop("PUT", f"{DOCS}/1", {})
     for headers in ({}, {"Raftdoc_Consistency": "linearizable"}):
         await shop("GET", f"{DOCS}/1", **headers)
-        assert backend.requests[-1].consistency == "linearizable"
+        assert database.requests[-1].consistency == "linearizable"
     answer = await shop("GET", f"{DOCS}/1", Raftdoc_Consistency="stale")
-    assert backend.requests[-1].consistency == "stale"
-    assert answer["Raftdoc-Staleness"] == "40ms"
+    assert database.requests[-1].consistency == "stale"
+    assert answer["Raftdoc-Staleness"] == f"{database.requests[-1].staleness_ms}ms"
 
 
-async def test_a_read_can_ask_for_one_moment_and_a_write_cannot(shop: Api, backend: FakeBackend) -> None:
+async def test_a_read_can_ask_for_one_moment_and_a_write_cannot(shop: Api, database: Observed) -> None:
     await shop("PUT", f"{DOCS}/1", {})
     for target in READS:
         assert (await shop("GET", target, Raftdoc_Consistency="snapshot")).status == 200
-        assert backend.requests[-1].consistency == "snapshot"
+        assert database.requests[-1].consistency == "snapshot"
     assert (await shop("PUT", f"{DOCS}/1", {}, Raftdoc_Consistency="snapshot")).code == "invalid_request"
     bound = await shop("GET", DOCS, Raftdoc_Consistency="snapshot", Raftdoc_Max_Staleness="1s")
     assert bound.code == "invalid_request"
 
 
-async def test_staleness_has_a_bound(shop: Api) -> None:
+async def test_staleness_has_a_bound(shop: Api, database: Observed) -> None:
     await shop("PUT", f"{DOCS}/1", {})
     fresh = await shop("GET", f"{DOCS}/1", Raftdoc_Consistency="stale", Raftdoc_Max_Staleness="1s")
-    assert fresh.status == 200
+    assert (fresh.status, database.requests[-1].max_staleness_ms) == (200, 1000)
+    database.failures = [StalenessNotMet("the state may be 40 ms old", retry_after_ms=100)]
     old = await shop("GET", f"{DOCS}/1", Raftdoc_Consistency="stale", Raftdoc_Max_Staleness="10ms")
     assert (old.status, old.code, old.json()["retryable"]) == (503, "staleness_not_met", True)
     assert old["Retry-After"] == "1"
@@ -99,12 +119,12 @@ async def test_a_write_is_never_stale(shop: Api) -> None:
     assert (await shop("PUT", f"{DOCS}/1", {}, Raftdoc_Min_Index="1:1")).code == "unknown_option"
 
 
-async def test_a_token_is_what_a_read_has_to_include(shop: Api, backend: FakeBackend) -> None:
+async def test_a_token_is_what_a_read_has_to_include(shop: Api, database: Observed) -> None:
     token = (await shop("PUT", f"{DOCS}/1", {}))["Raftdoc-Index"]
     assert (await shop("GET", f"{DOCS}/1", Raftdoc_Min_Index=token)).status == 200
-    assert backend.requests[-1].min_index == ((1, backend.index),)
+    assert database.requests[-1].min_index == ((1, int(token.removeprefix("1:"))),)
     await shop("GET", f"{DOCS}/1", Raftdoc_Min_Index="7:991,9:12")
-    assert backend.requests[-1].min_index == ((7, 991), (9, 12))
+    assert database.requests[-1].min_index == ((7, 991), (9, 12))
 
 
 @pytest.mark.parametrize("token", ["", "1", "1:", ":1", "1:1,", "1:1,,2:2", "a:1", "1:-1", "1:1;2:2", " 1 : 1"])
@@ -112,15 +132,15 @@ async def test_what_is_no_token_is_400(shop: Api, token: str) -> None:
     assert (await shop("GET", DOCS, Raftdoc_Min_Index=token)).code == "invalid_request"
 
 
-async def test_a_request_has_one_deadline(shop: Api, backend: FakeBackend) -> None:
-    before = backend.now_ns()
+async def test_a_request_has_one_deadline(shop: Api, database: Observed) -> None:
+    before = database.now_ns()
     await shop("GET", DOCS)
-    default = backend.requests[-1].deadline_ns
+    default = database.requests[-1].deadline_ns
     await shop("PUT", f"{DOCS}/1", {}, Raftdoc_Timeout="250ms")
-    short = backend.requests[-1].deadline_ns
+    short = database.requests[-1].deadline_ns
     await shop("GET", DOCS, Raftdoc_Timeout="60s")
-    long = backend.requests[-1].deadline_ns
-    after = backend.now_ns()
+    long = database.requests[-1].deadline_ns
+    after = database.now_ns()
     for deadline, timeout_ms in ((default, SMALL.request_timeout_ms), (short, 250), (long, 60_000)):
         assert before <= deadline - timeout_ms * NS_PER_MS <= after
 
@@ -133,11 +153,11 @@ async def test_what_is_no_timeout_is_400(shop: Api, timeout: str) -> None:
     assert (await shop("GET", "/livez", Raftdoc_Timeout=timeout)).code == "invalid_request"
 
 
-async def test_a_passed_deadline_is_504_with_what_became_of_the_write(shop: Api, backend: FakeBackend) -> None:
-    backend.failures = [DeadlineExceeded("no answer in time", outcome="unknown")]
+async def test_a_passed_deadline_is_504_with_what_became_of_the_write(shop: Api, database: Observed) -> None:
+    database.failures = [DeadlineExceeded("no answer in time", outcome="unknown")]
     answer = await shop("PUT", f"{DOCS}/1", {})
     assert (answer.status, answer.code, answer.json()["outcome"]) == (504, "deadline_exceeded", "unknown")
-    backend.failures = [OutcomeUnknown("the leader was lost")]
+    database.failures = [OutcomeUnknown("the leader was lost")]
     answer = await shop("PUT", f"{DOCS}/1", {})
     assert (answer.status, answer.code, answer.json()["outcome"]) == (503, "outcome_unknown", "unknown")
     assert answer["Retry-After"] == "1"

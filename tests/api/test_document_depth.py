@@ -7,11 +7,9 @@ from typing import Any
 import orjson
 import pytest
 
-from raftdoc.levels import LEVEL_MAX
 from raftdoc.limits import BODY_DEPTH_MAX, DOCUMENT_DEPTH_MAX
 
 from .conftest import Api
-from .fake_backend import FakeBackend
 from .requests import DOCS
 from .wire import Answer
 
@@ -47,8 +45,7 @@ async def _send(shop: Api, method: str, path: str, media: str, body: Any) -> Ans
 
 
 @pytest.mark.parametrize("way", _requests(1))
-async def test_the_levels_around_a_document_do_not_count_for_it(shop: Api, backend: FakeBackend, way: str) -> None:
-    backend.level = LEVEL_MAX
+async def test_the_levels_around_a_document_do_not_count_for_it(shop: Api, way: str) -> None:
     await shop("PUT", f"{DOCS}/1", {})
     answer = await _send(shop, *_requests(DOCUMENT_DEPTH_MAX + 1)[way])
     assert f"more than {DOCUMENT_DEPTH_MAX} levels".encode() in answer.body

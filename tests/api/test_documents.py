@@ -8,7 +8,7 @@ from uuid import UUID
 import pytest
 
 from .conftest import JSON, Api
-from .fake_backend import FakeBackend
+from .observed import Observed
 
 DOCS = "/v1/dbs/shop/collections/orders/docs"
 
@@ -39,10 +39,10 @@ async def test_get_answers_the_stored_bytes_with_their_tag(shop: Api) -> None:
     assert answer.body == b'{"_id":"42","b":1,"a":[1.0,1]}'
 
 
-async def test_get_from_a_backend_that_has_to_wait_is_the_same(shop: Api, backend: FakeBackend) -> None:
+async def test_get_from_a_database_that_has_to_wait_is_the_same(shop: Api, database: Observed) -> None:
     await shop("PUT", f"{DOCS}/42", {"item": "ink"})
     at_once = await shop("GET", f"{DOCS}/42")
-    backend.is_slow = True
+    database.is_slow = True
     later = await shop("GET", f"{DOCS}/42")
     assert (later.status, later.body, later["ETag"]) == (at_once.status, at_once.body, at_once["ETag"])
     assert (await shop("GET", f"{DOCS}/43")).code == "document_not_found"

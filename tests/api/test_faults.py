@@ -10,7 +10,7 @@ from raftdoc.errors import StateCorrupt
 from raftdoc.limits import NS_PER_S
 
 from .conftest import Api, Fatalities
-from .fake_backend import FakeBackend
+from .observed import Observed
 from .requests import DOCS
 from .wire import Wire, request_bytes
 
@@ -19,7 +19,7 @@ from .wire import Wire, request_bytes
 @pytest.mark.parametrize(("method", "outcome"), [("GET", "not_applied"), ("PUT", "unknown")])
 async def test_an_unexpected_error_is_500_and_logged_under_its_request_id(
     shop: Api,
-    backend: FakeBackend,
+    database: Observed,
     fatalities: Fatalities,
     caplog: pytest.LogCaptureFixture,
     method: str,
@@ -27,7 +27,7 @@ async def test_an_unexpected_error_is_500_and_logged_under_its_request_id(
     error: Exception,
 ) -> None:
     """And the node goes on: the client sends its request to the next one, which would stop as well."""
-    backend.failures = [error]
+    database.failures = [error]
     with caplog.at_level(logging.ERROR, "raftdoc.api"):
         answer = await shop(method, f"{DOCS}/1", {} if method == "PUT" else None)
     assert (answer.status, answer.code, answer.json()["outcome"]) == (500, "internal", outcome)
@@ -38,19 +38,19 @@ async def test_an_unexpected_error_is_500_and_logged_under_its_request_id(
     assert fatalities == []
 
 
-async def test_what_must_stop_the_node_is_handed_on(shop: Api, backend: FakeBackend, fatalities: Fatalities) -> None:
+async def test_what_must_stop_the_node_is_handed_on(shop: Api, database: Observed, fatalities: Fatalities) -> None:
     error = StateCorrupt("damaged")
-    backend.failures = [error]
+    database.failures = [error]
     answer = await shop("PUT", f"{DOCS}/1", {})
     assert (answer.status, answer.code) == (500, "internal")
     assert fatalities == [error]
 
 
-async def test_a_stream_that_breaks_is_cut_short_visibly(shop: Api, wire: Wire, backend: FakeBackend) -> None:
+async def test_a_stream_that_breaks_is_cut_short_visibly(shop: Api, wire: Wire, database: Observed) -> None:
     for n in range(3):
         await shop("PUT", f"{DOCS}/{n}", {"a": "x" * 100})
-    backend.page_bytes_max = 50
-    backend.failures = [None, ZeroDivisionError("secret")]
+    database.page_bytes_max = 50
+    database.failures = [None, ZeroDivisionError("secret")]
     await wire.send(request_bytes("GET", DOCS, Accept="application/x-ndjson"))
     try:
         cut = await wire.rest()
@@ -70,14 +70,14 @@ async def test_refusals_are_logged_with_their_code(shop: Api, caplog: pytest.Log
 
 
 async def test_a_flood_of_refusals_is_no_flood_of_lines(
-    backend: FakeBackend, wire: Wire, caplog: pytest.LogCaptureFixture
+    database: Observed, wire: Wire, caplog: pytest.LogCaptureFixture
 ) -> None:
     count = 500
     with caplog.at_level(logging.INFO, "raftdoc.api"):
         await wire.send(request_bytes("GET", "/livez?x") * count)
         for _ in range(count):
             assert (await wire.answer()).code == "unknown_option"
-        backend.ahead_ns += NS_PER_S
+        database.ahead_ns += NS_PER_S
         await wire.call("GET", "/livez?x")
     lines = [record.getMessage() for record in caplog.records]
     left_out = [record.args for record in caplog.records if record.getMessage().startswith("more requests refused")]

@@ -12,20 +12,22 @@ from urllib.parse import quote
 
 import orjson
 import pytest
+import pytest_asyncio
 
 from raftdoc.api.connection import LONG_PIECE_BYTES
 from raftdoc.api.resources.feeds import PIECE_BYTES
 from raftdoc.api.server import HttpServer
-from raftdoc.database.changes.batches import Event, FeedBatch
+from raftdoc.database.changes.batches import FeedBatch
 from raftdoc.database.changes.feeds import SILENT_MS_MAX
-from raftdoc.database.changes.scope import Subject
-from raftdoc.database.changes.token import Reached
+from raftdoc.database.changes.scope import Scope, Subject
 from raftdoc.errors import Compacted, NoLeader, RaftdocError
 from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_MS
+from raftdoc.statemachine.outcome import Outcome
 
 from .conftest import Api
-from .fake_backend import FakeBackend
+from .observed import Observed
+from .requests import until
 from .wire import Wire, request_bytes
 
 CHANGES = "/v1/dbs/shop/collections/orders/changes"
@@ -55,8 +57,25 @@ class Stream:
     async def lines(self) -> list[Any]:
         return [orjson.loads(line) for line in (await self.piece()).splitlines()]
 
+    async def changes(self) -> list[Any]:
+        """Return the lines of the next piece that has a change. A quiet feed sends tokens at random times."""
+        while (lines := await self.lines())[0]["op"] == "token":
+            continue
+        return lines
+
     async def close(self) -> None:
         await self._wire.close()
+
+
+@pytest_asyncio.fixture(autouse=True)
+async def change_log(shop: Api) -> None:
+    assert (await shop("PATCH", "/v1/dbs/shop", {"changes": True})).status == 200
+
+
+async def insert(database: Observed, id: str, **members: Any) -> Outcome:
+    """Write a document without a connection: that of `shop` may be busy with a poll."""
+    document = orjson.dumps({"_id": id, **members})
+    return await database.create_document(database.request(), "shop", "orders", id, document)
 
 
 @pytest.fixture
@@ -67,30 +86,30 @@ def stream(connect: Connect) -> Callable[..., Awaitable[Stream]]:
     return begin
 
 
-async def test_curl_sees_events_at_once_and_each_with_its_token(stream: Any, backend: FakeBackend) -> None:
+async def test_curl_sees_events_at_once_and_each_with_its_token(stream: Any, database: Observed) -> None:
     feed = await stream(Accept="*/*")
     assert feed.media == EVENTS
     first = (await feed.piece()).decode()
     assert first.startswith("event: token\nid: ")
-    backend.feeds.tell("insert", "42", b'{"_id":"42","qty":3}')
+    written = await insert(database, "42", qty=3)
     name, id, data, *end = (await feed.piece()).decode().split("\n")
     token = id.removeprefix("id: ")
     assert (name, end) == ("event: insert", ["", ""])
     assert orjson.loads(data.removeprefix("data: ")) == {
         "op": "insert",
-        "at": "0:1",
+        "at": f"0:{written.revision}",
         "collection": "orders",
         "_id": "42",
-        "etag": '"3e"',
-        "time_ms": 7,
+        "etag": f'"{written.revision:x}"',
+        "time_ms": written.time_ms,
         "document": {"_id": "42", "qty": 3},
         "token": token,
     }
 
 
-async def test_a_browser_that_comes_back_goes_on_where_it_was(stream: Any, backend: FakeBackend) -> None:
-    backend.feeds.tell("insert", "a", b"{}")
-    backend.feeds.tell("delete", "b")
+async def test_a_browser_that_comes_back_goes_on_where_it_was(stream: Any, database: Observed) -> None:
+    await insert(database, "a")
+    await insert(database, "b")
     feed = await stream(CHANGES + "?since=start", Accept=NDJSON)
     first, _ = await feed.lines()
     again = await stream(CHANGES + "?since=start", Accept=NDJSON, Last_Event_ID=first["token"])
@@ -99,59 +118,64 @@ async def test_a_browser_that_comes_back_goes_on_where_it_was(stream: Any, backe
     assert [line["_id"] for line in await elsewhere.lines()] == ["b"]
 
 
-async def test_a_feed_that_comes_back_is_not_taken_back_to_where_others_were(stream: Any, backend: FakeBackend) -> None:
+def position(line: dict[str, Any]) -> int:
+    return int(line["at"].removeprefix("0:"))
+
+
+async def test_a_feed_that_comes_back_is_not_taken_back_to_where_others_were(stream: Any, database: Observed) -> None:
     other = await stream(Accept=NDJSON)
-    assert [line["at"] for line in await other.lines()] == ["0:0"]
-    backend.feeds.tell("insert", "a", b"{}")
+    (before,) = await other.lines()
+    await insert(database, "a")
     (told,) = await (await stream(CHANGES + "?since=start", Accept=NDJSON)).lines()
     again = await stream(f"{CHANGES}?since={told['token']}", Accept=NDJSON)
-    assert [line["at"] for line in await again.lines()] == ["0:1"]
+    (after,) = await again.lines()
+    assert position(before) < position(told) <= position(after)
 
 
-async def test_a_poll_answers_with_one_batch_and_goes_on_behind_it(shop: Api, backend: FakeBackend) -> None:
-    backend.feeds.tell("insert", "a", b"{}")
+async def test_a_poll_answers_with_one_batch_and_goes_on_behind_it(shop: Api, database: Observed) -> None:
+    await insert(database, "a")
     batch = (await shop("GET", CHANGES + "?since=start", Accept=JSON)).json()
     assert [change["_id"] for change in batch["changes"]] == ["a"]
     polling = asyncio.ensure_future(shop("GET", f"{CHANGES}?since={batch['token']}", Accept=JSON))
-    backend.feeds.tell("insert", "b", b"{}")
+    await insert(database, "b")
     assert [change["_id"] for change in (await polling).json()["changes"]] == ["b"]
     empty = await shop("GET", CHANGES, Accept=JSON, Raftdoc_Timeout="20ms")
     assert (empty.status, empty.json()["changes"]) == (200, [])
 
 
 async def test_a_poll_from_now_misses_nothing_if_another_replica_takes_its_wait_over(
-    shop: Api, backend: FakeBackend, monkeypatch: pytest.MonkeyPatch
+    shop: Api, database: Observed, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    follow = backend.follow
+    follow = database.follow
 
     async def taken_over(*arguments: Any, wait_ms: int) -> FeedBatch:
         if wait_ms:
-            backend.feeds.tell("insert", "a", b"{}")
+            await insert(database, "a")
         return await follow(*arguments, wait_ms=0)
 
-    monkeypatch.setattr(backend, "follow", taken_over)
+    monkeypatch.setattr(database, "follow", taken_over)
     assert [change["_id"] for change in (await shop("GET", CHANGES, Accept=JSON)).json()["changes"]] == ["a"]
 
 
 async def test_a_long_poll_does_not_spend_all_its_time_on_one_replica(
-    shop: Api, backend: FakeBackend, monkeypatch: pytest.MonkeyPatch
+    shop: Api, database: Observed, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    follow, waits_ms = backend.follow, []
+    follow, waits_ms = database.follow, []
 
     async def silent(*arguments: Any, wait_ms: int) -> FeedBatch:
         waits_ms.append(wait_ms)
-        backend.ahead_ns += wait_ms * NS_PER_MS
+        database.ahead_ns += wait_ms * NS_PER_MS
         return await follow(*arguments, wait_ms=0)
 
-    monkeypatch.setattr(backend, "follow", silent)
+    monkeypatch.setattr(database, "follow", silent)
     assert (await shop("GET", CHANGES, Accept=JSON, Raftdoc_Timeout="60s")).json()["changes"] == []
     assert max(waits_ms) < SILENT_MS_MAX < sum(waits_ms)
 
 
 async def test_a_server_that_stops_answers_a_poll_that_waits_on_another_node(
-    connect: Connect, backend: FakeBackend, server: HttpServer, monkeypatch: pytest.MonkeyPatch
+    connect: Connect, database: Observed, server: HttpServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    follow, waits = backend.follow, asyncio.Event()
+    follow, waits = database.follow, asyncio.Event()
 
     async def elsewhere(*arguments: Any, wait_ms: int) -> FeedBatch:
         if wait_ms:
@@ -159,7 +183,7 @@ async def test_a_server_that_stops_answers_a_poll_that_waits_on_another_node(
             await asyncio.Event().wait()
         return await follow(*arguments, wait_ms=0)
 
-    monkeypatch.setattr(backend, "follow", elsewhere)
+    monkeypatch.setattr(database, "follow", elsewhere)
     wire = await connect()
     polling = asyncio.ensure_future(wire.call("GET", CHANGES, None, Accept=JSON))
     await waits.wait()
@@ -170,64 +194,69 @@ async def test_a_server_that_stops_answers_a_poll_that_waits_on_another_node(
     assert (answer.status, answer.json()["changes"]) == (200, [])
 
 
-async def test_a_feed_names_the_groups_whose_changes_come_later(stream: Any, shop: Api, backend: FakeBackend) -> None:
+async def test_a_feed_names_the_groups_whose_changes_come_later(stream: Any, shop: Api, database: Observed) -> None:
+    database.edit("follow", lambda _, told: told._replace(missing=(GroupId(7), GroupId(9))))
     feed = await stream(Accept=NDJSON)
     await feed.lines()
-    backend.feeds.missing = (GroupId(7), GroupId(9))
-    backend.feeds.tell("insert", "a", b"{}")
-    change, token = await feed.lines()
+    await insert(database, "a")
+    change, token = await feed.changes()
     assert (change["op"], token["op"], token["waits_for"]) == ("insert", "token", [7, 9])
     polled = await shop("GET", CHANGES + "?since=start", Accept=JSON)
     assert polled.json()["waits_for"] == [7, 9]
 
 
-async def test_a_busy_feed_says_once_that_it_waits_no_more(stream: Any, backend: FakeBackend) -> None:
+async def test_a_busy_feed_says_once_that_it_waits_no_more(stream: Any, database: Observed) -> None:
+    missing = iter([(GroupId(7),), (), ()])
+    database.edit("follow", lambda _, told: told._replace(missing=next(missing)) if told.batch.events else told)
     feed = await stream(Accept=NDJSON)
     await feed.lines()
     told = []
-    for missing in (GroupId(7),), (), ():
-        backend.feeds.missing = missing
-        backend.feeds.tell("insert", "a", b"{}")
-        told.append([(line["op"], line.get("waits_for")) for line in await feed.lines()])
+    for id in "abc":
+        await insert(database, id)
+        told.append([(line["op"], line.get("waits_for")) for line in await feed.changes()])
     assert told == [[("insert", None), ("token", [7])], [("insert", None), ("token", None)], [("insert", None)]]
 
 
-async def test_a_feed_asks_for_what_the_request_says(stream: Any, backend: FakeBackend) -> None:
+async def test_a_feed_sends_what_the_request_asks_for(stream: Any, shop: Api, database: Observed) -> None:
+    for qty in (1, 2):
+        await insert(database, str(qty), qty=qty)
     filter = quote('{"qty":{"$gt":1}}')
-    await stream(f"{CHANGES}?snapshot=true&filter={filter}")
-    await stream("/v1/dbs/shop/changes")
-    assert backend.feeds.asked[0] == ("shop", Subject("orders", {"qty": {"$gt": 1}}), "documents")
-    assert ("shop", Subject(), "now") in backend.feeds.asked
+    snapshot = (await shop("GET", f"{CHANGES}?snapshot=true&filter={filter}", Accept=JSON)).json()["changes"]
+    assert [(change["op"], change.get("_id")) for change in snapshot] == [("insert", "2"), ("ready", None)]
+    feed = await stream("/v1/dbs/shop/changes", Accept=NDJSON)
+    await shop("PUT", "/v1/dbs/shop/collections/carts/docs/3", {})
+    assert [(change["collection"], change["_id"]) for change in await feed.changes()] == [("carts", "3")]
 
 
-async def test_tokens_within_a_snapshot_are_those_of_the_feed_that_is_told(shop: Api, backend: FakeBackend) -> None:
+async def test_tokens_within_a_snapshot_are_those_of_the_feed_that_is_told(shop: Api, database: Observed) -> None:
     """Though another feed was told the same."""
-    backend.feeds.events = [
-        Event("insert", Reached(9, ("orders", b"a")), "orders", b'"a"', 62, 7, b"{}"),
-        Event("ready", Reached(9)),
-    ]
+    await insert(database, "a")
     for target in (CHANGES, "/v1/dbs/shop/changes"):
         batch = (await shop("GET", target + "?snapshot=true", Accept=JSON)).json()
         token = batch["changes"][0]["token"]
         assert (await shop("GET", f"{target}?since={token}", Accept=JSON, Raftdoc_Timeout="20ms")).status == 200
 
 
-async def test_a_token_is_of_the_life_that_is_told_though_an_earlier_one_told_the_same(
-    shop: Api, backend: FakeBackend
-) -> None:
+async def replace_shop(shop: Api) -> None:
+    assert (await shop("DELETE", "/v1/dbs/shop")).status == 204
+    for path in ("/v1/dbs/shop", "/v1/dbs/shop/collections/orders"):
+        assert (await shop("PUT", path, {})).status == 201
+
+
+async def test_a_token_is_of_the_life_that_is_told_though_an_earlier_one_told_the_same(shop: Api) -> None:
     """Of an empty database, `ready` is all there is, and it stands where it stood before."""
-    backend.feeds.events = [Event("ready", Reached(1))]
-    for backend.feeds.epoch in (b"first", b"second"):
+    for _ in range(2):
+        await replace_shop(shop)
         (ready,) = (await shop("GET", CHANGES + "?snapshot=true", Accept=JSON)).json()["changes"]
         again = await shop("GET", f"{CHANGES}?since={ready['token']}", Accept=JSON, Raftdoc_Timeout="20ms")
         assert again.status == 200
 
 
 @pytest.mark.parametrize("accept", [EVENTS, NDJSON])
-async def test_a_feed_that_cannot_go_on_says_why_and_ends(stream: Any, backend: FakeBackend, accept: str) -> None:
+async def test_a_feed_that_cannot_go_on_says_why_and_ends(stream: Any, database: Observed, accept: str) -> None:
+    database.failures = [None, Compacted(3, 9, "no longer kept")]
     feed = await stream(Accept=accept)
     await feed.piece()
-    backend.feeds.fail(Compacted(3, 9, "no longer kept"))
     last = (await feed.piece()).decode()
     if accept == EVENTS:
         assert last.startswith("event: problem\ndata: ")
@@ -238,27 +267,27 @@ async def test_a_feed_that_cannot_go_on_says_why_and_ends(stream: Any, backend: 
     assert await feed.piece() == b""
 
 
-async def test_a_browser_comes_back_after_what_will_pass(shop: Api, backend: FakeBackend) -> None:
+async def test_a_browser_comes_back_after_what_will_pass(shop: Api, database: Observed) -> None:
     """An EventSource gives up for ever at a status other than 200. Others are told by the status."""
     met: tuple[tuple[RaftdocError, int], ...]
     met = (NoLeader("an election is under way"), 200), (Compacted(3, 9, "no longer kept"), 410)
     for error, status in met:
-        backend.feeds.refusal = error
+        database.failures = [error, error]
         answer = await shop("GET", CHANGES, Accept=EVENTS)
         assert (answer.status, answer.body.startswith(b"event: problem\ndata: {")) == (status, status == 200)
         assert (await shop("GET", CHANGES, Accept=NDJSON)).code == error.code
 
 
 async def test_a_feed_that_is_cancelled_says_so_and_its_reader_does_not_come_back(
-    stream: Any, server: HttpServer, backend: FakeBackend
+    stream: Any, server: HttpServer, database: Observed
 ) -> None:
+    asked = len(database.requests)
     feed = await stream(Accept=NDJSON)
     await feed.piece()
-    while len(backend.feeds.asked) < 2:  # noqa: ASYNC110  # what is waited for is not told by an event
-        await asyncio.sleep(0)
-    ((doing, can_cancel),) = server.dispatcher.underway.doing()
+    await until(lambda: len(database.requests) >= asked + 2)
+    ((doing, can_cancel),) = server.dispatcher.in_flight.doing()
     assert (doing.operation, can_cancel) == ("follow_collection", True)
-    assert server.dispatcher.underway.cancel(doing.started_ns)
+    assert server.dispatcher.in_flight.cancel(doing.started_ns)
     problem = orjson.loads(await feed.piece())["$error"]
     assert (problem["code"], problem["retryable"]) == ("cancelled", False)
     assert await feed.piece() == b""
@@ -271,9 +300,17 @@ async def test_a_proxy_is_told_to_hand_changes_on_at_once(shop: Api, accept: str
 
 
 @pytest.mark.parametrize("media", [EVENTS, NDJSON, JSON])
-async def test_a_large_batch_is_written_in_pieces(stream: Any, backend: FakeBackend, media: str) -> None:
+async def test_a_large_batch_is_written_in_pieces(stream: Any, database: Observed, media: str) -> None:
     for id in "abcde":
-        backend.feeds.tell("insert", id, orjson.dumps({"text": id * (PIECE_BYTES // 2)}))
+        await insert(database, id)
+
+    def enlarge(_: object, told: FeedBatch) -> FeedBatch:
+        # Only a feed over several shards gets so much at once.
+        large = orjson.dumps({"text": "x" * (PIECE_BYTES // 2)})
+        events = tuple(event._replace(document=large) for event in told.batch.events)
+        return told._replace(batch=told.batch._replace(events=events))
+
+    database.edit("follow", enlarge)
     feed = await stream(CHANGES + "?since=start", Accept=media)
     pieces = [await feed.piece() for _ in range(3)]
     assert [b"".join(re.findall(rb'"_id":"(.)"', piece)) for piece in pieces] == [b"ab", b"cd", b"e"]
@@ -299,7 +336,7 @@ async def test_a_server_that_stops_ends_feeds_whole(stream: Any, server: HttpSer
     await stopping
 
 
-async def test_who_goes_away_leaves_nothing_behind(connect: Connect, server: HttpServer, backend: FakeBackend) -> None:
+async def test_who_goes_away_leaves_nothing_behind(connect: Connect, server: HttpServer) -> None:
     wire = await connect()
     await (await Stream(wire).begin()).piece()
     gone = asyncio.Event()
@@ -338,31 +375,34 @@ async def test_what_a_feed_cannot_do_is_refused(
         assert answer.json().get("errors", [{}])[0].get("pointer") == pointer
 
 
-async def test_tokens_of_other_databases_and_lives_and_changed_ones_are_refused(
-    shop: Api, backend: FakeBackend
-) -> None:
+async def test_tokens_of_other_databases_and_lives_and_changed_ones_are_refused(shop: Api) -> None:
     token = (await shop("GET", CHANGES, Accept=JSON, Raftdoc_Timeout="20ms")).json()["token"]
     for target in (f"/v1/dbs/other/changes?since={token}", f"{CHANGES}?since={token[:-4]}AAAA"):
         answer = await shop("GET", target, Accept=JSON)
         assert (answer.status, answer.code) == (400, "invalid_cursor")
-    backend.feeds.epoch = b"next life"
+    await replace_shop(shop)
     answer = await shop("GET", f"{CHANGES}?since={token}", Accept=JSON)
     assert (answer.status, answer.code) == (410, "database_replaced")
 
 
 async def test_other_requests_run_between_the_batches_of_a_feed_that_catches_up(
-    stream: Any, backend: FakeBackend, monkeypatch: pytest.MonkeyPatch
+    stream: Any, database: Observed, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    follow, events = backend.feeds.follow, list[str]()
+    follow, events = database.follow, list[str]()
+    backlog, since = list[FeedBatch](), "start"
+    for id in "abc":
+        await insert(database, id, text="x" * LONG_PIECE_BYTES)
+        backlog.append(await follow(database.request(), "shop", Scope(Subject("orders")), since, wait_ms=0))
+        since = backlog[-1].batch.reached
 
     async def with_backlog(*arguments: Any, **options: Any) -> FeedBatch:
         if events.count("batch") < 3:
             events.append("batch")
             asyncio.get_running_loop().call_soon(events.append, "other")
-            backend.feeds.tell("insert", "a", b'{"text":"%b"}' % (b"x" * LONG_PIECE_BYTES))
+            return backlog.pop(0)
         return await follow(*arguments, **options)
 
-    monkeypatch.setattr(backend, "follow", with_backlog)
+    monkeypatch.setattr(database, "follow", with_backlog)
     feed = await stream(CHANGES + "?since=start", Accept=NDJSON)
-    assert [line["at"] for _ in range(3) for line in await feed.lines()] == ["0:1", "0:2", "0:3"]
+    assert [line["_id"] for _ in range(3) for line in await feed.lines()] == ["a", "b", "c"]
     assert events == ["batch", "other"] * 3

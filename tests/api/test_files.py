@@ -6,28 +6,21 @@ import asyncio
 import base64
 import gzip
 import hashlib
-from collections.abc import Callable
 
 import pytest
 
 from raftdoc.api.connection import Connection
 from raftdoc.database.files.layout import CHUNK_BYTES, CHUNKS, FILES
 from raftdoc.database.files.upload import _Upload
-from raftdoc.levels import LEVEL_MAX
 from raftdoc.limits import NS_PER_S
 
 from .conftest import Api
-from .fake_backend import FakeBackend
+from .observed import Observed
 from .wire import Wire, request_bytes
 
 PICTURE = b"\x89PNG" + bytes(range(256))
 LARGE = bytes(range(251)) * 5000
 PATH = "/v1/dbs/shop/files"
-
-
-@pytest.fixture(autouse=True)
-def level(backend: FakeBackend) -> None:
-    backend.level = LEVEL_MAX
 
 
 def digest_of(content: bytes) -> str:
@@ -85,7 +78,7 @@ async def test_names_that_clients_would_change_are_refused(shop: Api, path: str)
 async def test_an_upload_that_its_client_has_given_up_replaces_no_later_file(
     shop: Api,
     wire: Wire,
-    backend: FakeBackend,
+    database: Observed,
     monkeypatch: pytest.MonkeyPatch,
     took_s: int,
     has_closed: bool,
@@ -103,7 +96,7 @@ async def test_an_upload_that_its_client_has_given_up_replaces_no_later_file(
                 wire.end()
                 await is_closed.wait()
             await shop("PUT", f"{PATH}/a", b"2")
-            backend.ahead_ns += took_s * NS_PER_S
+            database.ahead_ns += took_s * NS_PER_S
         await add(upload, piece)
 
     monkeypatch.setattr(Connection, "eof_received", note_close)
@@ -306,12 +299,12 @@ async def test_lists_by_prefix_in_pages(shop: Api) -> None:
     assert (await shop("GET", f"{PATH}?limit=0")).status == 400
 
 
-async def test_an_upload_that_breaks_off_stores_nothing(shop: Api, wire: Wire, backend: FakeBackend) -> None:
+async def test_an_upload_that_breaks_off_stores_nothing(shop: Api, wire: Wire) -> None:
     head = f"PUT {PATH}/a HTTP/1.1\r\nHost: here\r\nContent-Length: {len(LARGE)}\r\n\r\n"
     await wire.send(head.encode() + LARGE[:-1])
     await wire.close()
     assert (await shop("GET", f"{PATH}/a")).status == 404
-    assert FILES not in backend.written["shop"].collections or not backend.written["shop"].collections[FILES].documents
+    assert (await shop("GET", PATH)).json()["files"] == []
 
 
 async def test_a_put_without_a_body_does_not_empty_a_file(shop: Api, wire: Wire) -> None:
@@ -324,21 +317,18 @@ async def test_a_put_without_a_body_does_not_empty_a_file(shop: Api, wire: Wire)
     assert (await shop("PUT", f"{PATH}/a", b"")).json()["bytes"] == 0
 
 
-async def test_an_answer_ends_early_rather_than_with_other_bytes(
-    shop: Api, connect: Callable[..., object], backend: FakeBackend, wire: Wire
-) -> None:
+async def test_an_answer_ends_early_rather_than_with_other_bytes(shop: Api, wire: Wire) -> None:
     await shop("PUT", f"{PATH}/a", LARGE)
-    chunks = backend.written["shop"].collections[CHUNKS].documents
-    last = next(key for key, stored in chunks.items() if b'"n":4' in stored.body)
-    del chunks[last]
+    deleted = await shop("POST", f"/v1/dbs/shop/collections/{CHUNKS}/delete", {"filter": {"n": 4}})
+    assert deleted.json() == {"deleted": 1}
     await wire.send(f"GET {PATH}/a HTTP/1.1\r\nHost: here\r\n\r\n".encode())
     received = await wire.rest()
     assert LARGE.startswith(received.partition(b"\r\n\r\n")[2])
     assert len(received.partition(b"\r\n\r\n")[2]) < len(LARGE)
 
 
-async def test_below_level_2_there_are_no_files(shop: Api, backend: FakeBackend) -> None:
-    backend.level = 1
+async def test_below_level_2_there_are_no_files(shop: Api, database: Observed) -> None:
+    database.level = 1
     assert (await shop("PUT", f"{PATH}/a", b"x")).code == "upgrade_unfinished"
 
 

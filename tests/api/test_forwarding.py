@@ -13,17 +13,18 @@ from contextlib import closing
 import pytest
 import pytest_asyncio
 
-from raftdoc.api import forwarding_http
+from raftdoc.api import forwarding
 from raftdoc.api.server import HttpServer
-from raftdoc.database.descriptions import DatabaseInfo
 from raftdoc.errors import NotHosted, OutcomeKind
 from raftdoc.ids import GroupId, NodeId
 from raftdoc.telemetry.metrics import Registry
 from raftdoc.transport.client_listener import ClientTls
 from tests.certificates import Certificates
+from tests.database.world import World
+from tests.long import long
 
 from .conftest import SMALL, Api
-from .fake_backend import Database, FakeBackend
+from .observed import Observed
 from .requests import Connect
 from .wire import TIMEOUT_S, Wire, request_bytes
 
@@ -31,7 +32,7 @@ DOCS = "/v1/dbs/shop/collections/orders/docs"
 NDJSON = "application/x-ndjson"
 
 
-@pytest.fixture(params=["http", "https"])
+@pytest.fixture(params=["http", long("https")])
 def scheme(request: pytest.FixtureRequest) -> str:
     """What the other node speaks."""
     return str(request.param)
@@ -46,22 +47,34 @@ def nodes_tls(certificates: Certificates) -> ssl.SSLContext:
 async def other(scheme: str, certificates: Certificates) -> AsyncIterator[HttpServer]:
     """Return another node, with the database `shop`."""
     tls = ClientTls(certificates.server_tls() if scheme == "https" else None)
-    server = HttpServer(FakeBackend(), SMALL, Registry(), lambda _: None, tls)
-    await server.start("127.0.0.1", 0)
-    yield server
-    await server.close(drain_s=5)
+    async with World(1) as world:
+        server = HttpServer(world.database("n1"), SMALL, Registry(), lambda _: None, tls)
+        await server.start("127.0.0.1", 0)
+        yield server
+        await server.close(drain_s=5)
+
+
+Urls = dict[str, tuple[str, ...]]
+
+
+@pytest.fixture(autouse=True)
+def urls(database: Observed) -> Urls:
+    """Return the URLs of the nodes that have each database. The first node knows them only after its next failure."""
+    urls: Urls = {}
+    database.elsewhere = lambda name: () if database.failures else urls.get(name, ())
+    return urls
 
 
 @pytest_asyncio.fixture
-async def moved(api: Api, backend: FakeBackend, other: HttpServer, scheme: str) -> AsyncIterator[Api]:
+async def moved(api: Api, urls: Urls, other: HttpServer, scheme: str) -> AsyncIterator[Api]:
     """Return the first node, which knows that the other one has the database, after one that is gone."""
     with socket.socket() as nobody:
         nobody.bind(("127.0.0.1", 0))
         gone = f"http://127.0.0.1:{nobody.getsockname()[1]}"
         url = f"{scheme}://127.0.0.1:{other.port}"
-        backend.moved["shop"] = (url,)
-        backend.moved["other"] = (gone,)
-        backend.moved["second"] = (gone, url)
+        urls["shop"] = (url,)
+        urls["other"] = (gone,)
+        urls["second"] = (gone, url)
         yield api
 
 
@@ -74,7 +87,8 @@ async def filled(moved: Api, other: HttpServer, scheme: str, nodes_tls: ssl.SSLC
     return moved
 
 
-async def test_documents_are_written_and_read_where_they_are(filled: Api, backend: FakeBackend) -> None:
+@pytest.mark.parametrize("scheme", ["http", "https"])
+async def test_documents_are_written_and_read_where_they_are(filled: Api, database: Observed) -> None:
     made = await filled("PUT", f"{DOCS}/a%2Fb", {"n": 1}, If_None_Match="*")
     assert (made.status, made["Location"]) == (201, f"{DOCS}/a%2Fb")
     found = await filled("GET", f"{DOCS}/a%2Fb")
@@ -85,7 +99,7 @@ async def test_documents_are_written_and_read_where_they_are(filled: Api, backen
     assert (await filled("PUT", f"{DOCS}/a%2Fb", {}, If_None_Match="*")).code == "precondition_failed"
     assert (await filled("DELETE", f"{DOCS}/a%2Fb")).status == 204
     assert (await filled("GET", f"{DOCS}/a%2Fb")).code == "document_not_found"
-    assert backend.written == {}
+    assert database.requests == []
 
 
 async def test_a_target_in_absolute_form_goes_where_the_database_is(filled: Api, wire: Wire) -> None:
@@ -131,24 +145,22 @@ async def test_a_node_that_is_gone_is_passed_over(filled: Api) -> None:
     assert (await filled("PUT", "/v1/dbs/second/collections/c/docs/1", {})).status == 201
 
 
-async def test_a_database_that_moves_meanwhile_is_followed(filled: Api, backend: FakeBackend) -> None:
-    backend.written["shop"] = Database(DatabaseInfo("shop", GroupId(1), 0, {}, ()))
-    backend.failures = [NotHosted(GroupId(1), (NodeId("n2"),))]
+async def test_a_database_that_moves_meanwhile_is_followed(filled: Api, database: Observed) -> None:
+    database.failures = [NotHosted(GroupId(1), (NodeId("n2"),))]
     assert (await filled("PUT", f"{DOCS}/1", {"n": 1})).status == 201
-    backend.failures = [NotHosted(GroupId(1), (NodeId("n2"),))]
+    database.failures = [NotHosted(GroupId(1), (NodeId("n2"),))]
     assert (await filled("GET", f"{DOCS}/1")).json() == {"_id": "1", "n": 1}
-    assert backend.written["shop"].collections == {}
+    assert database.requests == []
 
 
 @pytest.mark.parametrize("outcome", ["unknown", "applied"])
 async def test_a_request_that_has_written_does_not_follow_its_database(
-    filled: Api, backend: FakeBackend, outcome: OutcomeKind
+    filled: Api, database: Observed, outcome: OutcomeKind
 ) -> None:
     """An update of many documents would change the first ones twice."""
-    backend.written["shop"] = Database(DatabaseInfo("shop", GroupId(1), 0, {}, ()))
     error = NotHosted(GroupId(1), (NodeId("n2"),))
     error.outcome = outcome
-    backend.failures = [error]
+    database.failures = [error]
     answer = await filled("PUT", f"{DOCS}/1", {"n": 1})
     assert (answer.status, answer.json().get("outcome")) == (503, outcome)
 
@@ -196,10 +208,10 @@ class Dying:
 
 
 @pytest_asyncio.fixture
-async def dying(backend: FakeBackend, filled: Api, other: HttpServer, scheme: str) -> Dying:
+async def dying(urls: Urls, filled: Api, other: HttpServer, scheme: str) -> Dying:
     """Return a node that the first one asks about `shop`, on a connection that it keeps, before the other one."""
     node = Dying()
-    backend.moved["shop"] = (await node.start(), f"{scheme}://127.0.0.1:{other.port}")
+    urls["shop"] = (await node.start(), f"{scheme}://127.0.0.1:{other.port}")
     assert (await filled("GET", f"{DOCS}/1")).json() == {"_id": "1"}
     return node
 
@@ -245,11 +257,11 @@ async def test_a_fault_of_a_body_that_passes_through_is_told_as_it_is(filled: Ap
 
 
 async def test_the_deadline_holds_while_a_node_that_hangs_takes_no_more_of_a_body(
-    backend: FakeBackend, wire: Wire, monkeypatch: pytest.MonkeyPatch
+    urls: Urls, wire: Wire, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(forwarding_http, "GRACE_S", 0)
+    monkeypatch.setattr(forwarding, "GRACE_S", 0)
     with socket.create_server(("127.0.0.1", 0)) as hanging:
-        backend.moved["shop"] = (f"http://127.0.0.1:{hanging.getsockname()[1]}",)
+        urls["shop"] = (f"http://127.0.0.1:{hanging.getsockname()[1]}",)
         request = request_bytes("POST", DOCS, b"\n" * (16 << 20), Content_Type=NDJSON, Raftdoc_Timeout="100ms")
         sending = asyncio.ensure_future(wire.send(request))
         answer = await wire.answer()
@@ -262,7 +274,7 @@ Listing = asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]]
 
 
 @pytest_asyncio.fixture
-async def listing(backend: FakeBackend) -> AsyncIterator[Listing]:
+async def listing(urls: Urls) -> AsyncIterator[Listing]:
     """Return the connections of a node that has `shop`, and that sends only the first line of each answer."""
     connections = Listing()
 
@@ -272,7 +284,7 @@ async def listing(backend: FakeBackend) -> AsyncIterator[Listing]:
         connections.put_nowait((reader, writer))
 
     async with await asyncio.start_server(begin, "127.0.0.1", 0) as node:
-        backend.moved["shop"] = (f"http://127.0.0.1:{node.sockets[0].getsockname()[1]}",)
+        urls["shop"] = (f"http://127.0.0.1:{node.sockets[0].getsockname()[1]}",)
         yield connections
 
 

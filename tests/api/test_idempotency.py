@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+from email.utils import formatdate
 from typing import Any
 from uuid import UUID
 
 import pytest
 
-from raftdoc.levels import LEVEL_MAX
+from raftdoc.database.request_status import status_of_bulk, status_of_one
 from raftdoc.statemachine.outcome import Outcome, RequestRecord, Whole
 
 from .conftest import JSON, Api
-from .fake_backend import FakeBackend
+from .observed import Observed
 from .wire import Wire
 
 DOCS = "/v1/dbs/shop/collections/orders/docs"
@@ -30,19 +32,29 @@ WRITES: list[tuple[str, str, Any]] = [
 ]
 
 
+async def digests(shop: Api) -> list[Any]:
+    """Return the databases, and the collections of `shop`. Their digests change with every write of a document."""
+    return [(await shop("GET", path)).json() for path in ("/v1/dbs", "/v1/dbs/shop/collections")]
+
+
+def remember(database: Observed, outcome: Outcome, whole: Whole | None = None) -> None:
+    """Have the database find this record under every key."""
+    record = RequestRecord("k", b"p" * 16, outcome, 0, whole)
+    status = status_of_one(record) if whole is None else status_of_bulk(record, [])
+    database.request_outcome = lambda *_: asyncio.sleep(0, status)
+
+
 @pytest.mark.parametrize(("method", "target", "body"), WRITES)
-async def test_the_second_answer_is_the_first(
-    shop: Api, backend: FakeBackend, method: str, target: str, body: Any
-) -> None:
+async def test_the_second_answer_is_the_first(shop: Api, method: str, target: str, body: Any) -> None:
     await shop("PUT", f"{DOCS}/old", {})
     first = await shop(method, target, body, Idempotency_Key="k1")
-    written = backend.index
+    written = await digests(shop)
     second = await shop(method, target, body, Idempotency_Key="k1")
     assert first.status < 300
     assert (second.status, second.body) == (first.status, first.body)
     assert second.all("ETag") == first.all("ETag")
     assert second.all("Location") == first.all("Location")
-    assert backend.index == written
+    assert await digests(shop) == written
     assert "Idempotency-Replayed" not in first
     assert second["Idempotency-Replayed"] == "true"
     assert second["Idempotency-Expires"] == first["Idempotency-Expires"]
@@ -53,7 +65,8 @@ async def test_a_replay_says_so_and_until_when(shop: Api) -> None:
     second = await shop("PUT", f"{DOCS}/1", {"n": 1}, Idempotency_Key="k1")
     assert "Idempotency-Replayed" not in first
     assert second["Idempotency-Replayed"] == "true"
-    assert second["Idempotency-Expires"] == first["Idempotency-Expires"] == "Wed, 15 Nov 2023 22:13:20 GMT"
+    expires_s = (await shop("GET", "/v1/dbs/shop/requests/k1")).json()["time_ms"] // 1000 + 24 * 3600
+    assert second["Idempotency-Expires"] == first["Idempotency-Expires"] == formatdate(expires_s, usegmt=True)
 
 
 async def test_a_client_says_that_a_key_is_for_one_request(shop: Api) -> None:
@@ -110,14 +123,14 @@ async def test_keys_are_kept_for_each_database(shop: Api) -> None:
     assert (answer.status, "Idempotency-Replayed" in answer) == (201, False)
 
 
-async def test_a_bulk_is_replayed_with_the_ids_it_was_given(shop: Api, backend: FakeBackend) -> None:
+async def test_a_bulk_is_replayed_with_the_ids_it_was_given(shop: Api) -> None:
     body = b'{"n":1}\n{"n":2}\n{"_id":3}\n'
     first = await shop("POST", DOCS, body, Content_Type=NDJSON, Idempotency_Key="k1")
-    written = backend.index
+    written = await digests(shop)
     second = await shop("POST", DOCS, body, Content_Type=NDJSON, Idempotency_Key="k1")
     assert second.body == first.body
     assert second["Idempotency-Replayed"] == "true"
-    assert backend.index == written
+    assert await digests(shop) == written
     assert len({line["_id"] for line in first.lines()}) == 3
 
 
@@ -178,33 +191,29 @@ async def test_what_became_of_a_refused_write_can_be_asked(shop: Api) -> None:
     ],
 )
 async def test_what_became_of_a_write_has_the_status_that_it_was_answered_with(
-    shop: Api, backend: FakeBackend, outcome: Outcome, status: int
+    shop: Api, database: Observed, outcome: Outcome, status: int
 ) -> None:
-    backend.records["shop", "k"] = (RequestRecord("k", b"p" * 16, outcome, 0), None)
+    remember(database, outcome)
     record = (await shop("GET", "/v1/dbs/shop/requests/k")).json()
     assert (record["outcome"], record["code"], record["status"]) == ("applied", "ok", status)
 
 
-async def test_what_became_of_a_bulk_is_told_of_the_whole(shop: Api, backend: FakeBackend) -> None:
-    def note(outcome: Outcome, whole: Whole | None = None) -> None:
-        backend.records["shop", "k"] = (RequestRecord("k", b"p" * 16, outcome, 0, whole), None)
-
+async def test_what_became_of_a_bulk_is_told_of_the_whole(shop: Api, database: Observed) -> None:
     async def told() -> list[object]:
         record = (await shop("GET", "/v1/dbs/shop/requests/k")).json()
         return [record[name] for name in ("outcome", "code", "status", "state", "done", "total")]
 
     done = Outcome("ok", created=True, data=(("ok", 9), ("ok", 10)))
-    note(done)
+    remember(database, done)
     assert await told() == ["applied", "ok", 200, "done", 2, 2]
-    note(done, Whole(3, 6, is_ordered=False))
+    remember(database, done, Whole(3, 6, is_ordered=False))
     assert await told() == ["unknown", "outcome_unknown", 503, "unfinished", 2, 6]
-    note(Outcome("ok", data=(("duplicate_key", 0), ("duplicate_key", 0))))
+    remember(database, Outcome("ok", data=(("duplicate_key", 0), ("duplicate_key", 0))))
     assert await told() == ["not_applied", "duplicate_key", 207, "done", 0, 2]
 
 
 @pytest.mark.parametrize("path", ["docs", "bulk"])
-async def test_lines_without_ids_are_listed_in_their_order(shop: Api, backend: FakeBackend, path: str) -> None:
-    backend.level = LEVEL_MAX
+async def test_lines_without_ids_are_listed_in_their_order(shop: Api, path: str) -> None:
     lines = [{"n": number} if path == "docs" else {"insert": {"n": number}} for number in range(50)]
     body = b"\n".join(json.dumps(line).encode() for line in lines)
     collection = DOCS.removesuffix("/docs")
@@ -234,13 +243,13 @@ async def test_an_unknown_key_is_404(shop: Api) -> None:
 @pytest.mark.parametrize("levels", [(1, 2), (2, 1)], ids=["after the upgrade", "on a node that is behind"])
 @pytest.mark.parametrize(("resource", "line"), [("docs", b"%b"), ("bulk", b'{"insert":%b}')], ids=["docs", "bulk"])
 async def test_a_retry_at_another_level_names_the_ids_of_the_first_attempt(
-    api: Api, backend: FakeBackend, levels: tuple[int, int], resource: str, line: bytes
+    api: Api, database: Observed, levels: tuple[int, int], resource: str, line: bytes
 ) -> None:
     await api("PUT", "/v1/dbs/shop", {})
     path = f"/v1/dbs/shop/collections/orders/{resource}"
     body = b"\n".join([line % document for document in (b"{}", b'{"_id":7}', b'{"n":1}', b'{"of":{"_id":1}}')])
     answers = []
-    for backend.level in levels:
+    for database.level in levels:
         answers.append(await api("POST", path, body, Content_Type=NDJSON, Idempotency_Key="k"))
     assert [answer.status for answer in answers] == [200, 200]
     assert answers[1].lines() == answers[0].lines()

@@ -12,28 +12,28 @@ from raftdoc.cluster.diagnostics.activity import InFlightRequest
 from raftdoc.errors import Conflict
 
 from .conftest import Api
-from .fake_backend import FakeBackend
+from .observed import Observed
 from .wire import Wire, request_bytes
 
 ORDERS = "/v1/dbs/shop/collections/orders"
 
 
-async def held(server: HttpServer, backend: FakeBackend) -> tuple[InFlightRequest, bool]:
+async def held(server: HttpServer, database: Observed) -> tuple[InFlightRequest, bool]:
     """Return the request that the database works on, and whether it can be cancelled."""
-    while not backend.waiting_count:  # noqa: ASYNC110  # what is waited for is not told by an event
+    while not database.waiting_count:  # noqa: ASYNC110  # what is waited for is not told by an event
         await asyncio.sleep(0)
-    (each,) = server.dispatcher.underway.doing()
+    (each,) = server.dispatcher.in_flight.doing()
     return each
 
 
-async def test_a_write_that_is_done_as_a_whole_goes_on(shop: Api, backend: FakeBackend, server: HttpServer) -> None:
-    backend.gate = asyncio.Event()
+async def test_a_write_that_is_done_as_a_whole_goes_on(shop: Api, database: Observed, server: HttpServer) -> None:
+    database.gate = asyncio.Event()
     writing = asyncio.ensure_future(shop("PUT", f"{ORDERS}/docs/1", {}))
-    doing, can_cancel = await held(server, backend)
+    doing, can_cancel = await held(server, database)
     assert (doing.operation, can_cancel) == ("put_document", False)
     with pytest.raises(Conflict):
-        server.dispatcher.underway.cancel(doing.started_ns)
-    backend.gate.set()
+        server.dispatcher.in_flight.cancel(doing.started_ns)
+    database.gate.set()
     assert (await writing).status == 201
 
 
@@ -48,36 +48,36 @@ async def test_a_write_that_is_done_as_a_whole_goes_on(shop: Api, backend: FakeB
     ],
 )
 async def test_a_write_in_steps_is_told_to_end(
-    shop: Api, backend: FakeBackend, server: HttpServer, method: str, path: str, body: object
+    shop: Api, database: Observed, server: HttpServer, method: str, path: str, body: object
 ) -> None:
-    backend.gate = asyncio.Event()
+    database.gate = asyncio.Event()
     fields = {"Content_Type": "application/x-ndjson"} if isinstance(body, bytes) else {}
     writing = asyncio.ensure_future(shop(method, f"{ORDERS}/{path}", body, **fields))
-    doing, can_cancel = await held(server, backend)
+    doing, can_cancel = await held(server, database)
     assert can_cancel
     (call,) = server.dispatcher.waiting.values()
-    assert server.dispatcher.underway.cancel(doing.started_ns)
+    assert server.dispatcher.in_flight.cancel(doing.started_ns)
     assert call.request.cancellation is not None
     assert call.request.cancellation.is_requested
-    backend.gate.set()
+    database.gate.set()
     await writing
-    assert not server.dispatcher.underway.cancel(doing.started_ns)
+    assert not server.dispatcher.in_flight.cancel(doing.started_ns)
 
 
 @pytest.mark.parametrize("path", ["docs", "bulk"])
 async def test_a_bulk_that_is_cancelled_while_its_lines_arrive_writes_nothing(
-    shop: Api, wire: Wire, backend: FakeBackend, server: HttpServer, path: str
+    shop: Api, wire: Wire, database: Observed, server: HttpServer, path: str
 ) -> None:
-    index, line = backend.index, b'{"insert": {}}\n'
+    index, line = len(database.requests), b'{"insert": {}}\n'
     whole = request_bytes("POST", f"{ORDERS}/{path}", line, Content_Type="application/x-ndjson", Expect="100-continue")
     await wire.send(whole.removesuffix(line))
     assert (await wire.answer()).status == 100
-    ((doing, can_cancel),) = server.dispatcher.underway.doing()
+    ((doing, can_cancel),) = server.dispatcher.in_flight.doing()
     assert can_cancel
-    assert server.dispatcher.underway.cancel(doing.started_ns)
+    assert server.dispatcher.in_flight.cancel(doing.started_ns)
     await wire.send(line)
     problem = (await wire.answer()).json()
-    assert (problem["code"], problem["outcome"], backend.index) == ("cancelled", "not_applied", index)
+    assert (problem["code"], problem["outcome"], len(database.requests)) == ("cancelled", "not_applied", index)
 
 
 async def test_a_cancelled_write_whose_body_stalls_does_not_invite_a_retry(
@@ -87,7 +87,7 @@ async def test_a_cancelled_write_whose_body_stalls_does_not_invite_a_retry(
     await wire.send(request_bytes("POST", f"{ORDERS}/docs", body, Expect="100-continue", **fields).removesuffix(body))
     assert (await wire.answer()).status == 100
     (call,) = server.dispatcher.waiting.values()
-    assert server.dispatcher.underway.cancel(call.started_ns)
+    assert server.dispatcher.in_flight.cancel(call.started_ns)
     call.request.deadline_ns = call.started_ns
     # This byte unpacks to nothing, so the node waits again, with the new deadline.
     await wire.send(body[:1])
@@ -102,11 +102,11 @@ async def test_a_bulk_that_is_cancelled_or_late_parses_no_further_slice(
     monkeypatch.setattr("raftdoc.api.resources.bulk.SLICE_NS", 0)
     body = b"{}\n" * 100 + b"no JSON\n"
     writing = asyncio.ensure_future(shop("POST", f"{ORDERS}/docs", body, Content_Type="application/x-ndjson"))
-    while not any(can_cancel for _, can_cancel in server.dispatcher.underway.doing()):  # noqa: ASYNC110  # no event
+    while not any(can_cancel for _, can_cancel in server.dispatcher.in_flight.doing()):  # noqa: ASYNC110  # no event
         await asyncio.sleep(0)
     (call,) = server.dispatcher.waiting.values()
     if code == "cancelled":
-        assert server.dispatcher.underway.cancel(call.started_ns)
+        assert server.dispatcher.in_flight.cancel(call.started_ns)
     else:
         call.request.deadline_ns = call.started_ns
     problem = (await writing).json()
@@ -114,7 +114,7 @@ async def test_a_bulk_that_is_cancelled_or_late_parses_no_further_slice(
 
 
 async def test_a_change_of_the_cluster_cannot_be_cancelled(
-    shop: Api, backend: FakeBackend, server: HttpServer, monkeypatch: pytest.MonkeyPatch
+    shop: Api, database: Observed, server: HttpServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begun, done = asyncio.Event(), asyncio.Event()
 
@@ -122,11 +122,11 @@ async def test_a_change_of_the_cluster_cannot_be_cancelled(
         begun.set()
         await done.wait()
 
-    monkeypatch.setattr(backend, "transfer_leader", transfer)
+    monkeypatch.setattr(database, "transfer_leader", transfer)
     changing = asyncio.ensure_future(shop("POST", "/v1/cluster/transfer-leader", {"group": 0}))
     await begun.wait()
-    ((doing, can_cancel),) = server.dispatcher.underway.doing()
+    ((doing, can_cancel),) = server.dispatcher.in_flight.doing()
     with pytest.raises(Conflict):
-        server.dispatcher.underway.cancel(doing.started_ns)
+        server.dispatcher.in_flight.cancel(doing.started_ns)
     done.set()
     assert (can_cancel, (await changing).status) == (False, 202)

@@ -7,6 +7,7 @@ import pytest
 from raftdoc.errors import DuplicateKey, NotIndexable
 
 from .conftest import Api
+from .observed import Observed
 
 C = "/v1/dbs/shop/collections/orders"
 INDEXES = f"{C}/indexes"
@@ -65,12 +66,12 @@ async def test_indexes_of_a_missing_collection_are_a_404(shop: Api) -> None:
     assert (await shop("GET", "/v1/dbs/nope/collections/c/indexes")).code == "database_not_found"
 
 
-async def test_refusal_of_an_index_names_it_and_the_key(shop: Api, backend) -> None:
-    backend.failures.append(DuplicateKey("it is taken", index="i", key='{"a":1}'))
+async def test_refusal_of_an_index_names_it_and_the_key(shop: Api, database: Observed) -> None:
+    database.failures.append(DuplicateKey("it is taken", index="i", key='{"a":1}'))
     answer = await shop("PUT", f"{C}/docs/1", {"a": 1})
     assert (answer.status, answer.code) == (409, "duplicate_key")
     problem = answer.json()
     assert (problem["index"], problem["key"], problem["mongo_code"]) == ("i", '{"a":1}', 11000)
-    backend.failures.append(NotIndexable("parallel arrays", index="i", mongo_code=171))
+    database.failures.append(NotIndexable("parallel arrays", index="i", mongo_code=171))
     answer = await shop("PUT", f"{C}/docs/1", {"a": 1})
     assert (answer.status, answer.code, answer.json()["index"]) == (422, "not_indexable", "i")

@@ -7,7 +7,7 @@ import pytest
 from raftdoc.errors import DeadlineExceeded, LoginRequired, NoLeader
 
 from .conftest import Api
-from .fake_backend import FakeBackend
+from .observed import Observed
 
 DOCS = "/v1/dbs/shop/collections/orders/docs"
 NDJSON = "application/x-ndjson"
@@ -45,9 +45,9 @@ async def test_pages_follow_one_another_without_gap_or_repeat(shop: Api, limit: 
     assert await walk(shop, f"limit={limit}") == list(range(25))
 
 
-async def test_a_page_is_shorter_where_bytes_are_many(shop: Api, backend: FakeBackend) -> None:
+async def test_a_page_is_shorter_where_bytes_are_many(shop: Api, database: Observed) -> None:
     await fill(shop)
-    backend.page_bytes_max = 50
+    database.page_bytes_max = 50
     assert len((await shop("GET", f"{DOCS}?limit=10")).json()["documents"]) < 10
     assert await walk(shop, "limit=10") == list(range(25))
 
@@ -106,19 +106,19 @@ async def test_ndjson_is_one_document_a_line_and_a_trailer(shop: Api) -> None:
     assert (end["$end"]["count"], end["$end"]["cursor"]) == (2, None)
 
 
-async def test_ndjson_goes_on_over_pages_up_to_the_limit(shop: Api, backend: FakeBackend) -> None:
+async def test_ndjson_goes_on_over_pages_up_to_the_limit(shop: Api, database: Observed) -> None:
     await fill(shop)
-    backend.page_bytes_max = 50
+    database.page_bytes_max = 50
     answer = await shop("GET", f"{DOCS}?limit=20", Accept=NDJSON)
     *documents, end = answer.lines()
     assert [document["_id"] for document in documents] == list(range(20))
     assert (end["$end"]["count"], end["$end"]["cursor"] is None) == (20, False)
 
 
-async def test_an_error_on_the_way_takes_the_place_of_the_trailer(shop: Api, backend: FakeBackend) -> None:
+async def test_an_error_on_the_way_takes_the_place_of_the_trailer(shop: Api, database: Observed) -> None:
     await fill(shop)
-    backend.page_bytes_max = 50
-    backend.failures = [None, NoLeader("the group has no leader")]
+    database.page_bytes_max = 50
+    database.failures = [None, NoLeader("the group has no leader")]
     answer = await shop("GET", f"{DOCS}?limit=20", Accept=NDJSON)
     *documents, last = answer.lines()
     assert answer.status == 200
@@ -127,10 +127,10 @@ async def test_an_error_on_the_way_takes_the_place_of_the_trailer(shop: Api, bac
 
 
 async def test_a_list_ends_when_its_reader_is_locked_out(
-    shop: Api, backend: FakeBackend, monkeypatch: pytest.MonkeyPatch
+    shop: Api, database: Observed, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await fill(shop)
-    backend.page_bytes_max = 50
+    database.page_bytes_max = 50
 
     looks = []
 
@@ -140,15 +140,15 @@ async def test_a_list_ends_when_its_reader_is_locked_out(
         if len(looks) > 1:
             raise LoginRequired("the token is not valid, or has expired")
 
-    monkeypatch.setattr(backend.access, "renewed", renewed)
+    monkeypatch.setattr(database.access, "renewed", renewed)
     *documents, last = (await shop("GET", f"{DOCS}?limit=20", Accept=NDJSON)).lines()
     assert 0 < len(documents) < 20
     assert last["$error"]["code"] == "login_required"
 
 
-async def test_an_error_at_the_start_is_an_error(shop: Api, backend: FakeBackend) -> None:
+async def test_an_error_at_the_start_is_an_error(shop: Api, database: Observed) -> None:
     await fill(shop)
-    backend.failures = [DeadlineExceeded("too late")]
+    database.failures = [DeadlineExceeded("too late")]
     answer = await shop("GET", DOCS, Accept=NDJSON)
     assert (answer.status, answer.code) == (504, "deadline_exceeded")
 
@@ -173,8 +173,8 @@ async def test_accept_chooses_the_form(shop: Api) -> None:
     assert (await shop("GET", DOCS, Accept="text/csv")).code == "not_acceptable"
 
 
-async def test_the_trailer_tells_the_costs_of_all_pages(shop: Api, backend: FakeBackend) -> None:
+async def test_the_trailer_tells_the_costs_of_all_pages(shop: Api, database: Observed) -> None:
     await fill(shop)
-    backend.page_bytes_max = 50
+    database.page_bytes_max = 50
     *documents, end = (await shop("GET", DOCS, Accept=NDJSON)).lines()
     assert end["$end"]["stats"]["docs_examined"] >= len(documents) == 25

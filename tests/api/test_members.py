@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 import pytest
@@ -10,19 +11,22 @@ from raftdoc.cluster.descriptions import RebalancingStep
 from raftdoc.errors import ChangePending, NodeIdUsed, NodeUnreachable, OtherCluster, QuorumAtRisk
 from raftdoc.ids import GroupId, NodeId
 
-from .conftest import Api
-from .fake_backend import NODE, FakeBackend
+from .conftest import Api, serving
+from .contract import Contract
+from .observed import Observed
 
+NODE = NodeId("n1")
 MEMBERS = "/v1/cluster/members"
 DRAIN = "/v1/cluster/drain"
 REBALANCE = "/v1/cluster/rebalance"
 JOINING = {
     "id": "n2",
     "store_id": "s2",
-    "cluster_id": "fake",
+    "cluster_id": CLUSTER,
     "http": "http://127.0.0.1:8102",
     "peer": "127.0.0.1:7102",
     "host": "h2",
+    "level_max": LEVEL_MAX,
 }
 
 
@@ -36,13 +40,21 @@ async def test_a_node_joins_and_its_operation_tells_how_far_it_is(api: Api) -> N
     assert (await api("GET", first["Location"])).json()["state"] == "running"
 
 
-async def test_a_node_is_drained_and_removed(api: Api) -> None:
-    drained = await api("POST", DRAIN, {"node": "n1"})
-    assert (drained.status, drained.json()["operation"]) == (202, "drain-n1")
-    assert drained.json()["member"]["state"] == "draining"
-    assert (await api("POST", DRAIN, {"node": "n1", "undo": True})).json()["member"]["state"] == "member"
-    removed = await api("DELETE", f"{MEMBERS}/n1")
-    assert (removed.status, removed["Location"]) == (202, "/v1/operations/remove-n1")
+async def test_a_node_is_drained_and_removed(contract: Contract) -> None:
+    async with World(3) as world, serving(world.database("n1"), contract) as api:
+        drained = await api("POST", DRAIN, {"node": "n3"})
+        assert (drained.status, drained.json()["operation"]) == (202, "drain-n3")
+        assert drained.json()["member"]["state"] == "draining"
+        assert (await api("POST", DRAIN, {"node": "n3", "undo": True})).json()["member"]["state"] == "member"
+        removed = await api("DELETE", f"{MEMBERS}/n3")
+        assert (removed.status, removed["Location"]) == (202, "/v1/operations/remove-n3")
+
+
+def plan(database: Observed, step: RebalancingStep) -> None:
+    """Have rebalancing find a step, which it never does on a single node."""
+    database.rebalance = lambda _, dry_run: asyncio.sleep(
+        0, RebalancingInfo((step,), None if dry_run else "rebalance-1")
+    )
 
 
 async def test_what_is_not_there_is_404(api: Api) -> None:
@@ -78,8 +90,8 @@ async def test_a_drain_of_nothing_is_400(api: Api, body: dict[str, Any]) -> None
 
 
 @pytest.mark.parametrize("refusal", [OtherCluster, NodeIdUsed, NodeUnreachable, ChangePending, QuorumAtRisk])
-async def test_a_refusal_is_409_with_its_code(api: Api, backend: FakeBackend, refusal: type[OtherCluster]) -> None:
-    backend.failures = [refusal("why")]
+async def test_a_refusal_is_409_with_its_code(api: Api, database: Observed, refusal: type[OtherCluster]) -> None:
+    database.failures = [refusal("why")]
     answer = await api("POST", MEMBERS, JOINING)
     assert (answer.status, answer.code, answer.json()["outcome"]) == (409, refusal.code, "not_applied")
 
@@ -88,8 +100,8 @@ async def test_an_idempotency_key_means_nothing_here(api: Api) -> None:
     assert (await api("DELETE", f"{MEMBERS}/n1", Idempotency_Key="k")).code == "unknown_option"
 
 
-async def test_a_rebalancing_pass_says_its_steps_and_who_tells_how_far_it_is(api: Api, backend: FakeBackend) -> None:
-    backend.to_rebalance = (RebalancingStep(GroupId(1), "shop", "replica", NODE, NodeId("n2"), "node n1 is draining"),)
+async def test_a_rebalancing_pass_says_its_steps_and_who_tells_how_far_it_is(api: Api, database: Observed) -> None:
+    plan(database, RebalancingStep(GroupId(1), "shop", "replica", NODE, NodeId("n2"), "node n1 is draining"))
     steps = [
         {"group": 1, "database": "shop", "kind": "replica", "from": "n1", "to": "n2", "why": "node n1 is draining"}
     ]
@@ -98,10 +110,10 @@ async def test_a_rebalancing_pass_says_its_steps_and_who_tells_how_far_it_is(api
     assert begun.json() == {"moves": 1, "steps": steps, "operation": "rebalance-1"}
 
 
-async def test_a_dry_run_and_a_balanced_cluster_begin_nothing(api: Api, backend: FakeBackend) -> None:
+async def test_a_dry_run_and_a_balanced_cluster_begin_nothing(api: Api, database: Observed) -> None:
     balanced = await api("POST", REBALANCE, {})
     assert (balanced.status, balanced.json()) == (200, {"moves": 0, "steps": [], "operation": None})
-    backend.to_rebalance = (RebalancingStep(GroupId(1), "shop", "leadership", NODE, NodeId("n2"), "why"),)
+    plan(database, RebalancingStep(GroupId(1), "shop", "leadership", NODE, NodeId("n2"), "why"))
     dry = await api("POST", REBALANCE, {"dry_run": True})
     assert (dry.status, dry.json()["moves"], dry.json()["operation"]) == (200, 1, None)
 

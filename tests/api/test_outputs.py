@@ -9,10 +9,10 @@ import orjson
 import pytest
 import pytest_asyncio
 
+from raftdoc.database.database import Database
 from raftdoc.database.outputs.replacing import Replacing
 
 from .conftest import Api
-from .fake_backend import FakeBackend
 from .wire import Answer, Wire
 
 SALES, REPORT = "/v1/dbs/shop/collections/sales", "/v1/dbs/shop/collections/report"
@@ -151,13 +151,13 @@ async def test_a_pipeline_that_writes_refuses_a_condition(sales: Api, stage: str
 async def test_a_pipeline_that_writes_reads_no_stale_state(
     sales: Api, stage: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    run_query, levels = FakeBackend.run_query, set()
+    run_query, levels = Database.run_query, set()
 
-    def noting(backend: FakeBackend, request: Any, *arguments: Any, **options: Any) -> Any:
+    def noting(node: Database, request: Any, *arguments: Any, **options: Any) -> Any:
         levels.add(request.consistency)
-        return run_query(backend, request, *arguments, **options)
+        return run_query(node, request, *arguments, **options)
 
-    monkeypatch.setattr(FakeBackend, "run_query", noting)
+    monkeypatch.setattr(Database, "run_query", noting)
     assert (await run(sales, {stage: "sales"}, Raftdoc_Consistency="stale")).status == 200
     assert levels == {"linearizable"}
 

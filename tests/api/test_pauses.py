@@ -17,7 +17,7 @@ from raftdoc.telemetry.metrics import Registry
 from raftdoc.transport.client_listener import ACCEPTS_AT_ONCE_MAX
 from raftdoc.transport.pause_detector import WATCH_S, PauseDetector
 
-from .fake_backend import FakeBackend
+from .observed import Observed
 from .wire import Wire
 
 MINUTE_NS = 60 * NS_PER_S
@@ -39,28 +39,28 @@ async def answer_on(client: socket.socket) -> bytes:
 @pytest.mark.parametrize("sent_before", [0, 20, len(WRITE) - 1], ids=["nothing", "a part of the head", "the head"])
 @pytest.mark.parametrize("turns", range(8))
 async def test_a_write_that_has_waited_is_not_done_however_far_its_connection_has_come(
-    server: HttpServer, backend: FakeBackend, turns: int, sent_before: int
+    server: HttpServer, database: Observed, turns: int, sent_before: int
 ) -> None:
-    written = backend.index
+    written = len(database.requests)
     with socket.create_connection(("127.0.0.1", server.port)) as client:
         client.sendall(WRITE[:sent_before])
         for _ in range(turns):
             await asyncio.sleep(0)
         client.sendall(WRITE[sent_before:])
-        backend.ahead_ns += DAY_NS
+        database.ahead_ns += DAY_NS
         assert await answer_on(client) == b""
-    assert backend.index == written
+    assert len(database.requests) == written
 
 
 async def test_all_connections_that_have_waited_end_and_a_new_one_works(
-    server: HttpServer, backend: FakeBackend, connect: Callable[[], Awaitable[Wire]]
+    server: HttpServer, database: Observed, connect: Callable[[], Awaitable[Wire]]
 ) -> None:
     with ExitStack() as stack:
         address = "127.0.0.1", server.port
         clients = [stack.enter_context(socket.create_connection(address)) for _ in range(3 * ACCEPTS_AT_ONCE_MAX)]
         for client in clients:
             client.sendall(WRITE)
-        backend.ahead_ns += DAY_NS
+        database.ahead_ns += DAY_NS
         assert {await answer_on(client) for client in clients} == {b""}
     new = await connect()
     await new.send(WRITE)
@@ -68,22 +68,22 @@ async def test_all_connections_that_have_waited_end_and_a_new_one_works(
 
 
 @pytest.mark.parametrize("has_tls", [False, True])
-async def test_a_write_on_a_kept_connection_is_not_done(backend: FakeBackend, wire: Wire) -> None:
-    written = backend.index
-    backend.ahead_ns += DAY_NS
+async def test_a_write_on_a_kept_connection_is_not_done(database: Observed, wire: Wire) -> None:
+    written = len(database.requests)
+    database.ahead_ns += DAY_NS
     with pytest.raises((asyncio.IncompleteReadError, ConnectionError)):
         await wire.call("DELETE", "/v1/dbs/shop")
-    assert backend.index == written
+    assert len(database.requests) == written
 
 
 @pytest.mark.parametrize("has_tls", [False, True])
 async def test_a_write_behind_a_request_under_way_is_not_done(
-    backend: FakeBackend, server: HttpServer, wire: Wire, monkeypatch: pytest.MonkeyPatch
+    database: Observed, server: HttpServer, wire: Wire, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    written, of = backend.index, server.heads.of
+    written, of = len(database.requests), server.heads.of
 
     def answer_late(status: int) -> str:
-        backend.ahead_ns += DAY_NS
+        database.ahead_ns += DAY_NS
         return of(status)
 
     monkeypatch.setattr(server.heads, "of", answer_late)
@@ -91,14 +91,12 @@ async def test_a_write_behind_a_request_under_way_is_not_done(
     assert (await wire.answer()).status == 200
     with pytest.raises(asyncio.IncompleteReadError):
         await wire.answer()
-    assert backend.index == written
+    assert len(database.requests) == written
 
 
-async def test_a_node_without_requests_has_not_stood_still(
-    server: HttpServer, backend: FakeBackend, wire: Wire
-) -> None:
+async def test_a_node_without_requests_has_not_stood_still(server: HttpServer, database: Observed, wire: Wire) -> None:
     for _ in range(60):
-        backend.ahead_ns += MINUTE_NS
+        database.ahead_ns += MINUTE_NS
         server.pause_detector.close()
         server.pause_detector.watch()
     await wire.send(WRITE)
@@ -107,13 +105,13 @@ async def test_a_node_without_requests_has_not_stood_still(
 
 @pytest.mark.parametrize("has_tls", [False, True])
 async def test_a_connection_ends_with_the_stream_that_was_under_way(
-    backend: FakeBackend, server: HttpServer, wire: Wire, monkeypatch: pytest.MonkeyPatch
+    database: Observed, server: HttpServer, wire: Wire, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     documents, of = "/v1/dbs/shop/collections/orders/docs", server.heads.of
     await wire.call("PUT", f"{documents}/1", b"{}", Content_Type="application/json")
 
     def answer_late(status: int) -> str:
-        backend.ahead_ns += DAY_NS
+        database.ahead_ns += DAY_NS
         server.pause_detector.notice()
         return of(status)
 
@@ -127,28 +125,28 @@ async def test_a_connection_ends_with_the_stream_that_was_under_way(
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells the state of a connection")
 @pytest.mark.parametrize("sent_before", [0, len(WRITE) - 1], ids=["nothing", "the head"])
 async def test_after_a_short_pause_a_write_is_refused_if_its_client_has_closed(
-    server: HttpServer, backend: FakeBackend, wire: Wire, sent_before: int
+    server: HttpServer, database: Observed, wire: Wire, sent_before: int
 ) -> None:
-    written = backend.index
+    written = len(database.requests)
     with socket.create_connection(("127.0.0.1", server.port)) as client:
         client.sendall(WRITE[:sent_before])
         for _ in range(8):
             await asyncio.sleep(0)
         client.sendall(WRITE[sent_before:])
         client.shutdown(socket.SHUT_WR)
-        backend.ahead_ns += NS_PER_S
+        database.ahead_ns += NS_PER_S
         answer = await answer_on(client)
     assert answer.startswith(b"HTTP/1.1 503")
     assert b'"outcome":"not_applied"' in answer
-    assert backend.index == written
+    assert len(database.requests) == written
     await wire.send(WRITE)
     assert (await wire.answer()).status == 201
 
 
-async def test_after_a_short_pause_a_client_that_closes_its_side_can_read(backend: FakeBackend, wire: Wire) -> None:
+async def test_after_a_short_pause_a_client_that_closes_its_side_can_read(database: Observed, wire: Wire) -> None:
     await wire.send(b"GET /livez HTTP/1.1\r\nHost: t\r\n\r\n")
     wire.end()
-    backend.ahead_ns += NS_PER_S
+    database.ahead_ns += NS_PER_S
     assert (await wire.answer()).status == 200
 
 
@@ -165,11 +163,12 @@ def test_only_requests_from_around_a_pause_may_have_waited() -> None:
     assert not pause_detector.may_have_waited(now_ns)
 
 
-async def test_a_slow_start_is_no_standstill(backend: FakeBackend, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_slow_start_is_no_standstill(database: Observed, monkeypatch: pytest.MonkeyPatch) -> None:
     # A busy machine does not move this clock.
-    monkeypatch.setattr(backend, "now_ns", lambda: backend.ahead_ns)
-    server = HttpServer(backend, HttpSettings(), Registry(), lambda _: None)
-    backend.ahead_ns += MINUTE_NS
+    start_ns = database.now_ns()
+    monkeypatch.setattr(database, "now_ns", lambda: start_ns + database.ahead_ns)
+    server = HttpServer(database, HttpSettings(), Registry(), lambda _: None)
+    database.ahead_ns += MINUTE_NS
     await server.start("127.0.0.1", 0)
     with socket.create_connection(("127.0.0.1", server.port)) as client:
         client.sendall(WRITE)

@@ -8,7 +8,7 @@ from urllib.parse import quote
 import pytest
 
 from .conftest import Api
-from .fake_backend import FakeBackend
+from .observed import Observed
 
 C = "/v1/dbs/shop/collections/orders"
 NDJSON = "application/x-ndjson"
@@ -126,9 +126,9 @@ async def test_aggregate_answers_what_comes_out_of_the_pipeline(shop: Api) -> No
     assert answer["cursor"] is None
 
 
-async def test_streams_end_with_a_trailer(shop: Api, backend: FakeBackend) -> None:
+async def test_streams_end_with_a_trailer(shop: Api, database: Observed) -> None:
     await fill(shop)
-    backend.page_bytes_max = 100
+    database.page_bytes_max = 100
     answer = await shop("POST", f"{C}/query", {"filter": {"qty": 1}, "limit": 4}, Accept=NDJSON)
     *documents, end = answer.lines()
     assert [document["_id"] for document in documents] == [1, 6, 11, 16]

@@ -4,25 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from raftdoc.levels import LEVEL_MAX
-
 from .conftest import Api
-from .fake_backend import FakeBackend
 
 RESTORE = "/v1/dbs/shop/restore"
 MINE = {"Raftdoc_Restore": "yes"}
 
 
-@pytest.fixture
-def backend() -> FakeBackend:
-    backend = FakeBackend()
-    backend.level = LEVEL_MAX
-    return backend
-
-
-async def test_only_the_restorer_uses_what_is_not_complete(shop: Api, backend: FakeBackend) -> None:
+async def test_only_the_restorer_uses_what_is_not_complete(shop: Api) -> None:
     assert (await shop("PUT", RESTORE, {"above": "7", "note": {"of": "shop"}})).status == 204
-    assert backend.unfinished == {"shop": ({"of": "shop"}, 7)}
+    assert (await shop("GET", "/v1/dbs/shop")).json()["options"]["restoring"] == {"of": "shop"}
     refused = await shop("PUT", "/v1/dbs/shop/collections/c/docs/1", {"a": 1})
     assert (refused.status, refused.code) == (409, "unfinished")
     assert (await shop("GET", "/v1/dbs/shop/collections")).code == "unfinished"

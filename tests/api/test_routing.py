@@ -9,10 +9,8 @@ import pytest
 
 from raftdoc.api.operations.operation import EVENTS
 from raftdoc.api.operations.table import OPERATIONS
-from raftdoc.levels import LEVEL_MAX
 
 from .conftest import Api
-from .fake_backend import FakeBackend
 
 DOCS = "/v1/dbs/shop/collections/orders/docs"
 
@@ -87,8 +85,7 @@ async def test_options_names_the_methods(shop: Api) -> None:
     assert (everything.status, everything["Allow"]) == (204, "DELETE, GET, HEAD, PATCH, POST, PUT, OPTIONS")
 
 
-async def test_every_get_has_its_head(shop: Api, backend: FakeBackend) -> None:
-    backend.level = LEVEL_MAX
+async def test_every_get_has_its_head(shop: Api) -> None:
     await shop("PUT", f"{DOCS}/1", {}, Idempotency_Key="k1")
     await shop("POST", "/v1/dbs/shop/collections/orders/indexes", {"fields": {"a": 1}})
     await shop("PUT", "/v1/dbs/shop/backup", {"to": "s3://bucket/backups"})

@@ -2,27 +2,19 @@
 
 from __future__ import annotations
 
-import pytest
-
-from raftdoc.levels import LEVEL_MAX, LEVEL_MIN
+from raftdoc.levels import LEVEL_MIN
+from raftdoc.routing.requests import Request
 
 from .conftest import Api
-from .fake_backend import FakeBackend
+from .observed import Observed
 from .requests import DOCS
 
 ORDERS = "/v1/dbs/shop/collections/orders"
 QTY = {"properties": {"qty": {"minimum": 0}}}
 
 
-@pytest.fixture
-def backend() -> FakeBackend:
-    backend = FakeBackend()
-    backend.level = LEVEL_MAX
-    return backend
-
-
-async def test_beside_older_nodes_there_are_no_rules(shop: Api, backend: FakeBackend) -> None:
-    backend.level = LEVEL_MIN
+async def test_beside_older_nodes_there_are_no_rules(shop: Api, database: Observed) -> None:
+    database.level = LEVEL_MIN
     for answer in (await shop("PATCH", ORDERS, {"schema": QTY}), await shop("GET", f"{ORDERS}/violations")):
         assert (answer.status, answer.code) == (409, "upgrade_unfinished")
 
@@ -60,10 +52,17 @@ async def test_violations_come_in_pages_with_their_place_and_rule(shop: Api) -> 
     assert (await shop("GET", f"{DOCS}?cursor={first['cursor']}")).code == "invalid_cursor"
 
 
-async def test_what_was_written_though_it_breaks_a_rule_is_told_in_a_header(shop: Api, backend: FakeBackend) -> None:
-    backend.violations = (1, "/n\u00e4me\n must be \u65e5")
+async def test_what_was_written_though_it_breaks_a_rule_is_told_in_a_header(shop: Api, database: Observed) -> None:
+    violations: tuple[int, str]
+
+    def violate(request: Request, outcome: object) -> object:
+        request.violations = violations
+        return outcome
+
+    database.edit("put_document", violate)
+    violations = (1, "/n\u00e4me\n must be \u65e5")
     answer = await shop("PUT", f"{DOCS}/1", {})
     assert answer["Raftdoc-Violation"] == "/n\\u00e4me\\u000a must be \\u65e5"
-    backend.violations = (3, "/qty must be at least 0, not -1")
+    violations = (3, "/qty must be at least 0, not -1")
     answer = await shop("PUT", f"{DOCS}/1", {})
     assert answer["Raftdoc-Violation"] == "/qty must be at least 0, not -1; 3 documents break rules"

@@ -14,7 +14,7 @@ from raftdoc.transport.client_listener import ClientTls
 from tests.certificates import Certificates
 
 from .conftest import SMALL
-from .fake_backend import FakeBackend
+from .observed import Observed
 from .requests import Connect, until
 from .wire import Wire, request_bytes
 
@@ -37,10 +37,10 @@ class Remembering(HttpServer):
 
 
 async def test_the_name_of_a_verified_certificate_is_known(
-    backend: FakeBackend, registry: Registry, certificates: Certificates
+    database: Observed, registry: Registry, certificates: Certificates
 ) -> None:
     tls = ClientTls(clients=certificates.server_tls(takes_clients=True))
-    server = Remembering(backend, SMALL, registry, [].append, tls)
+    server = Remembering(database, SMALL, registry, [].append, tls)
     await server.start("127.0.0.1", 0)
     for name, client_tls in (("ada", certificates.client_tls("ada")), ("", certificates.client_tls())):
         wire = await Wire.open(server.port, client_tls)
@@ -110,11 +110,11 @@ async def test_callers_that_say_nothing_are_no_connections_and_end_with_the_serv
 
 
 async def test_a_new_certificate_is_shown_to_new_connections(
-    backend: FakeBackend, registry: Registry, certificates: Certificates
+    database: Observed, registry: Registry, certificates: Certificates
 ) -> None:
     certificates.node("n2")
     tls = ClientTls(clients=certificates.server_tls("n1"))
-    server = HttpServer(backend, SMALL, registry, [].append, tls)
+    server = HttpServer(database, SMALL, registry, [].append, tls)
     await server.start("127.0.0.1", 0)
     old = await Wire.open(server.port, certificates.client_tls())
     tls.clients = certificates.server_tls("n2")

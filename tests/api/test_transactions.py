@@ -9,7 +9,7 @@ import pytest
 import pytest_asyncio
 
 from .conftest import SMALL, Api
-from .fake_backend import FakeBackend
+from .observed import Observed
 from .wire import Answer
 
 TXN = "/v1/dbs/shop/txn"
@@ -157,17 +157,17 @@ async def test_a_cursor_goes_on_only_with_the_same_pending_writes(stock: Api) ->
 
 
 async def test_what_apply_can_judge_of_the_filter_of_a_read_is_checked(
-    stock: Api, backend: FakeBackend, monkeypatch: pytest.MonkeyPatch
+    stock: Api, database: Observed, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It may name the only parts of the database that the read has asked: its token has no others."""
     asked: list[Any] = []
-    do = backend.commit_transaction
+    do = database.commit_transaction
 
     def note(request: Any, database: str, checks: Any, writes: Any, **others: Any) -> Any:
         asked.extend(checks)
         return do(request, database, checks, writes, **others)
 
-    monkeypatch.setattr(backend, "commit_transaction", note)
+    monkeypatch.setattr(database, "commit_transaction", note)
     filter = {"_id": "ink", "name": {"$regex": "^I"}}
     assert (await commit(stock, {"collection": "stock", "filter": filter, "since": "1:5"})).status == 200
     ((_, _, (_, judged, _)),) = asked

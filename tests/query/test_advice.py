@@ -13,7 +13,7 @@ from raftdoc.query.context import Context
 from raftdoc.query.reads.advice import _sample
 from raftdoc.query.reads.answers import explain_work
 from raftdoc.query.reads.requests import parse_explain
-from tests.api.list_reader import ListReader
+from tests.query.list_reader import ListReader
 
 CITIES = 50
 

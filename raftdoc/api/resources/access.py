@@ -11,7 +11,6 @@ from raftdoc.access.caller import Caller
 from raftdoc.access.grants import Grant, Verb, check_variables, parse_grants, shown_grants
 from raftdoc.access.passwords import parse_keys
 from raftdoc.access.roles import BUILT_IN, check_new_role, parse_roles
-from raftdoc.api.backend import AccessBackend
 from raftdoc.api.protocol.answers import json_response
 from raftdoc.api.protocol.exchange import Call, Handler, Response
 from raftdoc.api.protocol.preconditions import is_create_only
@@ -20,6 +19,7 @@ from raftdoc.api.resources.cluster import members_of
 from raftdoc.api.resources.documents import checked_name
 from raftdoc.auth.accounts import AccessChange, UserChange, check_filters
 from raftdoc.auth.authenticator import SESSION_MS
+from raftdoc.database.database import Database
 from raftdoc.errors import AccessDenied, Conflict, InvalidName, InvalidRequest, NotFound, shown
 from raftdoc.statemachine.access_records import RoleRecord, TokenRecord, UserRecord
 
@@ -31,10 +31,10 @@ _USER: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.@+-]{0,119}")
 
 
 class AccessResources:
-    def __init__(self, backend: AccessBackend) -> None:
-        self._accounts = backend.accounts
-        self._gate = backend.access
-        self._wall_ms = backend.wall_ms
+    def __init__(self, database: Database) -> None:
+        self._accounts = database.accounts
+        self._gate = database.access
+        self._wall_ms = database.wall_ms
 
     def handlers(self) -> dict[str, Handler]:
         return {

@@ -7,12 +7,12 @@ from typing import Any, Final
 
 import orjson
 
-from raftdoc.api.backend import BackupBackend
 from raftdoc.api.protocol.answers import json_response
 from raftdoc.api.protocol.exchange import Call, Handler, Response
 from raftdoc.api.resources.cluster import members_of
 from raftdoc.api.resources.documents import checked_name
 from raftdoc.database.backups.options import DAY_MS, SECOND_MS, Schedule, check_place
+from raftdoc.database.database import Database
 from raftdoc.errors import InvalidRequest, shown
 from raftdoc.periods import parse_period, shown_period
 from raftdoc.statemachine.backup_schedules import BackupSchedule
@@ -29,9 +29,9 @@ TOLD: Final = ("node", "until_ms", "verified_until_ms", "drilled_ms", "fault")
 
 
 class Backups:
-    def __init__(self, backend: BackupBackend, folder: Path | None) -> None:
+    def __init__(self, database: Database, folder: Path | None) -> None:
         """`folder`: where nodes may write backups, beside object stores."""
-        self._schedules = backend.backups
+        self._schedules = database.backups
         self._folder = folder
 
     def handlers(self) -> dict[str, Handler]:

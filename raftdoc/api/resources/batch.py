@@ -21,7 +21,6 @@ from typing import Any, Final, NamedTuple
 import orjson
 
 from raftdoc.access.grants import Verb
-from raftdoc.api.backend import DocumentBackend
 from raftdoc.api.operations.operation import NDJSON as NDJSON_TYPE
 from raftdoc.api.protocol.errors import describe
 from raftdoc.api.protocol.exchange import NDJSON, Call, Reply, Response, Streamed
@@ -34,6 +33,7 @@ from raftdoc.api.resources.documents import checked_name
 from raftdoc.api.resources.generated_ids import IdSource
 from raftdoc.api.settings import HttpSettings
 from raftdoc.auth.permissions import filter_of
+from raftdoc.database.database import Database
 from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult
 from raftdoc.database.writes.shared_puts import KeyedPut, Share
 from raftdoc.document import DocumentId, check_id, id_text, parse_json
@@ -69,14 +69,14 @@ class Line(NamedTuple):
 class Batches:
     def __init__(
         self,
-        backend: DocumentBackend,
+        database: Database,
         settings: HttpSettings,
         now_ns: Callable[[], int],
         ids: IdSource,
         parser: Parser,
         count_lines: Callable[[int, int], None],
     ) -> None:
-        self._backend = backend
+        self._database = database
         self._settings = settings
         self._now_ns = now_ns
         self._ids = ids
@@ -146,7 +146,7 @@ class Batches:
             number, line = reads.popleft()
             put = answers.expect(number, line)
             try:
-                call.request.caller = self._backend.access.renewed(call.request.caller)
+                call.request.caller = self._database.access.renewed(call.request.caller)
             except LoginRequired as error:
                 put(_refusal(error))
             else:
@@ -214,7 +214,7 @@ class Batches:
             for number, (collection, asked, _, key, fingerprint) in following
             if isinstance(asked, Put) and key is not None
         ]
-        shares = self._backend.shared_puts.divide(request, database, puts) if len(puts) > 1 else []
+        shares = self._database.shared_puts.divide(request, database, puts) if len(puts) > 1 else []
         return [share for share in shares if _may_write(request, database, share.collection)]
 
     def _begin_share(
@@ -234,7 +234,7 @@ class Batches:
                 else:
                     answers.put(put.number, False, _put_line(put.id, outcome, outcome.violations))
 
-        writing = self._backend.shared_puts.write(request, database, share, self._settings.idempotency_retention_ms)
+        writing = self._database.shared_puts.write(request, database, share, self._settings.idempotency_retention_ms)
         asyncio.ensure_future(writing).add_done_callback(answer)
 
     def _begin(self, request: Request, database: str, line: Line, put: Callable[[bytes], None]) -> None:
@@ -255,19 +255,21 @@ class Batches:
         self, request: Request, database: str, line: Line
     ) -> tuple[StoredDocument | Awaitable[Any] | None, Callable[[Any], bytes]]:
         """Begin an operation; return what it comes to, and what makes a line of that."""
-        backend, collection, asked = self._backend, line.collection, line.asked
+        collection, asked = line.collection, line.asked
         if request.caller is not None:
             filter_of(request, Verb.READ if line.is_read else Verb.WRITE, database, collection)
         if line.is_read:
             id_: Any = asked
-            return backend.get_document(request, database, collection, id_), partial(self._found_line, request, id_)
+            return self._database.get_document(request, database, collection, id_), partial(
+                self._found_line, request, id_
+            )
         if isinstance(asked, Put):
-            written = backend.put_document(
+            written = self._database.put_document(
                 request, database, collection, asked.id, asked.document, if_match=None, if_none_match=False
             )
             return written, partial(_written_line, request, asked.id)
         assert isinstance(asked, BulkItem)
-        done = backend.write_bulk(
+        done = self._database.write_bulk(
             request,
             database,
             collection,
@@ -281,7 +283,7 @@ class Batches:
         if request.caller is None:
             # While the read waited, this node may have learned that the cluster is locked.
             try:
-                self._backend.access.renewed(None)
+                self._database.access.renewed(None)
             except LoginRequired as error:
                 return _refusal(error)
         return _document_line(id, document)

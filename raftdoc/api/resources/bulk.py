@@ -15,7 +15,6 @@ from typing import Any, Final, Generic, TypeAlias, TypeVar
 
 import orjson
 
-from raftdoc.api.backend import Backend
 from raftdoc.api.operations.operation import JSON as JSON_TYPE
 from raftdoc.api.operations.operation import NDJSON as NDJSON_TYPE
 from raftdoc.api.protocol.answers import replay_fields
@@ -30,6 +29,7 @@ from raftdoc.api.protocol.targets import read_flag
 from raftdoc.api.resources.documents import checked_name, created
 from raftdoc.api.resources.generated_ids import IdSource, derived_id, derived_line_id
 from raftdoc.api.settings import HttpSettings
+from raftdoc.database.database import Database
 from raftdoc.document import DocumentId, parse_document, with_id
 from raftdoc.document.document import ParsedDocument, check_text_length, text_room
 from raftdoc.errors import (
@@ -64,13 +64,13 @@ LineReader: TypeAlias = Callable[[bytes, int], tuple[T, int]]
 class Bulk:
     def __init__(
         self,
-        backend: Backend,
+        database: Database,
         settings: HttpSettings,
         now_ns: Callable[[], int],
         ids: IdSource,
         parser: Parser,
     ) -> None:
-        self._backend = backend
+        self._database = database
         self._parser = parser
         self._settings = settings
         self._parse = partial(parse_document, bytes_max=settings.document_bytes_max)
@@ -105,7 +105,7 @@ class Bulk:
     def _create(self, call: Call, item: Item) -> Later:
         id_, document = item
         database, collection = map(checked_name, call.parameters)
-        outcome = self._backend.create_document(call.request, database, collection, id_, document)
+        outcome = self._database.create_document(call.request, database, collection, id_, document)
 
         def finish(call: Call, outcome: Outcome) -> Response:
             fields = replay_fields(call, outcome, self._settings.idempotency_retention_ms)
@@ -125,13 +125,13 @@ class Bulk:
     async def _create_many(self, call: Call, *, is_atomic: bool) -> Reply:
         accepted_media(call.fields, (NDJSON_TYPE,))
         settings = self._settings
-        identify = LineIdentifier(call, self._ids, self._backend.level)
+        identify = LineIdentifier(call, self._ids, self._database.level)
         lines = Lines(settings, self._reader(identify), self._parser, call.request.deadline_ns, is_atomic=is_atomic)
         call.request.cancellation = None if is_atomic else Cancellation()
         items = await receive_lines(call, lines, identify, settings, self._now_ns)
         database, collection = map(checked_name, call.parameters)
-        write = partial(self._backend.create_documents, call.request, database, collection, items, atomic=is_atomic)
-        outcomes = await write_lines(call, self._backend, identify, items, write, identify.at_other_level)
+        write = partial(self._database.create_documents, call.request, database, collection, items, atomic=is_atomic)
+        outcomes = await write_lines(call, self._database, identify, items, write, identify.at_other_level)
         assert len(outcomes) == len(items), (len(outcomes), len(items))
         whole = await _sum_up(outcomes)
         fields = replay_fields(call, whole, self._settings.idempotency_retention_ms)
@@ -193,7 +193,7 @@ class LineIdentifier:
 
 async def write_lines(
     call: Call,
-    backend: Backend,
+    database: Database,
     identify: LineIdentifier,
     items: list[T],
     write: Callable[[], Awaitable[Written]],
@@ -212,7 +212,7 @@ async def write_lines(
             raise
         asked = Request(request.deadline_ns, caller=request.caller)
         try:
-            request_status = await backend.request_outcome(asked, call.parameters[0], key.key)
+            request_status = await database.request_outcome(asked, call.parameters[0], key.key)
         except NotFound:
             raise reused from None
         if request_status.fingerprint != identify.other_fingerprint:

@@ -8,7 +8,6 @@ from typing import Any
 
 import orjson
 
-from raftdoc.api.backend import Backend
 from raftdoc.api.operations.operation import NDJSON as NDJSON_TYPE
 from raftdoc.api.protocol.answers import replay_fields
 from raftdoc.api.protocol.errors import describe
@@ -22,6 +21,7 @@ from raftdoc.api.resources.bulk_lines import parse_bulk_line
 from raftdoc.api.resources.documents import checked_name
 from raftdoc.api.resources.generated_ids import IdSource
 from raftdoc.api.settings import HttpSettings
+from raftdoc.database.database import Database
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_text
 from raftdoc.errors import InvalidRequest
@@ -35,13 +35,13 @@ from raftdoc.statemachine.update_steps import Flag, Mode, StepKind, StepResult
 class BulkWrites:
     def __init__(
         self,
-        backend: Backend,
+        database: Database,
         settings: HttpSettings,
         now_ns: Callable[[], int],
         ids: IdSource,
         parser: Parser,
     ) -> None:
-        self._backend = backend
+        self._database = database
         self._parser = parser
         self._settings = settings
         self._now_ns = now_ns
@@ -51,15 +51,15 @@ class BulkWrites:
         mode = _mode(call)
         media_type(call.fields, (NDJSON_TYPE,))
         accepted_media(call.fields, (NDJSON_TYPE,))
-        identify = LineIdentifier(call, self._ids, self._backend.level)
+        identify = LineIdentifier(call, self._ids, self._database.level)
         call.request.cancellation = None if mode == Mode.ATOMIC else Cancellation()
         items = await self._receive(call, mode, identify)
         database, collection = map(checked_name, call.parameters)
         bytes_max = self._settings.document_bytes_max
         write = partial(
-            self._backend.write_bulk, call.request, database, collection, items, mode=mode, bytes_max=bytes_max
+            self._database.write_bulk, call.request, database, collection, items, mode=mode, bytes_max=bytes_max
         )
-        bulk = await write_lines(call, self._backend, identify, items, write, partial(_at_other_level, identify))
+        bulk = await write_lines(call, self._database, identify, items, write, partial(_at_other_level, identify))
         whole = Outcome("ok", replayed=bulk.replayed, time_ms=bulk.time_ms)
         fields = replay_fields(call, whole, self._settings.idempotency_retention_ms)
         is_done = bulk.is_ok and len(bulk.results) == len(items)

@@ -8,7 +8,6 @@ from typing import Any
 import orjson
 
 from raftdoc.access.grants import Verb
-from raftdoc.api.backend import CatalogBackend
 from raftdoc.api.protocol.answers import json_response, replay_fields
 from raftdoc.api.protocol.bodies import parse_object
 from raftdoc.api.protocol.change_settings import parse_changes, shown_changes
@@ -20,6 +19,7 @@ from raftdoc.api.resources.cluster import members_of, shown_load
 from raftdoc.api.resources.documents import checked_name
 from raftdoc.api.settings import HttpSettings
 from raftdoc.auth.permissions import reads_all, require_whole
+from raftdoc.database.database import Database
 from raftdoc.database.descriptions import DatabaseInfo, RequestStatus
 from raftdoc.database.files.layout import file_of
 from raftdoc.database.outputs.progress import unfinished_status
@@ -30,33 +30,33 @@ from raftdoc.statemachine.outcome import CollectionInfo, Outcome
 
 
 class Catalog:
-    def __init__(self, backend: CatalogBackend, settings: HttpSettings) -> None:
-        self._backend = backend
+    def __init__(self, database: Database, settings: HttpSettings) -> None:
+        self._database = database
         self._retention_ms = settings.idempotency_retention_ms
 
     # Databases ------------------------------------------------------------------------------------
 
     async def list_databases(self, call: Call) -> Response:
-        databases = await self._backend.databases(call.request)
+        databases = await self._database.databases(call.request)
         return json_response({"databases": [_database(info) for info in databases]})
 
     async def create_database(self, call: Call) -> Response:
         name = checked_name(call.parameters[0])
-        outcome, info = await self._backend.create_database(call.request, name, parse_object(call.body))
+        outcome, info = await self._database.create_database(call.request, name, parse_object(call.body))
         return self._made(call, _database(info), outcome)
 
     async def get_database(self, call: Call) -> Response:
-        info = await self._backend.database_info(call.request, checked_name(call.parameters[0]))
+        info = await self._database.database_info(call.request, checked_name(call.parameters[0]))
         return json_response(_database(info))
 
     async def set_database(self, call: Call) -> Response:
         name, wanted = checked_name(call.parameters[0]), parse_changes(parse_object(call.body))
         if wanted is None:
-            return json_response(_database(await self._backend.database_info(call.request, name)))
+            return json_response(_database(await self._database.database_info(call.request, name)))
         if wanted.is_on:
-            change = self._backend.keep_changes(call.request, name, old=wanted.old, keep_ms=wanted.keep_ms)
+            change = self._database.keep_changes(call.request, name, old=wanted.old, keep_ms=wanted.keep_ms)
         else:
-            change = self._backend.stop_changes(call.request, name)
+            change = self._database.stop_changes(call.request, name)
         outcome, info = await change
         return json_response(_database(info), fields=replay_fields(call, outcome, self._retention_ms))
 
@@ -64,7 +64,7 @@ class Catalog:
         """`{"to": "shop"}`."""
         name, to = checked_name(call.parameters[0]), _new_name(members_of(call, ("to",)))
         call.to = to
-        outcome, info = await self._backend.rename_database(call.request, name, to)
+        outcome, info = await self._database.rename_database(call.request, name, to)
         return json_response(_database(info), fields=replay_fields(call, outcome, self._retention_ms))
 
     async def note_restore(self, call: Call) -> Response:
@@ -77,39 +77,39 @@ class Catalog:
             raise InvalidRequest(
                 f"above must be a log index as a string of digits, not {shown(above)}", pointer="/above"
             )
-        await self._backend.note_restore(call.request, name, note, Index(int(above)) if "above" in body else None)
+        await self._database.note_restore(call.request, name, note, Index(int(above)) if "above" in body else None)
         return Response(204, "", b"")
 
     async def get_checksums(self, call: Call) -> Response:
         name, caller = checked_name(call.parameters[0]), call.request.caller
         if caller is not None:
             require_whole(caller, Verb.READ, name, "read")
-        checksums = await self._backend.checksums(call.request, name)
+        checksums = await self._database.checksums(call.request, name)
         # A restore creates collections in another order, and callers compare two answers as text.
         return json_response({"checksums": dict(sorted(checksums.items()))})
 
     async def delete_database(self, call: Call) -> Response:
-        outcome = await self._backend.drop_database(call.request, checked_name(call.parameters[0]))
+        outcome = await self._database.drop_database(call.request, checked_name(call.parameters[0]))
         return self._gone(call, outcome)
 
     # Collections ----------------------------------------------------------------------------------
 
     async def list_collections(self, call: Call) -> Response:
-        collections = await self._backend.collections(call.request, checked_name(call.parameters[0]))
+        collections = await self._database.collections(call.request, checked_name(call.parameters[0]))
         return json_response({"collections": [_collection(call, info) for info in collections]})
 
     async def create_collection(self, call: Call) -> Response:
         database, name = map(checked_name, call.parameters)
-        outcome, info = await self._backend.create_collection(call.request, database, name, parse_object(call.body))
+        outcome, info = await self._database.create_collection(call.request, database, name, parse_object(call.body))
         return self._made(call, _collection(call, info), outcome)
 
     async def get_collection(self, call: Call) -> Response:
         database, name = map(checked_name, call.parameters)
-        return json_response(_collection(call, await self._backend.collection_info(call.request, database, name)))
+        return json_response(_collection(call, await self._database.collection_info(call.request, database, name)))
 
     async def set_collection(self, call: Call) -> Response:
         database, name = map(checked_name, call.parameters)
-        outcome, info = await self._backend.set_collection(call.request, database, name, parse_object(call.body))
+        outcome, info = await self._database.set_collection(call.request, database, name, parse_object(call.body))
         return json_response(_collection(call, info), fields=replay_fields(call, outcome, self._retention_ms))
 
     async def rename_collection(self, call: Call) -> Response:
@@ -121,14 +121,14 @@ class Catalog:
             raise InvalidRequest(detail, pointer="/drop_target")
         to = _new_name(body)
         call.to = f"{database}.{to}"
-        outcome, info = await self._backend.rename_collection(
+        outcome, info = await self._database.rename_collection(
             call.request, database, name, to, drop_target=drops_target
         )
         return json_response(_collection(call, info), fields=replay_fields(call, outcome, self._retention_ms))
 
     async def delete_collection(self, call: Call) -> Response:
         database, name = map(checked_name, call.parameters)
-        return self._gone(call, await self._backend.drop_collection(call.request, database, name))
+        return self._gone(call, await self._database.drop_collection(call.request, database, name))
 
     # Requests -------------------------------------------------------------------------------------
 
@@ -140,7 +140,7 @@ class Catalog:
 
     async def _request(self, call: Call, database: str | None) -> Response:
         key = _key(call.parameters[-1])
-        look_up = partial(self._backend.request_outcome, call.request, database)
+        look_up = partial(self._database.request_outcome, call.request, database)
         try:
             request_status = await look_up(key)
         except NotFound as error:

@@ -10,11 +10,11 @@ from typing import Any
 import orjson
 
 from raftdoc.access.caller import Caller
-from raftdoc.api.backend import ClusterBackend
 from raftdoc.api.protocol.answers import json_response
 from raftdoc.api.protocol.bodies import parse_object
 from raftdoc.api.protocol.exchange import JSON, Call, Handler, Response
 from raftdoc.cluster.descriptions import GroupStatus
+from raftdoc.database.database import Database
 from raftdoc.errors import InvalidRequest, NotReady, shown, unknown_member
 from raftdoc.ids import GroupId, NodeId
 from raftdoc.sharding import Load
@@ -22,11 +22,11 @@ from raftdoc.telemetry.metrics import CONTENT_TYPE
 
 
 class Cluster:
-    def __init__(self, backend: ClusterBackend) -> None:
-        self._backend = backend
+    def __init__(self, database: Database) -> None:
+        self._database = database
 
     def get_cluster(self, call: Call) -> Response:
-        status = self._backend.cluster_status()
+        status = self._database.cluster_status()
         members = [member._asdict() for member in status.members]
         groups = [_group(group, call.request.caller) for group in status.groups]
         upgrade = status.upgrade
@@ -43,7 +43,7 @@ class Cluster:
         )
 
     def list_groups(self, call: Call) -> Response:
-        groups = self._backend.cluster_status().groups
+        groups = self._database.cluster_status().groups
         return json_response({"groups": [_group(group, call.request.caller) for group in groups]})
 
     async def transfer_leader(self, call: Call) -> Response:
@@ -55,17 +55,17 @@ class Cluster:
         if target is not None and not isinstance(target, str):
             raise InvalidRequest(f"to must be the id of a node (a string), not {shown(target)}", pointer="/to")
         node = None if target is None else NodeId(target)
-        await self._backend.transfer_leader(GroupId(group), node, call.request.deadline_ns)
+        await self._database.transfer_leader(GroupId(group), node, call.request.deadline_ns)
         return json_response({"group": group, "to": target}, 202)
 
     async def finish_upgrade(self, call: Call) -> Response:
         """`{}`, or nothing."""
         members_of(call, ())
-        info = await self._backend.finish_upgrade(call.request)
+        info = await self._database.finish_upgrade(call.request)
         return json_response({"level": info.level, "raised": info.is_raised})
 
     def readyz(self, call: Call) -> Response:
-        missing = self._backend.readiness()
+        missing = self._database.readiness()
         if missing:
             raise NotReady(tuple(missing))
         return json_response({"status": "ready"})

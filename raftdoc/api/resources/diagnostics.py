@@ -5,12 +5,12 @@ from __future__ import annotations
 from operator import itemgetter
 from typing import Any
 
-from raftdoc.api.backend import DiagnosticsBackend
 from raftdoc.api.protocol.answers import json_response
 from raftdoc.api.protocol.exchange import Call, Handler, Response
 from raftdoc.api.resources.cluster import members_of
 from raftdoc.cluster.diagnostics.findings import worst
 from raftdoc.cluster.diagnostics.report import Report
+from raftdoc.database.database import Database
 from raftdoc.errors import InvalidRequest, shown
 from raftdoc.ids import NodeId
 from raftdoc.limits import REQUEST_TIMEOUT_MS_MAX
@@ -30,8 +30,8 @@ TOLD = (
 
 
 class DiagnosticsResources:
-    def __init__(self, backend: DiagnosticsBackend) -> None:
-        self._diagnostics = backend.diagnostics
+    def __init__(self, database: Database) -> None:
+        self._diagnostics = database.diagnostics
 
     def handlers(self) -> dict[str, Handler]:
         return {

@@ -8,13 +8,13 @@ from typing import Final
 
 import orjson
 
-from raftdoc.api.backend import DocumentBackend
 from raftdoc.api.protocol.answers import http_date, location, replay_fields
 from raftdoc.api.protocol.exchange import JSON, Call, Later, Reply, Response
 from raftdoc.api.protocol.packing import VARY
 from raftdoc.api.protocol.parsing import Parser
 from raftdoc.api.protocol.preconditions import is_create_only, known_tag, revision_to_match
 from raftdoc.api.settings import HttpSettings
+from raftdoc.database.database import Database
 from raftdoc.document import DocumentId, id_key, parse_document, parse_id, parse_name, with_id
 from raftdoc.errors import InvalidId, InvalidRequest, NotFound, shown
 from raftdoc.limits import PACKED_BYTES_MIN
@@ -46,15 +46,15 @@ def document_id(call: Call) -> DocumentId:
 
 
 class Documents:
-    def __init__(self, backend: DocumentBackend, settings: HttpSettings, parser: Parser) -> None:
-        self._backend = backend
+    def __init__(self, database: Database, settings: HttpSettings, parser: Parser) -> None:
+        self._database = database
         self._parser = parser
         self._bytes_max = settings.document_bytes_max
         self._retention_ms = settings.idempotency_retention_ms
 
     def get(self, call: Call) -> Response | Later:
         database, collection, _ = call.parameters
-        found = self._backend.get_document(
+        found = self._database.get_document(
             call.request, checked_name(database), checked_name(collection), document_id(call)
         )
         if found is None or isinstance(found, StoredDocument):
@@ -95,7 +95,7 @@ class Documents:
     def _put(self, name: DocumentId, call: Call, document: bytes) -> Later:
         database, collection, _ = call.parameters
         fields = call.fields
-        outcome = self._backend.put_document(
+        outcome = self._database.put_document(
             call.request,
             checked_name(database),
             checked_name(collection),
@@ -116,7 +116,7 @@ class Documents:
 
     def delete(self, call: Call) -> Later:
         database, collection, _ = call.parameters
-        outcome = self._backend.delete_document(
+        outcome = self._database.delete_document(
             call.request,
             checked_name(database),
             checked_name(collection),

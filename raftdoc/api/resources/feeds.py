@@ -14,7 +14,6 @@ import orjson
 
 from raftdoc.access.caller import Caller
 from raftdoc.access.grants import Verb
-from raftdoc.api.backend import FeedBackend
 from raftdoc.api.operations.feeds import MEDIA
 from raftdoc.api.operations.operation import EVENTS, JSON, NDJSON
 from raftdoc.api.protocol import exchange
@@ -31,6 +30,7 @@ from raftdoc.database.changes.batches import Batch, Event, FeedBatch
 from raftdoc.database.changes.feeds import Since
 from raftdoc.database.changes.scope import Scope, Subject
 from raftdoc.database.changes.token import Holder, Joint, Reached, encode_token
+from raftdoc.database.database import Database
 from raftdoc.document import JsonValue
 from raftdoc.errors import AccessDenied, Fatal, InvalidCursor, InvalidRequest, RaftdocError
 from raftdoc.limits import MIB, NS_PER_MS, NS_PER_S
@@ -92,8 +92,8 @@ class Quiet(NamedTuple):
 class Feeds:
     """The handlers of feeds. `end` has every stream end after what it has told."""
 
-    def __init__(self, backend: FeedBackend, settings: HttpSettings) -> None:
-        self._backend = backend
+    def __init__(self, database: Database, settings: HttpSettings) -> None:
+        self._database = database
         self._timeout_ms = settings.request_timeout_ms
         self._waiting: set[asyncio.Task[Any]] = set()
         self._is_ending = False
@@ -108,7 +108,7 @@ class Feeds:
 
     def end(self) -> None:
         self._is_ending = True
-        self._backend.end_feeds()
+        self._database.end_feeds()
         ended, self._waiting = self._waiting, set()
         for waiting in ended:
             waiting.cancel()
@@ -130,7 +130,7 @@ class Feeds:
         if media == JSON:
             return await self._poll(call, feed, since)
         try:
-            told = await self._backend.follow(call.request, database, feed.scope, since, wait_ms=0)
+            told = await self._database.follow(call.request, database, feed.scope, since, wait_ms=0)
         except RaftdocError as error:
             if error.retryable and EVENTS.encode() in call.fields.get(b"accept", b"").lower():
                 # A browser comes back by itself after the end of a stream, and never after another status
@@ -166,7 +166,7 @@ class Feeds:
                 )
             return "start"
         try:
-            return feed.holder.open(self._backend.cursor_key(), since)
+            return feed.holder.open(self._database.cursor_key(), since)
         except InvalidCursor:
             detail = (
                 "since is now, start, or a token of this database: this was changed, or is of another one or cluster"
@@ -176,7 +176,7 @@ class Feeds:
     # Answers --------------------------------------------------------------------------------------
 
     async def _poll(self, call: Call, feed: Feed, since: Since) -> Reply:
-        request, now_ns = call.request, self._backend.now_ns
+        request, now_ns = call.request, self._database.now_ns
         until_ns = request.deadline_ns - min(POLL_MARGIN_MS * NS_PER_MS, (request.deadline_ns - now_ns()) // 2)
         # Safety: wait only behind a token. A replica that takes the wait over would begin with a later "now".
         told = await self._wait(request, feed, since, 0)
@@ -236,7 +236,7 @@ class Feeds:
             call.is_resting = False
             if self._is_ending or is_over:
                 return
-            deadline_ns = self._backend.now_ns() + (TOKEN_EVERY_MS + self._timeout_ms) * NS_PER_MS
+            deadline_ns = self._database.now_ns() + (TOKEN_EVERY_MS + self._timeout_ms) * NS_PER_MS
             try:
                 call.request.check_not_cancelled()
                 request = Request(deadline_ns, caller=self._renew(call, feed))
@@ -252,9 +252,9 @@ class Feeds:
 
     async def _wait(self, request: Request, feed: Feed, since: Since, wait_ms: int) -> FeedBatch:
         """Return what comes next, once this node knows whether the reader may still have it."""
-        told = await self._backend.follow(request, feed.database, feed.scope, since, wait_ms=wait_ms)
+        told = await self._database.follow(request, feed.database, feed.scope, since, wait_ms=wait_ms)
         # A node that has lost only the leader of the catalog still gets the changes of the database.
-        await self._backend.access.inform_for(request)
+        await self._database.access.inform_for(request)
         return told
 
     @staticmethod
@@ -269,7 +269,7 @@ class Feeds:
         Raises:
             LoginRequired, AccessDenied: he may not follow this any more.
         """
-        caller = call.request.caller = self._backend.access.renewed(call.request.caller)
+        caller = call.request.caller = self._database.access.renewed(call.request.caller)
         if caller is not None:
             check_rights(caller, call.route, call.parameters)
         if Holder.of(feed.database, self._row_filter(call, *call.parameters)) != feed.holder:
@@ -307,7 +307,7 @@ class Feeds:
 
     def _quiet_line(self, feed: Feed, told: FeedBatch, shown: int) -> Line:
         """Return a line that says how far a feed is, which has shown a position before."""
-        now_ns, quiet = self._backend.now_ns(), self._quiet
+        now_ns, quiet = self._database.now_ns(), self._quiet
         if quiet is not None and quiet.serves(feed, told, shown, now_ns):
             return quiet.line
         reached = told.batch.reached
@@ -319,7 +319,7 @@ class Feeds:
 
     def _token(self, feed: Feed, told: FeedBatch, reached: Reached | Joint) -> bytes:
         token = encode_token(told.epoch, feed.scope.name, reached)
-        return feed.holder.seal(self._backend.cursor_key(), token).encode()
+        return feed.holder.seal(self._database.cursor_key(), token).encode()
 
 
 def _waits_for(told: FeedBatch) -> bytes:

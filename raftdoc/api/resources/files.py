@@ -12,7 +12,6 @@ from hashlib import sha256
 from typing import Any, Final, Protocol
 from urllib.parse import quote
 
-from raftdoc.api.backend import FileBackend
 from raftdoc.api.protocol.answers import http_date, json_response, replay_fields
 from raftdoc.api.protocol.bodies import read_pieces
 from raftdoc.api.protocol.digests import Digests, digest_text, refuse_trailing_digests, wanted_digests
@@ -24,6 +23,7 @@ from raftdoc.api.protocol.request_fields import idempotency_key, is_key_fresh
 from raftdoc.api.resources.documents import checked_name
 from raftdoc.api.resources.query_parameters import read_number
 from raftdoc.api.settings import HttpSettings
+from raftdoc.database.database import Database
 from raftdoc.database.files.layout import StoredFile, guessed_type, is_media_type
 from raftdoc.database.files.upload import Identify
 from raftdoc.database.files.versions import Condition, Written
@@ -61,8 +61,8 @@ class Checksum(Protocol):
 
 
 class Files:
-    def __init__(self, backend: FileBackend, settings: HttpSettings) -> None:
-        self._backend = backend
+    def __init__(self, database: Database, settings: HttpSettings) -> None:
+        self._database = database
         self._retention_ms = settings.idempotency_retention_ms
 
     def handlers(self) -> dict[str, Handler]:
@@ -74,16 +74,16 @@ class Files:
         prefix = call.query.get("prefix", "")
         limit = read_number("limit", call.query.get("limit", str(LIST_LIMIT_DEFAULT)), 1, LIST_LIMIT_MAX)
         scope, cursor = (database, "files", prefix), call.query.get("cursor")
-        after = None if cursor is None else self._backend.cursor_key().open(scope, cursor).removeprefix(MARK).decode()
-        found = await self._backend.files.list(call.request, database, prefix=prefix, limit=limit, after=after)
+        after = None if cursor is None else self._database.cursor_key().open(scope, cursor).removeprefix(MARK).decode()
+        found = await self._database.files.list(call.request, database, prefix=prefix, limit=limit, after=after)
         onward = None
         if found.after is not None:
-            onward = self._backend.cursor_key().seal(scope, MARK + found.after.encode())
+            onward = self._database.cursor_key().seal(scope, MARK + found.after.encode())
         return json_response({"files": [_described(file) for file in found.files], "cursor": onward})
 
     async def get(self, call: Call) -> Reply:
         database, name = checked_name(call.parameters[0]), call.parameters[1]
-        file = await self._backend.files.get(call.request, database, name)
+        file = await self._database.files.get(call.request, database, name)
         tag = _tag(file)
         fields = f"ETag: {tag}\r\n{_modified_field(file)}"
         condition = condition_of(call.fields, is_write=False)
@@ -99,7 +99,7 @@ class Files:
         else:
             status, (start, stop) = 206, wanted
             fields += f"Content-Range: bytes {start}-{stop - 1}/{file.length}\r\n"
-        pieces = self._backend.files.read(call.request, database, file, start, stop)
+        pieces = self._database.files.read(call.request, database, file, start, stop)
         if call.message.method == "GET":
             # What is missing is told by the status as long as that is possible.
             pieces = _with_first(await anext(pieces, b""), pieces)
@@ -111,7 +111,7 @@ class Files:
         refuse_trailing_digests(call.message.header.fields)
         wanted = wanted_digests(_own_fields(call))
         packed = sha256() if wanted and b"content-encoding" in call.fields else None
-        written = await self._backend.files.write(
+        written = await self._database.files.write(
             call.request,
             database,
             name,
@@ -132,7 +132,7 @@ class Files:
         database, name = checked_name(call.parameters[0]), call.parameters[1]
         condition = condition_of(call.fields, is_write=True)
         key = call.request.idempotency
-        written = await self._backend.files.delete(call.request, database, name, condition=condition, key=key)
+        written = await self._database.files.delete(call.request, database, name, condition=condition, key=key)
         return Response(204, self._replay_fields(call, written), b"")
 
     async def _arriving(self, call: Call, packed: Checksum | None) -> AsyncIterator[bytes]:
@@ -140,7 +140,7 @@ class Files:
 
         `packed` is of a compressed body as it was sent; None: nobody wants that.
         """
-        now_ns = self._backend.now_ns
+        now_ns = self._database.now_ns
         patience_ns = call.request.deadline_ns - call.started_ns
         pieces = read_pieces(call, FILE_BYTES_MAX, now_ns, note_packed=None if packed is None else packed.update)
         while True:
@@ -157,7 +157,7 @@ class Files:
 
         Safety: pieces that wait in buffers still move the deadline, and a late file would replace the client's next.
         """
-        if self._backend.now_ns() >= first_deadline_ns and call.channel.has_ended():
+        if self._database.now_ns() >= first_deadline_ns and call.channel.has_ended():
             raise DeadlineExceeded("the upload took longer than its timeout, and the client has closed the connection")
 
     def _identify(self, call: Call) -> Identify | None:

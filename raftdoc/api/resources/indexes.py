@@ -4,30 +4,30 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftdoc.api.backend import IndexBackend
 from raftdoc.api.protocol.answers import json_response, replay_fields
 from raftdoc.api.protocol.bodies import parse_object
 from raftdoc.api.protocol.exchange import Call, Response
 from raftdoc.api.resources.documents import checked_name
 from raftdoc.api.settings import HttpSettings
 from raftdoc.auth.permissions import reads_all
+from raftdoc.database.database import Database
 from raftdoc.database.descriptions import IndexStatus
 
 
 class Indexes:
-    def __init__(self, backend: IndexBackend, settings: HttpSettings) -> None:
-        self._backend = backend
+    def __init__(self, database: Database, settings: HttpSettings) -> None:
+        self._database = database
         self._retention_ms = settings.idempotency_retention_ms
 
     async def list(self, call: Call) -> Response:
         database, collection = map(checked_name, call.parameters)
-        found = await self._backend.list_indexes(call.request, database, collection)
+        found = await self._database.list_indexes(call.request, database, collection)
         return json_response({"indexes": [_shown(call, status) for status in found]})
 
     async def create(self, call: Call) -> Response:
         database, collection = map(checked_name, call.parameters)
         specification = parse_object(call.body)
-        outcome, status = await self._backend.create_index(call.request, database, collection, specification)
+        outcome, status = await self._database.create_index(call.request, database, collection, specification)
         fields = replay_fields(call, outcome, self._retention_ms)
         if not outcome.created:
             return json_response(_shown(call, status), 200, fields)
@@ -36,11 +36,11 @@ class Indexes:
 
     async def get(self, call: Call) -> Response:
         database, collection, name = map(checked_name, call.parameters)
-        return json_response(_shown(call, await self._backend.get_index(call.request, database, collection, name)))
+        return json_response(_shown(call, await self._database.get_index(call.request, database, collection, name)))
 
     async def delete(self, call: Call) -> Response:
         database, collection, name = map(checked_name, call.parameters)
-        outcome = await self._backend.drop_index(call.request, database, collection, name)
+        outcome = await self._database.drop_index(call.request, database, collection, name)
         return Response(204, replay_fields(call, outcome, self._retention_ms), b"")
 
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from raftdoc.api.backend import ClusterBackend
 from raftdoc.api.protocol.answers import json_response
 from raftdoc.api.protocol.exchange import Call, Response
 from raftdoc.api.resources.cluster import members_of
 from raftdoc.cluster.descriptions import JoiningNode, MembershipInfo, RebalancingStep
+from raftdoc.database.database import Database
 from raftdoc.document import parse_name
 from raftdoc.errors import InvalidName, InvalidRequest, InvalidSettings, shown
 from raftdoc.ids import ClusterId, NodeId, StoreId
@@ -21,34 +21,34 @@ TEXT_CHARS_MAX: Final = 1024
 
 
 class Members:
-    def __init__(self, backend: ClusterBackend) -> None:
-        self._backend = backend
+    def __init__(self, database: Database) -> None:
+        self._database = database
 
     async def list(self, call: Call) -> Response:
-        members = await self._backend.members(call.request)
+        members = await self._database.members(call.request)
         return json_response({"members": [_shown(member) for member in members]})
 
     async def get(self, call: Call) -> Response:
-        return json_response(_shown(await self._backend.member(call.request, _node(call.parameters[0]))))
+        return json_response(_shown(await self._database.member(call.request, _node(call.parameters[0]))))
 
     async def add(self, call: Call) -> Response:
-        outcome, member = await self._backend.add_member(call.request, _joining(call))
+        outcome, member = await self._database.add_member(call.request, _joining(call))
         return _changed("join", member, 202 if outcome.created else 200)
 
     async def remove(self, call: Call) -> Response:
-        return _changed("remove", await self._backend.remove_member(call.request, _node(call.parameters[0])))
+        return _changed("remove", await self._database.remove_member(call.request, _node(call.parameters[0])))
 
     async def drain(self, call: Call) -> Response:
         """`{"node": "n2"}`; with `"undo": true` it may have replicas again."""
         body = members_of(call, ("node", "undo"))
         undo = _flag(body, "undo")
         node = _node(_text(body, "node"), pointer="/node")
-        return _changed("drain", await self._backend.drain_member(call.request, node, undo=undo))
+        return _changed("drain", await self._database.drain_member(call.request, node, undo=undo))
 
     async def rebalance(self, call: Call) -> Response:
         """With `{"dry_run": true}` it is only said what there is to do."""
         dry_run = _flag(members_of(call, ("dry_run",)), "dry_run")
-        info = await self._backend.rebalance(call.request, dry_run=dry_run)
+        info = await self._database.rebalance(call.request, dry_run=dry_run)
         steps = [_step(step) for step in info.steps]
         shown = {"moves": len(steps), "steps": steps, "operation": info.operation}
         if info.operation is None:
@@ -56,7 +56,7 @@ class Members:
         return json_response(shown, 202, f"Location: {OPERATIONS_PATH}/{info.operation}\r\n")
 
     async def operation(self, call: Call) -> Response:
-        info = await self._backend.operation(call.request, call.parameters[0])
+        info = await self._database.operation(call.request, call.parameters[0])
         return json_response(info._asdict())
 
 

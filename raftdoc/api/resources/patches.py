@@ -6,7 +6,6 @@ from collections.abc import Awaitable
 from functools import partial
 from typing import Any, Final
 
-from raftdoc.api.backend import DocumentBackend
 from raftdoc.api.operations.operation import JSON_PATCH, MERGE_PATCH, PATCH_MEDIA
 from raftdoc.api.protocol.answers import replay_fields
 from raftdoc.api.protocol.exchange import Call, Later, Reply, Response
@@ -15,6 +14,7 @@ from raftdoc.api.protocol.preconditions import revision_to_match
 from raftdoc.api.protocol.request_fields import media_type
 from raftdoc.api.resources.documents import checked_name, document_id, written
 from raftdoc.api.settings import HttpSettings
+from raftdoc.database.database import Database
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.document import DocumentId, JsonValue, parse_json
 from raftdoc.document.patch import parse_json_patch
@@ -29,8 +29,8 @@ UPDATE_POINTER: Final = "/update"
 
 
 class Patches:
-    def __init__(self, backend: DocumentBackend, settings: HttpSettings, parser: Parser) -> None:
-        self._backend = backend
+    def __init__(self, database: Database, settings: HttpSettings, parser: Parser) -> None:
+        self._database = database
         self._parser = parser
         self._bytes_max = settings.document_bytes_max
         self._retention_ms = settings.idempotency_retention_ms
@@ -50,7 +50,7 @@ class Patches:
 
     def _later(self, call: Call, id: DocumentId, kind: ChangeKind, body: JsonValue, if_match: int | None) -> Later:
         database, collection, _ = call.parameters
-        outcome = self._backend.patch_document(
+        outcome = self._database.patch_document(
             call.request,
             checked_name(database),
             checked_name(collection),
@@ -65,7 +65,7 @@ class Patches:
     async def _update(self, call: Call, id: DocumentId, body: JsonValue, if_match: int | None) -> Outcome:
         """Do an update that cannot run at apply: here, guarded by the revision."""
         database, collection, _ = call.parameters
-        changed = await self._backend.change_documents(
+        changed = await self._database.change_documents(
             call.request,
             checked_name(database),
             checked_name(collection),

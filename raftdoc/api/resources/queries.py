@@ -11,7 +11,6 @@ from typing import Any, Final, TypeAlias, TypeVar
 
 import orjson
 
-from raftdoc.api.backend import QueryBackend
 from raftdoc.api.operations.operation import READ_WRITE
 from raftdoc.api.operations.table import JSON as JSON_TYPE
 from raftdoc.api.operations.table import NDJSON as NDJSON_TYPE
@@ -29,6 +28,7 @@ from raftdoc.api.resources.transactions import read_pending
 from raftdoc.api.settings import HttpSettings
 from raftdoc.auth.audit import Audit
 from raftdoc.auth.permissions import reads_all
+from raftdoc.database.database import Database
 from raftdoc.database.outputs.spec import Output, split_output
 from raftdoc.database.reads.results import STREAMED
 from raftdoc.document import DocumentId, encode_json
@@ -64,9 +64,9 @@ class Queries:
     """The handlers of the read operations over one collection."""
 
     def __init__(
-        self, backend: QueryBackend, settings: HttpSettings, ids: IdSource, parser: Parser, audit: Audit | None
+        self, database: Database, settings: HttpSettings, ids: IdSource, parser: Parser, audit: Audit | None
     ) -> None:
-        self._backend = backend
+        self._database = database
         self._audit = audit
         self._ids = ids
         self._bytes_max = settings.document_bytes_max
@@ -95,7 +95,7 @@ class Queries:
         body, scope = find_body(call.query), self._scope(call, {"hint": "violations"})
         request = requests.parse_violations(body)
         if request.cursor is not None:
-            after = decode_position(self._backend.cursor_key().open(scope, request.cursor))
+            after = decode_position(self._database.cursor_key().open(scope, request.cursor))
             request = replace(request, query=request.query._replace(after=after))
         page = await self._run(call, request, answers.violations_work)
         rest = orjson.dumps({"cursor": self._cursor(scope, page), "stats": self._stats(call, page.stats)})
@@ -131,7 +131,7 @@ class Queries:
             raise InvalidRequest("Idempotency-Key can only be used with a pipeline that ends with $out or $merge")
         if limit is not None:
             return await self._page_of_pipeline(call, request, limit, cursor)
-        first = await self._run(call, request, answers.aggregate_work, Paging(NO_LIMIT, self._backend.page_bytes_max))
+        first = await self._run(call, request, answers.aggregate_work, Paging(NO_LIMIT, self._database.page_bytes_max))
         if first.rest is None:
             return self._whole(call, first)
         if accepted_media(call.fields, MEDIA) == NDJSON_TYPE:
@@ -141,16 +141,16 @@ class Queries:
     async def _page_of_pipeline(
         self, call: Call, request: ReadRequest[AggregateQuery], limit: int, cursor: str | None
     ) -> Reply:
-        if self._backend.level < KEPT_SINCE:
-            raise UpgradeUnfinished(KEPT_SINCE, self._backend.level)
+        if self._database.level < KEPT_SINCE:
+            raise UpgradeUnfinished(KEPT_SINCE, self._database.level)
         scope = self._scope(call, request.body, request.pending, ("pipeline", "hint"))
-        paging = Paging(limit, self._backend.page_bytes_max)
+        paging = Paging(limit, self._database.page_bytes_max)
         if cursor is None:
             page = await self._run(call, request, answers.aggregate_work, paging)
         else:
             bookmark = self._continuation(scope, cursor).bookmark
             assert bookmark is not None, "the scope is that of a pipeline"
-            page = await self._backend.results.page(call.request, bookmark, paging)
+            page = await self._database.results.page(call.request, bookmark, paging)
         return self._whole(call, page, self._cursor(scope, page))
 
     async def _long_lines(self, call: Call, first: FindAnswer) -> AsyncIterator[bytes]:
@@ -180,14 +180,14 @@ class Queries:
     async def _all_pages(self, call: Call, first: FindAnswer) -> AsyncGenerator[Sequence[bytes], None]:
         """Yield the pages of a kept result. Each has the whole time of the request, however slowly the client reads."""
         request, span_ns = call.request, call.request.deadline_ns - call.started_ns
-        async with aclosing(self._backend.results.pages(request, first)) as pages:
+        async with aclosing(self._database.results.pages(request, first)) as pages:
             while (page := await report_cancellation(anext(pages, None), lambda: request.is_cancelled)) is not None:
                 call.is_resting = True
                 yield page
                 call.is_resting = False
                 # His rights may have changed while he read.
-                request.caller = self._backend.access.renewed(request.caller)
-                request.deadline_ns = self._backend.now_ns() + span_ns
+                request.caller = self._database.access.renewed(request.caller)
+                request.deadline_ns = self._database.now_ns() + span_ns
 
     async def _write(self, call: Call, request: ReadRequest[AggregateQuery], output: Output) -> Reply:
         """Write what a pipeline returns to a collection."""
@@ -202,7 +202,7 @@ class Queries:
         call.request.cancellation = Cancellation()
         if self._audit is not None and self._audit.has(READ_WRITE, is_change=True):
             self._audit.check()
-        outputs, bytes_max = self._backend.outputs, self._bytes_max
+        outputs, bytes_max = self._database.outputs, self._bytes_max
         await outputs.check(call.request, output)
         stats = Stats(0, 0, None)
         if call.request.consistency == "stale":
@@ -241,7 +241,7 @@ class Queries:
 
     async def _find(self, call: Call, request: ReadRequest[FindQuery]) -> Reply:
         scope = self._scope(call, request.body, request.pending)
-        query = requests.with_page_bytes(request.query, self._backend.page_bytes_max)
+        query = requests.with_page_bytes(request.query, self._database.page_bytes_max)
         begin = Continuation() if request.cursor is None else self._continuation(scope, request.cursor)
         page = await self._page(call, request, query, begin, query.limit)
         if accepted_media(call.fields, MEDIA) == NDJSON_TYPE:
@@ -252,7 +252,7 @@ class Queries:
         self, call: Call, request: ReadRequest[Any], query: FindQuery, begin: Continuation, limit: int
     ) -> FindAnswer:
         if begin.bookmark is not None:
-            kept = await self._backend.results.page_of_find(
+            kept = await self._database.results.page_of_find(
                 call.request, begin.bookmark, Paging(limit, query.bytes_max)
             )
             if kept is not None:
@@ -260,7 +260,7 @@ class Queries:
         if begin.after is not None:
             query = requests.go_on(query, begin.after, limit=limit)
         request = replace(request, query=query)
-        if query.sort is not None and self._backend.level >= KEPT_SINCE:
+        if query.sort is not None and self._database.level >= KEPT_SINCE:
             if row_count := rows_wanted(call.message.header.fields.get(b"prefer", b""), limit):
                 return await self._run(call, request, answers.find_work, Paging(limit, query.bytes_max, row_count))
             if row_count := rows_expected(limit, begin):
@@ -289,7 +289,7 @@ class Queries:
             try:
                 call.request.check_not_cancelled()
                 # His rights may have changed while he read.
-                call.request.caller = self._backend.access.renewed(call.request.caller)
+                call.request.caller = self._database.access.renewed(call.request.caller)
                 following = self._page(call, request, query, Continuation.of(page), query.limit - count)
                 page = await report_cancellation(following, lambda: call.request.is_cancelled)
             except Fatal:
@@ -324,7 +324,7 @@ class Queries:
 
     def _stats(self, call: Call, stats: Stats) -> Body:
         costs = (stats.documents_examined, stats.keys_examined, stats.index_name) if _knows_costs(call) else (None,) * 3
-        time_ms = round((self._backend.now_ns() - call.started_ns) / NS_PER_MS, 3)
+        time_ms = round((self._database.now_ns() - call.started_ns) / NS_PER_MS, 3)
         return {**dict(zip(COSTS, costs, strict=True)), "time_ms": time_ms}
 
     def _run(
@@ -339,11 +339,11 @@ class Queries:
             detail = f"you may read some documents of {collection} only, and max_docs_examined would tell of the others"
             raise AccessDenied(detail)
         asked = PreparedRead.of(request, work)
-        return self._backend.run_query(
+        return self._database.run_query(
             call.request,
             checked_name(database),
             checked_name(collection),
-            asked if paging is None else asked.paged(paging, self._backend.level),
+            asked if paging is None else asked.paged(paging, self._database.level),
             max_time_ms=request.max_time_ms,
         )
 
@@ -375,10 +375,10 @@ class Queries:
 
     def _cursor(self, scope: tuple[str, ...], page: FindAnswer) -> str | None:
         content = Continuation.of(page).encode()
-        return None if content is None else self._backend.cursor_key().seal(scope, content)
+        return None if content is None else self._database.cursor_key().seal(scope, content)
 
     def _continuation(self, scope: tuple[str, ...], cursor: str) -> Continuation:
-        return decode_continuation(self._backend.cursor_key().open(scope, cursor))
+        return decode_continuation(self._database.cursor_key().open(scope, cursor))
 
     @staticmethod
     def _scope(

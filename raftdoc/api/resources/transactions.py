@@ -6,7 +6,6 @@ from collections.abc import Awaitable
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from raftdoc.api.backend import DocumentBackend
 from raftdoc.api.protocol.answers import json_response, replay_fields
 from raftdoc.api.protocol.exchange import Call, Later, Reply, Response
 from raftdoc.api.protocol.parsing import Parser
@@ -19,6 +18,7 @@ from raftdoc.api.resources.documents import checked_name
 from raftdoc.api.resources.generated_ids import IdSource
 from raftdoc.api.resources.updates import Members
 from raftdoc.api.settings import HttpSettings
+from raftdoc.database.database import Database
 from raftdoc.database.transactions.spec import ON_LOOP_STEPS_MAX, TransactionCheck, TransactionWrite
 from raftdoc.database.transactions.transactions import encode_transaction
 from raftdoc.database.writes.bulk_writes import BulkResult
@@ -49,8 +49,8 @@ class _Asked(NamedTuple):
 
 
 class Transactions:
-    def __init__(self, backend: DocumentBackend, settings: HttpSettings, ids: IdSource, parser: Parser) -> None:
-        self._backend = backend
+    def __init__(self, database: Database, settings: HttpSettings, ids: IdSource, parser: Parser) -> None:
+        self._database = database
         self._parser = parser
         self._ids = ids
         self._bytes_max = settings.document_bytes_max
@@ -62,7 +62,7 @@ class Transactions:
 
     def _commit(self, call: Call, asked: _Asked) -> Later:
         (database,) = map(checked_name, call.parameters)
-        done = self._backend.commit_transaction(
+        done = self._database.commit_transaction(
             call.request, database, asked.checks, asked.writes, bytes_max=self._bytes_max, answer=asked.answer
         )
         if len(asked.writes) > ON_LOOP_STEPS_MAX:

@@ -8,7 +8,6 @@ from typing import Any, Final
 
 import orjson
 
-from raftdoc.api.backend import DocumentBackend
 from raftdoc.api.protocol.answers import json_response, replay_fields
 from raftdoc.api.protocol.bodies import parse_object
 from raftdoc.api.protocol.errors import describe
@@ -19,6 +18,7 @@ from raftdoc.api.protocol.targets import read_flag
 from raftdoc.api.resources.documents import checked_name
 from raftdoc.api.resources.generated_ids import IdSource, derived_id
 from raftdoc.api.settings import HttpSettings
+from raftdoc.database.database import Database
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.updates.results import Changed
 from raftdoc.document import DocumentId
@@ -37,8 +37,8 @@ ANSWERS: Final = {"before": ReturnDocument.BEFORE, "after": ReturnDocument.AFTER
 
 
 class Updates:
-    def __init__(self, backend: DocumentBackend, settings: HttpSettings, ids: IdSource, parser: Parser) -> None:
-        self._backend = backend
+    def __init__(self, database: Database, settings: HttpSettings, ids: IdSource, parser: Parser) -> None:
+        self._database = database
         self._parser = parser
         self._retention_ms = settings.idempotency_retention_ms
         self._bytes_max = settings.document_bytes_max
@@ -98,7 +98,7 @@ class Updates:
     def _change(self, call: Call, wanted: UpdateSpec, finish: Any) -> Later:
         database, collection = map(checked_name, call.parameters)
         call.request.cancellation = Cancellation()
-        return Later(self._backend.change_documents(call.request, database, collection, wanted), finish)
+        return Later(self._database.change_documents(call.request, database, collection, wanted), finish)
 
     def _new_id(self, call: Call) -> DocumentId:
         """Return the id of a document that an upsert may make: a retry names the same."""
