@@ -9,9 +9,9 @@ How a request travels:
 
     connection   requests of one client in order; one write for an answer
     dispatcher   the checks that all operations share; deadline and level of consistency; the edge where errors end
-    router       raw path -> operation, of the one table in `operations`
+    router       raw path -> operation, of the one table in `routes`, each an `operation`
     protocol     header fields, bodies, conditions, answers; class of an error -> status, problem+json
-    resources    one module for each resource: documents, queries, updates, indexes, databases, the cluster
+    routes       one module for each resource: documents, queries, updates, indexes, databases, the cluster
     openapi      the description, made from the same table
 
 `server` accepts the connections, within its `settings`. `audit`, `http_metrics`, `slow` and `in_flight` record the

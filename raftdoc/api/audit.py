@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Final
 
-from raftdoc.api.operations.operation import READ_WRITE, Audience
+from raftdoc.api.operation import READ_WRITE, Audience
 from raftdoc.api.protocol.credentials import credential_of
 from raftdoc.api.protocol.exchange import Call, Route
 from raftdoc.auth.audit import Audit

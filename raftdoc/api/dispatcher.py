@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, TypeAlias
@@ -19,8 +19,7 @@ from raftdoc.api.audit import RequestAudit
 from raftdoc.api.forwarding import Forwarding, is_forwarded
 from raftdoc.api.http_metrics import HttpMetrics
 from raftdoc.api.in_flight import InFlight
-from raftdoc.api.operations.operation import EVENTS, JSON, PATCH_MEDIA, Audience, Body
-from raftdoc.api.operations.table import OPERATIONS
+from raftdoc.api.operation import EVENTS, JSON, PATCH_MEDIA, Audience, Body, Operation
 from raftdoc.api.protocol.answers import state_fields
 from raftdoc.api.protocol.bodies import (
     check_length,
@@ -105,7 +104,7 @@ class Dispatcher:
         self,
         database: Database,
         *,
-        handlers: Mapping[str, Handler],
+        handlers: Sequence[tuple[Operation, Handler]],
         settings: HttpSettings,
         metrics: HttpMetrics,
         on_fatal: Callable[[BaseException], None],
@@ -116,7 +115,7 @@ class Dispatcher:
         self._database = database
         self._node = database.node
         self._now_ns = database.now_ns
-        self._router = Router(OPERATIONS, handlers)
+        self._router = Router(handlers)
         self._metrics = metrics
         self._slow = database.diagnostics.slow
         self._on_fatal = on_fatal

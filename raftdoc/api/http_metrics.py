@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final, Literal, TypeAlias
 
-from raftdoc.api.operations.operation import EVENTS, READ, Access, Operation
-from raftdoc.api.operations.table import OPERATIONS
+from raftdoc.api.operation import EVENTS, READ, Access, Operation
+from raftdoc.api.routes.table import OPERATIONS
 from raftdoc.database.files.layout import FILES
 from raftdoc.limits import NS_PER_S
 from raftdoc.telemetry.history import History, Window, quantile, rate

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from raftdoc.api.operations.operation import COLLECTION, DATABASE, FILE, Access, Body, Operation
+from raftdoc.api.operation import COLLECTION, DATABASE, FILE, Access, Body, Operation
 from raftdoc.api.protocol.exchange import Handler, Route
 from raftdoc.api.protocol.targets import decode
 from raftdoc.errors import NotFound
@@ -44,21 +44,19 @@ class _Node:
 
 
 class Router:
-    def __init__(self, operations: Iterable[Operation], handlers: Mapping[str, Handler]) -> None:
-        operations = tuple(operations)
-        assert {operation.id for operation in operations} == set(handlers), sorted(handlers)
-        self.methods = (*sorted({operation.method for operation in operations} | {"HEAD"}), "OPTIONS")
+    def __init__(self, handlers: Sequence[tuple[Operation, Handler]]) -> None:
+        self.methods = (*sorted({operation.method for operation, _ in handlers} | {"HEAD"}), "OPTIONS")
         """Those that any resource has."""
         self._root = _Node()
         self._parents: dict[str, tuple[Resource, tuple[str, ...]]] = {}
         """Raw paths whose children are all of one resource, with the parameters in them: collections of documents."""
-        for operation in operations:
+        for operation, handler in handlers:
             node = self._root
             for segment in operation.path.split("/")[1:]:
                 node = _child(node, segment)
             if node.resource is None:
                 node.resource = Resource()
-            node.resource.add(_route(operation, handlers[operation.id]))
+            node.resource.add(_route(operation, handler))
 
     def find(self, path: str) -> tuple[Resource, Sequence[str]]:
         """Return the resource of a raw path, and the parameters in it, decoded.

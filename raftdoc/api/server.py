@@ -12,31 +12,13 @@ from typing import Final
 from raftdoc.api.connection import Connection
 from raftdoc.api.dispatcher import Dispatcher
 from raftdoc.api.http_metrics import HttpMetrics
-from raftdoc.api.openapi.description import describe_api
-from raftdoc.api.protocol.exchange import Handler
+from raftdoc.api.openapi import describe_api
 from raftdoc.api.protocol.heads import Heads
 from raftdoc.api.protocol.outbox import Outbox
 from raftdoc.api.protocol.parsing import Parser
-from raftdoc.api.resources.access import AccessResources
-from raftdoc.api.resources.backups import Backups
-from raftdoc.api.resources.batch import Batches
-from raftdoc.api.resources.bulk import Bulk
-from raftdoc.api.resources.bulk_writes import BulkWrites
-from raftdoc.api.resources.catalog import Catalog
-from raftdoc.api.resources.cluster import Cluster, livez, show_metrics, show_openapi
-from raftdoc.api.resources.diagnostics import DiagnosticsResources
-from raftdoc.api.resources.documents import Documents
-from raftdoc.api.resources.feeds import Feeds
-from raftdoc.api.resources.files import Files
-from raftdoc.api.resources.generated_ids import IdSource
-from raftdoc.api.resources.indexes import Indexes
-from raftdoc.api.resources.members import Members
-from raftdoc.api.resources.page import Page
-from raftdoc.api.resources.patches import Patches
-from raftdoc.api.resources.queries import Queries
-from raftdoc.api.resources.transactions import Transactions
-from raftdoc.api.resources.updates import Updates
-from raftdoc.api.resources.welcome import show_welcome
+from raftdoc.api.routes.dependencies import Dependencies
+from raftdoc.api.routes.generated_ids import IdSource
+from raftdoc.api.routes.table import Routes
 from raftdoc.api.settings import HttpSettings
 from raftdoc.auth.audit import Audit
 from raftdoc.database.database import Database
@@ -65,13 +47,24 @@ class HttpServer:
         self._metrics = HttpMetrics(metrics)
         self._metrics.remember(database.diagnostics.history)
         self._parser = Parser(database.now_ns)
-        self._feeds = Feeds(database, settings)
         self.audit = None if settings.audit_file is None else Audit(settings.audit_file, settings.audit)
         """Shared with the other servers of the node, which are closed before this one."""
-        handlers = _handlers(database, settings, metrics, self._metrics, self._parser, self.audit)
+        routes = Routes(
+            Dependencies(
+                database=database,
+                settings=settings,
+                parser=self._parser,
+                ids=IdSource(),
+                audit=self.audit,
+                registry=metrics,
+                count_lines=self._metrics.count_lines,
+                describe_api=describe_api,
+            )
+        )
+        self._feeds = routes.feeds
         self.dispatcher = Dispatcher(
             database,
-            handlers=handlers | self._feeds.handlers(),
+            handlers=routes.handlers,
             settings=settings,
             metrics=self._metrics,
             on_fatal=on_fatal,
@@ -180,76 +173,3 @@ class HttpServer:
     ) -> None:
         self._timers = [timer for timer in self._timers if timer.when() > loop.time()]
         self._timers.append(loop.call_later(delay_s, act, loop))
-
-
-def _handlers(
-    database: Database,
-    settings: HttpSettings,
-    metrics: Registry,
-    counted: HttpMetrics,
-    parser: Parser,
-    audit: Audit | None,
-) -> dict[str, Handler]:
-    """Return the handlers by the ids of their operations; those of feeds are added to them."""
-    ids = IdSource()
-    documents = Documents(database, settings, parser)
-    updates = Updates(database, settings, ids, parser)
-    catalog = Catalog(database, settings)
-    indexes = Indexes(database, settings)
-    cluster = Cluster(database)
-    members = Members(database)
-    return {
-        "welcome": show_welcome(database.node),
-        "list_databases": catalog.list_databases,
-        "create_database": catalog.create_database,
-        "get_database": catalog.get_database,
-        "set_database": catalog.set_database,
-        "rename_database": catalog.rename_database,
-        "note_restore": catalog.note_restore,
-        "get_checksums": catalog.get_checksums,
-        "delete_database": catalog.delete_database,
-        "list_collections": catalog.list_collections,
-        "create_collection": catalog.create_collection,
-        "get_collection": catalog.get_collection,
-        "set_collection": catalog.set_collection,
-        "rename_collection": catalog.rename_collection,
-        "delete_collection": catalog.delete_collection,
-        **Queries(database, settings, ids, parser, audit).handlers(),
-        "create_documents": Bulk(database, settings, database.now_ns, ids, parser).post,
-        "get_document": documents.get,
-        "put_document": documents.put,
-        "delete_document": documents.delete,
-        "patch_document": Patches(database, settings, parser).patch,
-        "update_documents": updates.update,
-        "delete_documents": updates.delete,
-        "find_and_modify": updates.find_and_modify,
-        "write_bulk": BulkWrites(database, settings, database.now_ns, ids, parser).post,
-        "do_batch": Batches(database, settings, database.now_ns, ids, parser, counted.count_lines).post,
-        "commit_transaction": Transactions(database, settings, ids, parser).commit,
-        "list_indexes": indexes.list,
-        "create_index": indexes.create,
-        "get_index": indexes.get,
-        "delete_index": indexes.delete,
-        "get_request": catalog.get_request,
-        "get_catalog_request": catalog.get_catalog_request,
-        "get_cluster": cluster.get_cluster,
-        "list_groups": cluster.list_groups,
-        "transfer_leader": cluster.transfer_leader,
-        "list_members": members.list,
-        "add_member": members.add,
-        "get_member": members.get,
-        "remove_member": members.remove,
-        "drain_member": members.drain,
-        "rebalance": members.rebalance,
-        "finish_upgrade": cluster.finish_upgrade,
-        "get_operation": members.operation,
-        **AccessResources(database).handlers(),
-        **Backups(database, settings.backup_folder).handlers(),
-        **DiagnosticsResources(database).handlers(),
-        **Page().handlers(),
-        **Files(database, settings).handlers(),
-        "livez": livez,
-        "readyz": cluster.readyz,
-        "metrics": show_metrics(metrics.exposition),
-        "openapi": show_openapi(describe_api),
-    }

@@ -7,7 +7,7 @@ from typing import Any, Final
 import orjson
 
 from raftdoc.api.in_flight import doing_of
-from raftdoc.api.operations.operation import EVENTS, Body
+from raftdoc.api.operation import EVENTS, Body
 from raftdoc.api.protocol.exchange import Call
 from raftdoc.cluster.diagnostics.slow import QUERY_BYTES_MAX, SlowLog
 

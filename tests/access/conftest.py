@@ -10,7 +10,7 @@ import pytest
 import pytest_asyncio
 from aiohttp import encode_basic_auth
 
-from raftdoc.api.openapi.description import describe_api
+from raftdoc.api.openapi import describe_api
 from raftdoc.api.server import HttpServer, HttpSettings
 from raftdoc.telemetry.metrics import Registry
 from tests.api.contract import Contract

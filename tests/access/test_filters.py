@@ -350,7 +350,7 @@ async def test_each_reader_can_resume_from_the_line_of_a_quiet_feed(
     bobs: Ask, serve: Callable[[str], Awaitable[HttpServer]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # A node keeps this line for the next reader. A slow machine must not let it expire.
-    monkeypatch.setattr("raftdoc.api.resources.feeds.QUIET_NS", 1 << 62)
+    monkeypatch.setattr("raftdoc.api.routes.feeds.QUIET_NS", 1 << 62)
     server, tokens = await serve("n1"), []
     for by in ("bob", "ada", "bob"):
         wire, login = await Wire.open(server.port), encode_basic_auth(by, PASSWORD)

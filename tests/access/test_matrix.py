@@ -9,8 +9,8 @@ import pytest
 import pytest_asyncio
 
 from raftdoc.access.grants import Verb
-from raftdoc.api.operations.operation import EVENTS, Audience, Body, Operation
-from raftdoc.api.operations.table import OPERATIONS
+from raftdoc.api.operation import EVENTS, Audience, Body, Operation
+from raftdoc.api.routes.table import OPERATIONS
 from raftdoc.auth.authenticator import Credential
 from tests.database.world import World
 

@@ -150,7 +150,7 @@ class Api(Protocol):
 
 @pytest.fixture(scope="session")
 def contract() -> Contract:
-    from raftdoc.api.openapi.description import describe_api
+    from raftdoc.api.openapi import describe_api
 
     return Contract(orjson.loads(orjson.dumps(describe_api())))
 

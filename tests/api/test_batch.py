@@ -10,7 +10,7 @@ import pytest
 
 from raftdoc.access.caller import Caller, Identity
 from raftdoc.access.rights import Rights
-from raftdoc.api.resources.batch import Answers
+from raftdoc.api.routes.batch import Answers
 from raftdoc.errors import NoLeader
 
 from .conftest import Api

@@ -15,7 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftdoc.api.protocol.parsing import Parser
-from raftdoc.api.resources.bulk import Lines
+from raftdoc.api.routes.ndjson import Lines
 from raftdoc.errors import InvalidLine, InvalidRequest, TooLarge
 
 from .conftest import SMALL, Api

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
-
 import pytest
 
-from raftdoc.ids import GroupId, NodeId
+from raftdoc.ids import NodeId
 from raftdoc.levels import LEVEL_MAX, LEVELS
 from tests.database.world import CLUSTER, World
 
@@ -28,19 +26,17 @@ async def test_the_cluster_is_shown_with_its_groups(shop: Api) -> None:
     assert (await shop("GET", "/v1/cluster/groups")).json() == {"groups": cluster["groups"]}
 
 
-async def test_leadership_is_handed_over(shop: Api, database: Observed) -> None:
-    transfers = []
-
-    def transfer(group: GroupId, target: NodeId | None, deadline_ns: int) -> Awaitable[None]:
-        transfers.append((group, target))
-        return database.real.transfer_leader(group, target, deadline_ns)
-
-    database.transfer_leader = transfer
-    assert (await shop("POST", TRANSFER, {"group": 1, "to": "n1"})).status == 202
-    assert (await shop("POST", TRANSFER, {"group": 1})).json() == {"group": 1, "to": None}
-    assert transfers == [(1, "n1"), (1, None)]
-    assert (await shop("POST", TRANSFER, {"group": 9})).code == "group_not_found"
-    assert (await shop("POST", TRANSFER, {"group": 1, "to": "n9"})).code == "invalid_request"
+async def test_leadership_is_handed_over(contract: Contract) -> None:
+    async with World(2) as world, serving(world.database("n1"), contract) as api:
+        await world.create("shop")
+        first = await world.leader("shop")
+        (other,) = set(world.ids) - {first}
+        assert (await api("POST", TRANSFER, {"group": 1, "to": other})).status == 202
+        await world.until("the other node leads", lambda: world.leader_of("shop") == other)
+        assert (await api("POST", TRANSFER, {"group": 1})).json() == {"group": 1, "to": None}
+        await world.until("the first node leads again", lambda: world.leader_of("shop") == first)
+        assert (await api("POST", TRANSFER, {"group": 9})).code == "group_not_found"
+        assert (await api("POST", TRANSFER, {"group": 1, "to": "n9"})).code == "invalid_request"
 
 
 @pytest.mark.parametrize(

@@ -10,8 +10,7 @@ from random import Random
 
 import pytest
 
-from raftdoc.api.protocol.exchange import NDJSON as NDJSON_FIELD
-from raftdoc.api.protocol.exchange import Streamed
+from raftdoc.api.protocol.exchange import NDJSON_FIELD, Streamed
 from raftdoc.api.protocol.packing import packed
 from raftdoc.api.protocol.request_fields import AcceptedCoding
 from raftdoc.http.codings import CODINGS, PART_SLICES, SLICE_BYTES, Unpacker, pack

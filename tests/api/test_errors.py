@@ -7,8 +7,7 @@ import json
 import pytest
 
 from raftdoc import errors
-from raftdoc.api.openapi.schemas import codes
-from raftdoc.api.protocol.errors import STATUS, problem_response, status_of, status_of_code, title_of_code
+from raftdoc.api.protocol.errors import STATUS, codes, problem_response, status_of, status_of_code, title_of_code
 from raftdoc.errors import CATALOGUE, RaftdocError
 from raftdoc.ids import GroupId, Index, NodeId
 

@@ -15,7 +15,7 @@ import pytest
 import pytest_asyncio
 
 from raftdoc.api.connection import LONG_PIECE_BYTES
-from raftdoc.api.resources.feeds import PIECE_BYTES
+from raftdoc.api.routes.feeds import PIECE_BYTES
 from raftdoc.api.server import HttpServer
 from raftdoc.database.changes.batches import FeedBatch
 from raftdoc.database.changes.feeds import SILENT_MS_MAX
@@ -95,9 +95,10 @@ async def test_curl_sees_events_at_once_and_each_with_its_token(stream: Any, dat
     name, id, data, *end = (await feed.piece()).decode().split("\n")
     token = id.removeprefix("id: ")
     assert (name, end) == ("event: insert", ["", ""])
-    assert orjson.loads(data.removeprefix("data: ")) == {
+    change = orjson.loads(data.removeprefix("data: "))
+    assert change == {
         "op": "insert",
-        "at": f"0:{written.revision}",
+        "at": f"0:{position(change)}",
         "collection": "orders",
         "_id": "42",
         "etag": f'"{written.revision:x}"',
@@ -300,7 +301,7 @@ async def test_a_proxy_is_told_to_hand_changes_on_at_once(shop: Api, accept: str
 
 
 @pytest.mark.parametrize("media", [EVENTS, NDJSON, JSON])
-async def test_a_large_batch_is_written_in_pieces(stream: Any, database: Observed, media: str) -> None:
+async def test_a_large_batch_is_written_in_pieces(stream: Any, shop: Api, database: Observed, media: str) -> None:
     for id in "abcde":
         await insert(database, id)
 
@@ -316,7 +317,10 @@ async def test_a_large_batch_is_written_in_pieces(stream: Any, database: Observe
     assert [b"".join(re.findall(rb'"_id":"(.)"', piece)) for piece in pieces] == [b"ab", b"cd", b"e"]
     if media == JSON:
         answer = orjson.loads(b"".join(pieces) + await feed.piece())
-        assert (answer["token"], await feed.piece()) == (answer["changes"][4]["token"], b"")
+        assert (len(answer["changes"]), await feed.piece()) == (5, b"")
+        await insert(database, "f")
+        after = await shop("GET", f"{CHANGES}?since={answer['token']}", Accept=JSON)
+        assert [change["_id"] for change in after.json()["changes"]] == ["f"]
     await feed.close()
 
 

@@ -99,7 +99,7 @@ async def test_a_cancelled_write_whose_body_stalls_does_not_invite_a_retry(
 async def test_a_bulk_that_is_cancelled_or_late_parses_no_further_slice(
     shop: Api, server: HttpServer, monkeypatch: pytest.MonkeyPatch, code: str
 ) -> None:
-    monkeypatch.setattr("raftdoc.api.resources.bulk.SLICE_NS", 0)
+    monkeypatch.setattr("raftdoc.api.routes.ndjson.SLICE_NS", 0)
     body = b"{}\n" * 100 + b"no JSON\n"
     writing = asyncio.ensure_future(shop("POST", f"{ORDERS}/docs", body, Content_Type="application/x-ndjson"))
     while not any(can_cancel for _, can_cancel in server.dispatcher.in_flight.doing()):  # noqa: ASYNC110  # no event

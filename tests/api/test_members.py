@@ -7,9 +7,11 @@ from typing import Any
 
 import pytest
 
-from raftdoc.cluster.descriptions import RebalancingStep
+from raftdoc.cluster.descriptions import RebalancingInfo, RebalancingStep
 from raftdoc.errors import ChangePending, NodeIdUsed, NodeUnreachable, OtherCluster, QuorumAtRisk
 from raftdoc.ids import GroupId, NodeId
+from raftdoc.levels import LEVEL_MAX
+from tests.database.world import CLUSTER, World
 
 from .conftest import Api, serving
 from .contract import Contract

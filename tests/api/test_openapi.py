@@ -8,10 +8,10 @@ from typing import Any
 
 from openapi_core import OpenAPI
 
-from raftdoc.api.openapi.description import QUERY_PARAMETERS, REQUEST_HEADERS, RESPONSE_HEADERS, describe_api
-from raftdoc.api.openapi.schemas import PARAMETERS, SCHEMAS
-from raftdoc.api.operations.table import OPERATIONS, Body
+from raftdoc.api.openapi import REQUEST_HEADERS, RESPONSE_HEADERS, SCHEMAS, describe_api
+from raftdoc.api.operation import Body
 from raftdoc.api.protocol.origin_checks import ALLOWED_HEADERS, SHOWN_HEADERS
+from raftdoc.api.routes.table import OPERATIONS, QUERY_PARAMETERS
 
 from .conftest import Api
 
@@ -50,7 +50,7 @@ def test_every_schema_and_parameter_is_used_and_every_reference_leads_somewhere(
     description = describe_api()
     used = set(re.findall(r"#/components/schemas/(\w+)", str(description)))
     assert used == set(SCHEMAS)
-    assert set(QUERY_PARAMETERS) == set(PARAMETERS) == {"pretty"} | {name for o in OPERATIONS for name in o.query}
+    assert set(QUERY_PARAMETERS) == {"pretty"} | {name for o in OPERATIONS for name in o.query}
     headers = set(re.findall(r"#/components/headers/([\w-]+)", str(description)))
     assert headers == set(description["components"]["headers"])
 

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftdoc.api.operations.page import PAGE_MEDIA
-from raftdoc.api.resources.page import FOLDER
+from raftdoc.api.routes.page import FOLDER, PAGE_MEDIA
 
 from .conftest import Api
 

@@ -7,7 +7,7 @@ from typing import Any
 import orjson
 import pytest
 
-from raftdoc.api.operations.operation import JSON_PATCH, MERGE_PATCH, PATCH_MEDIA, UPDATE
+from raftdoc.api.operation import JSON_PATCH, MERGE_PATCH, PATCH_MEDIA, UPDATE
 
 from .conftest import JSON, Api
 from .wire import Answer

@@ -10,19 +10,20 @@ RESTORE = "/v1/dbs/shop/restore"
 MINE = {"Raftdoc_Restore": "yes"}
 
 
-async def test_only_the_restorer_uses_what_is_not_complete(shop: Api) -> None:
-    assert (await shop("PUT", RESTORE, {"above": "7", "note": {"of": "shop"}})).status == 204
-    assert (await shop("GET", "/v1/dbs/shop")).json()["options"]["restoring"] == {"of": "shop"}
-    refused = await shop("PUT", "/v1/dbs/shop/collections/c/docs/1", {"a": 1})
+async def test_only_the_restorer_uses_what_is_not_complete(api: Api) -> None:
+    assert (await api("PUT", "/v1/dbs/shop", {})).status == 201
+    assert (await api("PUT", RESTORE, {"above": "7", "note": {"of": "shop"}})).status == 204
+    assert (await api("GET", "/v1/dbs/shop")).json()["options"]["restoring"] == {"of": "shop"}
+    refused = await api("PUT", "/v1/dbs/shop/collections/c/docs/1", {"a": 1})
     assert (refused.status, refused.code) == (409, "unfinished")
-    assert (await shop("GET", "/v1/dbs/shop/collections")).code == "unfinished"
-    assert (await shop("GET", "/v1/dbs/shop/collections", Raftdoc_Restore="no")).status == 400
-    assert (await shop("DELETE", "/v1/dbs/shop", Raftdoc_Restore="no")).status == 400
-    assert (await shop("DELETE", "/v1/dbs/shop/files/a", Raftdoc_Restore="0" * 16)).status == 400
-    assert (await shop("PUT", RESTORE, {"note": {"done": 1}}, **MINE)).status == 204
-    assert (await shop("PUT", "/v1/dbs/shop/collections/c/docs/1", {"a": 1}, **MINE)).status == 201
-    assert (await shop("GET", "/v1/dbs/shop")).status == 200
-    assert (await shop("DELETE", "/v1/dbs/shop")).status == 204
+    assert (await api("GET", "/v1/dbs/shop/collections")).code == "unfinished"
+    assert (await api("GET", "/v1/dbs/shop/collections", Raftdoc_Restore="no")).status == 400
+    assert (await api("DELETE", "/v1/dbs/shop", Raftdoc_Restore="no")).status == 400
+    assert (await api("DELETE", "/v1/dbs/shop/files/a", Raftdoc_Restore="0" * 16)).status == 400
+    assert (await api("PUT", RESTORE, {"note": {"done": 1}}, **MINE)).status == 204
+    assert (await api("PUT", "/v1/dbs/shop/collections/c/docs/1", {"a": 1}, **MINE)).status == 201
+    assert (await api("GET", "/v1/dbs/shop")).status == 200
+    assert (await api("DELETE", "/v1/dbs/shop")).status == 204
 
 
 @pytest.mark.parametrize(
@@ -46,7 +47,7 @@ async def test_a_client_may_say_what_it_accepts(shop: Api) -> None:
 
 
 async def test_checksums_are_told_by_collection(shop: Api) -> None:
-    assert (await shop("GET", "/v1/dbs/shop/checksums")).json() == {"checksums": {"orders": "0/0/0"}}
+    assert (await shop("GET", "/v1/dbs/shop/checksums")).json() == {"checksums": {"orders": "0" * 32 + "/0/0"}}
 
 
 async def test_checksums_are_in_the_order_of_names(shop: Api) -> None:

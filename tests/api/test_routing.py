@@ -6,9 +6,10 @@ import json
 from urllib.parse import quote, quote_plus
 
 import pytest
+from aiohttp import encode_basic_auth
 
-from raftdoc.api.operations.operation import EVENTS
-from raftdoc.api.operations.table import OPERATIONS
+from raftdoc.api.operation import EVENTS
+from raftdoc.api.routes.table import OPERATIONS
 
 from .conftest import Api
 
@@ -90,6 +91,8 @@ async def test_every_get_has_its_head(shop: Api) -> None:
     await shop("POST", "/v1/dbs/shop/collections/orders/indexes", {"fields": {"a": 1}})
     await shop("PUT", "/v1/dbs/shop/backup", {"to": "s3://bucket/backups"})
     await shop("PUT", "/v1/dbs/shop/files/index.html", b"a file")
+    await shop("PUT", "/v1/users/ada", {"password": "correct horse", "roles": ["root"]})
+    ada = {"Authorization": encode_basic_auth("ada", "correct horse")}
     values = {"{db}": "shop", "{collection}": "orders", "{id}": "1", "{key}": "k1", "{index}": "a_1"}
     values |= {"{node}": "n1", "{operation}": "join-n1", "{user}": "ada", "{role}": "root", "{file}": "index.html"}
     for operation in OPERATIONS:
@@ -99,8 +102,8 @@ async def test_every_get_has_its_head(shop: Api) -> None:
             path = operation.path
             for name, value in values.items():
                 path = path.replace(name, value)
-            get, head = await shop("GET", path), await shop("HEAD", path)
-            status = operation.answers[0].status
+            get, head = await shop("GET", path, **ada), await shop("HEAD", path, **ada)
+            status = operation.responses[0].status
             assert (get.status, head.status, head.body) == (status, status, b""), path
             # The body of any other may change at any time: some tell how long they took.
             assert ("Content-Length" in head) == ("ETag" in get), path

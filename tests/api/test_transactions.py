@@ -169,7 +169,10 @@ async def test_what_apply_can_judge_of_the_filter_of_a_read_is_checked(
 
     monkeypatch.setattr(database, "commit_transaction", note)
     filter = {"_id": "ink", "name": {"$regex": "^I"}}
-    assert (await commit(stock, {"collection": "stock", "filter": filter, "since": "1:5"})).status == 200
+    # Only the change log shows that no matching document has changed.
+    await stock("PATCH", "/v1/dbs/shop", {"changes": True})
+    since = (await stock("GET", f"{STOCK}/ink"))["Raftdoc-Index"]
+    assert (await commit(stock, {"collection": "stock", "filter": filter, "since": since})).status == 200
     ((_, _, (_, judged, _)),) = asked
     assert orjson.loads(judged) == {"$and": [{"_id": "ink"}]}
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from raftdoc.api.protocol.preconditions import known_tag, parse_tags, revision_to_match, tag_of
 from raftdoc.api.protocol.targets import decode, read_query, split_target
-from raftdoc.api.resources.generated_ids import IdSource, derived_id, derived_line_id
+from raftdoc.api.routes.generated_ids import IdSource, derived_id, derived_line_id
 from raftdoc.database.reads.cursors import CursorKey
 from raftdoc.errors import InvalidCursor, InvalidRequest, PreconditionFailed, UnknownOption
 from raftdoc.levels import LEVEL_MAX, LEVELS

@@ -17,8 +17,8 @@ import orjson
 import pytest
 from bson import Binary, Int64
 
-from raftdoc.api.operations.operation import COLLECTION, DATABASE, EVENTS, MERGE_PATCH, Access, Body, Operation
-from raftdoc.api.operations.table import OPERATIONS
+from raftdoc.api.operation import COLLECTION, DATABASE, EVENTS, MERGE_PATCH, Access, Body, Operation
+from raftdoc.api.routes.table import OPERATIONS
 from raftdoc.errors import RaftdocError
 from raftdoc.gateway.command import Session, settled
 from raftdoc.gateway.dispatcher import Dispatcher

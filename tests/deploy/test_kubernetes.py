@@ -18,8 +18,8 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from raftdoc.api.operations.operation import Audience
-from raftdoc.api.operations.table import OPERATIONS
+from raftdoc.api.operation import Audience
+from raftdoc.api.routes.table import OPERATIONS
 from raftdoc.limits import DRAIN_TIMEOUT_MS
 from raftdoc.server.settings import Settings
 from raftdoc.tls.certificates import read_certificates

@@ -12,8 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 
 from raftdoc import errors
-from raftdoc.api.openapi.schemas import codes
-from raftdoc.api.protocol.errors import status_of_code, title_of_code
+from raftdoc.api.protocol.errors import codes, status_of_code, title_of_code
 from raftdoc.cli.main import build_parser
 from raftdoc.gateway.absent import ABSENT
 from raftdoc.gateway.harmless import HARMLESS

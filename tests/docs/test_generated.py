@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftdoc.api.openapi.schemas import codes
+from raftdoc.api.protocol.errors import codes
 
 from .error_notes import NOTES
 from .generate import BLOCK, GENERATORS, regenerated, stale_pages, table

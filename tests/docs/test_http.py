@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 
-from raftdoc.api.openapi.description import QUERY_PARAMETERS, REQUEST_HEADERS, RESPONSE_HEADERS
-from raftdoc.api.operations.table import OPERATIONS
+from raftdoc.api.openapi import REQUEST_HEADERS, RESPONSE_HEADERS
+from raftdoc.api.routes.table import OPERATIONS, QUERY_PARAMETERS
 
 from .manual import manual, pages, section
 

@@ -9,7 +9,7 @@ import msgpack
 import pytest
 import zstandard
 
-from raftdoc.api.resources.page_cursors import KEPT, decode_continuation
+from raftdoc.api.routes.page_cursors import KEPT, decode_continuation
 from raftdoc.database.changes.token import FORM, decode_token
 from raftdoc.errors import InvalidCursor
 from raftdoc.tools.backup.archive import BadContents

@@ -12,7 +12,7 @@ import msgpack
 
 from raftdoc.access import tokens
 from raftdoc.api.protocol.request_fields import min_index
-from raftdoc.api.resources.page_cursors import Continuation, decode_continuation
+from raftdoc.api.routes.page_cursors import Continuation, decode_continuation
 from raftdoc.database.changes.token import Holder, Joint, Reached, decode_joint, decode_token, encode_token, epoch_of
 from raftdoc.database.reads.cursors import CursorKey
 from raftdoc.errors import AccessDenied, DatabaseReplaced, InvalidCursor, InvalidRequest

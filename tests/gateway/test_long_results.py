@@ -79,7 +79,7 @@ async def shop(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) 
         monkeypatch.setattr(f"raftdoc.{module}.LIST_BYTES_MAX", 15_000)
     for module in ("gateway.commands.reads", "gateway.commands.batches"):
         monkeypatch.setattr(f"raftdoc.{module}.FIRST_PAGE", Paging(25, 15_000))
-    monkeypatch.setattr("raftdoc.api.resources.queries.STREAMED", Paging(25, 15_000))
+    monkeypatch.setattr("raftdoc.api.routes.queries.STREAMED", Paging(25, 15_000))
     monkeypatch.setattr("raftdoc.database.reads.results.STREAMED", Paging(25, 15_000))
     async with World(4) as world, AsyncExitStack() as stack:
         database, urls = world.database("n1"), {}

@@ -21,7 +21,7 @@ import aiohttp
 import orjson
 from multidict import CIMultiDictProxy
 
-from raftdoc.api.openapi.description import describe_api
+from raftdoc.api.openapi import describe_api
 from raftdoc.testing.cluster import hold_port
 from tests.api.contract import Contract
 from tests.api.wire import Answer

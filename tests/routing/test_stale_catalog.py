@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftdoc.api.operations.operation import DATABASE
-from raftdoc.api.operations.table import OPERATIONS
+from raftdoc.api.operation import DATABASE
+from raftdoc.api.routes.table import OPERATIONS
 from tests.database.old_catalogs import Change, answers
 from tests.database.world import World
 from tests.long import long

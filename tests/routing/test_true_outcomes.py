@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftdoc.api.operations.operation import Access
-from raftdoc.api.operations.table import OPERATIONS
+from raftdoc.api.operation import Access
+from raftdoc.api.routes.table import OPERATIONS
 from raftdoc.levels import LEVEL_MAX
 from tests.database.broken_requests import IMPLIED, ORDERS, PASSWORD, SHOP, Ask, Case, Layout, trial, untruths
 from tests.long import long
@@ -115,7 +115,7 @@ def test_a_restore_whose_groups_were_not_told_is_neither_done_nor_denied() -> No
 
 
 def test_an_internal_error_does_not_deny_a_change_of_members(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftdoc.api.resources.members._changed", None)
+    monkeypatch.setattr("raftdoc.api.routes.members._changed", None)
     answer, state, _ = trial(CASES["add_member"], Layout())
     assert "n9" in state["nodes"]
     assert (answer.status, answer.json()["outcome"]) == (500, "unknown")

@@ -11,7 +11,7 @@ from urllib.parse import quote
 
 import orjson
 
-from raftdoc.api.protocol.exchange import JSON, Call, Response
+from raftdoc.api.protocol.exchange import JSON_FIELD, Call, Response
 from raftdoc.document import DocumentId
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index
 from raftdoc.routing.requests import UNKNOWN_AGE_MS, Request
@@ -28,7 +28,7 @@ def http_date(time_s: int) -> str:
 
 
 def json_response(value: Mapping[str, Any], status: int = 200, fields: str = "") -> Response:
-    return Response(status, JSON + fields, orjson.dumps(value))
+    return Response(status, JSON_FIELD + fields, orjson.dumps(value))
 
 
 def state_fields(request: Request, renamed_at: Callable[[GroupId], Index | None]) -> str:

@@ -14,7 +14,7 @@ from raftdoc.api.protocol.exchange import Call
 from raftdoc.api.protocol.request_fields import content_coding, expects_continue
 from raftdoc.document import parse_json
 from raftdoc.document.strict_json import parse_strictly
-from raftdoc.errors import DeadlineExceeded, InvalidRequest, TooLarge, shown
+from raftdoc.errors import DeadlineExceeded, InvalidRequest, TooLarge, shown, unknown_member
 from raftdoc.http.codings import CodingError, Unpacker
 from raftdoc.limits import DOCUMENT_DEPTH_MAX, NS_PER_S, QUERY_BODY_BYTES_MAX
 
@@ -175,3 +175,12 @@ def parse_object(body: bytes, *, depth_max: int = DOCUMENT_DEPTH_MAX) -> dict[st
     if not isinstance(value, dict):
         raise InvalidRequest(f"the body must be a JSON object, not {shown(value)}")
     return dict(value)
+
+
+def members_of(call: Call, names: tuple[str, ...]) -> dict[str, object]:
+    """Return the body, an object that has members of these names only."""
+    body = parse_object(call.body)
+    for name in body:
+        if name not in names:
+            raise unknown_member(name, names)
+    return body

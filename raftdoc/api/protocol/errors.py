@@ -9,7 +9,7 @@ import orjson
 from raftdoc import errors
 from raftdoc.api.protocol.credentials import CHALLENGE, PAGE_CHALLENGE
 from raftdoc.api.protocol.exchange import Response
-from raftdoc.errors import RaftdocError
+from raftdoc.errors import CATALOGUE, MISSING, RaftdocError
 from raftdoc.ids import NodeId
 
 STATUS: Final[dict[type[RaftdocError], int]] = {
@@ -151,3 +151,9 @@ def _fields(error: RaftdocError, is_of_page: bool) -> str:
         wait_ms = error.retry_after_ms if isinstance(error, errors.Unavailable) else RETRY_AFTER_MS
         fields += f"Retry-After: {max(1, -(-wait_ms // 1000))}\r\n"
     return fields
+
+
+def codes() -> list[str]:
+    """Return every code that a problem can have."""
+    shown = [code for code, cls in CATALOGUE.items() if not issubclass(cls, errors.Fatal)]
+    return sorted({*shown, *(f"{what}_not_found" for what in MISSING)})

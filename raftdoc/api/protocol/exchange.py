@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple, Protocol, TypeAlias, final
 
 from raftdoc.access.caller import Caller
 from raftdoc.access.grants import Verb
-from raftdoc.api.operations.operation import Audience, Body
+from raftdoc.api.operation import Audience, Body
 from raftdoc.api.protocol.known_header import KnownHeader
 from raftdoc.api.protocol.targets import NOTHING, split_target
 from raftdoc.http.bodies import Body as Payload
@@ -19,8 +19,8 @@ from raftdoc.http.requests import RequestHead
 from raftdoc.levels import LEVEL_MIN
 from raftdoc.routing.requests import Request
 
-JSON = "Content-Type: application/json\r\n"
-NDJSON = "Content-Type: application/x-ndjson\r\n"
+JSON_FIELD = "Content-Type: application/json\r\n"
+NDJSON_FIELD = "Content-Type: application/x-ndjson\r\n"
 
 
 @final

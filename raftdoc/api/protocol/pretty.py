@@ -12,7 +12,7 @@ from typing import Final
 import orjson
 
 from raftdoc.api.protocol.errors import PROBLEM_JSON
-from raftdoc.api.protocol.exchange import JSON, Reply, Response, Streamed
+from raftdoc.api.protocol.exchange import JSON_FIELD, Reply, Response, Streamed
 from raftdoc.errors import InvalidRequest, shown
 from raftdoc.limits import PARSED_AT_ONCE_BYTES_MAX
 
@@ -40,7 +40,7 @@ def take_pretty(query: str) -> tuple[str, bool]:
 
 def prettified(reply: Reply) -> Reply:
     """Return an answer in lines, if it is JSON and whole; NDJSON has its lines already."""
-    if not isinstance(reply, Response) or not reply.body or not reply.fields.startswith((JSON, PROBLEM_JSON)):
+    if not isinstance(reply, Response) or not reply.body or not reply.fields.startswith((JSON_FIELD, PROBLEM_JSON)):
         return reply
     if len(reply.body) <= PARSED_AT_ONCE_BYTES_MAX:
         return reply._replace(body=_indent(reply.body))

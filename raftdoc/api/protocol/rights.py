@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from raftdoc.access.caller import Caller
 from raftdoc.access.grants import CLUSTER_VERBS
 from raftdoc.access.rights import PERMITS_KEPT
-from raftdoc.api.operations.operation import Audience
+from raftdoc.api.operation import Audience
 from raftdoc.api.protocol.exchange import Route
 
 

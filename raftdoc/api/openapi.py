@@ -1,0 +1,410 @@
+"""The OpenAPI 3.1 description, made from the table of operations that the server itself uses."""
+
+from __future__ import annotations
+
+import re
+from http import HTTPStatus
+from typing import Any, Final
+
+import raftdoc
+from raftdoc import limits
+from raftdoc.api.operation import (
+    ANY,
+    EVENTS,
+    JSON,
+    NDJSON,
+    PATCH_MEDIA,
+    Access,
+    Audience,
+    Body,
+    Operation,
+    ResponseSpec,
+)
+from raftdoc.api.protocol.errors import STATUS, codes
+from raftdoc.api.protocol.restores import ATTEMPT_FORM, FENCED_OPERATIONS
+from raftdoc.api.routes.shapes import (
+    COUNT,
+    NODE,
+    NODE_OR_NULL,
+    TEXT,
+    Schema,
+    array_of,
+    object_of,
+    ref,
+    spelled_out,
+)
+from raftdoc.api.routes.table import OPERATIONS, QUERY_PARAMETERS, ROUTE_SCHEMAS
+
+PROBLEM: Final = "application/problem+json"
+NAME_PATTERN: Final = rf"^[A-Za-z0-9_][A-Za-z0-9_.-]{{0,{limits.NAME_LENGTH_MAX - 1}}}$"
+DURATION: Final[Schema] = {"type": "string", "pattern": "^[0-9]{1,9}(ms|s)$"}
+
+_ANY_ERRORS: Final = frozenset({400, 405, 406, 409, 414, 417, 431, 500, 501, 503, 505})
+ERRORS: Final = {
+    Access.LOCAL: _ANY_ERRORS,
+    Access.READ: _ANY_ERRORS | {404, 504},
+    Access.WRITE: _ANY_ERRORS | {404, 422, 504, 507},
+    Access.MEMBERSHIP: _ANY_ERRORS | {404, 409, 504, 507},
+}
+"""The refusals of any operation, by its access."""
+ACCESS_ERRORS: Final = frozenset({401, 403, 404, 429})
+"""The refusals of an operation that not everybody may use in a locked cluster."""
+BODY_ERRORS: Final = frozenset({413, 415, 504})
+"""The refusals of an operation that reads a body."""
+
+
+REQUEST_HEADERS: Final[dict[str, tuple[str, Schema]]] = {
+    "Raftdoc-Timeout": ("The time limit for the request on all nodes together: `500ms`, `2s`.", DURATION),
+    "Raftdoc-Consistency": (
+        "The consistency of a read. A write is always linearizable. `snapshot`: the same as `linearizable`, and in a "
+        "database with parts all of the answer is as of one moment.",
+        {"enum": ["linearizable", "snapshot", "stale"], "default": "linearizable"},
+    ),
+    "Raftdoc-Max-Staleness": (
+        "With `stale`: the maximal age of the state. If it is older, the answer is 503.",
+        DURATION,
+    ),
+    "Raftdoc-Min-Index": (
+        "A `Raftdoc-Index` of an earlier answer. The read includes at least that state.",
+        {"type": "string", "pattern": "^[0-9]+:[0-9]+(,[0-9]+:[0-9]+)*$"},
+    ),
+    "Idempotency-Key": (
+        "The caller's key for this write. A write with the same key is never done twice.",
+        {"type": "string", "minLength": 1, "maxLength": limits.IDEMPOTENCY_KEY_BYTES_MAX},
+    ),
+    "Idempotency-Scope": (
+        "`request`: the client made the key for this request alone. In a database with parts, this saves a commit.",
+        {"const": "request"},
+    ),
+    "Raftdoc-Restore": (
+        "The sender restores this database, and may use it before it is complete. In the place of `yes`, the writes of "
+        "a restore name the `attempt` that the note of the database must have.",
+        {"type": "string", "pattern": f"^(yes|{ATTEMPT_FORM.pattern})$"},
+    ),
+    "If-Match": ("The write is only done if the document has this entity tag.", {"type": "string"}),
+    "If-None-Match": (
+        "On a read: the answer is 304 if the document still has this tag. On a PUT, `*` means: only create.",
+        {"type": "string"},
+    ),
+    "Range": ("Which bytes: `bytes=0-499`, `bytes=500-`, `bytes=-500`.", {"type": "string"}),
+    "If-Range": (
+        "The entity tag for which Range is meant. Another version is answered as a whole.",
+        {"type": "string"},
+    ),
+    "Content-Digest": ("The SHA-256 of the body, which is checked: `sha-256=:<base64>:`.", {"type": "string"}),
+    "Repr-Digest": ("The same as Content-Digest.", {"type": "string"}),
+    "Last-Event-ID": ("The last token of a feed, to continue after it. Browsers send it.", {"type": "string"}),
+    "Raftdoc-Page": ("The admin page sends this. Its cookie counts only with it.", {"const": "1"}),
+    "X-Request-Id": ("The caller's name for this request in answers and logs.", {"type": "string"}),
+}
+
+RESPONSE_HEADERS: Final[dict[str, tuple[str, Schema]]] = {
+    "Raftdoc-Node": ("The node that answered.", {"type": "string"}),
+    "Cache-Control": ("Caches have to check the answer each time.", {"const": "no-cache"}),
+    "X-Request-Id": ("The name of this request in the log: that of the caller, or a new one.", {"type": "string"}),
+    "Raftdoc-Index": (
+        "The state that this answer includes: a token for Raftdoc-Min-Index, on any node.",
+        {"type": "string", "pattern": "^[0-9]+:[0-9]+(,[0-9]+:[0-9]+)*$"},
+    ),
+    "Raftdoc-Leader": ("The leader of the group that answered.", {"type": "string"}),
+    "Raftdoc-Staleness": ("The maximal age of the state of a stale read.", {"type": "string"}),
+    "Raftdoc-Violation": (
+        "Documents were written although they break the schema of their collection: the violation of the first one.",
+        {"type": "string"},
+    ),
+    "ETag": ("The revision of the document, a strong and opaque tag.", {"type": "string"}),
+    "Set-Cookie": ("The session of the admin page.", {"type": "string"}),
+    "Content-Security-Policy": (
+        "What a page may load and do: the admin page what this node serves, a file nothing.",
+        {"type": "string"},
+    ),
+    "X-Content-Type-Options": ("The browser must not guess media types.", {"const": "nosniff"}),
+    "Referrer-Policy": ("The browser tells no other site of the admin page.", {"const": "no-referrer"}),
+    "Last-Modified": ("The time of the write, by the leader's clock.", {"type": "string"}),
+    "Accept-Ranges": ("Parts can be asked for.", {"const": "bytes"}),
+    "Content-Range": ("Which bytes these are, and how many there are.", {"type": "string"}),
+    "Content-Disposition": ("Whether a browser shows the file or saves it, and its name.", {"type": "string"}),
+    "Repr-Digest": ("The SHA-256 of the whole file.", {"type": "string"}),
+    "X-Accel-Buffering": ("A proxy must hand on each change at once.", {"const": "no"}),
+    "Location": ("The path of the created resource.", {"type": "string"}),
+    "Idempotency-Replayed": ("This is the answer of an earlier request with the same key.", {"enum": ["true"]}),
+    "Idempotency-Expires": ("The time at which the key may be forgotten.", {"type": "string"}),
+    "Accept-Patch": ("With 415: the media types of a PATCH.", {"type": "string"}),
+    "WWW-Authenticate": ("The supported ways to log in.", {"type": "string"}),
+    "Allow": ("The methods of the resource.", {"type": "string"}),
+    "Retry-After": ("Seconds after which the same request may succeed.", {"type": "integer", "minimum": 1}),
+}
+
+_EVERY_ANSWER: Final = ("Raftdoc-Node", "X-Request-Id", "Cache-Control")
+_STATE: Final = ("Raftdoc-Index", "Raftdoc-Leader")
+_SENT_WITH: Final = {
+    Access.LOCAL: ("Raftdoc-Timeout", "Raftdoc-Page", "X-Request-Id"),
+    Access.READ: (
+        "Raftdoc-Timeout",
+        "Raftdoc-Consistency",
+        "Raftdoc-Max-Staleness",
+        "Raftdoc-Min-Index",
+        "Raftdoc-Page",
+        "X-Request-Id",
+    ),
+    Access.WRITE: (
+        "Raftdoc-Timeout",
+        "Raftdoc-Consistency",
+        "Idempotency-Key",
+        "Idempotency-Scope",
+        "Raftdoc-Page",
+        "X-Request-Id",
+    ),
+    Access.MEMBERSHIP: ("Raftdoc-Timeout", "Raftdoc-Page", "X-Request-Id"),
+}
+_ERROR_HEADERS: Final = {
+    405: ("Allow",),
+    415: ("Accept-Patch",),
+    416: ("Content-Range",),
+    401: ("WWW-Authenticate",),
+    429: ("Retry-After",),
+    503: ("Retry-After",),
+    507: ("Retry-After",),
+    409: ("Idempotency-Replayed",),
+    410: ("Idempotency-Replayed",),
+    404: ("Idempotency-Replayed",),
+    412: ("Idempotency-Replayed",),
+    422: ("Idempotency-Replayed",),
+}
+
+
+def _problem_members() -> Schema:
+    return {
+        "type": TEXT | {"pattern": "^urn:raftdoc:problem:[a-z-]+$"},
+        "title": TEXT,
+        "status": {"enum": sorted(set(STATUS.values()))},
+        "detail": TEXT,
+        "code": {"enum": codes()},
+        "retryable": {"type": "boolean", "description": "Whether the same request may succeed later."},
+        "outcome": {
+            "enum": ["applied", "not_applied", "unknown"],
+            "description": "What happened to the write. This is always correct; unknown means that it cannot be known.",
+        },
+        "errors": array_of(
+            object_of(
+                {
+                    "pointer": TEXT | {"description": "A JSON Pointer to the error."},
+                    "line": {"type": "integer", "minimum": 1, "description": "The line of an NDJSON body."},
+                    "code": {"enum": codes()},
+                    "detail": TEXT,
+                },
+                optional=("pointer", "line", "code"),
+            )
+        ),
+        "limit": COUNT | {"description": "The limit that the request exceeds."},
+        "leader": NODE_OR_NULL,
+        "first": COUNT | {"description": "The oldest change that is kept."},
+        "mongo_code": COUNT | {"description": "The dialect's number for an error in a query."},
+        "index": {
+            "type": ["string", "null"],
+            "description": "The index that refused the document; null: the id is taken.",
+        },
+        "key": TEXT | {"description": "The indexed values by path, as JSON."},
+        "rule": TEXT | {"description": "The keyword of the schema that the document breaks: a JSON Pointer."},
+        "node": NODE | {"description": "The node that answered."},
+        "request_id": TEXT,
+    }
+
+
+_EXTRAS: Final = ("errors", "limit", "leader", "first", "mongo_code", "index", "key", "rule")
+
+SCHEMAS: Final[dict[str, Schema]] = ROUTE_SCHEMAS | {
+    "Problem": object_of(_problem_members(), optional=_EXTRAS, description="RFC 9457 problem details."),
+    "ResultProblem": object_of(
+        {name: schema for name, schema in _problem_members().items() if name not in ("node", "request_id")},
+        optional=(*_EXTRAS, "detail"),
+    ),
+}
+
+
+def describe_api() -> dict[str, Any]:
+    """Return the whole description."""
+    paths: dict[str, dict[str, Any]] = {}
+    for operation in OPERATIONS:
+        path = paths.setdefault(operation.path, {"parameters": _path_parameters(operation.path)})
+        path[operation.method.lower()] = _operation(operation)
+        if operation.method == "GET":
+            path["head"] = _head(operation)
+    return {
+        "openapi": "3.1.0",
+        "jsonSchemaDialect": "https://json-schema.org/draft/2020-12/schema",
+        "info": {
+            "title": "raftdoc",
+            "version": raftdoc.__version__,
+            "summary": "JSON documents; every write goes through Raft.",
+            "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
+        },
+        "paths": paths,
+        "security": [{}, {"basic": []}, {"bearer": []}],
+        "components": {
+            "schemas": {name: spelled_out(schema) for name, schema in SCHEMAS.items()},
+            "headers": {name: _header(name) for name in RESPONSE_HEADERS},
+            # Described once: with them in every operation, the whole would be three times as large.
+            "responses": {
+                str(status): _problem(status) for status in sorted(set().union(*[_errors(o) for o in OPERATIONS]))
+            },
+            "securitySchemes": {
+                "basic": {"type": "http", "scheme": "basic", "description": "A user name and password."},
+                "bearer": {"type": "http", "scheme": "bearer", "description": "A token, or a session."},
+            },
+        },
+    }
+
+
+def _operation(operation: Operation) -> dict[str, Any]:
+    described: dict[str, Any] = {"operationId": operation.id, "summary": operation.summary}
+    names = (*operation.query, "pretty")
+    parameters = [_query(name) for name in names] + [_request_header(name) for name in _headers_of(operation)]
+    described["parameters"] = parameters
+    if operation.body is not Body.NONE:
+        described["requestBody"] = _request_body(operation)
+    responses = {str(answer.status): _response(answer, operation) for answer in operation.responses}
+    for status in sorted(_errors(operation)):
+        responses[str(status)] = {"$ref": f"#/components/responses/{status}"}
+    described["responses"] = responses
+    if operation.needs is Audience.EVERYBODY:
+        described["security"] = []
+    return described
+
+
+def _errors(operation: Operation) -> frozenset[int]:
+    errors = ERRORS[operation.access] | frozenset(operation.errors)
+    if operation.needs is not Audience.EVERYBODY:
+        errors |= ACCESS_ERRORS
+    if operation.has_database:
+        # It may be one that is being restored.
+        errors |= {409}
+    return errors if operation.body is Body.NONE else errors | BODY_ERRORS
+
+
+def _head(operation: Operation) -> dict[str, Any]:
+    """Return GET for a HEAD operation, without bodies."""
+    described = _operation(operation)
+    described["operationId"] = operation.id + "_head"
+    described["summary"] = f"The headers of: {operation.summary}"
+    for response in described["responses"].values():
+        response.pop("content", None)
+    return described
+
+
+def _headers_of(operation: Operation) -> list[str]:
+    names = list(_SENT_WITH[operation.access])
+    if EVENTS in operation.media:
+        names.append("Last-Event-ID")
+    if operation.body is Body.FILE:
+        names += ["Content-Digest", "Repr-Digest"]
+    if 206 in [answer.status for answer in operation.responses]:
+        names += ["Range", "If-Range"]
+    if operation.has_database or operation.id in FENCED_OPERATIONS:
+        names.append("Raftdoc-Restore")
+    return names + [name for name in ("If-Match", "If-None-Match") if _is_condition(operation, name)]
+
+
+def _is_condition(operation: Operation, name: str) -> bool:
+    is_tagged = name == "If-None-Match" and any(answer.status == 304 for answer in operation.responses)
+    return is_tagged or name.lower().encode() in operation.preconditions
+
+
+def _path_parameters(path: str) -> list[dict[str, Any]]:
+    schemas: dict[str, Schema] = {
+        "db": {"type": "string", "pattern": NAME_PATTERN},
+        "collection": {"type": "string", "pattern": NAME_PATTERN},
+        "index": {"type": "string", "pattern": NAME_PATTERN},
+        "node": {"type": "string", "pattern": NAME_PATTERN},
+        "role": {"type": "string", "pattern": NAME_PATTERN},
+        "token": {"type": "string", "pattern": NAME_PATTERN},
+        "file": {"type": "string", "minLength": 1, "description": "The name of the file, with its slashes."},
+        "key": {"type": "string", "minLength": 1, "maxLength": limits.IDEMPOTENCY_KEY_BYTES_MAX},
+    }
+    any_text = {"type": "string", "minLength": 1}
+    names = re.findall(r"{(\w+)}", path)
+    return [{"name": name, "in": "path", "required": True, "schema": schemas.get(name, any_text)} for name in names]
+
+
+def _query(name: str) -> dict[str, Any]:
+    description, schema = QUERY_PARAMETERS[name]
+    return {"name": name, "in": "query", "description": description, "schema": spelled_out(schema)}
+
+
+def _request_header(name: str) -> dict[str, Any]:
+    description, schema = REQUEST_HEADERS[name]
+    return {"name": name, "in": "header", "description": description, "schema": spelled_out(schema)}
+
+
+def _header(name: str) -> dict[str, Any]:
+    description, schema = RESPONSE_HEADERS[name]
+    return {"description": description, "schema": spelled_out(schema)}
+
+
+def _request_body(operation: Operation) -> dict[str, Any]:
+    if operation.body is Body.PATCH:
+        schemas = dict(zip(PATCH_MEDIA, ("MergePatch", "JsonPatch", "Update"), strict=True))
+        return {"required": True, "content": {media: {"schema": ref(name)} for media, name in schemas.items()}}
+    if operation.body is Body.FILE:
+        # A file can be empty.
+        return {"required": False, "content": _bytes()}
+    if operation.body is Body.LINES:
+        assert operation.request is not None, operation.id
+        return {"required": True, "content": {NDJSON: _lines(operation.request)}}
+    if operation.body in (Body.OBJECT, Body.READ, Body.OPTIONS, Body.ACCOUNT, Body.WRITES):
+        schema = ref(operation.request or "Options")
+        is_required = operation.request is not None and operation.is_body_required
+        return {"required": is_required, "content": {JSON: {"schema": schema}}}
+    content: dict[str, Any] = {JSON: {"schema": ref("Document")}}
+    if operation.body is Body.DOCUMENTS:
+        content[NDJSON] = _lines("Document")
+    return {"required": True, "content": content}
+
+
+def _response(answer: ResponseSpec, operation: Operation) -> dict[str, Any]:
+    names = (*_EVERY_ANSWER, *answer.headers)
+    if operation.access is not Access.LOCAL:
+        names += _STATE
+    if operation.access is Access.READ:
+        names += ("Raftdoc-Staleness",)
+    if operation.access is Access.WRITE:
+        names += ("Raftdoc-Violation",)
+    described: dict[str, Any] = {"description": answer.text, "headers": _header_refs(names)}
+    if answer.schema is not None and ANY in answer.media:
+        described["content"] = _bytes()
+    elif answer.schema is not None:
+        described["content"] = {
+            media: _lines(answer.line or answer.schema, media)
+            if media in (NDJSON, EVENTS)
+            else {"schema": ref(answer.schema)}
+            for media in answer.media
+        }
+    return described
+
+
+def _bytes() -> dict[str, Any]:
+    """Return the description of a body of any type. Generators need one type by its name."""
+    return {media: {"schema": ref("Bytes")} for media in ("application/octet-stream", ANY)}
+
+
+def _lines(name: str, media: str = NDJSON) -> dict[str, Any]:
+    """Return the description of a body of lines. `x-line` is the schema of one line, or of a server-sent event's data.
+
+    OpenAPI 3.1 has no word for it.
+    """
+    # Generated clients send and receive a media type that they do not know only if it is binary.
+    schema = {"type": "string", "format": "binary"} if media == NDJSON else {"type": "string"}
+    return {"schema": schema, "x-line": ref(name)}
+
+
+def _problem(status: int) -> dict[str, Any]:
+    names = (*_EVERY_ANSWER, *_STATE, *_ERROR_HEADERS.get(status, ()))
+    return {
+        "description": HTTPStatus(status).phrase + ".",
+        "headers": _header_refs(names),
+        "content": {PROBLEM: {"schema": ref("Problem")}},
+    }
+
+
+def _header_refs(names: tuple[str, ...]) -> dict[str, Any]:
+    return {name: {"$ref": f"#/components/headers/{name}"} for name in names}

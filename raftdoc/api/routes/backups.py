@@ -1,0 +1,153 @@
+"""Backups that the cluster writes by itself."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import orjson
+
+from raftdoc.api.operation import ADMIN, DATABASE, MONITOR, Access, Body, Operation, ResponseSpec
+from raftdoc.api.protocol.answers import json_response
+from raftdoc.api.protocol.bodies import members_of
+from raftdoc.api.protocol.exchange import Call, Response
+from raftdoc.api.routes.dependencies import Dependencies
+from raftdoc.api.routes.documents import checked_name
+from raftdoc.api.routes.shapes import TEXT, Schema, array_of, object_of, options_of, ref
+from raftdoc.database.backups.options import DAY_MS, SECOND_MS, Schedule, check_place
+from raftdoc.errors import InvalidRequest, shown
+from raftdoc.periods import parse_period, shown_period
+from raftdoc.statemachine.backup_schedules import BackupSchedule
+
+PERIODS: Final = {
+    "every": (SECOND_MS, DAY_MS),
+    "base": (3600 * SECOND_MS, 365 * DAY_MS),
+    "keep": (3600 * SECOND_MS, 3650 * DAY_MS),
+    "verify": (60 * SECOND_MS, 365 * DAY_MS),
+    "drill": (60 * SECOND_MS, 365 * DAY_MS),
+}
+"""The least and the most of each, in milliseconds."""
+TOLD: Final = ("node", "until_ms", "verified_until_ms", "drilled_ms", "fault")
+
+
+BACKUP: Final = DATABASE + "/backup"
+_TIME_MS: Final[Schema] = {"type": ["integer", "null"], "minimum": 0}
+_SETTINGS: Final[dict[str, Any]] = {
+    "to": TEXT
+    | {"description": "The URL of an object store, such as `s3://bucket/backups`, or a folder in `backup_folder`."},
+    "every": TEXT | {"description": "How soon a change is in a backup: `10s` by default."},
+    "base": TEXT | {"description": "How often all documents are written again: `7d` by default."},
+    "keep": TEXT
+    | {
+        "description": "How far back one can go: by default as before, or `30d` for a new schedule. "
+        "Backups that were in the place before the schedule stay until it is named."
+    },
+    "verify": TEXT | {"description": "How often the newest base and what follows it are checked: `1d` by default."},
+    "drill": {
+        "type": ["string", "null"],
+        "description": "How often the newest backup is restored to a database that is then deleted; null: never.",
+    },
+}
+
+SCHEMAS: Final[dict[str, Schema]] = {
+    "BackupSettings": options_of(_SETTINGS, required=("to",)),
+    "Backup": object_of(
+        {
+            "database": TEXT,
+            **_SETTINGS,
+            "node": {"type": ["string", "null"], "description": "The node that writes the backups."},
+            "until_ms": _TIME_MS | {"description": "The backups have all changes up to then; null: no backup yet."},
+            "verified_until_ms": _TIME_MS | {"description": "The same, of what was read and compared."},
+            "drilled_ms": _TIME_MS | {"description": "When a restore was tried last."},
+            "fault": {"type": ["string", "null"], "description": "Why the last backup failed; null: it did not."},
+        }
+    ),
+    "Backups": object_of({"backups": array_of(ref("Backup"))}),
+}
+
+
+class Backups:
+    def __init__(self, dependencies: Dependencies) -> None:
+        self._schedules = dependencies.database.backups
+        self._folder = dependencies.settings.backup_folder
+
+    @Operation(
+        id="list_backups",
+        method="GET",
+        path="/v1/backups",
+        summary="List the scheduled backups, by database, and how far they have come.",
+        access=Access.READ,
+        needs=MONITOR,
+        responses=(ResponseSpec(200, "The whole list.", "Backups"),),
+    )
+    async def list(self, call: Call) -> Response:
+        return json_response({"backups": [_shown(each) for each in await self._schedules.list(call.request)]})
+
+    @Operation(
+        id="get_backup",
+        method="GET",
+        path=BACKUP,
+        summary="Show the scheduled backups of a database.",
+        access=Access.READ,
+        needs=MONITOR,
+        responses=(ResponseSpec(200, "The schedule, and how far the backups have come.", "Backup"),),
+    )
+    async def get(self, call: Call) -> Response:
+        return json_response(_shown(await self._schedules.get(call.request, checked_name(call.parameters[0]))))
+
+    @Operation(
+        id="put_backup",
+        method="PUT",
+        path=BACKUP,
+        summary="Have the cluster back a database up by itself.",
+        access=Access.MEMBERSHIP,
+        needs=ADMIN,
+        body=Body.OPTIONS,
+        request="BackupSettings",
+        responses=(
+            ResponseSpec(201, "The backups begin.", "Backup"),
+            ResponseSpec(200, "There was a schedule, and it was changed.", "Backup"),
+        ),
+        level=2,
+        errors=(409,),
+    )
+    async def put(self, call: Call) -> Response:
+        """`{"to": "s3://bucket/backups", "base": "7d", "keep": "30d"}`."""
+        name, body = checked_name(call.parameters[0]), members_of(call, ("to", *PERIODS))
+        place = body.pop("to", None)
+        if not isinstance(place, str):
+            raise InvalidRequest(f"to must say where the backups go (a string), not {shown(place)}", pointer="/to")
+        check_place(place, self._folder)
+        if body.get("drill", "") is None:
+            del body["drill"]
+        given = {
+            f"{member}_ms": parse_period(value, f"/{member}", least_ms=PERIODS[member][0], most_ms=PERIODS[member][1])
+            for member, value in body.items()
+        }
+        settings = Schedule(spares_earlier="keep_ms" not in given)._asdict() | given
+        created, schedule = await self._schedules.set(call.request, name, place, settings)
+        return json_response(_shown(schedule), 201 if created else 200)
+
+    @Operation(
+        id="delete_backup",
+        method="DELETE",
+        path=BACKUP,
+        summary="End the scheduled backups of a database. Their files stay.",
+        access=Access.MEMBERSHIP,
+        needs=ADMIN,
+        responses=(ResponseSpec(204, "No more backups are written."),),
+        level=2,
+    )
+    async def delete(self, call: Call) -> Response:
+        await self._schedules.drop(call.request, checked_name(call.parameters[0]))
+        return Response(204, "", b"")
+
+
+def _shown(schedule: BackupSchedule) -> dict[str, Any]:
+    settings, status = orjson.loads(schedule.settings_json), orjson.loads(schedule.status_json)
+    periods = {name: shown_period(ms) if (ms := settings[f"{name}_ms"]) else None for name in PERIODS}
+    return {
+        "database": schedule.database,
+        "to": schedule.place,
+        **periods,
+        **{name: status.get(name) for name in TOLD},
+    }

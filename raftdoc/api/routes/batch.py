@@ -1,0 +1,444 @@
+"""POST /v1/dbs/{db}/batch: independent reads and writes of single documents, one a line.
+
+    {"collection": "orders", "get": "42"}
+    {"collection": "orders", "replace": {"_id": "43", "document": {"qty": 3}, "upsert": true}, "idempotency_key": "..."}
+    {"collection": "stock", "update": {"_id": "ink", "update": {"$inc": {"qty": -1}}}, "idempotency_key": "..."}
+
+Writes have the forms of the lines of a bulk. Each line is an operation of its own, with its own outcome: one that fails
+or takes long holds up no other. All writes are proposed together, so that they share an entry of the log and an fsync.
+Puts whose keys have one stem also share a command and an idempotency record (`database.writes.shared_puts`).
+Reads begin only as fast as the client takes their answers: a short line can ask for a large document.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+import orjson
+
+from raftdoc.access.grants import Verb
+from raftdoc.api.operation import DATABASE, NDJSON, Access, Audience, Body, Operation, ResponseSpec
+from raftdoc.api.protocol.errors import describe
+from raftdoc.api.protocol.exchange import NDJSON_FIELD, Call, Reply, Response, Streamed
+from raftdoc.api.protocol.request_fields import accepted_media, check_idempotency_key, is_key_fresh, media_type
+from raftdoc.api.routes.bulk_lines import VERBS, Put, parse_put, parse_write
+from raftdoc.api.routes.bulk_writes import result_line
+from raftdoc.api.routes.dependencies import Dependencies
+from raftdoc.api.routes.documents import checked_name
+from raftdoc.api.routes.ndjson import Lines, identifier_of, read_lines
+from raftdoc.api.routes.shapes import (
+    COUNT,
+    ETAG,
+    ID,
+    RESULT_PROBLEM,
+    TEXT,
+    WRITE_LINES,
+    Schema,
+    in_a_collection,
+    options_of,
+)
+from raftdoc.auth.permissions import filter_of
+from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult
+from raftdoc.database.writes.shared_puts import KeyedPut, Share
+from raftdoc.document import DocumentId, check_id, id_text, parse_json
+from raftdoc.errors import AccessDenied, InvalidRequest, LoginRequired, NotFound, RaftdocError, shown, unknown_member
+from raftdoc.limits import BODY_DEPTH_MAX, MIB
+from raftdoc.routing.fingerprints import Fingerprint
+from raftdoc.routing.requests import Request
+from raftdoc.statemachine.outcome import Idempotency, Outcome, StoredDocument
+from raftdoc.statemachine.update_steps import Mode
+
+KEY: Final = "idempotency_key"
+KINDS: Final = ("get", *VERBS)
+MEMBERS: Final = frozenset({"collection", KEY, *KINDS})
+BEGUN_AT_ONCE: Final = 128
+"""Lines between which the loop gets its turn: some milliseconds of work, and one entry of the log."""
+OPEN_READS_MAX: Final = 256
+"""Reads of one batch that wait for their documents. A batch of the Python client has no more lines."""
+PIECE_BYTES: Final = MIB
+"""Answers are sent in pieces of about this size. No read begins while a whole piece waits for the client."""
+
+
+SCHEMAS: Final[dict[str, Schema]] = {
+    "BatchLine": {
+        "oneOf": [
+            options_of({"collection": TEXT, "get": ID}, required=("collection", "get")),
+            *(in_a_collection(line, idempotency_key=TEXT) for line in WRITE_LINES),
+        ]
+    },
+    "BatchResultsLine": options_of(
+        {
+            "n": COUNT | {"description": "The number of the line, from 0."},
+            "status": {"type": "integer"},
+            "_id": ID,
+            "etag": ETAG,
+            "document": {"type": "object"},
+            "modified": {"type": "boolean"},
+            "replayed": {"const": True, "description": "The outcome is that of an earlier request with this key."},
+            "violation": TEXT,
+            "error": RESULT_PROBLEM,
+        },
+        required=("n", "status"),
+    ),
+}
+
+
+class Line(NamedTuple):
+    """What a line asks for."""
+
+    collection: str
+    asked: DocumentId | Put | BulkItem
+    """The id of a document to read, or a write."""
+    is_read: bool
+    key: str | None
+    fingerprint: bytes
+
+
+class Batches:
+    def __init__(self, dependencies: Dependencies) -> None:
+        self._database = dependencies.database
+        self._settings = dependencies.settings
+        self._now_ns = dependencies.database.now_ns
+        self._ids = dependencies.ids
+        self._parser = dependencies.parser
+        self._count_lines = dependencies.count_lines
+
+    @Operation(
+        id="do_batch",
+        method="POST",
+        path=DATABASE + "/batch",
+        summary="Read and write single documents, one operation per line, each with its own outcome.",
+        access=Access.WRITE,
+        needs=Audience.SIGHTED,
+        level=2,
+        body=Body.LINES,
+        request="BatchLine",
+        responses=(
+            ResponseSpec(200, "One line for each operation, as soon as it is done.", "BatchResultsLine", (NDJSON,)),
+        ),
+        errors=(409, 413, 422),
+    )
+    async def post(self, call: Call) -> Reply:
+        media_type(call.fields, (NDJSON,))
+        accepted_media(call.fields, (NDJSON,))
+        if b"idempotency-key" in call.fields:
+            raise InvalidRequest(f"a batch has no key for all its lines: give each write its {KEY}")
+        (database,) = map(checked_name, call.parameters)
+        lines = await self._receive(call)
+        read_count = sum([line.is_read for line in lines])
+        self._count_lines(read_count, len(lines) - read_count)
+        is_fresh, answers = is_key_fresh(call.fields), Answers(len(lines))
+        reads = deque[tuple[int, Line]]()
+
+        def request() -> Request:
+            return Request(call.request.deadline_ns, caller=call.request.caller, is_key_fresh=is_fresh)
+
+        def begin_alone(number: int) -> None:
+            self._begin(request(), database, lines[number], answers.expect(number, lines[number]))
+
+        shared = set[int]()
+        for number, line in enumerate(lines):
+            if number and not number % BEGUN_AT_ONCE:
+                await asyncio.sleep(0)
+            if read_count < len(lines) and not number % BEGUN_AT_ONCE:
+                for share in self._shares(request(), database, lines, number):
+                    shared.update([put.number for put in share.puts])
+                    self._begin_share(request(), database, share, answers, begin_alone)
+            if line.is_read and not answers.has_room:
+                reads.append((number, line))
+            elif number not in shared:
+                begin_alone(number)
+        if answers.is_one_piece:
+            return Response(200, NDJSON_FIELD, answers.take())
+        return Streamed(200, NDJSON_FIELD, self._pieces(call, database, reads, answers))
+
+    async def _pieces(
+        self, call: Call, database: str, reads: deque[tuple[int, Line]], answers: Answers
+    ) -> AsyncIterator[bytes]:
+        """Yield all answers, each as soon as it is ready. Begin the remaining reads when there is room for them."""
+        deadline_ns = call.request.deadline_ns
+        while True:
+            if piece := answers.take():
+                sent_ns = self._now_ns()
+                yield piece
+                # A slow client does not use up the time of the reads that wait for it.
+                deadline_ns += self._now_ns() - sent_ns
+            elif not answers.left:
+                return
+            elif not (reads and answers.has_room):
+                await answers.wait()
+            if reads:
+                await asyncio.sleep(0)
+                self._begin_reads(call, database, reads, answers, deadline_ns)
+
+    def _begin_reads(
+        self, call: Call, database: str, reads: deque[tuple[int, Line]], answers: Answers, deadline_ns: int
+    ) -> None:
+        """Begin the next reads, with the rights that the caller has now."""
+        for _ in range(BEGUN_AT_ONCE):
+            if not (reads and answers.has_room):
+                return
+            number, line = reads.popleft()
+            put = answers.expect(number, line)
+            try:
+                call.request.caller = self._database.access.renewed(call.request.caller)
+            except LoginRequired as error:
+                put(_refusal(error))
+            else:
+                self._begin(Request(deadline_ns, caller=call.request.caller), database, line, put)
+
+    async def _receive(self, call: Call) -> list[Line]:
+        """Return what every line asks for; nothing is done before the last one is known to be good."""
+        settings = self._settings
+        parts = [b"batch", call.path.encode()]
+
+        def read(line: bytes, position: int) -> tuple[Line, int]:
+            return self._read(line, lambda: Fingerprint(parts, call.request.caller)), len(line)
+
+        lines = Lines(settings, read, self._parser, call.request.deadline_ns, is_atomic=False)
+        return await read_lines(call, lines, settings.bulk_bytes_max, self._now_ns, lambda piece: None)
+
+    def _read(self, line: bytes, begin: Callable[[], Fingerprint]) -> Line:
+        """Return what a line asks for; pointers in errors lead into the line.
+
+        Raises:
+            InvalidRequest: it asks for nothing that there is.
+        """
+        value = parse_json(line, depth_max=BODY_DEPTH_MAX)
+        if not isinstance(value, dict):
+            raise InvalidRequest("a line must be an object", pointer="")
+        kinds = [name for name in value if name in KINDS]
+        for name in value:
+            if name not in MEMBERS:
+                raise unknown_member(name, MEMBERS)
+        if len(kinds) != 1 or "collection" not in value:
+            raise InvalidRequest(f"a line must have a collection, and exactly one of {', '.join(KINDS)}", pointer="")
+        collection, key = value["collection"], value.get(KEY)
+        if not isinstance(collection, str):
+            raise InvalidRequest(f"collection must be a string, not {shown(collection)}", pointer="/collection")
+        checked_name(collection)
+        (kind,) = kinds
+        if kind == "get":
+            if key is not None:
+                raise InvalidRequest("a line that reads has no idempotency_key", pointer=f"/{KEY}")
+            return Line(collection, check_id(value["get"]), True, None, b"")
+        fingerprint = b""
+        if key is not None:
+            if not isinstance(key, str):
+                raise InvalidRequest(f"{KEY} must be a string, not {shown(key)}", pointer=f"/{KEY}")
+            check_idempotency_key(key.encode())
+            whole = begin()
+            whole.update(line)
+            fingerprint = whole.digest()
+        return Line(collection, self._write_of(kind, value[kind], key, line), False, key, fingerprint)
+
+    def _write_of(self, kind: str, arguments: Any, key: str | None, line: bytes) -> Put | BulkItem:
+        bytes_max = self._settings.document_bytes_max
+        if kind == "replace" and (put := parse_put(arguments, bytes_max=bytes_max)) is not None:
+            return put
+        identify = identifier_of(key, "batch", self._ids)
+        return parse_write(kind, arguments, 0, identify=identify, bytes_max=bytes_max, byte_count=len(line))
+
+    # Doing ----------------------------------------------------------------------------------------
+
+    def _shares(self, request: Request, database: str, lines: list[Line], start: int) -> list[Share]:
+        """Return the commands that the puts among the next lines can share."""
+        following = enumerate(lines[start : start + BEGUN_AT_ONCE], start)
+        puts = [
+            KeyedPut(number, collection, asked.id, asked.document, key, fingerprint)
+            for number, (collection, asked, _, key, fingerprint) in following
+            if isinstance(asked, Put) and key is not None
+        ]
+        shares = self._database.shared_puts.divide(request, database, puts) if len(puts) > 1 else []
+        return [share for share in shares if _may_write(request, database, share.collection)]
+
+    def _begin_share(
+        self, request: Request, database: str, share: Share, answers: Answers, begin_alone: Callable[[int], None]
+    ) -> None:
+        """Begin the command of several puts. Those that it leaves begin alone when it has ended."""
+
+        def answer(written: asyncio.Future[list[Outcome | None]]) -> None:
+            error = asyncio.CancelledError() if written.cancelled() else written.exception()
+            if error is not None:
+                for put in share.puts:
+                    answers.put(put.number, False, _refusal(error) if isinstance(error, RaftdocError) else error)
+                return
+            for put, outcome in zip(share.puts, written.result(), strict=True):
+                if outcome is None:
+                    begin_alone(put.number)
+                else:
+                    answers.put(put.number, False, _put_line(put.id, outcome, outcome.violations))
+
+        writing = self._database.shared_puts.write(request, database, share, self._settings.idempotency_retention_ms)
+        asyncio.ensure_future(writing).add_done_callback(answer)
+
+    def _begin(self, request: Request, database: str, line: Line, put: Callable[[bytes], None]) -> None:
+        """Begin what a line asks for; `put` is called with its answer, at once or later."""
+        if line.key is not None:
+            request.idempotency = Idempotency(line.key, line.fingerprint, self._settings.idempotency_retention_ms)
+        try:
+            begun, finish = self._do(request, database, line)
+            if begun is None or isinstance(begun, StoredDocument):
+                put(finish(begun))
+                return
+        except RaftdocError as error:
+            put(_refusal(error))
+            return
+        asyncio.ensure_future(begun).add_done_callback(partial(_done, finish, put))
+
+    def _do(
+        self, request: Request, database: str, line: Line
+    ) -> tuple[StoredDocument | Awaitable[Any] | None, Callable[[Any], bytes]]:
+        """Begin an operation; return what it comes to, and what makes a line of that."""
+        collection, asked = line.collection, line.asked
+        if request.caller is not None:
+            filter_of(request, Verb.READ if line.is_read else Verb.WRITE, database, collection)
+        if line.is_read:
+            id_: Any = asked
+            return self._database.get_document(request, database, collection, id_), partial(
+                self._found_line, request, id_
+            )
+        if isinstance(asked, Put):
+            written = self._database.put_document(
+                request, database, collection, asked.id, asked.document, if_match=None, if_none_match=False
+            )
+            return written, partial(_written_line, request, asked.id)
+        assert isinstance(asked, BulkItem)
+        done = self._database.write_bulk(
+            request,
+            database,
+            collection,
+            [asked],
+            mode=Mode.UNORDERED,
+            bytes_max=self._settings.document_bytes_max,
+        )
+        return done, partial(_item_line, request, collection, asked)
+
+    def _found_line(self, request: Request, id: DocumentId, document: StoredDocument | None) -> bytes:
+        if request.caller is None:
+            # While the read waited, this node may have learned that the cluster is locked.
+            try:
+                self._database.access.renewed(None)
+            except LoginRequired as error:
+                return _refusal(error)
+        return _document_line(id, document)
+
+
+class Answers:
+    """The lines of the answer, in the order in which they are ready. Each begins with the number of its request."""
+
+    def __init__(self, count: int) -> None:
+        self.left = count
+        self._open_read_count = 0
+        self._ready = deque[bytes]()
+        self._ready_bytes = 0
+        self._fault: BaseException | None = None
+        self._wake: asyncio.Future[None] | None = None
+
+    @property
+    def has_room(self) -> bool:
+        """Whether another read may begin."""
+        return self._open_read_count < OPEN_READS_MAX and self._ready_bytes < PIECE_BYTES
+
+    @property
+    def is_one_piece(self) -> bool:
+        """Whether `take` returns all answers."""
+        return not self.left and self._ready_bytes <= PIECE_BYTES
+
+    def expect(self, number: int, line: Line) -> Callable[[bytes | BaseException], None]:
+        """Note that a line begins, and return what takes its answer."""
+        self._open_read_count += line.is_read
+        return partial(self.put, number, line.is_read)
+
+    def put(self, number: int, is_read: bool, line: bytes | BaseException) -> None:
+        """Take the answer to a line: an object without its first brace, or what is no answer but a fault."""
+        self.left -= 1
+        self._open_read_count -= is_read
+        if isinstance(line, bytes):
+            self._ready.append(b'{"n":%d,%b\n' % (number, line))
+            self._ready_bytes += len(self._ready[-1])
+        else:
+            self._fault = line
+        if self._wake is not None and not self._wake.done():
+            self._wake.set_result(None)
+
+    def take(self) -> bytes:
+        """Return the next piece of what is ready.
+
+        Raises:
+            BaseException: the fault of a line.
+        """
+        if self._fault is not None:
+            raise self._fault
+        piece = bytearray()
+        while self._ready and len(piece) < PIECE_BYTES:
+            piece += self._ready.popleft()
+        self._ready_bytes -= len(piece)
+        return bytes(piece)
+
+    async def wait(self) -> None:
+        """Wait for the next answer."""
+        self._wake = asyncio.get_running_loop().create_future()
+        await self._wake
+
+
+def _may_write(request: Request, database: str, collection: str) -> bool:
+    try:
+        filter_of(request, Verb.WRITE, database, collection)
+    except AccessDenied:
+        return False  # Alone, each line gets this refusal.
+    return True
+
+
+def _done(finish: Callable[[Any], bytes], put: Callable[[Any], None], future: asyncio.Future[Any]) -> None:
+    if future.cancelled():
+        put(asyncio.CancelledError())
+        return
+    error = future.exception()
+    if error is None:
+        put(finish(future.result()))
+    else:
+        put(_refusal(error) if isinstance(error, RaftdocError) else error)
+
+
+def _refusal(error: RaftdocError) -> bytes:
+    problem = describe(error)
+    members: dict[str, Any] = {"status": problem["status"], "error": problem}
+    if error.replayed:
+        members["replayed"] = True
+    return orjson.dumps(members)[1:]
+
+
+def _document_line(id: DocumentId, document: StoredDocument | None) -> bytes:
+    if document is None:
+        return _refusal(NotFound("document", id_text(id)))
+    return b'"status":200,"etag":"\\"%x\\"","document":%b}' % (document.revision, document.body)
+
+
+def _written_line(request: Request, id: DocumentId, outcome: Outcome) -> bytes:
+    return _put_line(id, outcome, request.violations)
+
+
+def _put_line(id: DocumentId, outcome: Outcome, violations: tuple[int, str] | None) -> bytes:
+    status = 201 if outcome.created else 200
+    line = b'"status":%d,"_id":%b,"etag":"\\"%x\\""' % (status, orjson.dumps(id), outcome.revision)
+    more = _more(violations, is_replayed=outcome.replayed)
+    return line + (b"," + orjson.dumps(more)[1:] if more else b"}")
+
+
+def _item_line(request: Request, collection: str, item: BulkItem, bulk: BulkResult) -> bytes:
+    (result,) = bulk.results
+    more = _more(request.violations, is_replayed=bulk.replayed)
+    return orjson.dumps(result_line(collection, item, result) | more)[1:]
+
+
+def _more(violations: tuple[int, str] | None, *, is_replayed: bool) -> dict[str, Any]:
+    """Return what only some answers have."""
+    members: dict[str, Any] = {"replayed": True} if is_replayed else {}
+    if violations is not None:
+        members["violation"] = violations[1]
+    return members

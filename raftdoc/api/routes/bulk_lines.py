@@ -1,0 +1,196 @@
+"""The lines of a bulk: what each asks for, as a step of a command.
+
+    {"insert":  {"_id": 1, "qty": 2}}
+    {"replace": {"_id": 1, "document": {"qty": 3}, "upsert": true, "if_match": "\\"3e0\\""}}
+    {"update":  {"_id": 1, "update": {"$inc": {"qty": 1}}, "filter": {"qty": {"$lt": 9}}, "upsert": true}}
+    {"delete":  {"_id": 1, "if_match": "\\"3e0\\""}}
+
+`_id` says which document; an update or a deletion may name more conditions on it, of comparison and logic.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final, NamedTuple
+
+from raftdoc.api.protocol.preconditions import revision_to_match
+from raftdoc.api.routes.ndjson import Identifier
+from raftdoc.database.updates.plan import Plan, UpdateSpec
+from raftdoc.database.writes.bulk_writes import BulkItem
+from raftdoc.document import DocumentId, check_id, document_of, id_key, parse_json, with_id
+from raftdoc.errors import InvalidDocument, InvalidId, InvalidRequest, RaftdocError, shown, unknown_member
+from raftdoc.limits import BODY_DEPTH_MAX
+from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.spec_size import PORTABLE
+from raftdoc.query.updates.update import parse_update
+from raftdoc.statemachine import update_steps
+from raftdoc.statemachine.commands import expected_revision
+
+VERBS: Final = ("insert", "replace", "update", "delete")
+REPLACE_MEMBERS: Final = frozenset({"_id", "document", "upsert", "if_match"})
+UPDATE_MEMBERS: Final = frozenset({"_id", "update", "array_filters", "filter", "upsert", "if_match"})
+DELETE_MEMBERS: Final = frozenset({"_id", "filter", "if_match"})
+
+
+def parse_bulk_line(line: bytes, position: int, *, identify: Identifier, bytes_max: int) -> BulkItem:
+    """Return the item that a line describes; pointers in errors lead into the line.
+
+    Raises:
+        InvalidRequest: it describes none.
+    """
+    value = parse_json(line, depth_max=BODY_DEPTH_MAX)
+    if not isinstance(value, dict) or len(value) != 1 or next(iter(value)) not in VERBS:
+        raise InvalidRequest(f"a line must be an object with exactly one member: {', '.join(VERBS)}", pointer="")
+    ((verb, arguments),) = value.items()
+    return parse_write(verb, arguments, position, identify=identify, bytes_max=bytes_max, byte_count=len(line))
+
+
+def parse_write(
+    verb: str, arguments: Any, position: int, *, identify: Identifier, bytes_max: int, byte_count: int
+) -> BulkItem:
+    """Return the item that one of VERBS with its arguments describes; `byte_count` is their size. Raises as above."""
+    if not isinstance(arguments, dict):
+        raise InvalidRequest(f"{verb} must be an object, not {shown(arguments)}", pointer=f"/{verb}")
+    try:
+        match verb:
+            case "insert":
+                return _insert(arguments, position, identify, bytes_max)
+            case "replace":
+                return _replace(_Arguments(arguments, REPLACE_MEMBERS), bytes_max)
+            case "update":
+                return _update(_Arguments(arguments, UPDATE_MEMBERS), bytes_max, byte_count)
+            case _:
+                return _delete(_Arguments(arguments, DELETE_MEMBERS), byte_count)
+    except RaftdocError as error:
+        error.pointer = f"/{verb}{error.pointer or ''}"
+        raise
+
+
+class Put(NamedTuple):
+    """A document that is created or replaced without conditions."""
+
+    id: DocumentId
+    document: bytes
+
+
+def parse_put(arguments: Any, *, bytes_max: int) -> Put | None:
+    """Return what the arguments of `replace` ask for, if that is a Put: it is quicker to do than an item.
+
+    Raises as `parse_write` does.
+    """
+    if not isinstance(arguments, dict) or arguments.get("upsert") is not True or "if_match" in arguments:
+        return None
+    try:
+        return _replacement(_Arguments(arguments, REPLACE_MEMBERS), bytes_max)
+    except RaftdocError as error:
+        error.pointer = f"/replace{error.pointer or ''}"
+        raise
+
+
+class _Arguments:
+    """The members of one line."""
+
+    def __init__(self, members: dict[str, Any], known: frozenset[str]) -> None:
+        for name in members:
+            if name not in known:
+                raise unknown_member(name, known)
+        if "_id" not in members:
+            raise InvalidRequest("the member _id is missing", pointer="/_id")
+        self.members = members
+        self.id = check_id(members["_id"])
+
+    def flag(self, name: str) -> bool:
+        value = self.members.get(name, False)
+        if not isinstance(value, bool):
+            raise InvalidRequest(f"{name} must be true or false, not {shown(value)}", pointer=f"/{name}")
+        return value
+
+    def needed(self, name: str) -> Any:
+        if name not in self.members:
+            raise InvalidRequest(f"the member {name} is missing", pointer=f"/{name}")
+        return self.members[name]
+
+    @property
+    def if_match(self) -> int | None:
+        """The revision of `if_match`, which is an entity tag."""
+        tag = self.members.get("if_match")
+        if tag is None:
+            return None
+        if not isinstance(tag, str):
+            raise InvalidRequest(f"if_match must be an entity tag (a string), not {shown(tag)}", pointer="/if_match")
+        return revision_to_match({b"if-match": tag.encode()})
+
+    def filter(self) -> dict[str, Any]:
+        """Return the whole filter of the document.
+
+        Raises:
+            InvalidRequest: `filter` is not an object, or has an `_id`.
+        """
+        conditions = self.members.get("filter", {})
+        if not isinstance(conditions, dict) or "_id" in conditions:
+            raise InvalidRequest("filter must be an object of conditions on other fields than _id", pointer="/filter")
+        return {**conditions, "_id": self.id}
+
+
+def _insert(document: dict[str, Any], position: int, identify: Identifier, bytes_max: int) -> BulkItem:
+    id_, body = identify(document_of(document, bytes_max=bytes_max), position)
+    return BulkItem(id_, update_steps.insert(id_, body), None, len(body))
+
+
+def _replace(arguments: _Arguments, bytes_max: int) -> BulkItem:
+    id_, body = _replacement(arguments, bytes_max)
+    step = update_steps.replace(
+        id_key(id_), body, expected=expected_revision(arguments.if_match), upsert=arguments.flag("upsert")
+    )
+    return BulkItem(id_, step, None, len(body))
+
+
+def _replacement(arguments: _Arguments, bytes_max: int) -> Put:
+    document = arguments.needed("document")
+    if not isinstance(document, dict):
+        raise InvalidDocument(f"a document is a JSON object, not {shown(document)}", pointer="/document")
+    try:
+        parsed = document_of(document, bytes_max=bytes_max)
+    except RaftdocError as error:
+        error.pointer = f"/document{error.pointer or ''}"
+        raise
+    if parsed.id is not None and id_key(parsed.id) != id_key(arguments.id):
+        raise InvalidId("the _id of the document differs from the _id of the line", pointer="/document/_id")
+    return Put(arguments.id, with_id(parsed.normal, arguments.id))
+
+
+def _update(arguments: _Arguments, bytes_max: int, byte_count: int) -> BulkItem:
+    wanted = UpdateSpec(
+        filter=arguments.filter(),
+        update=arguments.needed("update"),
+        array_filters=arguments.members.get("array_filters"),
+        upsert=arguments.flag("upsert"),
+        if_match=arguments.if_match,
+        bytes_max=bytes_max,
+    )
+    return _item(arguments, wanted, byte_count)
+
+
+def _delete(arguments: _Arguments, byte_count: int) -> BulkItem:
+    return _item(
+        arguments, UpdateSpec(filter=arguments.filter(), is_delete=True, if_match=arguments.if_match), byte_count
+    )
+
+
+def _item(arguments: _Arguments, wanted: UpdateSpec, byte_count: int) -> BulkItem:
+    # The moment counts for nothing here: what needs it is done at apply, by log time.
+    plan = Plan(wanted, 0)
+    step = plan.by_id_step()
+    if step is None:
+        # If the line is too long for apply, these say so.
+        parse_filter(wanted.filter, "/filter", limits=PORTABLE)
+        if not wanted.is_delete:
+            parse_update(wanted.update, wanted.array_filters, "/update", limits=PORTABLE)
+        if wanted.upsert:
+            # If the new document cannot be made, this says why.
+            plan.upsert_step()
+        raise InvalidRequest(
+            "a line of a bulk can filter by comparison and logic, and update by operators: use an update request "
+            "for patterns and pipelines"
+        )
+    (change,) = plan.changes()
+    return BulkItem(arguments.id, step, change, byte_count)

@@ -1,0 +1,201 @@
+"""The cluster as this node sees it: its status, its Raft groups, their leaders, and the end of an upgrade."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from raftdoc.access.caller import Caller
+from raftdoc.api.operation import ADMIN, MONITOR, Access, Audience, Body, Operation, ResponseSpec
+from raftdoc.api.protocol.answers import json_response
+from raftdoc.api.protocol.bodies import members_of
+from raftdoc.api.protocol.exchange import Call, Response
+from raftdoc.api.routes.dependencies import Dependencies
+from raftdoc.api.routes.shapes import (
+    ADDRESSES,
+    COUNT,
+    LOAD,
+    NODE,
+    NODE_OR_NULL,
+    NODE_STATE,
+    TEXT,
+    VERSION,
+    Schema,
+    array_of,
+    object_of,
+    ref,
+)
+from raftdoc.cluster.descriptions import GroupStatus
+from raftdoc.errors import InvalidRequest, shown
+from raftdoc.ids import GroupId, NodeId
+from raftdoc.sharding import Load
+
+SCHEMAS: Final[dict[str, Schema]] = {
+    "Replica": object_of({"node": NODE, "role": TEXT, "applied_index": {"type": ["integer", "null"]}}),
+    "Group": object_of(
+        {
+            "id": COUNT,
+            "database": {"type": ["string", "null"], "description": "null: the catalog."},
+            "leader": NODE_OR_NULL,
+            "term": COUNT,
+            "commit_index": COUNT,
+            "replicas": array_of(ref("Replica")),
+            "part": {
+                "type": ["integer", "null"],
+                "description": "The part of the database that it serves, from 1 on. null: it serves all of it, or is "
+                "the home group of the parts.",
+            },
+            "document_bytes": {
+                "type": ["integer", "null"],
+                "description": "The size of its documents; null: the answering node does not know it yet.",
+            },
+            "load": LOAD,
+        }
+    ),
+    "Groups": object_of({"groups": array_of(ref("Group"))}),
+    "Member": object_of(
+        {
+            "id": NODE,
+            **ADDRESSES,
+            "alive": {"type": "boolean"},
+            "state": NODE_STATE,
+            "version": VERSION,
+            "store_id": TEXT | {"description": "The id of its data directory."},
+        }
+    ),
+    "Cluster": object_of(
+        {
+            "cluster_id": TEXT,
+            "node": NODE | {"description": "The node that answered."},
+            "members": array_of(ref("Member")),
+            "groups": array_of(ref("Group")),
+            "limits": {"type": "object", "additionalProperties": {"type": "integer"}},
+            "level": COUNT | {"description": "The level that determines what the cluster writes and does."},
+            "upgrade": {
+                "type": ["object", "null"],
+                "description": "null: the cluster is at the highest level that this node knows.",
+                "required": ["level", "waits_for"],
+                "properties": {
+                    "level": COUNT | {"description": "The level that `finish-upgrade` leads to."},
+                    "waits_for": array_of(TEXT)
+                    | {"description": "The reasons why the upgrade cannot be finished; empty: it can be."},
+                },
+                "additionalProperties": False,
+            },
+        }
+    ),
+    "FinishUpgradeRequest": object_of({}),
+    "FinishedUpgrade": object_of(
+        {"level": COUNT, "raised": {"type": "boolean", "description": "false: the cluster had this level already."}}
+    ),
+    "Transfer": object_of({"group": COUNT, "to": NODE_OR_NULL}),
+    "TransferRequest": object_of(
+        {"group": COUNT, "to": NODE_OR_NULL | {"description": "null, or without it: the group chooses."}},
+        optional=("to",),
+    ),
+}
+
+
+class Cluster:
+    def __init__(self, dependencies: Dependencies) -> None:
+        self._database = dependencies.database
+
+    @Operation(
+        id="get_cluster",
+        method="GET",
+        path="/v1/cluster",
+        summary="Show the cluster as this node sees it.",
+        access=Access.LOCAL,
+        needs=Audience.USERS,
+        responses=(ResponseSpec(200, "Members, groups and limits.", "Cluster"),),
+    )
+    def get_cluster(self, call: Call) -> Response:
+        status = self._database.cluster_status()
+        members = [member._asdict() for member in status.members]
+        groups = [_group(group, call.request.caller) for group in status.groups]
+        upgrade = status.upgrade
+        return json_response(
+            {
+                "cluster_id": status.cluster_id,
+                "node": status.node,
+                "members": members,
+                "groups": groups,
+                "limits": status.limits,
+                "level": status.level,
+                "upgrade": None if upgrade is None else upgrade._asdict(),
+            }
+        )
+
+    @Operation(
+        id="list_groups",
+        method="GET",
+        path="/v1/cluster/groups",
+        summary="List the Raft groups as this node sees them.",
+        access=Access.LOCAL,
+        needs=MONITOR,
+        responses=(
+            ResponseSpec(200, "All groups. Less is known about groups without a replica on this node.", "Groups"),
+        ),
+    )
+    def list_groups(self, call: Call) -> Response:
+        groups = self._database.cluster_status().groups
+        return json_response({"groups": [_group(group, call.request.caller) for group in groups]})
+
+    @Operation(
+        id="transfer_leader",
+        method="POST",
+        path="/v1/cluster/transfer-leader",
+        summary="Hand the leadership of a group over.",
+        access=Access.MEMBERSHIP,
+        needs=ADMIN,
+        body=Body.OPTIONS,
+        request="TransferRequest",
+        responses=(ResponseSpec(202, "The hand-over has begun.", "Transfer"),),
+    )
+    async def transfer_leader(self, call: Call) -> Response:
+        """`{"group": 7, "to": "n2"}`; without `to` the group chooses."""
+        body = members_of(call, ("group", "to"))
+        group, target = body.get("group"), body.get("to")
+        if type(group) is not int or not 0 <= group < 1 << 32:
+            raise InvalidRequest(f"group must be the id of a group (an integer), not {shown(group)}", pointer="/group")
+        if target is not None and not isinstance(target, str):
+            raise InvalidRequest(f"to must be the id of a node (a string), not {shown(target)}", pointer="/to")
+        node = None if target is None else NodeId(target)
+        await self._database.transfer_leader(GroupId(group), node, call.request.deadline_ns)
+        return json_response({"group": group, "to": target}, 202)
+
+    @Operation(
+        id="finish_upgrade",
+        method="POST",
+        path="/v1/cluster/finish-upgrade",
+        summary="Bring the cluster to the level of this release, once every node runs it.",
+        access=Access.MEMBERSHIP,
+        needs=ADMIN,
+        body=Body.OPTIONS,
+        request="FinishUpgradeRequest",
+        is_body_required=False,
+        responses=(ResponseSpec(200, "The cluster is at that level.", "FinishedUpgrade"),),
+    )
+    async def finish_upgrade(self, call: Call) -> Response:
+        """`{}`, or nothing."""
+        members_of(call, ())
+        info = await self._database.finish_upgrade(call.request)
+        return json_response({"level": info.level, "raised": info.is_raised})
+
+
+def _group(group: GroupStatus, caller: Caller | None) -> dict[str, Any]:
+    """Return what is shown of a group; databases that the caller has no right in have no name."""
+    replicas = [replica._asdict() for replica in group.replicas]
+    shown_group = group._asdict() | {"replicas": replicas, "load": shown_load(group.load)}
+    if caller is not None and group.database is not None and not caller.rights.sees(group.database):
+        shown_group["database"] = None
+    return shown_group
+
+
+def shown_load(load: Load | None) -> dict[str, float] | None:
+    """Return the shares of a processor core that a group takes where it is led, and on each other node."""
+    if load is None:
+        return None
+    return {
+        "leader": round((load.applying + load.serving) / 1_000_000, 3),
+        "follower": round(load.applying / 1_000_000, 3),
+    }

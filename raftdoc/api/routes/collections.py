@@ -1,0 +1,192 @@
+"""Collections: create, show, change, rename and delete."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from raftdoc.api.operation import (
+    COLLECTION,
+    COLLECTIONS,
+    REPLAY,
+    SCHEMA,
+    Access,
+    Audience,
+    Body,
+    Operation,
+    ResponseSpec,
+)
+from raftdoc.api.protocol.answers import json_response, replay_fields
+from raftdoc.api.protocol.bodies import members_of, parse_object
+from raftdoc.api.protocol.exchange import Call, Response
+from raftdoc.api.routes.databases import new_name, put_response
+from raftdoc.api.routes.dependencies import Dependencies
+from raftdoc.api.routes.documents import checked_name
+from raftdoc.api.routes.shapes import COUNT, TEXT, TIME_MS, Schema, array_of, object_of, ref
+from raftdoc.auth.permissions import reads_all
+from raftdoc.errors import InvalidRequest, shown
+from raftdoc.statemachine.outcome import CollectionInfo
+
+_COLLECTION_OPTIONS: Final[Schema] = {
+    "schema": {
+        "type": ["object", "boolean", "null"],
+        "description": "The JSON Schema for every document; null removes it.",
+    },
+    "on_violation": {
+        "enum": ["refuse", "warn"],
+        "description": "What happens to a document that breaks it: refuse, or write and report in Raftdoc-Violation.",
+    },
+}
+
+SCHEMAS: Final[dict[str, Schema]] = {
+    "Collection": object_of(
+        {
+            "name": TEXT,
+            "created_ms": TIME_MS,
+            "document_count": COUNT,
+            "document_bytes": COUNT,
+            # Without a title, generators call it CollectionOptions, as the request is called.
+            "options": {"title": "StoredOptions", "type": "object", "properties": _COLLECTION_OPTIONS},
+            "id": COUNT | {"description": "Never used again in this database."},
+            "digest": {
+                "type": ["string", "null"],
+                "description": "Over all documents and their revisions: replicas with the same state have the same. "
+                "A restored or copied collection has another one: compare the checksums of the databases instead. "
+                "Null: the user may not read the whole collection.",
+            },
+        }
+    ),
+    "CollectionOptions": object_of(_COLLECTION_OPTIONS, optional=tuple(_COLLECTION_OPTIONS)),
+    "Collections": object_of({"collections": array_of(ref("Collection"))}),
+    "NewCollectionName": object_of(
+        {
+            "to": TEXT | {"description": "The new name."},
+            "drop_target": {"type": "boolean", "description": "Whether a collection that has this name is deleted."},
+        },
+        optional=("drop_target",),
+    ),
+}
+
+
+class Collections:
+    def __init__(self, dependencies: Dependencies) -> None:
+        self._database = dependencies.database
+        self._retention_ms = dependencies.settings.idempotency_retention_ms
+
+    @Operation(
+        id="list_collections",
+        method="GET",
+        path=COLLECTIONS,
+        summary="List the collections of a database, by name, with their sizes.",
+        access=Access.READ,
+        needs=Audience.SIGHTED,
+        responses=(ResponseSpec(200, "The whole list.", "Collections"),),
+    )
+    async def list_collections(self, call: Call) -> Response:
+        collections = await self._database.collections(call.request, checked_name(call.parameters[0]))
+        return json_response({"collections": [_shown(call, info) for info in collections]})
+
+    @Operation(
+        id="create_collection",
+        method="PUT",
+        path=COLLECTION,
+        summary="Create a collection with options. Without options, the first write also creates it.",
+        access=Access.WRITE,
+        needs=SCHEMA,
+        body=Body.OPTIONS,
+        responses=(
+            ResponseSpec(201, "It was created.", "Collection", headers=("Location", *REPLAY)),
+            ResponseSpec(200, "It existed already, with the same options.", "Collection", headers=REPLAY),
+        ),
+        errors=(409,),
+    )
+    async def create_collection(self, call: Call) -> Response:
+        database, name = map(checked_name, call.parameters)
+        outcome, info = await self._database.create_collection(call.request, database, name, parse_object(call.body))
+        return put_response(call, _shown(call, info), outcome, self._retention_ms)
+
+    @Operation(
+        id="get_collection",
+        method="GET",
+        path=COLLECTION,
+        summary="Show a collection: its options, and the number and size of its documents.",
+        access=Access.READ,
+        needs=Audience.SIGHTED,
+        responses=(ResponseSpec(200, "Its current state.", "Collection"),),
+    )
+    async def get_collection(self, call: Call) -> Response:
+        database, name = map(checked_name, call.parameters)
+        return json_response(_shown(call, await self._database.collection_info(call.request, database, name)))
+
+    @Operation(
+        id="set_collection",
+        method="PATCH",
+        path=COLLECTION,
+        summary="Change options of a collection: its schema, and what happens to documents that break it.",
+        access=Access.WRITE,
+        needs=SCHEMA,
+        body=Body.OPTIONS,
+        request="CollectionOptions",
+        is_body_required=False,
+        responses=(ResponseSpec(200, "Its new state.", "Collection", headers=REPLAY),),
+        level=2,
+        errors=(409,),
+    )
+    async def set_collection(self, call: Call) -> Response:
+        database, name = map(checked_name, call.parameters)
+        outcome, info = await self._database.set_collection(call.request, database, name, parse_object(call.body))
+        return json_response(_shown(call, info), fields=replay_fields(call, outcome, self._retention_ms))
+
+    @Operation(
+        id="rename_collection",
+        method="POST",
+        path=COLLECTION + "/rename",
+        summary="Give a collection another name. It keeps its documents, options and indexes, and takes a moment.",
+        access=Access.WRITE,
+        needs=SCHEMA,
+        body=Body.OPTIONS,
+        request="NewCollectionName",
+        responses=(ResponseSpec(200, "What it is now.", "Collection", headers=REPLAY),),
+        level=2,
+        errors=(409,),
+    )
+    async def rename_collection(self, call: Call) -> Response:
+        """`{"to": "orders", "drop_target": true}`."""
+        (database, name), body = map(checked_name, call.parameters), members_of(call, ("to", "drop_target"))
+        drops_target = body.get("drop_target", False)
+        if not isinstance(drops_target, bool):
+            detail = f"drop_target must be true or false, not {shown(drops_target)}"
+            raise InvalidRequest(detail, pointer="/drop_target")
+        to = new_name(body)
+        call.to = f"{database}.{to}"
+        outcome, info = await self._database.rename_collection(
+            call.request, database, name, to, drop_target=drops_target
+        )
+        return json_response(_shown(call, info), fields=replay_fields(call, outcome, self._retention_ms))
+
+    @Operation(
+        id="delete_collection",
+        method="DELETE",
+        path=COLLECTION,
+        summary="Delete a collection with its documents. A later write creates it again.",
+        access=Access.WRITE,
+        needs=SCHEMA,
+        responses=(ResponseSpec(204, "It was deleted.", headers=REPLAY),),
+    )
+    async def delete_collection(self, call: Call) -> Response:
+        database, name = map(checked_name, call.parameters)
+        outcome = await self._database.drop_collection(call.request, database, name)
+        return Response(204, replay_fields(call, outcome, self._retention_ms), b"")
+
+
+def _shown(call: Call, info: CollectionInfo) -> dict[str, Any]:
+    """Return what the sender of a call may know of a collection. By its digest he could tell whether he guesses right
+    what is in a document."""
+    return {
+        "name": info.name,
+        "created_ms": info.created_ms,
+        "document_count": info.document_count,
+        "document_bytes": info.document_bytes,
+        "options": info.options,
+        "id": info.id,
+        "digest": info.digest if reads_all(call.request, call.parameters[0], info.name) else None,
+    }

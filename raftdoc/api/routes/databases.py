@@ -1,0 +1,321 @@
+"""Databases: create, show, change, rename, restore and delete."""
+
+from __future__ import annotations
+
+from typing import Any, Final, NamedTuple
+
+from raftdoc.access.grants import Verb
+from raftdoc.api.operation import (
+    DATABASE,
+    DATABASES,
+    READ,
+    REPLAY,
+    SCHEMA,
+    Access,
+    Audience,
+    Body,
+    Operation,
+    ResponseSpec,
+)
+from raftdoc.api.protocol.answers import json_response, replay_fields
+from raftdoc.api.protocol.bodies import members_of, parse_object
+from raftdoc.api.protocol.exchange import Call, Response
+from raftdoc.api.routes.cluster import shown_load
+from raftdoc.api.routes.dependencies import Dependencies
+from raftdoc.api.routes.documents import checked_name
+from raftdoc.api.routes.shapes import COUNT, LOAD, NODE, NODE_OR_NULL, TEXT, TIME_MS, Schema, array_of, object_of, ref
+from raftdoc.auth.permissions import require_whole
+from raftdoc.database.descriptions import DatabaseInfo
+from raftdoc.errors import InvalidRequest, UnknownOption, escaped, shown
+from raftdoc.ids import Index
+from raftdoc.limits import CHANGES_KEEP_MS_MAX, CHANGES_KEEP_MS_MIN
+from raftdoc.periods import parse_period, shown_period
+from raftdoc.statemachine.outcome import ChangesInfo, Outcome
+
+_CHANGES_SETTINGS: Final[Schema] = {
+    "keep": TEXT | {"description": "How long changes are kept: `90m`, `24h`, `7d`."},
+    "old": {"type": "boolean", "description": "Whether the old documents are kept as well."},
+}
+
+SCHEMAS: Final[dict[str, Schema]] = {
+    "Database": object_of(
+        {
+            "name": TEXT,
+            "group": COUNT | {"description": "Its home group."},
+            "created_ms": TIME_MS,
+            "options": {"type": "object", "description": "`parts`: into how many groups its documents are spread."},
+            "replicas": array_of(NODE) | {"description": "Of its home group."},
+            "parts": array_of(ref("Part")) | {"description": "Only of a database that has several."},
+            "changes": {
+                "description": "The change log; false: it is off. Only in the answer for a single database.",
+                "anyOf": [
+                    {"const": False},
+                    object_of({**_CHANGES_SETTINGS, "always": {"type": "boolean"}, "bytes": COUNT}),
+                ],
+            },
+        },
+        optional=("parts", "changes"),
+    ),
+    "Part": object_of(
+        {
+            "group": COUNT,
+            "replicas": array_of(NODE),
+            "leader": NODE_OR_NULL,
+            "document_count": {
+                "type": ["integer", "null"],
+                "description": "null: the part does not answer now, or the answer is about several databases.",
+            },
+            "document_bytes": {"type": ["integer", "null"]},
+            "load": LOAD,
+        }
+    ),
+    "DatabaseSettings": object_of(
+        {
+            "changes": {
+                "description": "true or an object keeps the change log on; false switches it off and deletes it.",
+                "anyOf": [{"type": "boolean"}, object_of(_CHANGES_SETTINGS, optional=tuple(_CHANGES_SETTINGS))],
+            }
+        },
+        optional=("changes",),
+    ),
+    "Databases": object_of({"databases": array_of(ref("Database"))}),
+    "NewName": object_of({"to": TEXT | {"description": "The new name."}}),
+    "RestoreNote": object_of(
+        {
+            "above": TEXT
+            | {
+                "pattern": "^[0-9]+$",
+                "description": "To begin with: a log index above all that the earlier database had.",
+            },
+            "note": {"type": "object", "description": "`options` of the database show it as `restoring`."},
+        },
+        optional=("above",),
+    ),
+    "Checksums": object_of({"checksums": {"type": "object", "additionalProperties": TEXT}}),
+}
+
+
+class Databases:
+    def __init__(self, dependencies: Dependencies) -> None:
+        self._database = dependencies.database
+        self._retention_ms = dependencies.settings.idempotency_retention_ms
+
+    @Operation(
+        id="list_databases",
+        method="GET",
+        path=DATABASES,
+        summary="List the databases, by name.",
+        access=Access.READ,
+        needs=Audience.USERS,
+        responses=(ResponseSpec(200, "The whole list.", "Databases"),),
+    )
+    async def list_databases(self, call: Call) -> Response:
+        databases = await self._database.databases(call.request)
+        return json_response({"databases": [_shown(info) for info in databases]})
+
+    @Operation(
+        id="create_database",
+        method="PUT",
+        path=DATABASE,
+        summary="Create a database. The answer comes when it accepts writes.",
+        access=Access.WRITE,
+        needs=SCHEMA,
+        body=Body.OPTIONS,
+        responses=(
+            ResponseSpec(201, "It was created.", "Database", headers=("Location", *REPLAY)),
+            ResponseSpec(200, "It existed already, with the same options.", "Database", headers=REPLAY),
+        ),
+        errors=(409,),
+    )
+    async def create_database(self, call: Call) -> Response:
+        name = checked_name(call.parameters[0])
+        outcome, info = await self._database.create_database(call.request, name, parse_object(call.body))
+        return put_response(call, _shown(info), outcome, self._retention_ms)
+
+    @Operation(
+        id="get_database",
+        method="GET",
+        path=DATABASE,
+        summary="Show a database.",
+        access=Access.READ,
+        needs=Audience.SIGHTED,
+        responses=(ResponseSpec(200, "Its current state.", "Database"),),
+    )
+    async def get_database(self, call: Call) -> Response:
+        info = await self._database.database_info(call.request, checked_name(call.parameters[0]))
+        return json_response(_shown(info))
+
+    @Operation(
+        id="set_database",
+        method="PATCH",
+        path=DATABASE,
+        summary="Change settings of a database: how long its changes are kept for feeds.",
+        access=Access.WRITE,
+        needs=SCHEMA,
+        body=Body.OPTIONS,
+        request="DatabaseSettings",
+        is_body_required=False,
+        responses=(ResponseSpec(200, "Its new state.", "Database", headers=REPLAY),),
+        errors=(409,),
+    )
+    async def set_database(self, call: Call) -> Response:
+        name, wanted = checked_name(call.parameters[0]), parse_changes(parse_object(call.body))
+        if wanted is None:
+            return json_response(_shown(await self._database.database_info(call.request, name)))
+        if wanted.is_on:
+            change = self._database.keep_changes(call.request, name, old=wanted.old, keep_ms=wanted.keep_ms)
+        else:
+            change = self._database.stop_changes(call.request, name)
+        outcome, info = await change
+        return json_response(_shown(info), fields=replay_fields(call, outcome, self._retention_ms))
+
+    @Operation(
+        id="rename_database",
+        method="POST",
+        path=DATABASE + "/rename",
+        summary="Give a database another name.",
+        access=Access.WRITE,
+        needs=SCHEMA,
+        body=Body.OPTIONS,
+        request="NewName",
+        responses=(ResponseSpec(200, "What it is now.", "Database", headers=REPLAY),),
+        level=2,
+        errors=(409,),
+    )
+    async def rename_database(self, call: Call) -> Response:
+        """`{"to": "shop"}`."""
+        name, to = checked_name(call.parameters[0]), new_name(members_of(call, ("to",)))
+        call.to = to
+        outcome, info = await self._database.rename_database(call.request, name, to)
+        return json_response(_shown(info), fields=replay_fields(call, outcome, self._retention_ms))
+
+    @Operation(
+        id="note_restore",
+        method="PUT",
+        path=DATABASE + "/restore",
+        summary="Say how far the restore of a database has come. Until it is renamed, only requests with "
+        "`Raftdoc-Restore` can use it.",
+        access=Access.WRITE,
+        needs=SCHEMA,
+        body=Body.OPTIONS,
+        request="RestoreNote",
+        responses=(ResponseSpec(204, "It is noted."),),
+        level=2,
+        errors=(409,),
+    )
+    async def note_restore(self, call: Call) -> Response:
+        """`{"above": "4294967296", "note": {"of": "shop"}}`."""
+        name, body = checked_name(call.parameters[0]), members_of(call, ("above", "note"))
+        note, above = body.get("note"), body.get("above", "0")
+        if not isinstance(note, dict):
+            raise InvalidRequest(f"note must be an object, not {shown(note)}", pointer="/note")
+        if not isinstance(above, str) or not above.isdecimal() or len(above) > 20 or int(above) >= 1 << 43:
+            raise InvalidRequest(
+                f"above must be a log index as a string of digits, not {shown(above)}", pointer="/above"
+            )
+        await self._database.note_restore(call.request, name, note, Index(int(above)) if "above" in body else None)
+        return Response(204, "", b"")
+
+    @Operation(
+        id="get_checksums",
+        method="GET",
+        path=DATABASE + "/checksums",
+        summary="Compute a checksum of the documents of each collection: the same for the same ones anywhere.",
+        access=Access.READ,
+        needs=READ,
+        responses=(ResponseSpec(200, "All checksums, as of one moment.", "Checksums"),),
+        level=2,
+        errors=(409,),
+    )
+    async def get_checksums(self, call: Call) -> Response:
+        name, caller = checked_name(call.parameters[0]), call.request.caller
+        if caller is not None:
+            require_whole(caller, Verb.READ, name, "read")
+        checksums = await self._database.checksums(call.request, name)
+        # A restore creates collections in another order, and callers compare two answers as text.
+        return json_response({"checksums": dict(sorted(checksums.items()))})
+
+    @Operation(
+        id="delete_database",
+        method="DELETE",
+        path=DATABASE,
+        summary="Delete a database with all its collections.",
+        access=Access.WRITE,
+        needs=SCHEMA,
+        responses=(ResponseSpec(204, "It was deleted.", headers=REPLAY),),
+    )
+    async def delete_database(self, call: Call) -> Response:
+        outcome = await self._database.drop_database(call.request, checked_name(call.parameters[0]))
+        return Response(204, replay_fields(call, outcome, self._retention_ms), b"")
+
+
+def new_name(body: dict[str, Any]) -> str:
+    to = body.get("to")
+    if not isinstance(to, str):
+        raise InvalidRequest(f"to must be the new name (a string), not {shown(to)}", pointer="/to")
+    return checked_name(to)
+
+
+def _shown(info: DatabaseInfo) -> dict[str, Any]:
+    shown = {
+        "name": info.name,
+        "group": info.group,
+        "created_ms": info.created_ms,
+        "options": info.options,
+        "replicas": list(info.replicas),
+    }
+    if info.parts:
+        shown["parts"] = [part._asdict() | {"load": shown_load(part.load)} for part in info.parts]
+    return shown if info.changes is None else shown | {"changes": shown_changes(info.changes)}
+
+
+def put_response(call: Call, shown: dict[str, Any], outcome: Outcome, retention_ms: int) -> Response:
+    """Return the response to a PUT that has created a database or a collection, or found that it exists."""
+    fields = replay_fields(call, outcome, retention_ms)
+    if outcome.created:
+        return json_response(shown, 201, f"Location: {call.path}\r\n{fields}")
+    return json_response(shown, fields=fields)
+
+
+class ChangeLogOptions(NamedTuple):
+    """None: as it is."""
+
+    is_on: bool
+    keep_ms: int | None = None
+    old: bool | None = None
+
+
+def parse_changes(body: dict[str, Any]) -> ChangeLogOptions | None:
+    """Return what the settings of a database say of its change log; None: nothing.
+
+    Raises:
+        UnknownOption, InvalidRequest: they cannot be so.
+    """
+    for name in body:
+        if name != "changes":
+            raise UnknownOption(f"a database has no setting {name[:100]!r}", pointer=f"/{escaped(name)}")
+    if not body:
+        return None
+    wanted = body["changes"]
+    if isinstance(wanted, bool):
+        return ChangeLogOptions(wanted)
+    if not isinstance(wanted, dict):
+        raise InvalidRequest("changes must be true, false or an object", pointer="/changes")
+    for name in wanted:
+        if name not in ("keep", "old"):
+            raise UnknownOption(f"changes has no member {name[:100]!r}", pointer=f"/changes/{escaped(name)}")
+    old = wanted.get("old")
+    if "old" in wanted and not isinstance(old, bool):
+        raise InvalidRequest("old must be true or false", pointer="/changes/old")
+    keep_ms = None
+    if "keep" in wanted:
+        keep_ms = parse_period(
+            wanted["keep"], "/changes/keep", least_ms=CHANGES_KEEP_MS_MIN, most_ms=CHANGES_KEEP_MS_MAX
+        )
+    return ChangeLogOptions(True, keep_ms, old)
+
+
+def shown_changes(info: ChangesInfo) -> dict[str, Any] | bool:
+    if not info.is_on:
+        return False
+    return {"keep": shown_period(info.keep_ms), "old": info.old, "always": info.always, "bytes": info.byte_count}

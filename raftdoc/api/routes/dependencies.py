@@ -1,0 +1,28 @@
+"""What the server gives to each resource."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from raftdoc.api.protocol.parsing import Parser
+from raftdoc.api.routes.generated_ids import IdSource
+from raftdoc.api.settings import HttpSettings
+from raftdoc.auth.audit import Audit
+from raftdoc.database.database import Database
+from raftdoc.telemetry.metrics import Registry
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Dependencies:
+    database: Database
+    settings: HttpSettings
+    parser: Parser
+    ids: IdSource
+    audit: Audit | None
+    registry: Registry
+    count_lines: Callable[[int, int], None]
+    """Counts the reads and the writes of a batch."""
+    describe_api: Callable[[], Mapping[str, Any]]
+    """Returns the OpenAPI description. It is built from all resources, so none of them can import it."""

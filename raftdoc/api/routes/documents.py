@@ -1,0 +1,195 @@
+"""One document: GET, PUT, DELETE. The hot path of the whole server."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable
+from functools import lru_cache, partial
+from typing import Final
+
+import orjson
+
+from raftdoc.api.operation import DOCUMENT, READ, REPLAY, TAG_HEADERS, WRITE, Access, Body, Operation, ResponseSpec
+from raftdoc.api.protocol.answers import http_date, location, replay_fields
+from raftdoc.api.protocol.exchange import JSON_FIELD, Call, Later, Reply, Response
+from raftdoc.api.protocol.packing import VARY
+from raftdoc.api.protocol.preconditions import is_create_only, known_tag, revision_to_match
+from raftdoc.api.routes.dependencies import Dependencies
+from raftdoc.api.routes.shapes import TAG, Parameter, Schema, object_of, ref
+from raftdoc.document import DocumentId, id_key, parse_document, parse_id, parse_name, with_id
+from raftdoc.errors import InvalidId, InvalidRequest, NotFound, shown
+from raftdoc.limits import PACKED_BYTES_MIN
+from raftdoc.statemachine.outcome import Outcome, StoredDocument
+
+NAMES_KEPT: Final = 4096
+ID_CHARS_SHOWN: Final = 60
+"""Of the JSON of an id in a message."""
+
+CONDITIONS: Final = frozenset({b"if-match", b"if-none-match"})
+
+checked_name = lru_cache(maxsize=NAMES_KEPT)(parse_name)
+"""`parse_name`, remembering the names that pass."""
+
+
+PARAMETERS: Final[dict[str, Parameter]] = {
+    "id_type": (
+        "The form of the id in the path: the string itself, or the JSON text of any id.",
+        {"enum": ["string", "json"], "default": "string"},
+    ),
+}
+
+SCHEMAS: Final[dict[str, Schema]] = {
+    "Written": object_of({"_id": ref("Id"), "etag": TAG}),
+}
+
+
+def document_id(call: Call) -> DocumentId:
+    """Return the id that the last segment of the path names, as `id_type` says.
+
+    Raises:
+        InvalidRequest: `id_type` is something else, or the segment is no id.
+    """
+    text = call.parameters[-1]
+    if not call.query:
+        return parse_id(text)
+    kind = call.query["id_type"]
+    if kind not in ("string", "json"):
+        raise InvalidRequest(f"id_type must be string or json, not {shown(kind)}")
+    return parse_id(text, is_json=kind == "json")
+
+
+class Documents:
+    def __init__(self, dependencies: Dependencies) -> None:
+        self._database = dependencies.database
+        self._parser = dependencies.parser
+        self._bytes_max = dependencies.settings.document_bytes_max
+        self._retention_ms = dependencies.settings.idempotency_retention_ms
+
+    @Operation(
+        id="get_document",
+        method="GET",
+        path=DOCUMENT,
+        summary="Get a document.",
+        access=Access.READ,
+        needs=READ,
+        query=("id_type",),
+        preconditions=(b"if-match",),
+        responses=(
+            ResponseSpec(200, "The document, `_id` first.", "Document", headers=TAG_HEADERS),
+            ResponseSpec(304, "The document still has the entity tag of If-None-Match.", headers=TAG_HEADERS),
+        ),
+        errors=(412,),
+    )
+    def get(self, call: Call) -> Response | Later:
+        database, collection, _ = call.parameters
+        found = self._database.get_document(
+            call.request, checked_name(database), checked_name(collection), document_id(call)
+        )
+        if found is None or isinstance(found, StoredDocument):
+            return self._show(call, found)
+        return Later(found, self._show)
+
+    def _show(self, call: Call, document: StoredDocument | None) -> Response:
+        if document is None:
+            segment = call.parameters[-1]
+            missing = NotFound("document", segment)
+            if not call.query and (segment.isdecimal() or segment.startswith("{")):
+                kind = "number" if segment.isdecimal() else "object"
+                missing.detail += f"; if its _id is the {kind} {segment}, add ?id_type=json"
+            raise missing
+        revision, time_ms, body = document
+        fields = call.fields
+        if not CONDITIONS.isdisjoint(fields) and (tag := known_tag(fields, revision)) is not None:
+            vary = VARY if len(body) > PACKED_BYTES_MIN else ""
+            return Response(304, f"ETag: {tag.decode()}\r\n{self._modified(time_ms)}{vary}", b"")
+        return Response(200, f'{JSON_FIELD}ETag: "{revision:x}"\r\n{self._modified(time_ms)}', body)
+
+    @staticmethod
+    def _modified(time_ms: int) -> str:
+        return f"Last-Modified: {http_date(time_ms // 1000)}\r\n"
+
+    @Operation(
+        id="put_document",
+        method="PUT",
+        path=DOCUMENT,
+        summary="Create or replace a document.",
+        access=Access.WRITE,
+        needs=WRITE,
+        query=("id_type",),
+        preconditions=(b"if-match", b"if-none-match"),
+        body=Body.DOCUMENT,
+        responses=(
+            ResponseSpec(201, "It was created.", "Written", headers=("Location", "ETag", *REPLAY)),
+            ResponseSpec(200, "It was replaced.", "Written", headers=("ETag", *REPLAY)),
+        ),
+        errors=(409, 412, 422),
+    )
+    def put(self, call: Call) -> Later | Awaitable[Reply]:
+        name = document_id(call)
+        return self._parser.then(call, partial(self._read, name), partial(self._put, name))
+
+    def _read(self, name: DocumentId, body: bytes) -> bytes:
+        """Return the document of a body under the id of its path."""
+        parsed = parse_document(body, bytes_max=self._bytes_max)
+        if parsed.id is not None and id_key(parsed.id) != id_key(name):
+            in_body, in_path = (orjson.dumps(id).decode()[:ID_CHARS_SHOWN] for id in (parsed.id, name))
+            raise InvalidId(f"_id in the body is {in_body}, but the path says {in_path}", pointer="/_id")
+        return with_id(parsed.normal, name)
+
+    def _put(self, name: DocumentId, call: Call, document: bytes) -> Later:
+        database, collection, _ = call.parameters
+        fields = call.fields
+        outcome = self._database.put_document(
+            call.request,
+            checked_name(database),
+            checked_name(collection),
+            name,
+            document,
+            if_match=revision_to_match(fields),
+            if_none_match=is_create_only(fields),
+        )
+        return Later(outcome, self._written)
+
+    def _written(self, call: Call, outcome: Outcome) -> Response:
+        fields = replay_fields(call, outcome, self._retention_ms)
+        status = 200
+        if outcome.created:
+            status = 201
+            fields += f"Location: {call.message.target}\r\n"
+        return written(status, document_id(call), outcome.revision, fields)
+
+    @Operation(
+        id="delete_document",
+        method="DELETE",
+        path=DOCUMENT,
+        summary="Delete a document.",
+        access=Access.WRITE,
+        needs=WRITE,
+        query=("id_type",),
+        preconditions=(b"if-match",),
+        responses=(ResponseSpec(204, "It was deleted.", headers=REPLAY),),
+        errors=(412,),
+    )
+    def delete(self, call: Call) -> Later:
+        database, collection, _ = call.parameters
+        outcome = self._database.delete_document(
+            call.request,
+            checked_name(database),
+            checked_name(collection),
+            document_id(call),
+            if_match=revision_to_match(call.fields),
+        )
+        return Later(outcome, self._gone)
+
+    def _gone(self, call: Call, outcome: Outcome) -> Response:
+        return Response(204, replay_fields(call, outcome, self._retention_ms), b"")
+
+
+def written(status: int, id: DocumentId, revision: int, fields: str) -> Response:
+    """Return the answer to a write of one document: its id and its entity tag, ready to be sent as If-Match."""
+    body = b'{"_id":%b,"etag":"\\"%x\\""}' % (orjson.dumps(id), revision)
+    return Response(status, f'{JSON_FIELD}ETag: "{revision:x}"\r\n{fields}', body)
+
+
+def created(call: Call, id: DocumentId, revision: int, fields: str) -> Response:
+    """Return the answer to a POST that created one document."""
+    return written(201, id, revision, fields + location(call.path, id))

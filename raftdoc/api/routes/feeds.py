@@ -1,0 +1,479 @@
+"""What changes, told as it happens: server-sent events, NDJSON, or one batch for who asks again and again.
+
+All three have the same JSON for a change. Each has a token, with which a feed goes on behind it, on any node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from random import Random
+from typing import Any, Final, NamedTuple
+
+import orjson
+
+from raftdoc import limits
+from raftdoc.access.caller import Caller
+from raftdoc.access.grants import Verb
+from raftdoc.api.operation import COLLECTION, DATABASE, EVENTS, JSON, NDJSON, READ, Access, Operation, ResponseSpec
+from raftdoc.api.protocol.errors import describe
+from raftdoc.api.protocol.exchange import JSON_FIELD, NDJSON_FIELD, Call, Reply, Response, Streamed
+from raftdoc.api.protocol.request_fields import accepted_media, indexes_of
+from raftdoc.api.protocol.rights import check_rights
+from raftdoc.api.protocol.targets import read_flag
+from raftdoc.api.routes.dependencies import Dependencies
+from raftdoc.api.routes.documents import checked_name
+from raftdoc.api.routes.query_parameters import find_body
+from raftdoc.api.routes.shapes import COUNT, TEXT, Parameter, Schema, array_of, ref
+from raftdoc.auth.permissions import filter_of, require_whole
+from raftdoc.database.changes.batches import Batch, Event, FeedBatch
+from raftdoc.database.changes.feeds import Since
+from raftdoc.database.changes.scope import Scope, Subject
+from raftdoc.database.changes.token import Holder, Joint, Reached, encode_token
+from raftdoc.document import JsonValue
+from raftdoc.errors import AccessDenied, Fatal, InvalidCursor, InvalidRequest, RaftdocError
+from raftdoc.limits import MIB, NS_PER_MS, NS_PER_S
+from raftdoc.routing.cancellation import report_cancellation
+from raftdoc.routing.requests import Request
+from raftdoc.statemachine.guards import check_size_with_grants
+
+TOKEN_EVERY_MS: Final = 4500
+"""A stream without changes tells this often how far it is."""
+QUIET_NS: Final = NS_PER_S
+"""The maximal age of the position that a feed tells."""
+AT_ONCE: Final = "X-Accel-Buffering: no\r\n"
+"""Else nginx hands nothing on before it has some KiB: ngx_http_proxy_module, proxy_buffering."""
+POLL_MARGIN_MS: Final = 500
+"""A request for one batch is answered this long before its deadline."""
+PIECE_BYTES: Final = MIB
+"""A larger batch is written in pieces, and other requests run in between. Each part can add a large document to it."""
+
+
+MEDIA: Final = EVENTS, NDJSON, JSON
+
+
+def _feed(id: str, path: str, summary: str) -> Operation:
+    return Operation(
+        id=id,
+        method="GET",
+        path=path,
+        summary=summary,
+        access=Access.READ,
+        needs=READ,
+        query=("since", "filter", "snapshot", "until"),
+        responses=(
+            ResponseSpec(
+                200,
+                "The changes: an endless stream, or one batch.",
+                "Changes",
+                MEDIA,
+                ("X-Accel-Buffering",),
+                line="ChangeLine",
+            ),
+        ),
+        errors=(409, 410),
+    )
+
+
+_OPERATIONS: Final = (
+    "insert",
+    "update",
+    "replace",
+    "delete",
+    "enter",
+    "leave",
+    "drop",
+    "rename",
+    "ready",
+    "token",
+    "end",
+)
+_WAITS_FOR: Final = array_of(COUNT) | {
+    "description": "The groups of the database that have no leader now. Their changes come when they have one."
+}
+
+PARAMETERS: Final[dict[str, Parameter]] = {
+    "since": (
+        "The start of a feed: `now`, `start` (the oldest change that is kept), or a token to continue after.",
+        {"type": "string", "maxLength": limits.CURSOR_BYTES_MAX, "default": "now"},
+    ),
+    "snapshot": (
+        "Whether a feed begins with the existing documents. `ready` marks their end.",
+        {"enum": ["true", "false"], "default": "false"},
+    ),
+    "until": (
+        "The end of a feed: the `Raftdoc-Index` of an answer. It tells all that this state has, then `end`.",
+        {"type": "string", "pattern": "^[0-9]+:[0-9]+(,[0-9]+:[0-9]+)*$"},
+    ),
+}
+
+SCHEMAS: Final[dict[str, Schema]] = {
+    "Changes": {
+        "type": "object",
+        "properties": {
+            "changes": array_of(ref("Change")),
+            "waits_for": _WAITS_FOR,
+            "token": TEXT | {"description": "The token for `since` to continue after these documents, on any node."},
+        },
+        "required": ["changes", "token"],
+        "additionalProperties": False,
+    },
+    "Change": {
+        "type": "object",
+        "properties": {
+            "op": {
+                "enum": list(_OPERATIONS),
+                "description": "`enter`, `leave`: the document matches the filter from now on, or no longer does. "
+                "`drop`: the collection was deleted. `rename`: it is called `to` from now on. `ready`: the snapshot is "
+                "complete. `token`: nothing happened up to here. `end`: all up to `until` was told.",
+            },
+            "at": TEXT
+            | {
+                "pattern": "^([0-9]+|home):[0-9]+$",
+                "description": "The part of the database, and the position in it: that of a later change is higher.",
+            },
+            "collection": TEXT,
+            "to": TEXT | {"description": "The new name of a collection that was renamed."},
+            "_id": ref("Id"),
+            "time_ms": COUNT | {"description": "The time of the write, by the leader's clock."},
+            "together": COUNT
+            | {"description": "The number of documents that the same write changed, if more than one."},
+            "transaction": TEXT
+            | {"description": "Of a transaction over several parts: the same for all of its changes."},
+            "etag": TEXT,
+            "document": {"type": "object", "description": "The document after the change."},
+            "waits_for": _WAITS_FOR,
+            "token": TEXT | {"description": "The token for `since` to continue after this change, on any node."},
+        },
+        "required": ["op", "token"],
+        "additionalProperties": False,
+    },
+    "ChangeLine": {
+        "description": "A change, or the problem that ends the feed.",
+        "anyOf": [
+            ref("Change"),
+            {
+                "type": "object",
+                "properties": {"$error": ref("ResultProblem")},
+                "required": ["$error"],
+                "additionalProperties": False,
+            },
+        ],
+    },
+}
+
+
+class Feed(NamedTuple):
+    """One reader's."""
+
+    database: str
+    scope: Scope
+    holder: Holder
+
+
+class Line(NamedTuple):
+    """What is told of one event."""
+
+    operation: str
+    token: bytes
+    text: bytes
+    """JSON, which has both as well."""
+
+
+class Quiet(NamedTuple):
+    """A line that says only how far feeds are. It is told to many."""
+
+    holder: Holder
+    epoch: bytes
+    position: int
+    made_ns: int
+    line: Line
+
+    def serves(self, feed: Feed, told: FeedBatch, shown: int, now_ns: int) -> bool:
+        """Return whether a feed may tell it that has shown a position, and has come to another."""
+        return (
+            self.holder == feed.holder
+            and self.epoch == told.epoch
+            and shown <= self.position <= told.batch.reached.position
+            and now_ns - self.made_ns < QUIET_NS
+            and told.batch.reached.watermark is None
+            and not told.missing
+            and isinstance(told.batch.reached, Reached)
+        )
+
+
+class Feeds:
+    """The handlers of feeds. `end` has every stream end after what it has told."""
+
+    def __init__(self, dependencies: Dependencies) -> None:
+        self._database = dependencies.database
+        self._timeout_ms = dependencies.settings.request_timeout_ms
+        self._waiting: set[asyncio.Task[Any]] = set()
+        self._is_ending = False
+        self._random = Random()
+        self._lines: tuple[object, Holder | None, bytes, list[Line]] = None, None, b"", []
+        """Of the last batch: it is mostly told to many."""
+        self._quiet: Quiet | None = None
+
+    def end(self) -> None:
+        self._is_ending = True
+        self._database.end_feeds()
+        ended, self._waiting = self._waiting, set()
+        for waiting in ended:
+            waiting.cancel()
+
+    @_feed("follow_collection", COLLECTION + "/changes", "Follow the changes of a collection.")
+    @_feed("follow_database", DATABASE + "/changes", "Follow the changes of all collections in a database.")
+    async def follow(self, call: Call) -> Reply:
+        database, *collection = map(checked_name, call.parameters)
+        asked = find_body(call.query).get("filter")
+        row_filter = self._row_filter(call, database, *collection)
+        if row_filter is not None:
+            whole: JsonValue = row_filter if asked is None else {"$and": [row_filter, asked]}
+            check_size_with_grants(whole, asked)
+            asked = whole
+        until = call.query.get("until")
+        end = () if until is None else indexes_of("until", until.encode())
+        subject = Subject(collection[0] if collection else None, asked, until=end)
+        feed = Feed(database, Scope(subject), Holder.of(database, row_filter))
+        since = self._since(call, feed)
+        media = accepted_media(call.fields, MEDIA)
+        if media == JSON:
+            return await self._poll(call, feed, since)
+        try:
+            told = await self._database.follow(call.request, database, feed.scope, since, wait_ms=0)
+        except RaftdocError as error:
+            if error.retryable and EVENTS.encode() in call.fields.get(b"accept", b"").lower():
+                # A browser comes back by itself after the end of a stream, and never after another status
+                # (HTML, 9.2.3: an EventSource fails the connection).
+                return Response(200, f"Content-Type: {EVENTS}\r\n", _event_of_problem(error))
+            raise
+        if media == NDJSON:
+            return Streamed(200, NDJSON_FIELD + AT_ONCE, self._stream(call, feed, told, _ndjson, _line_of_problem))
+        fields = f"Content-Type: {EVENTS}\r\n{AT_ONCE}"
+        return Streamed(200, fields, self._stream(call, feed, told, _events, _event_of_problem))
+
+    def _since(self, call: Call, feed: Feed) -> Since:
+        """Return where a feed begins.
+
+        A browser that comes back sends the same URL, and where it was in `Last-Event-ID`: that counts.
+
+        Raises:
+            InvalidRequest: it is asked to begin at two places.
+            InvalidCursor: the token was not given by this cluster for this database.
+            AccessDenied: the reader could see other documents then.
+        """
+        since = call.fields.get(b"last-event-id", b"").decode("latin-1") or call.query.get("since", "now")
+        has_snapshot = read_flag(call.query, "snapshot", default=False)
+        if not since:
+            # A token that was lost: to begin now would hide the changes in between.
+            raise InvalidCursor("since is empty: give now, start, or a token", pointer="/since")
+        if since == "now":
+            return "documents" if has_snapshot else "now"
+        if since == "start":
+            if has_snapshot:
+                raise InvalidRequest(
+                    "a feed begins with the documents, or with the oldest change: snapshot or since=start"
+                )
+            return "start"
+        try:
+            return feed.holder.open(self._database.cursor_key(), since)
+        except InvalidCursor:
+            detail = (
+                "since is now, start, or a token of this database: this was changed, or is of another one or cluster"
+            )
+            raise InvalidCursor(detail, pointer="/since") from None
+
+    # Answers --------------------------------------------------------------------------------------
+
+    async def _poll(self, call: Call, feed: Feed, since: Since) -> Reply:
+        request, now_ns = call.request, self._database.now_ns
+        until_ns = request.deadline_ns - min(POLL_MARGIN_MS * NS_PER_MS, (request.deadline_ns - now_ns()) // 2)
+        # Safety: wait only behind a token. A replica that takes the wait over would begin with a later "now".
+        told = await self._wait(request, feed, since, 0)
+        while not told.batch.events and not self._is_ending and (left_ms := (until_ns - now_ns()) // NS_PER_MS) > 0:
+            since = encode_token(told.epoch, feed.scope.name, told.batch.reached)
+            # Only the end of a wait shows that a replica stays behind.
+            told = await self._next(self._wait(request, feed, since, min(left_ms, TOKEN_EVERY_MS))) or told
+        self._renew(call, feed)
+        pieces = told.batch.pieces(PIECE_BYTES)
+        texts = self._polled(feed, told, pieces)
+        if len(pieces) > 1 and not call.is_pretty:
+            return Streamed(200, JSON_FIELD, texts)
+        return Response(200, JSON_FIELD, b"".join([text async for text in texts]))
+
+    async def _polled(self, feed: Feed, told: FeedBatch, pieces: list[Batch]) -> AsyncIterator[bytes]:
+        """Yield the answer to a request for one batch."""
+        before = b'{"changes":['
+        for piece in pieces:
+            yield before + b",".join([line.text for line in self._lines_of(feed, told, piece)])
+            before = b","
+        yield b']%b,"token":"%b"}' % (_waits_for(told), self._token(feed, told, told.batch.reached))
+
+    async def _stream(
+        self,
+        call: Call,
+        feed: Feed,
+        first: FeedBatch,
+        join: Callable[[list[Line]], bytes],
+        show: Callable[[RaftdocError], bytes],
+    ) -> AsyncIterator[bytes]:
+        """Yield batch after batch, as fast as they are taken, until the reader goes or this node stops."""
+        # Feeds that began together, as after a failure, do not all say how far they are in the same moment.
+        wait_ms = int(self._random.uniform(0, TOKEN_EVERY_MS))
+        # A feed may begin with a token, and must not be taken back behind it.
+        shown = first.batch.reached.position
+        told: FeedBatch | None = first
+        del first
+        has_waited = False
+        while told is not None:
+            pieces = told.batch.pieces(PIECE_BYTES)
+            call.is_resting = True
+            while len(pieces) > 1:
+                yield join(self._lines_of(feed, told, pieces.pop(0)))
+            lines = self._lines_of(feed, told, pieces.pop())
+            # Only such a line says that the feed waits no more, and a busy feed has no other reason to send one.
+            if not lines or told.missing or has_waited:
+                lines = [*lines, self._quiet_line(feed, told, shown)]
+            has_waited = bool(told.missing)
+            texts = [join(lines)]
+            del lines
+            shown = told.batch.reached.position
+            since = encode_token(told.epoch, feed.scope.name, told.batch.reached)
+            is_over = bool(told.batch.events) and told.batch.events[-1].operation == "end"
+            # The reader may take his time. Meanwhile nothing is held here for him.
+            del told
+            yield texts.pop()
+            call.is_resting = False
+            if self._is_ending or is_over:
+                return
+            deadline_ns = self._database.now_ns() + (TOKEN_EVERY_MS + self._timeout_ms) * NS_PER_MS
+            try:
+                call.request.check_not_cancelled()
+                request = Request(deadline_ns, caller=self._renew(call, feed))
+                work = self._wait(request, feed, since, wait_ms)
+                told = await report_cancellation(self._next(work), lambda: call.request.is_cancelled)
+                self._renew(call, feed)
+            except Fatal:
+                raise
+            except RaftdocError as error:
+                yield show(error)
+                return
+            wait_ms = TOKEN_EVERY_MS
+
+    async def _wait(self, request: Request, feed: Feed, since: Since, wait_ms: int) -> FeedBatch:
+        """Return what comes next, once this node knows whether the reader may still have it."""
+        told = await self._database.follow(request, feed.database, feed.scope, since, wait_ms=wait_ms)
+        # A node that has lost only the leader of the catalog still gets the changes of the database.
+        await self._database.access.inform_for(request)
+        return told
+
+    @staticmethod
+    def _row_filter(call: Call, database: str, collection: str = "") -> JsonValue:
+        if call.request.caller is not None and not collection:
+            require_whole(call.request.caller, Verb.READ, database, "follow")
+        return filter_of(call.request, Verb.READ, database, collection)
+
+    def _renew(self, call: Call, feed: Feed) -> Caller | None:
+        """Look at the reader's rights again: they may have changed while he waited.
+
+        Raises:
+            LoginRequired, AccessDenied: he may not follow this any more.
+        """
+        caller = call.request.caller = self._database.access.renewed(call.request.caller)
+        if caller is not None:
+            check_rights(caller, call.route, call.parameters)
+        if Holder.of(feed.database, self._row_filter(call, *call.parameters)) != feed.holder:
+            raise AccessDenied("what you may read has changed: begin the feed anew")
+        return caller
+
+    async def _next(self, work: Awaitable[FeedBatch]) -> FeedBatch | None:
+        """Return what comes next; None: this node stops, and the feed goes on elsewhere."""
+        waiting = asyncio.current_task()
+        assert waiting is not None
+        self._waiting.add(waiting)
+        try:
+            return await work
+        except asyncio.CancelledError:
+            if waiting in self._waiting:
+                raise
+            # It was `end` that did it.
+            waiting.uncancel()
+            return None
+        finally:
+            self._waiting.discard(waiting)
+            # A task keeps the error that ended it, and the error this frame: with the task in it, all that the feed has
+            # read would stay in memory.
+            del waiting
+
+    def _lines_of(self, feed: Feed, told: FeedBatch, batch: Batch) -> list[Line]:
+        """Return a line for each event of a piece of what was told."""
+        if self._lines[:3] == (batch, feed.holder, told.epoch):
+            return self._lines[3]
+        lines = [_line(event, self._token(feed, told, event.reached)) for event in batch.events]
+        if lines and batch.events[0].reached.watermark is None:
+            # Tokens within a snapshot are of one feed, also in the batch that ends it.
+            self._lines = batch, feed.holder, told.epoch, lines
+        return lines
+
+    def _quiet_line(self, feed: Feed, told: FeedBatch, shown: int) -> Line:
+        """Return a line that says how far a feed is, which has shown a position before."""
+        now_ns, quiet = self._database.now_ns(), self._quiet
+        if quiet is not None and quiet.serves(feed, told, shown, now_ns):
+            return quiet.line
+        reached = told.batch.reached
+        line = _line(Event("token", reached), self._token(feed, told, reached), _waits_for(told))
+        if reached.watermark is None and isinstance(reached, Reached) and not told.missing:
+            # Feeds over parts are hardly ever at the same place.
+            self._quiet = Quiet(feed.holder, told.epoch, reached.position, now_ns, line)
+        return line
+
+    def _token(self, feed: Feed, told: FeedBatch, reached: Reached | Joint) -> bytes:
+        token = encode_token(told.epoch, feed.scope.name, reached)
+        return feed.holder.seal(self._database.cursor_key(), token).encode()
+
+
+def _waits_for(told: FeedBatch) -> bytes:
+    """Return a member that names the groups whose changes come later, or nothing if no group has such changes."""
+    return b',"waits_for":%b' % orjson.dumps(told.missing) if told.missing else b""
+
+
+def _line(event: Event, token: bytes, more: bytes = b"") -> Line:
+    # The position stands behind the first place of its part. Without parts, that is 0.
+    place: int | str | None = event.reached.place if isinstance(event.reached, Joint) else 0
+    at = f"{'home' if place is None else place}:{event.reached.position}"
+    text = b'{"op":"%b","at":"%b"' % (event.operation.encode(), at.encode())
+    if event.collection:
+        text += b',"collection":"%b"' % event.collection.encode()
+    if event.to:
+        text += b',"to":"%b"' % event.to.encode()
+    if event.id:
+        text += b',"_id":%b' % event.id
+    if event.time_ms:
+        text += b',"time_ms":%d' % event.time_ms
+    if event.transaction > 1:
+        text += b',"together":%d' % event.transaction
+    if event.over_groups:
+        text += b',"transaction":"%b"' % event.over_groups.hex().encode()
+    if event.document is not None:
+        text += b',"etag":"\\"%x\\"","document":%b' % (event.revision, event.document)
+    return Line(event.operation, token, text + more + b',"token":"%b"}' % token)
+
+
+def _ndjson(lines: list[Line]) -> bytes:
+    return b"".join([line.text + b"\n" for line in lines])
+
+
+def _events(lines: list[Line]) -> bytes:
+    """Return server-sent events."""
+    return b"".join(
+        [b"event: %b\nid: %b\ndata: %b\n\n" % (line.operation.encode(), line.token, line.text) for line in lines]
+    )
+
+
+def _line_of_problem(error: RaftdocError) -> bytes:
+    return orjson.dumps({"$error": describe(error)}) + b"\n"
+
+
+def _event_of_problem(error: RaftdocError) -> bytes:
+    return b"event: problem\ndata: %b\n\n" % orjson.dumps(describe(error))

@@ -1,0 +1,406 @@
+"""Files: streamed in both directions, whole or in part.
+
+What somebody has stored must never run as a page of this node, whose origin has the rights of whoever looks at it. So
+browsers are told to take the media type as it is, to show only what has no scripts, and to give the rest no origin.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from functools import partial
+from hashlib import sha256
+from typing import Any, Final, Protocol
+from urllib.parse import quote
+
+from raftdoc.api.operation import (
+    ANY,
+    DATABASE,
+    FILE,
+    READ,
+    REPLAY,
+    TAG_HEADERS,
+    WRITE,
+    Access,
+    Body,
+    Operation,
+    ResponseSpec,
+)
+from raftdoc.api.protocol.answers import http_date, json_response, replay_fields
+from raftdoc.api.protocol.bodies import read_pieces
+from raftdoc.api.protocol.digests import Digests, digest_text, refuse_trailing_digests, wanted_digests
+from raftdoc.api.protocol.exchange import Call, Reply, Response, Streamed
+from raftdoc.api.protocol.idempotency import begin_fingerprint
+from raftdoc.api.protocol.preconditions import parse_tags
+from raftdoc.api.protocol.ranges import is_of_version, range_of
+from raftdoc.api.protocol.request_fields import idempotency_key, is_key_fresh
+from raftdoc.api.routes.dependencies import Dependencies
+from raftdoc.api.routes.documents import checked_name
+from raftdoc.api.routes.query_parameters import read_number
+from raftdoc.api.routes.shapes import COUNT, TEXT, Parameter, Schema, array_of, object_of, ref
+from raftdoc.database.files.layout import FILES, StoredFile, guessed_type, is_media_type
+from raftdoc.database.files.upload import Identify
+from raftdoc.database.files.versions import Condition, Written
+from raftdoc.errors import (
+    DeadlineExceeded,
+    InvalidRequest,
+    PreconditionFailed,
+    UnsupportedMediaType,
+    WrongChecksum,
+    shown,
+)
+from raftdoc.http.fields import Fields
+from raftdoc.limits import FILE_BYTES_MAX, LIST_LIMIT_DEFAULT, LIST_LIMIT_MAX
+from raftdoc.routing.cancellation import Cancellation
+from raftdoc.statemachine.outcome import Idempotency, Outcome
+
+OWN_FIELDS: Final = frozenset({b"range", b"if-range", b"content-digest", b"repr-digest"})
+"""Headers that only files have. Elsewhere they are passed over."""
+SHOWN_TYPES: Final = ("image/", "audio/", "video/", "text/plain", "application/pdf")
+"""What a browser may show in place of saving it, but for SVG, which can have scripts."""
+HIDDEN_TYPE: Final = "image/svg"
+NO_TYPES: Final = frozenset({b"", b"application/x-www-form-urlencoded"})
+"""What `curl --data-binary` says of everything."""
+FORM: Final = b"multipart/form-data"
+MARK: Final = b"/"
+"""Comes before the name in a cursor. A cursor cannot be empty, but the name that a driver gives a file can."""
+
+
+PATH: Final = DATABASE + "/files"
+ONE: Final = f"{PATH}/{FILE}"
+_SHOWN: Final = (
+    *TAG_HEADERS,
+    "Accept-Ranges",
+    "Content-Disposition",
+    "Content-Security-Policy",
+    "Repr-Digest",
+    "X-Content-Type-Options",
+)
+_MEMBERS: Final[dict[str, Any]] = {
+    "name": TEXT | {"description": "What the path says after `/files/`, decoded."},
+    "bytes": COUNT | {"description": "The length of the file."},
+    "content_type": TEXT,
+    "etag": TEXT | {"description": "The entity tag of this version, with its quotes."},
+    "sha256": {"type": ["string", "null"], "description": "In hexadecimal digits; null: a MongoDB driver wrote it."},
+    "uploaded_ms": COUNT | {"description": "Milliseconds since 1970, UTC."},
+}
+
+PARAMETERS: Final[dict[str, Parameter]] = {
+    "prefix": ("How the names of the files begin.", TEXT),
+}
+
+SCHEMAS: Final[dict[str, Schema]] = {
+    "File": object_of(_MEMBERS),
+    "Files": object_of(
+        {
+            "files": array_of(ref("File")),
+            "cursor": {"type": ["string", "null"], "description": "Continues the list; null: it is complete."},
+        }
+    ),
+}
+
+
+class Checksum(Protocol):
+    """As `hashlib` has it."""
+
+    def update(self, data: bytes, /) -> None: ...
+
+    def digest(self) -> bytes: ...
+
+
+class Files:
+    def __init__(self, dependencies: Dependencies) -> None:
+        self._database = dependencies.database
+        self._retention_ms = dependencies.settings.idempotency_retention_ms
+
+    @Operation(
+        id="list_files",
+        method="GET",
+        path=PATH,
+        summary="List files by name.",
+        access=Access.READ,
+        needs=READ,
+        collection=FILES,
+        query=("prefix", "limit", "cursor"),
+        responses=(ResponseSpec(200, "One page.", "Files"),),
+        level=2,
+    )
+    async def list(self, call: Call) -> Reply:
+        (database,) = map(checked_name, call.parameters)
+        prefix = call.query.get("prefix", "")
+        limit = read_number("limit", call.query.get("limit", str(LIST_LIMIT_DEFAULT)), 1, LIST_LIMIT_MAX)
+        scope, cursor = (database, "files", prefix), call.query.get("cursor")
+        after = None if cursor is None else self._database.cursor_key().open(scope, cursor).removeprefix(MARK).decode()
+        found = await self._database.files.list(call.request, database, prefix=prefix, limit=limit, after=after)
+        onward = None
+        if found.after is not None:
+            onward = self._database.cursor_key().seal(scope, MARK + found.after.encode())
+        return json_response({"files": [_described(file) for file in found.files], "cursor": onward})
+
+    @Operation(
+        id="get_file",
+        method="GET",
+        path=ONE,
+        summary="Get a file, or some of its bytes.",
+        access=Access.READ,
+        needs=READ,
+        collection=FILES,
+        preconditions=(b"if-match",),
+        responses=(
+            ResponseSpec(200, "The whole file.", "Bytes", (ANY,), _SHOWN),
+            ResponseSpec(206, "The bytes that Range asks for.", "Bytes", (ANY,), (*_SHOWN, "Content-Range")),
+            ResponseSpec(304, "The file still has the entity tag of If-None-Match.", headers=TAG_HEADERS),
+        ),
+        level=2,
+        errors=(409, 412, 416),
+    )
+    async def get(self, call: Call) -> Reply:
+        database, name = checked_name(call.parameters[0]), call.parameters[1]
+        file = await self._database.files.get(call.request, database, name)
+        tag = _tag(file)
+        fields = f"ETag: {tag}\r\n{_modified_field(file)}"
+        condition = condition_of(call.fields, is_write=False)
+        if condition is not None:
+            condition(file)
+        if _is_known(call.fields, file):
+            return Response(304, fields, b"")
+        own = _own_fields(call)
+        has_range = call.message.method == "GET" and is_of_version(own.get(b"if-range"), tag)
+        wanted = range_of(own.get(b"range"), file.length) if has_range else None
+        if wanted is None:
+            status, start, stop = 200, 0, file.length
+        else:
+            status, (start, stop) = 206, wanted
+            fields += f"Content-Range: bytes {start}-{stop - 1}/{file.length}\r\n"
+        pieces = self._database.files.read(call.request, database, file, start, stop)
+        if call.message.method == "GET":
+            # What is missing is told by the status as long as that is possible.
+            pieces = _with_first(await anext(pieces, b""), pieces)
+        return Streamed(status, fields + _shown_fields(file), pieces, stop - start)
+
+    @Operation(
+        id="put_file",
+        method="PUT",
+        path=ONE,
+        summary="Store a file under a name, in the place of an earlier one.",
+        access=Access.WRITE,
+        needs=WRITE,
+        collection=FILES,
+        preconditions=(b"if-match", b"if-none-match"),
+        body=Body.FILE,
+        responses=(
+            ResponseSpec(201, "It was created.", "File", headers=("Location", "ETag", *REPLAY)),
+            ResponseSpec(200, "It was replaced.", "File", headers=("ETag", *REPLAY)),
+        ),
+        level=2,
+        errors=(409, 412),
+    )
+    async def put(self, call: Call) -> Reply:
+        database, name = checked_name(call.parameters[0]), call.parameters[1]
+        call.request.cancellation = Cancellation()
+        refuse_trailing_digests(call.message.header.fields)
+        wanted = wanted_digests(_own_fields(call))
+        packed = sha256() if wanted and b"content-encoding" in call.fields else None
+        written = await self._database.files.write(
+            call.request,
+            database,
+            name,
+            self._arriving(call, packed),
+            media_type=_media_type(call.fields, name),
+            condition=condition_of(call.fields, is_write=True),
+            check=partial(_check, wanted, packed),
+            identify=self._identify(call),
+            check_awaited=partial(self._check_awaited, call, call.request.deadline_ns),
+        )
+        assert written.file is not None, name
+        fields = f"ETag: {_tag(written.file)}\r\n{self._replay_fields(call, written)}"
+        if written.is_new:
+            fields += f"Location: {call.path}\r\n"
+        return json_response(_described(written.file), 201 if written.is_new else 200, fields)
+
+    @Operation(
+        id="delete_file",
+        method="DELETE",
+        path=ONE,
+        summary="Delete a file.",
+        access=Access.WRITE,
+        needs=WRITE,
+        collection=FILES,
+        preconditions=(b"if-match",),
+        responses=(ResponseSpec(204, "It was deleted.", headers=REPLAY),),
+        level=2,
+        errors=(409, 412),
+    )
+    async def delete(self, call: Call) -> Reply:
+        database, name = checked_name(call.parameters[0]), call.parameters[1]
+        condition = condition_of(call.fields, is_write=True)
+        key = call.request.idempotency
+        written = await self._database.files.delete(call.request, database, name, condition=condition, key=key)
+        return Response(204, self._replay_fields(call, written), b"")
+
+    async def _arriving(self, call: Call, packed: Checksum | None) -> AsyncIterator[bytes]:
+        """Yield the body. Its deadline is that of each piece: a large file may take any time.
+
+        `packed` is of a compressed body as it was sent; None: nobody wants that.
+        """
+        now_ns = self._database.now_ns
+        patience_ns = call.request.deadline_ns - call.started_ns
+        pieces = read_pieces(call, FILE_BYTES_MAX, now_ns, note_packed=None if packed is None else packed.update)
+        while True:
+            call.request.deadline_ns = now_ns() + patience_ns
+            piece = await anext(pieces, None)
+            call.request.deadline_ns = now_ns() + patience_ns
+            call.request.check_not_cancelled()
+            if piece is None:
+                return
+            yield piece
+
+    def _check_awaited(self, call: Call, first_deadline_ns: int) -> None:
+        """Raise DeadlineExceeded if the client may have given up an upload.
+
+        Safety: pieces that wait in buffers still move the deadline, and a late file would replace the client's next.
+        """
+        if self._database.now_ns() >= first_deadline_ns and call.channel.has_ended():
+            raise DeadlineExceeded("the upload took longer than its timeout, and the client has closed the connection")
+
+    def _identify(self, call: Call) -> Identify | None:
+        key = idempotency_key(call.fields)
+        if key is None:
+            return None
+        call.request.is_key_fresh = is_key_fresh(call.fields)
+
+        def identify(sha256: bytes) -> Idempotency:
+            fingerprint = begin_fingerprint(call)
+            fingerprint.update(sha256)
+            call.request.idempotency = Idempotency(key, fingerprint.digest(), self._retention_ms)
+            return call.request.idempotency
+
+        return identify
+
+    def _replay_fields(self, call: Call, written: Written) -> str:
+        outcome = Outcome("ok", replayed=written.replayed, time_ms=written.time_ms)
+        return replay_fields(call, outcome, self._retention_ms)
+
+
+async def _with_first(first: bytes, rest: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    yield first
+    async for piece in rest:
+        yield piece
+
+
+def _own_fields(call: Call) -> Fields:
+    """Return the headers that are not kept for every request.
+
+    Raises:
+        InvalidRequest: one stands there twice.
+    """
+    header = call.message.header
+    for name in header.repeated & OWN_FIELDS:
+        raise InvalidRequest(f"the header {name.decode().title()} can be sent only once")
+    return {name: header.fields[name] for name in OWN_FIELDS & header.fields.keys()}
+
+
+def condition_of(fields: Fields, *, is_write: bool) -> Condition | None:
+    """Return what a request demands of the file that is there.
+
+    Raises:
+        InvalidRequest: If-None-Match of a write is not *, or a tag is none.
+    """
+    wanted, unwanted = fields.get(b"if-match"), fields.get(b"if-none-match") if is_write else None
+    if unwanted not in (None, b"*"):
+        raise InvalidRequest("If-None-Match of a write must be *")
+    if wanted is None:
+        return None if unwanted is None else _is_missing
+    tags = parse_tags("If-Match", wanted)
+    if unwanted is not None:
+        raise InvalidRequest("If-Match cannot be combined with If-None-Match: *")
+
+    def is_there(file: StoredFile | None) -> None:
+        if file is None:
+            raise PreconditionFailed("there is no such file")
+        if tags is not None and all(tag.is_weak or tag.value != file.tag.encode() for tag in tags):
+            raise PreconditionFailed(f"the entity tag is {_tag(file)}")
+
+    return is_there
+
+
+def _is_missing(file: StoredFile | None) -> None:
+    if file is not None:
+        raise PreconditionFailed(f"the file exists, with the entity tag {_tag(file)}")
+
+
+def _is_known(fields: Fields, file: StoredFile) -> bool:
+    """Return whether a client has this version already."""
+    known = fields.get(b"if-none-match")
+    tags = None if known is None else parse_tags("If-None-Match", known)
+    return known is not None and (tags is None or any(tag.value == file.tag.encode() for tag in tags))
+
+
+def _check(wanted: Digests | None, packed: Checksum | None, sha256: bytes) -> None:
+    """Compare what arrived with what the client has said. `sha256` is of the file.
+
+    What was sent may be the file, compressed: that is what Content-Digest is of. Repr-Digest may be of either: the file
+    has it when it is fetched.
+
+    Raises:
+        WrongChecksum: other bytes arrived.
+    """
+    if wanted is None:
+        return
+    sent = sha256 if packed is None else packed.digest()
+    if wanted.content not in (None, sent) or wanted.representation not in (None, sent, sha256):
+        raise WrongChecksum(f"the SHA-256 of what arrived is {sent.hex()}, not the one in the header")
+
+
+def _media_type(fields: Fields, name: str) -> str:
+    """Return the type that a file is stored with.
+
+    Raises:
+        InvalidRequest: it is no media type.
+        UnsupportedMediaType: a form has the file in it, between lines of its own that would be stored too.
+    """
+    sent = fields.get(b"content-type", b"")
+    if sent.lower().startswith(FORM):
+        raise UnsupportedMediaType("the body must be the file itself, not a form that has it: use curl -T, not -F")
+    if sent in NO_TYPES:
+        return guessed_type(name)
+    text = sent.decode("latin-1")
+    if not is_media_type(text):
+        raise InvalidRequest(f"Content-Type must be a media type, not {shown(text)}")
+    return text
+
+
+def _tag(file: StoredFile) -> str:
+    return f'"{file.tag}"'
+
+
+def _modified_field(file: StoredFile) -> str:
+    """Return the line `Last-Modified`, or nothing if a driver has stored a year that the header cannot have."""
+    try:
+        return f"Last-Modified: {http_date(file.uploaded_ms // 1000)}\r\n"
+    except ValueError:
+        return ""
+
+
+def _shown_fields(file: StoredFile) -> str:
+    """Return the header lines by which a browser decides what it does with a file."""
+    kind = file.media_type.lower()
+    # Safety: of several types a browser takes the last one, and it may run the scripts in any XML.
+    may_be_page = kind.startswith(HIDDEN_TYPE) or kind.count("/") > 1 or "+xml" in kind
+    is_shown = kind.startswith(SHOWN_TYPES) and not may_be_page
+    last = quote(file.name.rpartition("/")[2], safe="")
+    fields = f"Content-Type: {file.media_type}\r\nAccept-Ranges: bytes\r\nX-Content-Type-Options: nosniff\r\n"
+    fields += f"Content-Disposition: {'inline' if is_shown else 'attachment'}; filename*=UTF-8''{last}\r\n"
+    if not is_shown:
+        fields += "Content-Security-Policy: default-src 'none'; sandbox\r\n"
+    return fields + (f"Repr-Digest: {digest_text(file.sha256)}\r\n" if file.sha256 else "")
+
+
+def _described(file: StoredFile) -> dict[str, Any]:
+    return {
+        "name": file.name,
+        "bytes": file.length,
+        "content_type": file.media_type,
+        "etag": _tag(file),
+        "sha256": file.sha256 or None,
+        "uploaded_ms": file.uploaded_ms,
+    }

@@ -1,0 +1,142 @@
+"""Indexes: POST creates, GET tells how far the build is, DELETE drops."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from raftdoc import limits
+from raftdoc.api.operation import COLLECTION, REPLAY, SCHEMA, Access, Audience, Body, Operation, ResponseSpec
+from raftdoc.api.protocol.answers import json_response, replay_fields
+from raftdoc.api.protocol.bodies import parse_object
+from raftdoc.api.protocol.exchange import Call, Response
+from raftdoc.api.routes.dependencies import Dependencies
+from raftdoc.api.routes.documents import checked_name
+from raftdoc.api.routes.shapes import COUNT, COUNT_OR_NULL, TEXT, TIME_MS, Schema, array_of, object_of, ref
+from raftdoc.auth.permissions import reads_all
+from raftdoc.database.descriptions import IndexStatus
+
+INDEXES: Final = COLLECTION + "/indexes"
+INDEX: Final = INDEXES + "/{index}"
+_INDEX_OPTIONS: Final[Schema] = {
+    "name": TEXT,
+    "fields": {
+        "type": "object",
+        "additionalProperties": {"enum": [1, -1]},
+        "minProperties": 1,
+        "maxProperties": limits.INDEX_FIELDS_MAX,
+        "description": "Paths and their directions. The order matters.",
+    },
+    "unique": {"type": "boolean"},
+    "sparse": {"type": "boolean", "description": "Whether documents without any of the fields are left out."},
+    "partial": {"type": "object", "description": "The index only has documents that match this filter."},
+    "expire_after_s": COUNT | {"description": "Documents are deleted when the date in the field is this old."},
+}
+
+SCHEMAS: Final[dict[str, Schema]] = {
+    "IndexRequest": object_of(_INDEX_OPTIONS, optional=tuple(name for name in _INDEX_OPTIONS if name != "fields")),
+    "Index": object_of(
+        {
+            **_INDEX_OPTIONS,
+            "state": {"enum": ["building", "ready", "failed"]},
+            "multikey": array_of(TEXT) | {"description": "The fields with an array on their path in any document."},
+            "entry_count": COUNT_OR_NULL | {"description": "Null: the user may not read the whole collection."},
+            "created_ms": TIME_MS,
+            "operation": TEXT
+            | {"description": "The id for `/v1/operations/{operation}`, which shows the progress of the build."},
+            "failure": {"type": ["string", "null"], "description": "Why the build failed, with the documents' ids."},
+        },
+        optional=("partial", "expire_after_s"),
+    ),
+    "Indexes": object_of({"indexes": array_of(ref("Index"))}),
+}
+
+
+class Indexes:
+    def __init__(self, dependencies: Dependencies) -> None:
+        self._database = dependencies.database
+        self._retention_ms = dependencies.settings.idempotency_retention_ms
+
+    @Operation(
+        id="list_indexes",
+        method="GET",
+        path=INDEXES,
+        summary="List the indexes of a collection, in the order of their creation.",
+        access=Access.READ,
+        needs=Audience.SIGHTED,
+        responses=(ResponseSpec(200, "All indexes, including those that are not ready.", "Indexes"),),
+    )
+    async def list(self, call: Call) -> Response:
+        database, collection = map(checked_name, call.parameters)
+        found = await self._database.list_indexes(call.request, database, collection)
+        return json_response({"indexes": [_shown(call, status) for status in found]})
+
+    @Operation(
+        id="create_index",
+        method="POST",
+        path=INDEXES,
+        summary="Create an index. It is built in the background, and used when it is ready.",
+        access=Access.WRITE,
+        needs=SCHEMA,
+        body=Body.OPTIONS,
+        request="IndexRequest",
+        responses=(
+            ResponseSpec(201, "The index was created.", "Index", headers=("Location", *REPLAY)),
+            ResponseSpec(200, "The same index existed already.", "Index", headers=REPLAY),
+        ),
+        errors=(409,),
+    )
+    async def create(self, call: Call) -> Response:
+        database, collection = map(checked_name, call.parameters)
+        specification = parse_object(call.body)
+        outcome, status = await self._database.create_index(call.request, database, collection, specification)
+        fields = replay_fields(call, outcome, self._retention_ms)
+        if not outcome.created:
+            return json_response(_shown(call, status), 200, fields)
+        location = f"Location: {call.path}/{status.info.definition.name}\r\n"
+        return json_response(_shown(call, status), 201, fields + location)
+
+    @Operation(
+        id="get_index",
+        method="GET",
+        path=INDEX,
+        summary="Show an index and the progress of its build.",
+        access=Access.READ,
+        needs=Audience.SIGHTED,
+        responses=(ResponseSpec(200, "The index.", "Index"),),
+    )
+    async def get(self, call: Call) -> Response:
+        database, collection, name = map(checked_name, call.parameters)
+        return json_response(_shown(call, await self._database.get_index(call.request, database, collection, name)))
+
+    @Operation(
+        id="delete_index",
+        method="DELETE",
+        path=INDEX,
+        summary="Delete an index.",
+        access=Access.WRITE,
+        needs=SCHEMA,
+        responses=(ResponseSpec(204, "The index was deleted.", headers=REPLAY),),
+    )
+    async def delete(self, call: Call) -> Response:
+        database, collection, name = map(checked_name, call.parameters)
+        outcome = await self._database.drop_index(call.request, database, collection, name)
+        return Response(204, replay_fields(call, outcome, self._retention_ms), b"")
+
+
+def _shown(call: Call, status: IndexStatus) -> dict[str, Any]:
+    """Return what the sender of a call may know of an index. The entries of a partial one tell how many documents have
+    the values that it names."""
+    info = status.info
+    knows_all = reads_all(call.request, call.parameters[0], call.parameters[1])
+    definition = info.definition
+    return {
+        **definition.specification(),
+        "unique": definition.unique,
+        "sparse": definition.sparse,
+        "state": definition.state,
+        "multikey": [path for (path, _), met in zip(definition.fields, definition.multikey_paths, strict=True) if met],
+        "entry_count": info.entry_count if knows_all else None,
+        "created_ms": info.created_ms,
+        "operation": status.operation,
+        "failure": info.failure or None,
+    }

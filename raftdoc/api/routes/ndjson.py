@@ -1,0 +1,332 @@
+"""The NDJSON body of a bulk or a batch: how its lines are read, and which ids its documents get.
+
+The lines are parsed while they arrive, in slices that never block the loop for long. Nothing is proposed before the
+last line is known to be valid.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Awaitable, Callable
+from time import perf_counter_ns
+from typing import Final, Generic, TypeAlias, TypeVar
+
+from raftdoc.api.protocol.bodies import has_arrived, read_pieces, take
+from raftdoc.api.protocol.exchange import Call
+from raftdoc.api.protocol.idempotency import begin_fingerprint
+from raftdoc.api.protocol.parsing import Parser, is_large
+from raftdoc.api.protocol.request_fields import idempotency_key, is_key_fresh
+from raftdoc.api.routes.generated_ids import IdSource, derived_id, derived_line_id
+from raftdoc.api.settings import HttpSettings
+from raftdoc.database.database import Database
+from raftdoc.document import DocumentId, with_id
+from raftdoc.document.document import ParsedDocument, check_text_length, text_room
+from raftdoc.errors import DeadlineExceeded, InvalidLine, InvalidRequest, KeyReused, NotFound, RaftdocError, TooLarge
+from raftdoc.levels import LEVEL_MAX
+from raftdoc.routing.requests import Request
+from raftdoc.statemachine.outcome import Idempotency
+
+SLICE_NS: Final = 1_000_000
+"""How long lines are parsed, or results written, before the loop gets its turn."""
+PIECE_BYTES: Final = 64 * 1024
+BLANK_LINES: Final = re.compile(rb"(?:[ \t\r]*+\n)++")
+T = TypeVar("T")
+Written = TypeVar("Written")
+Item: TypeAlias = tuple[DocumentId, bytes]
+Identifier: TypeAlias = Callable[[ParsedDocument, int], Item]
+LineReader: TypeAlias = Callable[[bytes, int], tuple[T, int]]
+"""From a line and its position among those that say something, to what it says and its size in bytes."""
+
+
+def identifier(call: Call, ids: IdSource) -> Identifier:
+    """Return the function that gives a document its id; it creates one if the document has none."""
+    return identifier_of(idempotency_key(call.fields), call.path, ids)
+
+
+def identifier_of(key: str | None, path: str, ids: IdSource) -> Identifier:
+    """Return the same for an idempotency key and the place where it counts."""
+
+    def identify(parsed: ParsedDocument, position: int) -> Item:
+        normal, id_ = parsed
+        if id_ is None:
+            id_ = ids.next_id() if key is None else derived_id(key, path, position, normal)
+        return id_, with_id(normal, id_)
+
+    return identify
+
+
+class LineIdentifier:
+    """Gives each line of a bulk its id, as `identifier` does; the created ids of one request increase in its order."""
+
+    __slots__ = ("_ids", "_key", "_path", "derived", "is_ordered", "other_fingerprint")
+
+    def __init__(self, call: Call, ids: IdSource, level: int = LEVEL_MAX) -> None:
+        self._key = idempotency_key(call.fields)
+        self._path = call.path
+        self._ids = ids
+        self.is_ordered = level >= 2
+        """At level 1 the ids are those of older nodes, which may get the retry."""
+        self.derived: list[int] = []
+        """The positions of the lines whose ids are derived from the idempotency key."""
+        self.other_fingerprint = b""
+        """That of the same request at the other level."""
+
+    def __call__(self, parsed: ParsedDocument, position: int) -> Item:
+        normal, id_ = parsed
+        if id_ is None and self._key is None:
+            id_ = self._ids.next_id()
+        elif id_ is None:
+            self.derived.append(position)
+            derive = derived_line_id if self.is_ordered else derived_id
+            id_ = derive(self._key or "", self._path, position, normal)
+        return id_, with_id(normal, id_)
+
+    def at_other_level(self, item: Item, position: int) -> Item:
+        """Return a document that got a derived id with the id that the other level gives it."""
+        id_, document = item
+        # Behind the id comes a comma, or the end.
+        normal = b"{" + document[len(with_id(b"{}", id_)) - 1 :].removeprefix(b",")
+        derive = derived_id if self.is_ordered else derived_line_id
+        id_ = derive(self._key or "", self._path, position, normal)
+        return id_, with_id(normal, id_)
+
+
+async def write_lines(
+    call: Call,
+    database: Database,
+    identify: LineIdentifier,
+    items: list[T],
+    write: Callable[[], Awaitable[Written]],
+    at_other_level: Callable[[T, int], T],
+) -> Written:
+    """Return the result of `write`, which writes `items`.
+
+    If an attempt at the other level has the key, the items get the ids of that attempt, and this one continues it.
+    """
+    request = call.request
+    try:
+        return await write()
+    except KeyReused as reused:
+        key = request.idempotency
+        if key is None or not identify.derived:
+            raise
+        asked = Request(request.deadline_ns, caller=request.caller)
+        try:
+            request_status = await database.request_outcome(asked, call.parameters[0], key.key)
+        except NotFound:
+            raise reused from None
+        if request_status.fingerprint != identify.other_fingerprint:
+            raise
+    request.idempotency = key._replace(fingerprint=identify.other_fingerprint)
+    slices = Slices()
+    for position in identify.derived:
+        items[position] = at_other_level(items[position], position)
+        if slices.is_over():
+            await slices.begin()
+    return await write()
+
+
+class Slices:
+    """Splits long work into slices, between which the loop can run."""
+
+    __slots__ = ("_stop_ns",)
+
+    def __init__(self) -> None:
+        self._stop_ns = perf_counter_ns() + SLICE_NS
+
+    def is_over(self) -> bool:
+        return perf_counter_ns() >= self._stop_ns
+
+    async def begin(self) -> None:
+        """Let the loop run once, and start the next slice."""
+        await asyncio.sleep(0)
+        self._stop_ns = perf_counter_ns() + SLICE_NS
+
+
+class Lines(Generic[T]):
+    """What the lines of an NDJSON body say. Lines end in LF or CRLF; empty ones are passed over, and counted."""
+
+    def __init__(
+        self, settings: HttpSettings, read: LineReader[T], parser: Parser, deadline_ns: int, *, is_atomic: bool
+    ) -> None:
+        self._settings = settings
+        self._line_bytes_max = settings.document_bytes_max + text_room(settings.document_bytes_max)
+        self._read = read
+        self._parser = parser
+        self._deadline_ns = deadline_ns
+        self._is_atomic = is_atomic
+        self._rest: list[bytes] = []
+        self._rest_bytes = 0
+        self._line_count = 0
+        self._bytes = 0
+        self._items: list[T] = []
+        self._arrived_count = 0
+        """Of lines that say something, parsed or not."""
+        self._is_in_text = False
+        """Whether the last of them has no end yet."""
+
+    def count(self, piece: bytes) -> None:
+        """Count the lines of a piece that has arrived, and is to be parsed later.
+
+        Raises:
+            TooLarge: there are too many.
+        """
+        texts = [bool(part.strip()) for part in piece.split(b"\n")]
+        self._arrived_count += sum(texts) - (self._is_in_text and texts[0])
+        self._is_in_text = texts[-1] or (self._is_in_text and len(texts) == 1)
+        self._check_count()
+
+    def _check_count(self) -> None:
+        if self._arrived_count > self._settings.bulk_documents_max:
+            raise TooLarge("the body", limit=self._settings.bulk_documents_max, unit="documents")
+
+    async def feed(self, piece: bytes, check: Callable[[], None] = lambda: None) -> None:
+        """Parse the lines that end in a piece. Other pieces may arrive meanwhile. `check` runs between two slices.
+
+        Raises:
+            InvalidLine: a line is no document; names it.
+            TooLarge: a line, the number of documents that have arrived, or an atomic batch.
+        """
+        slices = Slices()
+        start = 0
+        while (stop := piece.find(b"\n", start)) >= 0:
+            line = self._whole(piece[start:stop])
+            start = stop + 1
+            if is_large(line):
+                await self._take_large(line)
+            elif line:
+                self._take(self._read_line(line))
+            elif blank := BLANK_LINES.match(piece, start):
+                # A small packed body can be millions of them.
+                self._line_count += piece.count(b"\n", start, blank.end())
+                start = blank.end()
+            if slices.is_over():
+                await slices.begin()
+                self._check_count()
+                check()
+        self._keep(piece[start:])
+
+    async def end(self) -> list[T]:
+        """Parse the last line, which may lack its line end; return what every line says.
+
+        Raises:
+            InvalidRequest: there was no document at all; and as `feed`.
+        """
+        line = self._whole(b"")
+        if line:
+            await self._take_large(line)
+        if not self._items:
+            raise InvalidRequest("the body must have at least one document")
+        return self._items
+
+    def _keep(self, part: bytes) -> None:
+        self._rest.append(part)
+        self._rest_bytes += len(part)
+        if self._rest_bytes > self._line_bytes_max + 2:
+            raise self._too_large(self._line_count + 1)
+
+    def _whole(self, last_part: bytes) -> bytes:
+        """Return a line of which the last part is here, without what surrounds it."""
+        line = last_part
+        if self._rest:
+            line = b"".join((*self._rest, last_part))
+            self._rest, self._rest_bytes = [], 0
+        self._line_count += 1
+        line = line.strip(b" \t\r")
+        try:
+            check_text_length(line, self._settings.document_bytes_max)
+        except TooLarge as error:
+            raise self._too_large(self._line_count, error.came) from None
+        return line
+
+    def _too_large(self, line: int, came: int | None = None) -> TooLarge:
+        return TooLarge(f"line {line}", limit=self._settings.document_bytes_max, came=came, line=line)
+
+    def _read_line(self, line: bytes) -> tuple[T, int]:
+        try:
+            return self._read(line, len(self._items))
+        except TooLarge as error:
+            raise self._too_large(self._line_count, error.came) from None
+        except RaftdocError as error:
+            raise InvalidLine(self._line_count, error) from None
+
+    async def _take_large(self, line: bytes) -> None:
+        self._take(await self._parser.parse(self._read_line, line, self._deadline_ns))
+
+    def _take(self, read: tuple[T, int]) -> None:
+        item, byte_count = read
+        self._items.append(item)
+        self._bytes += byte_count
+        if self._is_atomic and self._bytes > self._settings.atomic_bytes_max:
+            raise TooLarge("an atomic batch", limit=self._settings.atomic_bytes_max)
+
+
+async def read_lines(
+    call: Call, lines: Lines[T], limit: int, now_ns: Callable[[], int], note: Callable[[bytes], None]
+) -> list[T]:
+    """Return what every line of a body says. Lines are counted as they arrive, and parsed later: it takes much longer.
+
+    `note` gets each piece of the body. Raises as `Lines` and `read_pieces` do.
+    """
+
+    def check() -> None:
+        call.request.check_not_cancelled()
+        if now_ns() >= call.request.deadline_ns:
+            raise DeadlineExceeded("the node could not parse all lines in time: send fewer, or allow more time")
+
+    if has_arrived(call):
+        body = take(call, limit)
+        lines.count(body)
+        note(body)
+        await lines.feed(body, check)
+        return await lines.end()
+    pieces: asyncio.Queue[bytes] = asyncio.Queue()
+
+    async def arrive() -> None:
+        try:
+            async for piece in read_pieces(call, limit, now_ns):
+                lines.count(piece)
+                note(piece)
+                pieces.put_nowait(piece)
+        finally:
+            pieces.put_nowait(b"")
+
+    arriving = asyncio.create_task(arrive())
+    try:
+        while piece := await pieces.get():
+            call.request.check_not_cancelled()
+            await lines.feed(piece, check)
+            if arriving.done():
+                arriving.result()
+        await arriving
+        return await lines.end()
+    finally:
+        # Nobody else can read the rest of the body before this has ended.
+        arriving.cancel()
+        await asyncio.wait([arriving])
+        if not arriving.cancelled():
+            arriving.exception()
+
+
+async def receive_lines(
+    call: Call, lines: Lines[T], identify: LineIdentifier, settings: HttpSettings, now_ns: Callable[[], int]
+) -> list[T]:
+    """Return what every line of a body says, and note under which key; nothing is sent before all are known to be good.
+
+    Raises as `Lines` does.
+    """
+    fingerprint = begin_fingerprint(call)
+    items = await read_lines(call, lines, settings.bulk_bytes_max, now_ns, fingerprint.update)
+    call.request.check_not_cancelled()
+    digest = fingerprint.digest()
+    if identify.derived:
+        # Safety: the levels give other ids to the same lines, so an attempt must not continue that of the other one.
+        fingerprint.update(b"ids in the order of the lines")
+        ordered = fingerprint.digest()
+        digest, identify.other_fingerprint = (ordered, digest) if identify.is_ordered else (digest, ordered)
+    key = idempotency_key(call.fields)
+    if key is not None:
+        call.request.idempotency = Idempotency(key, digest, settings.idempotency_retention_ms)
+        call.request.is_key_fresh = is_key_fresh(call.fields)
+    return items

@@ -1,0 +1,138 @@
+"""The files of the admin page: they come with the package, and are read when somebody first asks for one.
+
+The page holds no data: what it shows, it asks for with the rights of its user. Its policy keeps the browser from
+running other scripts and from asking other hosts, whatever the data may say.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from functools import cache
+from hashlib import sha256
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import raftdoc
+from raftdoc.api.operation import FILE, Access, Audience, Operation, ResponseSpec
+from raftdoc.api.protocol.exchange import Call, Response
+from raftdoc.api.protocol.preconditions import parse_tags
+from raftdoc.api.protocol.request_fields import accepts_tag
+from raftdoc.api.routes.dependencies import Dependencies
+from raftdoc.errors import NotFound
+
+FOLDER: Final = Path(raftdoc.__file__).parent / "ui" / "static"
+FIRST: Final = "index.html"
+POLICY: Final = "; ".join(
+    (
+        "default-src 'none'",
+        "script-src 'self'",
+        "style-src 'self'",
+        "img-src 'self' data: blob:",
+        "font-src 'self'",
+        "connect-src 'self'",
+        "manifest-src 'self'",
+        "base-uri 'none'",
+        "form-action 'none'",
+        "frame-ancestors 'none'",
+    )
+)
+PROTECTION: Final = (
+    f"Content-Security-Policy: {POLICY}\r\nX-Content-Type-Options: nosniff\r\nReferrer-Policy: no-referrer\r\n"
+)
+
+
+PAGE: Final = "/ui/"
+PAGE_MEDIA: Final = {
+    ".html": "text/html",
+    ".css": "text/css",
+    ".ico": "image/x-icon",
+    ".js": "text/javascript",
+    ".json": "application/json",
+    ".png": "image/png",
+    ".svg": "image/svg+xml",
+    ".txt": "text/plain",
+    ".webmanifest": "application/manifest+json",
+    ".woff2": "font/woff2",
+}
+"""The media types of its files, by their endings."""
+_PROTECTION: Final = ("Content-Security-Policy", "X-Content-Type-Options", "Referrer-Policy")
+
+
+class File(NamedTuple):
+    tag: bytes
+    """Its entity tag, without quotes."""
+    response: Response
+
+
+class Page:
+    def __init__(self, dependencies: Dependencies) -> None:
+        self._files = cache(lambda: read_files(FOLDER))
+
+    @Operation(
+        id="find_page",
+        method="GET",
+        path=PAGE.removesuffix("/"),
+        summary="Lead to the admin page.",
+        access=Access.LOCAL,
+        needs=Audience.EVERYBODY,
+        responses=(ResponseSpec(308, "The page is at `/ui/`.", headers=("Location",)),),
+    )
+    def find(self, call: Call) -> Response:
+        return Response(308, f"Location: {PAGE}\r\n", b"")
+
+    @Operation(
+        id="get_page",
+        method="GET",
+        path=PAGE,
+        summary="Show the admin page.",
+        access=Access.LOCAL,
+        needs=Audience.EVERYBODY,
+        responses=(
+            ResponseSpec(200, "The page, in HTML.", "Text", ("text/html",), ("ETag", *_PROTECTION)),
+            ResponseSpec(304, "The page still has the entity tag of If-None-Match.", headers=("ETag",)),
+        ),
+    )
+    @Operation(
+        id="get_page_file",
+        method="GET",
+        path=PAGE + FILE,
+        summary="Get a file of the admin page. Its name may have slashes.",
+        access=Access.LOCAL,
+        needs=Audience.EVERYBODY,
+        responses=(
+            ResponseSpec(200, "The file.", "Text", tuple(PAGE_MEDIA.values()), ("ETag", *_PROTECTION)),
+            ResponseSpec(304, "The file still has the entity tag of If-None-Match.", headers=("ETag",)),
+        ),
+        errors=(404,),
+    )
+    async def get(self, call: Call) -> Response:
+        files = await asyncio.to_thread(self._files)
+        name = call.parameters[0] if call.parameters else FIRST
+        if name not in files:
+            raise NotFound("path", call.path)
+        file = files[name]
+        known = call.fields.get(b"if-none-match")
+        tags = () if known is None else parse_tags("If-None-Match", known) or ()
+        for tag in tags:
+            if tag.value.partition(b"-")[0] == file.tag and accepts_tag(call.fields, tag.value):
+                return Response(304, f'ETag: "{tag.value.decode()}"\r\n', b"")
+        return file.response
+
+
+def read_files(folder: Path) -> Mapping[str, File]:
+    """Return the files below a folder by their names, with slashes between the parts."""
+    files = {}
+    for path in folder.rglob("*"):
+        if path.is_file():
+            body = path.read_bytes()
+            tag = sha256(body).hexdigest()[:16]
+            fields = f'Content-Type: {_media_type(path)}\r\nETag: "{tag}"\r\n{PROTECTION}'
+            files[path.relative_to(folder).as_posix()] = File(tag.encode(), Response(200, fields, body))
+    return files
+
+
+def _media_type(path: Path) -> str:
+    media = PAGE_MEDIA[path.suffix]
+    is_text = media.startswith("text/") or media == "application/json"
+    return f"{media}; charset=utf-8" if is_text else media

@@ -1,0 +1,147 @@
+"""PATCH of one document, in three media types. It is done inside the log, so that two never overwrite each other."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable
+from functools import partial
+from typing import Any, Final
+
+from raftdoc.api.operation import (
+    DOCUMENT,
+    JSON_PATCH,
+    MERGE_PATCH,
+    PATCH_MEDIA,
+    REPLAY,
+    WRITE,
+    Access,
+    Body,
+    Operation,
+    ResponseSpec,
+)
+from raftdoc.api.protocol.answers import replay_fields
+from raftdoc.api.protocol.exchange import Call, Later, Reply, Response
+from raftdoc.api.protocol.preconditions import revision_to_match
+from raftdoc.api.protocol.request_fields import media_type
+from raftdoc.api.routes.dependencies import Dependencies
+from raftdoc.api.routes.documents import checked_name, document_id, written
+from raftdoc.api.routes.shapes import UPDATE_VALUE, Schema
+from raftdoc.database.updates.plan import UpdateSpec
+from raftdoc.document import DocumentId, JsonValue, parse_json
+from raftdoc.document.patch import parse_json_patch
+from raftdoc.errors import InvalidPatch, RaftdocError, shown
+from raftdoc.limits import BODY_DEPTH_MAX
+from raftdoc.query.updates.update import parse_update
+from raftdoc.statemachine.outcome import Outcome
+from raftdoc.statemachine.update_steps import ChangeKind
+
+UPDATE_POINTER: Final = "/update"
+"""Where an update stands in the commands; here it is the whole body."""
+
+
+SCHEMAS: Final[dict[str, Schema]] = {
+    "MergePatch": {"type": "object", "description": "RFC 7396: null removes a member, any other value sets it."},
+    "JsonPatch": {
+        "type": "array",
+        "description": "RFC 6902.",
+        "items": {
+            "type": "object",
+            "properties": {
+                "op": {"enum": ["add", "remove", "replace", "move", "copy", "test"]},
+                "path": {"type": "string"},
+                "from": {"type": "string"},
+                "value": {},
+            },
+            "required": ["op", "path"],
+        },
+    },
+    "Update": UPDATE_VALUE,
+}
+
+
+class Patches:
+    def __init__(self, dependencies: Dependencies) -> None:
+        self._database = dependencies.database
+        self._parser = dependencies.parser
+        self._bytes_max = dependencies.settings.document_bytes_max
+        self._retention_ms = dependencies.settings.idempotency_retention_ms
+
+    @Operation(
+        id="patch_document",
+        method="PATCH",
+        path=DOCUMENT,
+        summary="Change a document: by a merge patch, a JSON patch, or update operators.",
+        access=Access.WRITE,
+        needs=WRITE,
+        query=("id_type",),
+        preconditions=(b"if-match",),
+        body=Body.PATCH,
+        responses=(
+            ResponseSpec(
+                200, "The document was changed, or had the new state already.", "Written", headers=("ETag", *REPLAY)
+            ),
+        ),
+        errors=(409, 412),
+    )
+    def patch(self, call: Call) -> Later | Awaitable[Reply]:
+        media = media_type(call.fields, PATCH_MEDIA)
+        id_, if_match = document_id(call), revision_to_match(call.fields)
+        return self._parser.then(call, partial(_parse, media=media), partial(self._patch, id_, if_match))
+
+    def _patch(
+        self, id_: DocumentId, if_match: int | None, call: Call, patch: tuple[ChangeKind | None, JsonValue]
+    ) -> Later:
+        kind, body = patch
+        if kind is None:
+            return Later(_with_own_pointers(self._update(call, id_, body, if_match)), self._patched)
+        return self._later(call, id_, kind, body, if_match)
+
+    def _later(self, call: Call, id: DocumentId, kind: ChangeKind, body: JsonValue, if_match: int | None) -> Later:
+        database, collection, _ = call.parameters
+        outcome = self._database.patch_document(
+            call.request,
+            checked_name(database),
+            checked_name(collection),
+            id,
+            kind=kind,
+            body=body,
+            if_match=if_match,
+            bytes_max=self._bytes_max,
+        )
+        return Later(_with_own_pointers(outcome), self._patched)
+
+    async def _update(self, call: Call, id: DocumentId, body: JsonValue, if_match: int | None) -> Outcome:
+        """Do an update that cannot run at apply: here, guarded by the revision."""
+        database, collection, _ = call.parameters
+        changed = await self._database.change_documents(
+            call.request,
+            checked_name(database),
+            checked_name(collection),
+            UpdateSpec(filter={"_id": id}, update=body, named=id, if_match=if_match, bytes_max=self._bytes_max),
+        )
+        return Outcome("ok", changed.revision, replayed=changed.replayed, time_ms=changed.time_ms)
+
+    def _patched(self, call: Call, outcome: Outcome) -> Response:
+        return written(200, document_id(call), outcome.revision, replay_fields(call, outcome, self._retention_ms))
+
+
+def _parse(text: bytes, *, media: str) -> tuple[ChangeKind | None, JsonValue]:
+    """Return what is to be done at apply, and the patch; None: it cannot be done there."""
+    body = parse_json(text, depth_max=BODY_DEPTH_MAX)
+    if media == MERGE_PATCH:
+        if not isinstance(body, dict):
+            raise InvalidPatch(f"a merge patch must be a JSON object, not {shown(body)}", pointer="")
+        return ChangeKind.MERGE_PATCH, body
+    if media == JSON_PATCH:
+        parse_json_patch(body)
+        return ChangeKind.JSON_PATCH, body
+    return ChangeKind.UPDATE if parse_update(body).is_portable else None, body
+
+
+async def _with_own_pointers(outcome: Awaitable[Any]) -> Any:
+    """Await an outcome; pointers in its errors lead into the body."""
+    try:
+        return await outcome
+    except RaftdocError as error:
+        if error.pointer is not None:
+            error.pointer = error.pointer.removeprefix(UPDATE_POINTER)
+        raise

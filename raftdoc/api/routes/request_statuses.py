@@ -1,0 +1,150 @@
+"""The status of a write, by its idempotency key: for a caller that has lost the response."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any, Final
+
+import orjson
+
+from raftdoc.api.operation import DATABASE, Access, Audience, Operation, ResponseSpec
+from raftdoc.api.protocol.answers import json_response
+from raftdoc.api.protocol.errors import codes, status_of_code
+from raftdoc.api.protocol.exchange import Call, Response
+from raftdoc.api.protocol.preconditions import tag_of
+from raftdoc.api.protocol.request_fields import check_idempotency_key
+from raftdoc.api.routes.dependencies import Dependencies
+from raftdoc.api.routes.documents import checked_name
+from raftdoc.api.routes.shapes import TEXT, TIME_MS, Schema, object_of
+from raftdoc.database.descriptions import RequestStatus
+from raftdoc.database.files.layout import file_of
+from raftdoc.database.outputs.progress import unfinished_status
+from raftdoc.database.request_status import OWN_ANSWER
+from raftdoc.errors import InvalidRequest, NotFound
+
+SCHEMAS: Final[dict[str, Schema]] = {
+    "RequestRecord": object_of(
+        {
+            "key": TEXT,
+            "outcome": {
+                "enum": ["applied", "not_applied", "unknown"],
+                "description": "`unknown`: the write is unfinished.",
+            },
+            "code": {"enum": ["ok", *codes()]},
+            "status": {"type": "integer", "description": "The answer to the write."},
+            "etag": {"type": ["string", "null"]},
+            "entry": {
+                "type": ["integer", "null"],
+                "description": "The index of a write that has an `etag` in the log of its group, if it is known.",
+            },
+            "time_ms": TIME_MS,
+            "expires_ms": TIME_MS | {"description": "The time from which the key may be forgotten."},
+            "state": {
+                "enum": ["done", "unfinished"],
+                "description": "`unfinished`: a part was done. Sent again with its key, the write continues.",
+            },
+            "done": {
+                "type": ["integer", "null"],
+                "description": "The number of changed documents, for a write that may change many.",
+            },
+            "total": {
+                "type": ["integer", "null"],
+                "description": "The approximate number of documents that it affects.",
+            },
+            "answer": {"description": "Of a transaction that was done: what the client has left with its key."},
+        }
+    ),
+}
+
+
+class RequestStatuses:
+    def __init__(self, dependencies: Dependencies) -> None:
+        self._database = dependencies.database
+
+    @Operation(
+        id="get_request",
+        method="GET",
+        path=DATABASE + "/requests/{key}",
+        summary="Show the result of the write with this idempotency key.",
+        access=Access.READ,
+        needs=Audience.SIGHTED,
+        responses=(ResponseSpec(200, "The stored result.", "RequestRecord"),),
+    )
+    async def get_request(self, call: Call) -> Response:
+        return await self._request(call, checked_name(call.parameters[0]))
+
+    @Operation(
+        id="get_catalog_request",
+        method="GET",
+        path="/v1/requests/{key}",
+        summary="Show the result of the creation or deletion of a database with this idempotency key.",
+        access=Access.READ,
+        needs=Audience.USERS,
+        responses=(ResponseSpec(200, "The stored result.", "RequestRecord"),),
+    )
+    async def get_catalog_request(self, call: Call) -> Response:
+        return await self._request(call, None)
+
+    async def _request(self, call: Call, database: str | None) -> Response:
+        key = _key(call.parameters[-1])
+        look_up = partial(self._database.request_outcome, call.request, database)
+        try:
+            request_status = await look_up(key)
+        except NotFound as error:
+            begun = await unfinished_status(look_up, key) if database and error.what == "request" else None
+            if begun is None:
+                raise
+            request_status = begun
+        return json_response(_told(request_status._replace(key=key)))
+
+
+def _key(text: str) -> str:
+    if not text.isascii():
+        raise InvalidRequest("an idempotency key must be ASCII")
+    return check_idempotency_key(text.encode())
+
+
+def _told(request_status: RequestStatus) -> dict[str, Any]:
+    outcome = request_status.outcome
+    is_ok = outcome.is_ok
+    answer = outcome.data.get("answer") if isinstance(outcome.data, dict) else None
+    told: dict[str, Any] = {
+        "key": request_status.key,
+        "outcome": "applied" if is_ok else "not_applied" if request_status.is_finished else "unknown",
+        "code": outcome.code,
+        "status": _status(request_status),
+        "etag": tag_of(outcome.revision).decode() if is_ok and outcome.revision else None,
+        "entry": request_status.entry if is_ok else None,
+        "time_ms": outcome.time_ms,
+        "expires_ms": request_status.expires_ms,
+        "state": "done" if request_status.is_finished else "unfinished",
+        "done": request_status.done,
+        "total": request_status.total,
+        "answer": None if answer is None else orjson.loads(answer),
+    }
+    if answer is None or not answer.startswith(OWN_ANSWER):
+        return told
+    kept = told["answer"]
+    return told | {"done": None, "total": None, "answer": None} | (_of_file(kept) if "file" in kept else {})
+
+
+def _of_file(kept: dict[str, Any]) -> dict[str, Any]:
+    """Return how the change of a file was answered, by what its transaction has kept."""
+    if kept["file"] is None:
+        return {"status": 204, "etag": None, "entry": None}
+    return {"status": 201 if kept["is_new"] else 200, "etag": f'"{file_of(kept["file"]).tag}"'}
+
+
+def _status(request_status: RequestStatus) -> int:
+    """Return the status that the write was, or would have been, answered with."""
+    outcome = request_status.outcome
+    if request_status.is_finished and request_status.refused:
+        return 207
+    if not outcome.is_ok:
+        return status_of_code(outcome.code)
+    if isinstance(outcome.data, dict | tuple):
+        # An answer of several parts is that of a change in place, or of many documents.
+        return 200
+    if outcome.created:
+        return 201
+    return 200 if outcome.revision else 204

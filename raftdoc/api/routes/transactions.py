@@ -1,0 +1,308 @@
+"""POST /v1/dbs/{db}/txn: checks, and writes in several collections that are done together or not at all."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from raftdoc.api.operation import DATABASE, REPLAY, Access, Audience, Body, Operation, ResponseSpec
+from raftdoc.api.protocol.answers import json_response, replay_fields
+from raftdoc.api.protocol.exchange import Call, Later, Reply, Response
+from raftdoc.api.protocol.preconditions import revision_to_match
+from raftdoc.api.protocol.request_fields import indexes_of
+from raftdoc.api.routes.bulk_lines import VERBS, parse_write
+from raftdoc.api.routes.bulk_writes import result_line
+from raftdoc.api.routes.dependencies import Dependencies
+from raftdoc.api.routes.documents import checked_name
+from raftdoc.api.routes.ndjson import Identifier, LineIdentifier
+from raftdoc.api.routes.shapes import (
+    ETAG,
+    ID,
+    TEXT,
+    WRITE_FILTER,
+    WRITE_LINES,
+    Schema,
+    in_a_collection,
+    options_of,
+    ref,
+)
+from raftdoc.api.routes.updates import Members
+from raftdoc.database.transactions.spec import ON_LOOP_STEPS_MAX, TransactionCheck, TransactionWrite
+from raftdoc.database.transactions.transactions import encode_transaction
+from raftdoc.database.writes.bulk_writes import BulkResult
+from raftdoc.document import DocumentId, check_id, encode_json, id_key, with_id
+from raftdoc.document.document import ParsedDocument
+from raftdoc.errors import InvalidId, InvalidQuery, InvalidRequest, RaftdocError, TooLarge, shown, unknown_member
+from raftdoc.errors.mongo_codes import BAD_VALUE
+from raftdoc.limits import TRANSACTION_ANSWER_BYTES_MAX
+from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.filters.portable import is_portable, portable_part
+from raftdoc.query.spec_size import SHORT, fits
+from raftdoc.statemachine import checks
+from raftdoc.statemachine.commands import expected_revision
+from raftdoc.statemachine.outcome import Outcome
+from raftdoc.statemachine.transaction_limits import LARGE
+
+MEMBERS: Final = frozenset({"checks", "writes", "answer"})
+CONDITIONS: Final = ("etag", "absent", "filter")
+CHECK_MEMBERS: Final = frozenset({"collection", "id", "since", *CONDITIONS})
+
+
+def _check_schema(properties: Schema) -> Schema:
+    return options_of({"collection": TEXT} | properties, required=("collection", *properties))
+
+
+SCHEMAS: Final[dict[str, Schema]] = {
+    "TransactionWrite": {"oneOf": [in_a_collection(line) for line in WRITE_LINES]},
+    "TransactionRequest": options_of(
+        {
+            "checks": {
+                "type": "array",
+                "maxItems": LARGE.check_count,
+                "items": {
+                    "oneOf": [
+                        _check_schema(
+                            {
+                                "id": ID,
+                                "etag": ETAG | {"description": "The document has not changed since it was read."},
+                            }
+                        ),
+                        _check_schema(
+                            {"id": ID, "absent": {"const": True, "description": "The document does not exist."}}
+                        ),
+                        _check_schema(
+                            {
+                                "id": ID,
+                                "filter": WRITE_FILTER
+                                | {"description": "The document exists and matches, even if it has changed."},
+                            }
+                        ),
+                        options_of(
+                            {
+                                "collection": TEXT,
+                                "filter": WRITE_FILTER,
+                                "since": {
+                                    "type": "string",
+                                    "description": "The Raftdoc-Index of the read.",
+                                },
+                            },
+                            required=("collection", "since"),
+                            description="No matching document was created, deleted or changed since then.",
+                        ),
+                    ]
+                },
+                "description": "The checks that have to pass before the writes are done.",
+            },
+            "writes": {
+                "type": "array",
+                "maxItems": LARGE.write_count,
+                "items": ref("TransactionWrite"),
+                "description": "Lines of a bulk, each with its collection. They are done in this order.",
+            },
+            "answer": {"description": "Is kept with the idempotency key, and comes with the outcome of the request."},
+        },
+        required=(),
+    ),
+    "Transaction": options_of(
+        {
+            "results": {
+                "type": "array",
+                "items": ref("BulkResultsLine"),
+                "description": "The result of each write.",
+            }
+        },
+        required=("results",),
+    ),
+}
+
+
+class _Asked(NamedTuple):
+    """What a body says."""
+
+    checks: list[TransactionCheck]
+    writes: list[TransactionWrite]
+    answer: bytes | None
+
+
+class Transactions:
+    def __init__(self, dependencies: Dependencies) -> None:
+        self._database = dependencies.database
+        self._parser = dependencies.parser
+        self._ids = dependencies.ids
+        self._bytes_max = dependencies.settings.document_bytes_max
+        self._retention_ms = dependencies.settings.idempotency_retention_ms
+
+    @Operation(
+        id="commit_transaction",
+        method="POST",
+        path=DATABASE + "/txn",
+        summary="Write to several collections if all checks pass: everything, or nothing.",
+        access=Access.WRITE,
+        needs=Audience.SIGHTED,
+        body=Body.WRITES,
+        request="TransactionRequest",
+        responses=(ResponseSpec(200, "All writes were done.", "Transaction", headers=REPLAY),),
+        errors=(409, 412, 413, 422),
+    )
+    def commit(self, call: Call) -> Later | Awaitable[Reply]:
+        parse = partial(_read, identify=LineIdentifier(call, self._ids), bytes_max=self._bytes_max)
+        return self._parser.then(call, parse, self._commit)
+
+    def _commit(self, call: Call, asked: _Asked) -> Later:
+        (database,) = map(checked_name, call.parameters)
+        done = self._database.commit_transaction(
+            call.request, database, asked.checks, asked.writes, bytes_max=self._bytes_max, answer=asked.answer
+        )
+        if len(asked.writes) > ON_LOOP_STEPS_MAX:
+            return Later(self._answer_beside(call, asked.writes, done), lambda _, response: response)
+        return Later(done, partial(self._done, asked.writes))
+
+    async def _answer_beside(self, call: Call, writes: list[TransactionWrite], done: Awaitable[BulkResult]) -> Response:
+        return await self._parser.run_in_turn(partial(self._done, writes, call, await done))
+
+    def _done(self, writes: list[TransactionWrite], call: Call, done: BulkResult) -> Response:
+        fields = replay_fields(call, Outcome("ok", replayed=done.replayed, time_ms=done.time_ms), self._retention_ms)
+        lines = [result_line(*write, result) for write, result in zip(writes, done.results, strict=True)]
+        return json_response({"results": lines}, fields=fields)
+
+
+def _read(body: bytes, *, identify: Identifier, bytes_max: int) -> _Asked:
+    members = Members(body, MEMBERS)
+    LARGE.check_counts(len(_list(members, "checks")), len(_list(members, "writes")))
+    asked = _Asked(
+        [_check(value, f"/checks/{position}") for position, value in enumerate(_list(members, "checks"))],
+        parse_writes(_list(members, "writes"), "/writes", identify=identify, bytes_max=bytes_max),
+        _answer(members.optional("answer")),
+    )
+    if not (asked.checks or asked.writes):
+        raise InvalidRequest("a transaction must have writes, or checks, or both")
+    return asked
+
+
+def _answer(value: Any) -> bytes | None:
+    if value is None:
+        return None
+    answer = encode_json(value)
+    if len(answer) > TRANSACTION_ANSWER_BYTES_MAX:
+        raise TooLarge("answer", limit=TRANSACTION_ANSWER_BYTES_MAX, came=len(answer))
+    return answer
+
+
+def _list(members: Members, name: str) -> list[Any]:
+    value = members.optional(name)
+    if value is None:
+        return []
+    if not isinstance(value, list):
+        raise InvalidRequest(f"{name} must be an array, not {shown(value)}", pointer=f"/{name}")
+    return value
+
+
+def parse_writes(values: list[Any], pointer: str, *, identify: Identifier, bytes_max: int) -> list[TransactionWrite]:
+    """Return the writes that an array describes: lines of a bulk, each with its collection.
+
+    Raises:
+        InvalidRequest: with a pointer below `pointer`.
+    """
+    writes = []
+    for position, value in enumerate(values):
+        try:
+            writes.append(_write(value, position, identify, bytes_max))
+        except RaftdocError as error:
+            error.pointer = f"{pointer}/{position}{error.pointer or ''}"
+            raise
+    return writes
+
+
+def read_pending(value: Any, *, bytes_max: int) -> bytes:
+    """Return the writes that a read is to be answered with as if they were done: a transaction that is never sent.
+
+    Raises:
+        InvalidRequest: they are not valid; the pointer leads into the body.
+    """
+    if not isinstance(value, list):
+        raise InvalidRequest(f"pending must be an array of writes, not {shown(value)}", pointer="/pending")
+    writes = parse_writes(value, "/pending", identify=_named, bytes_max=bytes_max)
+    return encode_transaction([], writes, bytes_max=bytes_max)
+
+
+def _named(document: ParsedDocument, position: int) -> tuple[DocumentId, bytes]:
+    if document.id is None:
+        raise InvalidId("an insert in pending must have an _id, the same as later in the transaction", pointer="/_id")
+    return document.id, with_id(document.normal, document.id)
+
+
+def _write(value: Any, position: int, identify: Identifier, bytes_max: int) -> TransactionWrite:
+    verbs = [name for name in value if name != "collection"] if isinstance(value, dict) else []
+    if len(verbs) != 1 or verbs[0] not in VERBS:
+        raise InvalidRequest(f"a write must be an object with a collection and exactly one of {', '.join(VERBS)}")
+    item = parse_write(verbs[0], value[verbs[0]], position, identify=identify, bytes_max=bytes_max, byte_count=0)
+    return TransactionWrite(_collection(value), item)
+
+
+def _collection(value: dict[str, Any]) -> str:
+    name = value.get("collection")
+    if not isinstance(name, str):
+        raise InvalidRequest(f"collection must be the name of a collection, not {shown(name)}", pointer="/collection")
+    try:
+        return checked_name(name)
+    except RaftdocError as error:
+        error.pointer = "/collection"
+        raise
+
+
+def _check(value: Any, pointer: str) -> TransactionCheck:
+    try:
+        if not isinstance(value, dict):
+            raise InvalidRequest(f"a check must be an object, not {shown(value)}")
+        for name in value:
+            if name not in CHECK_MEMBERS:
+                raise unknown_member(name, CHECK_MEMBERS)
+        if "since" in value:
+            return _since(value)
+        conditions = [name for name in CONDITIONS if name in value]
+        if "id" not in value or len(conditions) != 1:
+            raise InvalidRequest(f"a check must have an id and exactly one of {', '.join(CONDITIONS)}, or since")
+        id = check_id(value["id"])
+        return TransactionCheck(_collection(value), id, _condition(conditions[0], value[conditions[0]], id_key(id)))
+    except RaftdocError as error:
+        error.pointer = pointer + (error.pointer or "")
+        raise
+
+
+def _since(value: dict[str, Any]) -> TransactionCheck:
+    token = value["since"]
+    if not isinstance(token, str) or not token.isascii():
+        raise InvalidRequest(f"since must be the value of a Raftdoc-Index header, not {shown(token)}", pointer="/since")
+    for name in ("id", "etag", "absent"):
+        if name in value:
+            raise InvalidRequest(f"a check with since is for many documents: it cannot have {name}", pointer=f"/{name}")
+    condition = value.get("filter", {})
+    is_judged = is_portable(parse_filter(condition, "/filter").checked().root) and fits(condition, SHORT)
+    judged = condition if is_judged else portable_part(condition)
+    # Between two looks of one read at a group, a document may have changed.
+    indexes = indexes_of("since", token.encode(), min)
+    return TransactionCheck(_collection(value), None, checks.unchanged(judged, indexes))
+
+
+def _condition(kind: str, value: Any, key: bytes) -> checks.Check:
+    if kind == "etag":
+        if not isinstance(value, str):
+            raise InvalidRequest(f"etag must be an entity tag (a string), not {shown(value)}", pointer="/etag")
+        revision = expected_revision(revision_to_match({b"if-match": value.encode()}))
+        assert revision is not None
+        return checks.revision(key, revision)
+    if kind == "absent":
+        if value is not True:
+            raise InvalidRequest(
+                f"absent must be true, not {shown(value)}: use etag or filter if the document exists", pointer="/absent"
+            )
+        return checks.revision(key, 0)
+    if not is_portable(parse_filter(value, "/filter", limits=SHORT).checked().root):
+        raise InvalidQuery(
+            "the filter of a check must use comparison and logic only, not $regex, $expr or $jsonSchema: "
+            "read the document, and check its etag",
+            pointer="/filter",
+            mongo_code=BAD_VALUE,
+        )
+    return checks.matches(key, value)
