@@ -10,8 +10,8 @@ import asyncio
 from typing import Any, Final, Protocol, cast
 
 from raftdoc.errors import RaftdocError
-from raftdoc.gateway.command import Session
-from raftdoc.gateway.framing import HEADER, STREAMED_BYTES_MAX, BadFrame, parse_header, promises_more
+from raftdoc.gateway.protocol.framing import HEADER, STREAMED_BYTES_MAX, BadFrame, parse_header, promises_more
+from raftdoc.gateway.request.command import Session
 from raftdoc.limits import KIB
 from raftdoc.tls.certificates import common_name
 from raftdoc.tls.progress import has_ended, limit_read_ahead

@@ -13,8 +13,6 @@ from raftdoc.access.grants import Verb
 from raftdoc.auth.audit import Audit
 from raftdoc.database.database import Database
 from raftdoc.errors import AccessDenied, Cancelled, DeadlineExceeded, LoginRequired, RaftdocError
-from raftdoc.gateway.absent import INSTEAD
-from raftdoc.gateway.command import EVERYWHERE, Command, CommandResult, Row, Session, parse_namespace, settled
 from raftdoc.gateway.commands.bulk_writes import BulkWrites, places_of
 from raftdoc.gateway.commands.catalog import Catalog
 from raftdoc.gateway.commands.commits import TOKEN, Commits
@@ -24,8 +22,9 @@ from raftdoc.gateway.commands.logins import Logins
 from raftdoc.gateway.commands.operations import Operations, lists_operations
 from raftdoc.gateway.commands.reads import Reads
 from raftdoc.gateway.commands.writes import Writes
-from raftdoc.gateway.cursors import Cursors
-from raftdoc.gateway.failures import (
+from raftdoc.gateway.options.ignored import harmless_for
+from raftdoc.gateway.options.unsupported import INSTEAD
+from raftdoc.gateway.protocol.failures import (
     COMMAND_NOT_FOUND,
     NOT_IN_TRANSACTIONS,
     UNAUTHORIZED,
@@ -36,12 +35,13 @@ from raftdoc.gateway.failures import (
     name_of,
     number_of,
 )
-from raftdoc.gateway.framing import Body, Message
-from raftdoc.gateway.harmless import harmless_for
-from raftdoc.gateway.retries import check_key
+from raftdoc.gateway.protocol.framing import Body, Message
+from raftdoc.gateway.reads.cursors import Cursors
+from raftdoc.gateway.request.command import EVERYWHERE, Command, CommandResult, Row, Session, parse_namespace, settled
+from raftdoc.gateway.request.retries import check_key
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.gateway.transactions import Transaction, Transactions
-from raftdoc.gateway.write_conflicts import back_off, check_conflicts
+from raftdoc.gateway.transactions.open_transactions import Transaction, Transactions
+from raftdoc.gateway.transactions.write_conflicts import back_off, check_conflicts
 from raftdoc.limits import NS_PER_S
 from raftdoc.node.parser import Parser
 from raftdoc.query.aggregate import is_writing

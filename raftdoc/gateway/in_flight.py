@@ -9,11 +9,11 @@ from typing import Any, Final
 from raftdoc.cluster.diagnostics.activity import WHOLE, InFlightRequest
 from raftdoc.cluster.diagnostics.slow import QUERY_BYTES_MAX, SlowLog
 from raftdoc.errors import Conflict, InvalidRequest
-from raftdoc.gateway.command import Command, CommandResult, Session
+from raftdoc.gateway.codec.values import json_of
 from raftdoc.gateway.connection import Connection
-from raftdoc.gateway.framing import Body
-from raftdoc.gateway.hints import in_order
-from raftdoc.gateway.values import json_of
+from raftdoc.gateway.protocol.framing import Body
+from raftdoc.gateway.request.command import Command, CommandResult, Session
+from raftdoc.gateway.request.hints import in_order
 from raftdoc.routing.cancellation import report_cancellation
 
 QUERY: Final = ("filter", "pipeline")

@@ -17,12 +17,12 @@ from bson.timestamp import Timestamp
 from raftdoc.auth.audit import Audit
 from raftdoc.database.database import Database
 from raftdoc.errors import DeadlineExceeded, Fatal, InvalidRequest, OverBudget, RaftdocError, TooLarge, Unavailable
-from raftdoc.gateway.command import CommandResult, Session, convert_ahead
-from raftdoc.gateway.compression import Compressor
 from raftdoc.gateway.connection import STRANGER_BYTES_MAX, Connection
 from raftdoc.gateway.dispatcher import Dispatcher
-from raftdoc.gateway.failures import CommandRefused, describe
-from raftdoc.gateway.framing import (
+from raftdoc.gateway.in_flight import InFlight
+from raftdoc.gateway.protocol.compression import Compressor
+from raftdoc.gateway.protocol.failures import CommandRefused, describe
+from raftdoc.gateway.protocol.framing import (
     BadFrame,
     Body,
     Message,
@@ -33,7 +33,7 @@ from raftdoc.gateway.framing import (
     parse_message,
     size_of,
 )
-from raftdoc.gateway.in_flight import InFlight
+from raftdoc.gateway.request.command import CommandResult, Session, convert_ahead
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.limits import MIB, MONGO_MESSAGE_BYTES_MAX, NS_PER_MS, NS_PER_S, PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.node.parser import Parser

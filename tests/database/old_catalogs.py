@@ -20,10 +20,10 @@ from bson import Binary, Int64
 from raftdoc.api.operation import COLLECTION, DATABASE, EVENTS, MERGE_PATCH, Access, Body, Operation
 from raftdoc.api.routes.table import OPERATIONS
 from raftdoc.errors import RaftdocError
-from raftdoc.gateway.command import Session, settled
 from raftdoc.gateway.dispatcher import Dispatcher
-from raftdoc.gateway.failures import describe
-from raftdoc.gateway.framing import Message
+from raftdoc.gateway.protocol.failures import describe
+from raftdoc.gateway.protocol.framing import Message
+from raftdoc.gateway.request.command import Session, settled
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.ids import CATALOG_GROUP, NodeId
 from raftdoc.node.parser import Parser

@@ -14,8 +14,8 @@ from functools import partial
 from raftdoc import errors
 from raftdoc.api.protocol.errors import codes, status_of_code, title_of_code
 from raftdoc.cli.main import build_parser
-from raftdoc.gateway.absent import ABSENT
-from raftdoc.gateway.harmless import HARMLESS
+from raftdoc.gateway.options.ignored import HARMLESS
+from raftdoc.gateway.options.unsupported import ABSENT
 from raftdoc.server.crash import exit_code
 from raftdoc.server.settings import SETTINGS
 

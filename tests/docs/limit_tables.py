@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from raftdoc import limits
 from raftdoc.access.grants import GRANTS_MAX
-from raftdoc.gateway.command import WRITES_MAX as MONGO_WRITES_MAX
-from raftdoc.gateway.cursors import CURSORS_MAX, IDLE_S_MAX
-from raftdoc.gateway.cursors import HELD_BYTES_MAX as CURSOR_BYTES_MAX
-from raftdoc.gateway.transactions import HELD_BYTES_MAX as TRANSACTION_BYTES_MAX
-from raftdoc.gateway.transactions import LIFE_S_MAX, STEP_LIFE_MS, TRANSACTIONS_MAX
+from raftdoc.gateway.reads.cursors import CURSORS_MAX, IDLE_S_MAX
+from raftdoc.gateway.reads.cursors import HELD_BYTES_MAX as CURSOR_BYTES_MAX
+from raftdoc.gateway.request.command import WRITES_MAX as MONGO_WRITES_MAX
+from raftdoc.gateway.transactions.open_transactions import HELD_BYTES_MAX as TRANSACTION_BYTES_MAX
+from raftdoc.gateway.transactions.open_transactions import LIFE_S_MAX, STEP_LIFE_MS, TRANSACTIONS_MAX
 from raftdoc.query.context import BURST_STEPS_MAX, STEPS_MAX
 from raftdoc.query.expressions.arrays import ARRAY_LENGTH_MAX
 from raftdoc.query.expressions.date_text import FORMAT_LENGTH_MAX

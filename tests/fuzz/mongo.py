@@ -17,11 +17,11 @@ from bson import Binary, Code, DBRef, Decimal128, Int64, MaxKey, ObjectId, Regex
 
 from raftdoc.document.document import ParsedDocument
 from raftdoc.errors import InvalidDocument, InvalidId, InvalidName, TooLarge
-from raftdoc.gateway import compression, framing
-from raftdoc.gateway.documents import parsed_document, stored_document
-from raftdoc.gateway.encoding import encode_documents
-from raftdoc.gateway.framing import HEADER, OP_COMPRESSED, OP_MSG, OP_QUERY, BadFrame
-from raftdoc.gateway.values import DEPTH_MAX, json_of
+from raftdoc.gateway.codec.documents import parsed_document, stored_document
+from raftdoc.gateway.codec.encoding import encode_documents
+from raftdoc.gateway.codec.values import DEPTH_MAX, json_of
+from raftdoc.gateway.protocol import compression, framing
+from raftdoc.gateway.protocol.framing import HEADER, OP_COMPRESSED, OP_MSG, OP_QUERY, BadFrame
 from raftdoc.limits import DOCUMENT_DEPTH_MAX
 
 WORDS = [

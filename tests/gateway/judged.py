@@ -13,10 +13,10 @@ from contextlib import suppress
 from random import Random
 from typing import Any
 
-from raftdoc.gateway.command import Session, settled
 from raftdoc.gateway.dispatcher import ENDS, Dispatcher
-from raftdoc.gateway.failures import TRANSIENT, CommandRefused
-from raftdoc.gateway.framing import Body, Message
+from raftdoc.gateway.protocol.failures import TRANSIENT, CommandRefused
+from raftdoc.gateway.protocol.framing import Body, Message
+from raftdoc.gateway.request.command import Session, settled
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.telemetry.metrics import Registry

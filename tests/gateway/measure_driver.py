@@ -16,7 +16,7 @@ import bson
 from bson.int64 import Int64
 from pymongo import MongoClient
 
-from raftdoc.gateway.framing import HEADER, encode_answer, parse_message
+from raftdoc.gateway.protocol.framing import HEADER, encode_answer, parse_message
 
 ROUNDS: Final = 60
 CALLS: Final = 250

@@ -25,7 +25,7 @@ from raftdoc.errors import (
     OverBudget,
     RaftdocError,
 )
-from raftdoc.gateway.failures import describe, describe_write
+from raftdoc.gateway.protocol.failures import describe, describe_write
 from raftdoc.routing.outcomes import error_of
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.update_steps import STEPS_MAX

@@ -17,9 +17,9 @@ from raftdoc.database.changes.feeds import Feeds
 from raftdoc.database.changes.token import Reached
 from raftdoc.database.database import Database
 from raftdoc.errors import NoLeader
-from raftdoc.gateway import change_streams
-from raftdoc.gateway.change_streams import cluster_time
-from raftdoc.gateway.differences import difference
+from raftdoc.gateway.change_streams import streams as change_streams
+from raftdoc.gateway.change_streams.differences import difference
+from raftdoc.gateway.change_streams.streams import cluster_time
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.ids import REVISION_ORDINAL_BITS, NodeId
 from raftdoc.limits import NS_PER_MS

@@ -20,7 +20,7 @@ from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import InvalidRequest, NotFound
 from raftdoc.database.shards.queries import ShardedQueries
 from raftdoc.errors import OutcomeUnknown
-from raftdoc.gateway.transactions import Transactions
+from raftdoc.gateway.transactions.open_transactions import Transactions
 from raftdoc.telemetry.metrics import Registry
 from tests.database.world import World
 

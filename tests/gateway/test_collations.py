@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from pymongo.errors import OperationFailure
 
-from raftdoc.gateway.collations import Collation
-from raftdoc.gateway.failures import CommandRefused
+from raftdoc.gateway.options.collations import Collation
+from raftdoc.gateway.protocol.failures import CommandRefused
 from raftdoc.query.filters.filter import parse_filter
 
 ENGLISH = {"locale": "en", "strength": 3}

@@ -21,10 +21,10 @@ from pymongo.write_concern import WriteConcern
 
 from raftdoc.database.database import Database
 from raftdoc.errors import NoLeader
-from raftdoc.gateway.absent import ABSENT, Absent
+from raftdoc.gateway.codec.documents import CONVERTED_AT_ONCE_BYTES_MAX
 from raftdoc.gateway.commands.explains import Explains
-from raftdoc.gateway.documents import CONVERTED_AT_ONCE_BYTES_MAX
-from raftdoc.gateway.harmless import HARMLESS
+from raftdoc.gateway.options.ignored import HARMLESS
+from raftdoc.gateway.options.unsupported import ABSENT, Absent
 from raftdoc.routing.requests import Request
 from tests.database.world import World
 

@@ -8,9 +8,9 @@ import zlib
 import pytest
 from pymongo import AsyncMongoClient
 
-from raftdoc.gateway.compression import COMPRESSORS, Content, pack
 from raftdoc.gateway.connection import STRANGER_BYTES_MAX
-from raftdoc.gateway.framing import OP_COMPRESSED, BadFrame, Message, parse_message, size_of
+from raftdoc.gateway.protocol.compression import COMPRESSORS, Content, pack
+from raftdoc.gateway.protocol.framing import OP_COMPRESSED, BadFrame, Message, parse_message, size_of
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.limits import MONGO_MESSAGE_BYTES_MAX
 from tests.database.world import World

@@ -12,9 +12,9 @@ import pytest
 import uvloop
 from pymongo.errors import BulkWriteError, OperationFailure, WriteError
 
-from raftdoc.gateway.command import Session
 from raftdoc.gateway.connection import AHEAD_BYTES_MAX, STRANGER_BYTES_MAX, Connection
-from raftdoc.gateway.framing import BadFrame
+from raftdoc.gateway.protocol.framing import BadFrame
+from raftdoc.gateway.request.command import Session
 from raftdoc.gateway.server import NEEDS_TLS, GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.limits import DOCUMENT_BYTES_MAX, MONGO_MESSAGE_BYTES_MAX

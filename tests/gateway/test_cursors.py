@@ -11,12 +11,12 @@ import pytest
 from pymongo.errors import OperationFailure
 
 from raftdoc.errors import OverBudget, TooLarge
-from raftdoc.gateway.change_streams import ChangeStream
-from raftdoc.gateway.command import Command, Session
+from raftdoc.gateway.change_streams.streams import ChangeStream
 from raftdoc.gateway.commands.batches import Made, Sources
-from raftdoc.gateway.cursors import BATCH_BYTES, HELD_BYTES_MAX, IDLE_S_MAX, Batch, Cursors
+from raftdoc.gateway.reads.cursors import BATCH_BYTES, HELD_BYTES_MAX, IDLE_S_MAX, Batch, Cursors
+from raftdoc.gateway.request.command import Command, Session
 from raftdoc.gateway.server import GatewayServer
-from raftdoc.gateway.transactions import Transactions
+from raftdoc.gateway.transactions.open_transactions import Transactions
 from raftdoc.limits import DOCUMENT_BYTES_MAX, MONGO_DOCUMENT_BYTES_MAX, NS_PER_S
 from raftdoc.query.reads.answers import FindAnswer, Stats
 from tests.database.world import World
@@ -93,13 +93,13 @@ async def test_what_a_cursor_holds_counts_though_its_first_batch_is_to_be_empty(
     orders: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await orders.insert_many([{"_id": number, "note": "x" * 100} for number in range(50)])
-    monkeypatch.setattr("raftdoc.gateway.cursors.HELD_BYTES_MAX", 5000)
+    monkeypatch.setattr("raftdoc.gateway.reads.cursors.HELD_BYTES_MAX", 5000)
     with pytest.raises(OperationFailure, match=r"cursors .* 5000 bytes"):
         await orders.database.command("aggregate", "orders", pipeline=[], cursor={"batchSize": 0})
 
 
 async def test_one_cursor_too_many_is_told_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftdoc.gateway.cursors.CURSORS_MAX", 0)
+    monkeypatch.setattr("raftdoc.gateway.reads.cursors.CURSORS_MAX", 0)
     with pytest.raises(OverBudget, match="limit of 0 open cursors"):
         await open_one(new_cursors(Clock()), [Batch([], False)])
 
@@ -112,7 +112,7 @@ async def insert_three(client: Any, **options: Any) -> Any:
 async def test_a_bulk_without_room_for_a_cursor_tells_all_its_results_at_once(
     client: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftdoc.gateway.cursors.CURSORS_MAX", 0)
+    monkeypatch.setattr("raftdoc.gateway.reads.cursors.CURSORS_MAX", 0)
     answer = await insert_three(client, cursor={"batchSize": 1})
     assert (answer["nInserted"], answer["cursor"]["id"]) == (3, 0)
     assert [line["idx"] for line in answer["cursor"]["firstBatch"]] == [0, 1, 2]
@@ -161,7 +161,7 @@ async def test_a_stream_keeps_events_only_within_the_room_and_tells_each_once(
         return streams[-1]
 
     monkeypatch.setattr("raftdoc.gateway.commands.reads.ChangeStream", noted)
-    monkeypatch.setattr("raftdoc.gateway.cursors.HELD_BYTES_MAX", HELD_BYTES_MAX if has_room else 2000)
+    monkeypatch.setattr("raftdoc.gateway.reads.cursors.HELD_BYTES_MAX", HELD_BYTES_MAX if has_room else 2000)
     await world.database("n1").create_database(world.request(), "shop", {"parts": parts})
     async with await orders.watch(batch_size=1) as early:
         token = early.resume_token
@@ -193,7 +193,7 @@ async def test_events_that_streams_keep_leave_half_of_the_room_to_other_cursors(
 async def test_a_cursor_counts_its_copy_of_the_writes_of_its_transaction(
     client: Any, orders: Any, monkeypatch: pytest.MonkeyPatch, size: int
 ) -> None:
-    monkeypatch.setattr("raftdoc.gateway.cursors.HELD_BYTES_MAX", 9000)
+    monkeypatch.setattr("raftdoc.gateway.reads.cursors.HELD_BYTES_MAX", 9000)
     async with client.start_session() as session:
         await session.start_transaction()
         await orders.insert_many([{"note": "x" * 2000} for _ in range(3)], session=session)
@@ -215,7 +215,7 @@ async def test_the_room_of_a_cursor_is_free_when_its_transaction_has_ended(
         cursors.close_idle()
         assert cursors.count == 1
         if end == "time":
-            monkeypatch.setattr("raftdoc.gateway.transactions.LIFE_S_MAX", -1)
+            monkeypatch.setattr("raftdoc.gateway.transactions.open_transactions.LIFE_S_MAX", -1)
             gateway._dispatcher.transactions.close_old()
         elif end == "error":
             with pytest.raises(OperationFailure):
@@ -226,6 +226,6 @@ async def test_the_room_of_a_cursor_is_free_when_its_transaction_has_ended(
             cursors.close_idle()
             assert not cursors.count
         else:
-            monkeypatch.setattr(f"raftdoc.gateway.cursors.{limit[0]}", limit[1])
+            monkeypatch.setattr(f"raftdoc.gateway.reads.cursors.{limit[0]}", limit[1])
             await client.shop.command(find)
             assert cursors.count == 1

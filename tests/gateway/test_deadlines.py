@@ -12,7 +12,7 @@ from pymongo.errors import DuplicateKeyError, ExecutionTimeout
 
 from raftdoc.database.database import Database
 from raftdoc.database.indexes.driver import IndexDriver
-from raftdoc.gateway.command import Command, Session
+from raftdoc.gateway.request.command import Command, Session
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.limits import NS_PER_MS, REQUEST_TIMEOUT_MS_MAX
 from tests.database.world import World

@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 
 from raftdoc.document import with_id
 from raftdoc.errors import RaftdocError
-from raftdoc.gateway.documents import parsed_document, stored_document
-from raftdoc.gateway.framing import AS_SENT
-from raftdoc.gateway.values import json_of
+from raftdoc.gateway.codec.documents import parsed_document, stored_document
+from raftdoc.gateway.codec.values import json_of
+from raftdoc.gateway.protocol.framing import AS_SENT
 from raftdoc.limits import DOCUMENT_BYTES_MAX, DOCUMENT_DEPTH_MAX
 from raftdoc.query.expressions.calendar import tagged_date
 

@@ -12,11 +12,11 @@ from hypothesis import strategies as st
 
 from raftdoc.document import encode_json
 from raftdoc.errors import InvalidDocument
-from raftdoc.gateway.bson_cache import ENTRY_BYTES, BsonCache
-from raftdoc.gateway.converter import LOOKED_UP_MAX, Converter
-from raftdoc.gateway.encoding import PIECE_BYTES, array_of, encode_documents
-from raftdoc.gateway.framing import Message, encode_answer, encode_members
-from raftdoc.gateway.values import bson_document
+from raftdoc.gateway.codec.cache import ENTRY_BYTES, BsonCache
+from raftdoc.gateway.codec.converter import LOOKED_UP_MAX, Converter
+from raftdoc.gateway.codec.encoding import PIECE_BYTES, array_of, encode_documents
+from raftdoc.gateway.codec.values import bson_document
+from raftdoc.gateway.protocol.framing import Message, encode_answer, encode_members
 from raftdoc.node.parser import Parser
 from tests.document.values import scalars
 

@@ -10,8 +10,16 @@ from typing import Any
 import bson
 import pytest
 
-from raftdoc.gateway.codec_losses import is_as_sent
-from raftdoc.gateway.framing import AS_SENT, OP_QUERY, BadFrame, Message, encode_answer, parse_header, parse_message
+from raftdoc.gateway.codec.losses import is_as_sent
+from raftdoc.gateway.protocol.framing import (
+    AS_SENT,
+    OP_QUERY,
+    BadFrame,
+    Message,
+    encode_answer,
+    parse_header,
+    parse_message,
+)
 from raftdoc.limits import MONGO_MESSAGE_BYTES_MAX
 
 from .wire import framed, op_msg, section

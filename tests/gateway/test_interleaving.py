@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 from pymongo.errors import OperationFailure
 
-from raftdoc.gateway import pending, write_conflicts
+from raftdoc.gateway.transactions import pending, write_conflicts
 from raftdoc.statemachine import filter_index
 from tests.database.world import World
 

@@ -12,7 +12,7 @@ import pytest_asyncio
 from pymongo import InsertOne
 
 from raftdoc.gateway import server
-from raftdoc.gateway.framing import MORE_TO_COME, parse_message
+from raftdoc.gateway.protocol.framing import MORE_TO_COME, parse_message
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.limits import MIB, PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.node import parser

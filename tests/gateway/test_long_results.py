@@ -24,7 +24,7 @@ from raftdoc.api.server import HttpServer
 from raftdoc.api.settings import HttpSettings
 from raftdoc.database.reads.results import IDLE_S_MAX
 from raftdoc.errors import AccessDenied
-from raftdoc.gateway import cursors
+from raftdoc.gateway.reads import cursors
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.ids import NodeId

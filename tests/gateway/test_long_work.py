@@ -13,11 +13,14 @@ from pymongo import DeleteMany
 from pymongo.errors import OperationFailure
 
 from raftdoc.database.transactions import cross_shard as over_groups
-from raftdoc.gateway import change_streams, command, converter, documents, inserts, statements
-from raftdoc.gateway.collations import Collation
+from raftdoc.gateway.change_streams import streams as change_streams
+from raftdoc.gateway.codec import converter, documents
+from raftdoc.gateway.codec.documents import CONVERTED_AT_ONCE_BYTES_MAX
 from raftdoc.gateway.commands import bulk_writes
-from raftdoc.gateway.documents import CONVERTED_AT_ONCE_BYTES_MAX
-from raftdoc.gateway.statements import Statements
+from raftdoc.gateway.options.collations import Collation
+from raftdoc.gateway.request import command
+from raftdoc.gateway.writes import inserts, statements
+from raftdoc.gateway.writes.statements import Statements
 from raftdoc.query.context import Context
 from raftdoc.routing import pacing
 from tests.database.world import World

@@ -10,10 +10,10 @@ import pytest
 import pytest_asyncio
 from bson.objectid import ObjectId
 
-from raftdoc.gateway import monitors
-from raftdoc.gateway.compression import COMPRESSORS
-from raftdoc.gateway.framing import EXHAUST_ALLOWED, MORE_TO_COME, STREAMED_BYTES_MAX, compress_answer
+from raftdoc.gateway.protocol.compression import COMPRESSORS
+from raftdoc.gateway.protocol.framing import EXHAUST_ALLOWED, MORE_TO_COME, STREAMED_BYTES_MAX, compress_answer
 from raftdoc.gateway.server import GatewayServer
+from raftdoc.gateway.topology import monitors
 from tests.database.world import World
 
 from .users import add_user

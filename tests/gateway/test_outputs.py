@@ -111,7 +111,7 @@ async def test_merge_keeps_the_order_of_keys_that_are_equal_in_another_type(clie
 
 async def test_a_pipeline_that_has_written_needs_no_cursor(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     # A driver would send it again after the refusal.
-    monkeypatch.setattr("raftdoc.gateway.cursors.CURSORS_MAX", 0)
+    monkeypatch.setattr("raftdoc.gateway.reads.cursors.CURSORS_MAX", 0)
     await client.shop.sales.insert_one({"qty": 3})
     pipeline = [{"$project": {"_id": 0}}, {"$merge": "archive"}]
     answer = await client.shop.command("aggregate", "sales", pipeline=pipeline, cursor={"batchSize": 0})

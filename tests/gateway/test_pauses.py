@@ -13,8 +13,8 @@ import pytest
 import pytest_asyncio
 
 from raftdoc.gateway import server
-from raftdoc.gateway.framing import MORE_TO_COME, Message, parse_message
-from raftdoc.gateway.retries import RETENTION_MS
+from raftdoc.gateway.protocol.framing import MORE_TO_COME, Message, parse_message
+from raftdoc.gateway.request.retries import RETENTION_MS
 from raftdoc.gateway.server import LARGE_BYTES_MIN, GatewayServer
 from raftdoc.limits import NS_PER_MS
 from tests.database.world import SteadyClock, World

@@ -11,7 +11,7 @@ import pytest
 from pymongo import UpdateOne
 from pymongo.errors import DuplicateKeyError, OperationFailure
 
-from raftdoc.gateway import held_writes, pending, write_set
+from raftdoc.gateway.transactions import held_writes, pending, write_set
 from raftdoc.query.filters.filter import Filter
 from raftdoc.statemachine.draft import Draft
 from raftdoc.statemachine.outcome import Outcome

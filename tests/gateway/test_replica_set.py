@@ -14,11 +14,12 @@ from pymongo import AsyncMongoClient, MongoClient, ReadPreference
 from pymongo.read_preferences import Secondary
 
 from raftdoc.errors import NoLeader, OutcomeUnknown, RaftdocError
-from raftdoc.gateway import monitors, write_conflicts
 from raftdoc.gateway.commands import greetings
-from raftdoc.gateway.replica_set import ReplicaSet
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
+from raftdoc.gateway.topology import monitors
+from raftdoc.gateway.topology.replica_set import ReplicaSet
+from raftdoc.gateway.transactions import write_conflicts
 from raftdoc.ids import CATALOG_GROUP, NodeId
 from raftdoc.telemetry.metrics import Registry
 from tests.database.world import World

@@ -14,9 +14,9 @@ from pymongo.errors import ClientBulkWriteException
 
 from raftdoc.errors import OverBudget
 from raftdoc.errors.root import OutcomeKind
-from raftdoc.gateway.command import Command, Session
 from raftdoc.gateway.commands.writes import MODIFY_FIELDS, asked_to_modify
-from raftdoc.gateway.failures import describe
+from raftdoc.gateway.protocol.failures import describe
+from raftdoc.gateway.request.command import Command, Session
 from raftdoc.gateway.server import GatewayServer
 from tests.database.world import World
 

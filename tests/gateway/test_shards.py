@@ -16,10 +16,10 @@ from gridfs.errors import FileExists
 from pymongo import AsyncMongoClient, DeleteOne, UpdateOne
 from pymongo.errors import BulkWriteError, DuplicateKeyError, OperationFailure
 
-from raftdoc.gateway import sharded_chunks as spread_chunks
-from raftdoc.gateway.pending import FEW
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
+from raftdoc.gateway.transactions.pending import FEW
+from raftdoc.gateway.writes import sharded_chunks
 from raftdoc.ids import NodeId
 from raftdoc.telemetry.metrics import Registry
 from tests.database.world import World
@@ -394,8 +394,8 @@ async def test_other_requests_run_between_the_checks_of_spread_chunks(
         asyncio.get_running_loop().call_soon(events.append, "other")
         return [], False
 
-    monkeypatch.setattr(spread_chunks, "find", find_at_once)
-    monkeypatch.setattr(spread_chunks, "IDS_PER_QUERY", 1)
+    monkeypatch.setattr(sharded_chunks, "find", find_at_once)
+    monkeypatch.setattr(sharded_chunks, "IDS_PER_QUERY", 1)
     await with_spread_chunks.fs.chunks.insert_many([{"files_id": id, "n": 0} for id in range(3)])
     assert events == ["check", "other"] * 3
 

@@ -16,8 +16,8 @@ from raftdoc.database.updates import statement_batch
 from raftdoc.database.updates.plan import Plan, UpdateSpec
 from raftdoc.document import id_key
 from raftdoc.errors import AccessDenied, LoginRequired, NotFound
-from raftdoc.gateway import statements
 from raftdoc.gateway.server import GatewayServer
+from raftdoc.gateway.writes import statements
 from tests.database.world import World
 
 from .wire import Wire

@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 from pymongo.errors import WriteError
 
-from raftdoc.gateway.command import Command, Session
 from raftdoc.gateway.commands.writes import Writes
-from raftdoc.gateway.framing import Body
+from raftdoc.gateway.protocol.framing import Body
+from raftdoc.gateway.request.command import Command, Session
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.gateway.transactions import Transactions
+from raftdoc.gateway.transactions.open_transactions import Transactions
 from raftdoc.limits import NS_PER_MS
 from raftdoc.node.parser import Parser
 from tests.database.world import World

@@ -18,10 +18,11 @@ from pymongo.errors import BulkWriteError, ClientBulkWriteException, DuplicateKe
 
 from raftdoc.access.grants import parse_grants
 from raftdoc.errors import DeadlineExceeded, DiskFull, KeyReused, OutcomeUnknown, OverBudget, RaftdocError
-from raftdoc.gateway import transactions, write_conflicts
 from raftdoc.gateway.commands.commits import Commits
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
+from raftdoc.gateway.transactions import open_transactions as transactions
+from raftdoc.gateway.transactions import write_conflicts
 from raftdoc.limits import MIB, NS_PER_MS, REQUEST_TIMEOUT_MS
 from raftdoc.node.parser import Parser
 from raftdoc.statemachine import transaction_limits

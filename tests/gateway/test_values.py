@@ -14,8 +14,8 @@ from bson.regex import Regex
 
 from raftdoc.document import document_of, encode_json
 from raftdoc.errors import RaftdocError
-from raftdoc.gateway.framing import AS_SENT
-from raftdoc.gateway.values import bson_document, json_of
+from raftdoc.gateway.codec.values import bson_document, json_of
+from raftdoc.gateway.protocol.framing import AS_SENT
 
 OID = bson.ObjectId("65f0c0ffee65f0c0ffee65f0")
 

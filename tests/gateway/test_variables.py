@@ -9,7 +9,7 @@ from pymongo.errors import OperationFailure
 
 from raftdoc.database.outputs.spec import split_output
 from raftdoc.errors import RaftdocError
-from raftdoc.gateway.variables import Variables
+from raftdoc.gateway.options.variables import Variables
 from raftdoc.query.context import EPOCH, Context
 
 LET = {"x": {"$add": [1, 2]}, "y": {"a": {"b": 7}}, "this": 1}

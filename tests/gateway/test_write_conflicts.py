@@ -15,11 +15,11 @@ from pymongo import AsyncMongoClient
 from raftdoc.access.grants import parse_grants
 from raftdoc.database.transactions import intents
 from raftdoc.errors import OutcomeUnknown
-from raftdoc.gateway import held_writes, write_conflicts
-from raftdoc.gateway.command import Command
 from raftdoc.gateway.commands.commits import Commits
+from raftdoc.gateway.request.command import Command
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
+from raftdoc.gateway.transactions import held_writes, write_conflicts
 from raftdoc.telemetry.metrics import Registry
 from tests.database.world import World
 

@@ -16,11 +16,11 @@ from raftdoc.access.caller import Caller, check_same_rights, has_same_rights
 from raftdoc.database.database import Database
 from raftdoc.database.reads.results import RENEW_S
 from raftdoc.errors import InvalidCursor, NotFound, RaftdocError
-from raftdoc.gateway.command import Command
-from raftdoc.gateway.converter import Converter
-from raftdoc.gateway.cursors import BATCH_BYTES, FIRST_PAGE, Batch, Cursors
-from raftdoc.gateway.encoding import DocumentArray
-from raftdoc.gateway.failures import CURSOR_NOT_FOUND, QUERY_PLAN_KILLED, CommandRefused
+from raftdoc.gateway.codec.converter import Converter
+from raftdoc.gateway.codec.encoding import DocumentArray
+from raftdoc.gateway.protocol.failures import CURSOR_NOT_FOUND, QUERY_PLAN_KILLED, CommandRefused
+from raftdoc.gateway.reads.cursors import BATCH_BYTES, FIRST_PAGE, Batch, Cursors
+from raftdoc.gateway.request.command import Command
 from raftdoc.limits import KIB, LIST_LIMIT_MAX, NS_PER_S
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.answers import FindAnswer

@@ -12,16 +12,16 @@ from raftdoc.database.database import Database
 from raftdoc.database.updates.results import Changed
 from raftdoc.errors import OverBudget, RaftdocError
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
-from raftdoc.gateway.command import Command, Row, flag_of, integer_of, parse_namespace, shown_bson
+from raftdoc.gateway.codec.values import bson_of
 from raftdoc.gateway.commands.writes import check_members, wanted_deletion, wanted_update
-from raftdoc.gateway.cursors import Batch, Cursors
-from raftdoc.gateway.failures import UNAUTHORIZED, CommandRefused
-from raftdoc.gateway.framing import Body
-from raftdoc.gateway.inserts import Inserts
+from raftdoc.gateway.protocol.failures import UNAUTHORIZED, CommandRefused
+from raftdoc.gateway.protocol.framing import Body
+from raftdoc.gateway.reads.cursors import Batch, Cursors
+from raftdoc.gateway.request.command import Command, Row, flag_of, integer_of, parse_namespace, shown_bson
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.gateway.statements import Result, Statements, describe_failure, error_in, told_of_each
-from raftdoc.gateway.transactions import Transactions
-from raftdoc.gateway.values import bson_of
+from raftdoc.gateway.transactions.open_transactions import Transactions
+from raftdoc.gateway.writes.inserts import Inserts
+from raftdoc.gateway.writes.statements import Result, Statements, describe_failure, error_in, told_of_each
 from raftdoc.limits import PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.node.parser import Parser
 from raftdoc.routing.pacing import paced

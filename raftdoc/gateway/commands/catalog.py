@@ -27,21 +27,21 @@ from raftdoc.errors import (
     RaftdocError,
 )
 from raftdoc.errors.mongo_codes import BAD_VALUE, CANNOT_CREATE_INDEX, INVALID_OPTIONS, TYPE_MISMATCH
-from raftdoc.gateway.collations import Collation
-from raftdoc.gateway.command import Command, Row, checked_namespace, flag_of, parse_namespace, shown_bson
-from raftdoc.gateway.databases import in_database
-from raftdoc.gateway.failures import (
+from raftdoc.gateway.codec.values import bson_of, json_of
+from raftdoc.gateway.options.collations import Collation
+from raftdoc.gateway.options.index_names import shown_name, with_stored_name
+from raftdoc.gateway.protocol.failures import (
     ILLEGAL_OPERATION,
     INDEX_NOT_FOUND,
     NAMESPACE_NOT_FOUND,
     NOT_IN_TRANSACTIONS,
     CommandRefused,
 )
-from raftdoc.gateway.framing import Body
-from raftdoc.gateway.index_names import shown_name, with_stored_name
-from raftdoc.gateway.sizes import collection_stats, listed
-from raftdoc.gateway.transactions import Transactions
-from raftdoc.gateway.values import bson_of, json_of
+from raftdoc.gateway.protocol.framing import Body
+from raftdoc.gateway.reads.sizes import collection_stats, listed
+from raftdoc.gateway.request.command import Command, Row, checked_namespace, flag_of, parse_namespace, shown_bson
+from raftdoc.gateway.request.databases import in_database
+from raftdoc.gateway.transactions.open_transactions import Transactions
 from raftdoc.limits import DOCUMENT_DEPTH_MAX, NS_PER_S
 from raftdoc.node.replica import FULL_AND_BEHIND
 from raftdoc.query.filters.filter import parse_filter

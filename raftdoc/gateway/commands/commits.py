@@ -23,13 +23,20 @@ from raftdoc.errors import (
     TooLarge,
     TransactionConflict,
 )
-from raftdoc.gateway.command import Command, Row, settled
-from raftdoc.gateway.databases import in_database
-from raftdoc.gateway.failures import NO_SUCH_TRANSACTION, TRANSACTION_COMMITTED, TRANSIENT, CommandRefused
-from raftdoc.gateway.framing import Body
-from raftdoc.gateway.retries import RETENTION_MS, key_of, next_key
+from raftdoc.gateway.protocol.failures import NO_SUCH_TRANSACTION, TRANSACTION_COMMITTED, TRANSIENT, CommandRefused
+from raftdoc.gateway.protocol.framing import Body
+from raftdoc.gateway.request.command import Command, Row, settled
+from raftdoc.gateway.request.databases import in_database
+from raftdoc.gateway.request.retries import RETENTION_MS, key_of, next_key
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.gateway.transactions import LIFE_S_MAX, STEP_LIFE_MS, Transaction, Transactions, gone, overtaken
+from raftdoc.gateway.transactions.open_transactions import (
+    LIFE_S_MAX,
+    STEP_LIFE_MS,
+    Transaction,
+    Transactions,
+    gone,
+    overtaken,
+)
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index
 from raftdoc.limits import NS_PER_MS
 from raftdoc.routing.fan_out import fan_out

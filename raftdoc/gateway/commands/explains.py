@@ -14,11 +14,11 @@ from raftdoc.auth.permissions import filter_of
 from raftdoc.database.database import Database
 from raftdoc.errors import NotFound
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
-from raftdoc.gateway.command import Command, Row, shown_bson
-from raftdoc.gateway.cursors import BATCH_BYTES, FIRST_BATCH
-from raftdoc.gateway.failures import NOT_SUPPORTED, CommandRefused
-from raftdoc.gateway.framing import Body
-from raftdoc.gateway.hints import Hints, in_order
+from raftdoc.gateway.protocol.failures import NOT_SUPPORTED, CommandRefused
+from raftdoc.gateway.protocol.framing import Body
+from raftdoc.gateway.reads.cursors import BATCH_BYTES, FIRST_BATCH
+from raftdoc.gateway.request.command import Command, Row, shown_bson
+from raftdoc.gateway.request.hints import Hints, in_order
 from raftdoc.limits import LIST_LIMIT_MAX
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.answers import Answer, Stats, Work

@@ -18,15 +18,15 @@ from raftdoc.access.passwords import MECHANISM
 from raftdoc.database.database import Database
 from raftdoc.errors import NOT_NOW
 from raftdoc.errors.mongo_codes import INVALID_OPTIONS
-from raftdoc.gateway.command import WRITES_MAX, Command, Row
 from raftdoc.gateway.commands.logins import MECHANISMS, Logins
-from raftdoc.gateway.compression import COMPRESSORS
-from raftdoc.gateway.drivers import driver_of
-from raftdoc.gateway.failures import SHUTDOWN_IN_PROGRESS, CommandRefused
-from raftdoc.gateway.framing import HELLOS, Body
-from raftdoc.gateway.monitors import Monitors
-from raftdoc.gateway.replica_set import ROUTER, ReplicaSet, Role
+from raftdoc.gateway.options.drivers import driver_of
+from raftdoc.gateway.protocol.compression import COMPRESSORS
+from raftdoc.gateway.protocol.failures import SHUTDOWN_IN_PROGRESS, CommandRefused
+from raftdoc.gateway.protocol.framing import HELLOS, Body
+from raftdoc.gateway.request.command import WRITES_MAX, Command, Row
 from raftdoc.gateway.settings import GatewaySettings
+from raftdoc.gateway.topology.monitors import Monitors
+from raftdoc.gateway.topology.replica_set import ROUTER, ReplicaSet, Role
 from raftdoc.limits import MONGO_DOCUMENT_BYTES_MAX, MONGO_MESSAGE_BYTES_MAX
 
 WIRE_VERSION_MAX: Final = 25

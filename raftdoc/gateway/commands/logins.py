@@ -18,9 +18,9 @@ from raftdoc.access.tokens import TOKEN
 from raftdoc.auth.audit import Audit
 from raftdoc.auth.authenticator import Authenticator, Credential
 from raftdoc.errors import InvalidRequest, LoginRequired, LoginSlowed, RaftdocError
-from raftdoc.gateway.command import Command, Login, Row
-from raftdoc.gateway.failures import AUTHENTICATION_FAILED, PROTOCOL_ERROR, CommandRefused
-from raftdoc.gateway.framing import Body
+from raftdoc.gateway.protocol.failures import AUTHENTICATION_FAILED, PROTOCOL_ERROR, CommandRefused
+from raftdoc.gateway.protocol.framing import Body
+from raftdoc.gateway.request.command import Command, Login, Row
 
 PLAIN: Final = "PLAIN"
 X509: Final = "MONGODB-X509"

@@ -13,12 +13,12 @@ from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
 from raftdoc.errors import Conflict, NotFound
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
-from raftdoc.gateway.command import EVERYWHERE, Command, Row, flag_of, shown_bson
-from raftdoc.gateway.failures import ILLEGAL_OPERATION, CommandRefused
-from raftdoc.gateway.framing import Body
-from raftdoc.gateway.harmless import FOR_ALL
-from raftdoc.gateway.values import bson_document, json_of
-from raftdoc.gateway.without_input import SOURCE, run_without_input
+from raftdoc.gateway.codec.values import bson_document, json_of
+from raftdoc.gateway.options.ignored import FOR_ALL
+from raftdoc.gateway.protocol.failures import ILLEGAL_OPERATION, CommandRefused
+from raftdoc.gateway.protocol.framing import Body
+from raftdoc.gateway.reads.without_input import SOURCE, run_without_input
+from raftdoc.gateway.request.command import EVERYWHERE, Command, Row, flag_of, shown_bson
 
 STAGE: Final = "$currentOp"
 OWN: Final = "$ownOps"

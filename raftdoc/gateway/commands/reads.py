@@ -14,24 +14,24 @@ from raftdoc.database.database import Database
 from raftdoc.document import DocumentId, JsonValue, encode_json
 from raftdoc.errors import NotFound
 from raftdoc.errors.mongo_codes import INVALID_NAMESPACE, TYPE_MISMATCH
-from raftdoc.gateway.change_streams import STAGE, ChangeStream, refuse_start_time
-from raftdoc.gateway.command import Command, CommandResult, Row, checked_namespace, integer_of, shown_bson
+from raftdoc.gateway.change_streams.streams import STAGE, ChangeStream, refuse_start_time
+from raftdoc.gateway.codec.converter import Converter
+from raftdoc.gateway.codec.documents import CONVERTED_AT_ONCE_BYTES_MAX, encode_values
+from raftdoc.gateway.codec.encoding import DocumentArray
 from raftdoc.gateway.commands.batches import Found, Made, Sources
 from raftdoc.gateway.commands.operations import lists_operations, of_stage, source_of
-from raftdoc.gateway.converter import Converter
-from raftdoc.gateway.cursors import BATCH_BYTES, FIRST_BATCH, FIRST_PAGE, Cursors
-from raftdoc.gateway.databases import in_database
-from raftdoc.gateway.documents import CONVERTED_AT_ONCE_BYTES_MAX, encode_values
-from raftdoc.gateway.encoding import DocumentArray
-from raftdoc.gateway.failures import HISTORY_LOST, NOT_IN_TRANSACTIONS, CommandRefused
-from raftdoc.gateway.framing import Body
-from raftdoc.gateway.hints import Hints, in_order
-from raftdoc.gateway.outputs import Outputs
-from raftdoc.gateway.pending import Pending
+from raftdoc.gateway.protocol.failures import HISTORY_LOST, NOT_IN_TRANSACTIONS, CommandRefused
+from raftdoc.gateway.protocol.framing import Body
+from raftdoc.gateway.reads.cursors import BATCH_BYTES, FIRST_BATCH, FIRST_PAGE, Cursors
+from raftdoc.gateway.reads.sizes import collection_stats
+from raftdoc.gateway.reads.without_input import SOURCE, run_without_collections, run_without_input, taking_nothing
+from raftdoc.gateway.request.command import Command, CommandResult, Row, checked_namespace, integer_of, shown_bson
+from raftdoc.gateway.request.databases import in_database
+from raftdoc.gateway.request.hints import Hints, in_order
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.gateway.sizes import collection_stats
-from raftdoc.gateway.transactions import Transaction, Transactions, seeing
-from raftdoc.gateway.without_input import SOURCE, run_without_collections, run_without_input, taking_nothing
+from raftdoc.gateway.transactions.open_transactions import Transaction, Transactions, seeing
+from raftdoc.gateway.transactions.pending import Pending
+from raftdoc.gateway.writes.outputs import Outputs
 from raftdoc.limits import LIST_LIMIT_MAX, QUERY_PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.node.parser import Parser
 from raftdoc.query.filters.named import named_id

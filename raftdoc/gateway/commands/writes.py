@@ -16,19 +16,19 @@ from raftdoc.database.database import Database
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.updates.results import Changed
 from raftdoc.errors.mongo_codes import FAILED_TO_PARSE
-from raftdoc.gateway.collations import Collation
-from raftdoc.gateway.command import NO_VARIABLES, Command, Row, flag_of, integer_of
-from raftdoc.gateway.documents import CONVERTED_AT_ONCE_BYTES_MAX, changed_document
-from raftdoc.gateway.failures import MISSING_FIELD, UNKNOWN_FIELD, CommandRefused
-from raftdoc.gateway.framing import Body
-from raftdoc.gateway.hints import in_order
-from raftdoc.gateway.inserts import Inserts
-from raftdoc.gateway.retries import keyed_request, object_id, timed_id
+from raftdoc.gateway.codec.documents import CONVERTED_AT_ONCE_BYTES_MAX, changed_document
+from raftdoc.gateway.codec.values import bson_of
+from raftdoc.gateway.options.collations import Collation
+from raftdoc.gateway.options.variables import Variables, has_expression
+from raftdoc.gateway.protocol.failures import MISSING_FIELD, UNKNOWN_FIELD, CommandRefused
+from raftdoc.gateway.protocol.framing import Body
+from raftdoc.gateway.request.command import NO_VARIABLES, Command, Row, flag_of, integer_of
+from raftdoc.gateway.request.hints import in_order
+from raftdoc.gateway.request.retries import keyed_request, object_id, timed_id
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.gateway.statements import Result, Statements, Want, describe_failure, error_in
-from raftdoc.gateway.transactions import Transactions
-from raftdoc.gateway.values import bson_of
-from raftdoc.gateway.variables import Variables, has_expression
+from raftdoc.gateway.transactions.open_transactions import Transactions
+from raftdoc.gateway.writes.inserts import Inserts
+from raftdoc.gateway.writes.statements import Result, Statements, Want, describe_failure, error_in
 from raftdoc.limits import QUERY_PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.node.parser import Parser
 from raftdoc.query.updates.paths import NOT_ALLOWED

@@ -1,0 +1,5 @@
+"""MongoDB's change streams, built on the change feeds of `database.changes`.
+
+streams      the $changeStream stage, its events and its resume tokens
+differences  the `updateDescription` of an update event
+"""

@@ -1,0 +1,454 @@
+"""Change streams: feeds of the database (`database.changes`), as MongoDB's clients read them.
+
+A stream is a position in the change log. Its resume token is that of the HTTP feeds, so a stream continues after it on
+any node, and any token that was ever given is taken back.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+import bson
+import orjson
+from bson.errors import BSONError
+from bson.raw_bson import RawBSONDocument
+from bson.timestamp import Timestamp
+
+from raftdoc.access.grants import Verb
+from raftdoc.auth.permissions import filter_of, require_whole
+from raftdoc.database.changes.batches import EVENT_BYTES, Event, FeedBatch, divide_events
+from raftdoc.database.changes.feeds import Since
+from raftdoc.database.changes.scope import Scope, Subject
+from raftdoc.database.changes.token import Holder, Joint, Reached, encode_token
+from raftdoc.database.database import Database
+from raftdoc.document import JsonValue
+from raftdoc.errors import AccessDenied, Compacted, DatabaseReplaced, InvalidCursor
+from raftdoc.errors.mongo_codes import BAD_VALUE
+from raftdoc.gateway.change_streams.differences import difference
+from raftdoc.gateway.codec.values import NUL, bson_of
+from raftdoc.gateway.protocol.failures import HISTORY_LOST, INVALID_TOKEN, STREAM_FAILED, UNKNOWN_FIELD, CommandRefused
+from raftdoc.gateway.reads.cursors import BATCH_BYTES, Batch
+from raftdoc.gateway.request.command import Command, shown_bson
+from raftdoc.ids import REVISION_ORDINAL_BITS
+from raftdoc.limits import NS_PER_MS, PARSED_AT_ONCE_BYTES_MAX
+from raftdoc.node.parser import Parser
+from raftdoc.query.aggregate import Pipeline, parse_pipeline
+from raftdoc.query.context import Context
+from raftdoc.query.expressions.calendar import tagged_date
+from raftdoc.query.plans.inline_cost import is_brief
+from raftdoc.query.spec_size import SHORT, check_spec_size
+from raftdoc.routing.rpc.attempts import ELSEWHERE
+from raftdoc.statemachine.guards import check_size_with_grants
+
+STAGE: Final = "$changeStream"
+TOKEN_DATA: Final = "_data"
+AWAIT_MS: Final = 1000
+"""How long a client waits for the next change, if it does not say."""
+CATCH_UP_MS_MAX: Final = 20_000
+"""How long a getMore passes over changes that are already there. Drivers do not tell their `socketTimeoutMS`."""
+FIRST_CATCH_UP_MS_MAX: Final = 400
+"""The same for the first command. A driver that gave up on a getMore resumes with it, and must then get further."""
+LEADER_PAUSE_MS: Final = 200
+"""Before the first command of a stream looks for a leader again."""
+OPTIONS: Final = frozenset(
+    {
+        "fullDocument",
+        "fullDocumentBeforeChange",
+        "resumeAfter",
+        "startAfter",
+        "showExpandedEvents",
+    }
+)
+STAGES: Final = frozenset(
+    {"$match", "$project", "$addFields", "$set", "$unset", "$replaceRoot", "$replaceWith", "$redact"}
+)
+"""What may follow in the pipeline: each makes of one event one or none."""
+OPERATIONS: Final = frozenset({"insert", "update", "replace", "delete", "drop", "rename"})
+ENDING: Final = frozenset({"drop", "rename"})
+"""After these, the name of a collection stands for another one, or for none: a stream of it is over."""
+SEEN_AS: Final = {"enter": "insert", "leave": "delete"}
+"""What an update is for somebody who may read the document only after it, or only before."""
+LATE_IMAGES: Final = frozenset({"updateLookup", "whenAvailable", "required"})
+EARLY_IMAGES: Final = frozenset({"whenAvailable", "required"})
+WITH_OLD: Final = frozenset({"update", "replace", "delete"})
+"""The operations that have a document before them."""
+IMAGES: Final = {"fullDocument": ["default", *LATE_IMAGES], "fullDocumentBeforeChange": ["off", *EARLY_IMAGES]}
+"""All that these options can be."""
+SHOWN_BYTES: Final = 1024
+"""What an event that waits for its client takes beside its documents, about."""
+TICKS: Final = 1 << 31
+"""Of a second, in the second number of a timestamp, which some drivers read with a sign."""
+
+
+class _Shown(NamedTuple):
+    document: Any
+    """As BSON has it; None: the pipeline has left the event out."""
+    token: dict[str, str]
+    byte_count: int = 0
+    """Of the document that the event is about, after the change and before it."""
+
+
+@dataclass(frozen=True, slots=True)
+class StreamOptions:
+    since: Since
+    with_late: bool
+    """Whether an update is told with the whole document."""
+    with_early: bool
+    """Whether a change is told with the document before it."""
+    needs_old: frozenset[str]
+    """The operations that cannot be told without that document."""
+    pipeline: Pipeline
+    is_brief: bool
+    """Whether the pipeline is quick for small events."""
+
+
+class ChangeStream:
+    """The batches of one stream."""
+
+    def __init__(
+        self, database: Database, parser: Parser, command: Command, collection: str | None, pipeline: list[Any]
+    ) -> None:
+        """`collection`: None is for all of the database.
+
+        Raises:
+            CommandRefused: the stream cannot be so.
+        """
+        self._database = database
+        self._parser = parser
+        self._name = command.database
+        self._collection = collection
+        row_filter = self._find_row_filter(command)
+        check_size_with_grants(row_filter)
+        self._holder = Holder.of(self._name, row_filter)
+        self._options = self._read(pipeline)
+        self._since = self._options.since
+        self.is_resumed = self._since != "now"
+        self._scope = Scope(Subject(collection, row_filter, with_old=True))
+        self._left: deque[_Shown] = deque()
+        self._token: dict[str, str] = {}
+        """How far the stream is."""
+        self._is_over = False
+        self._seeds = Context(seed=command.started_ns)
+        """Draws a seed of `$rand` for each event."""
+        self._patience_ns = (command.request.deadline_ns - command.started_ns) // 3
+        """Only the first command tells the driver's `timeoutMS`, which may have to cover it and a getMore."""
+
+    async def fetch(self, command: Command, size: int | None) -> Batch:
+        """Return the next events. If there are none, wait for them.
+
+        A driver that has heard of the stop of this node gets no further batch: its next getMore would wait 30 seconds
+        for the node. Instead, the drain ends the connection, and the driver resumes the stream on another node.
+        """
+        command.is_feed = True
+        session = command.session
+        session.is_waiting = command.name == "getMore" and session.hears_of_stop and session.may_wait
+        try:
+            batch = await self._next_batch(command, size)
+            if session.is_waiting and self._database.is_stopping and not batch.is_last:
+                # The end of the connection cancels this wait.
+                await asyncio.Event().wait()
+            return batch
+        finally:
+            session.is_waiting = False
+
+    async def _next_batch(self, command: Command, size: int | None) -> Batch:
+        """Read on until an event passes the pipeline: programs take an empty batch for the end of the changes.
+
+        As in MongoDB, the time of a getMore limits only the wait for new changes. The first command waits for none.
+        """
+        self._check_row_filter(command)
+        now_ns, is_first = self._database.now_ns, command.name != "getMore"
+        wait_ms = 0 if is_first else command.integer("maxTimeMS", 0) or AWAIT_MS
+        wait_until_ns = min(now_ns() + wait_ms * NS_PER_MS, command.request.deadline_ns)
+        catch_up_ms = FIRST_CATCH_UP_MS_MAX if is_first else CATCH_UP_MS_MAX
+        read_until_ns = now_ns() + min(catch_up_ms * NS_PER_MS, self._patience_ns)
+        ends: tuple[int, ...] = ()
+        batch = self._take(size)
+        while not batch.documents and not batch.is_last:
+            since = self._since
+            told = await self._follow(command, wait_ms)
+            # Only the first answer counts: in a busy database, the ends move on for ever.
+            ends = ends or told.ends
+            # A long run of left-out events must not hold up other requests.
+            await asyncio.sleep(0)
+            # His rights may have changed while he waited.
+            command.request.caller = self._database.access.renewed(command.request.caller)
+            self._check_row_filter(command)
+            batch = self._take(size)
+            # A group has lost its leader, or a `drop` waits for a part.
+            is_stuck = not wait_ms and self._since == since
+            has_backlog = told.is_before(ends) and not is_stuck and now_ns() < read_until_ns
+            wait_ms = 0 if self._since == since else max(0, (wait_until_ns - now_ns()) // NS_PER_MS)
+            if not (wait_ms or has_backlog) or self._database.is_stopping:
+                break
+        return batch
+
+    def _take(self, size: int | None) -> Batch:
+        """Return a batch of the events that wait."""
+        documents: list[Any] = []
+        byte_count = 0
+        # What was written at once can be more than one answer may have.
+        while self._left and (size is None or len(documents) < size) and byte_count < BATCH_BYTES:
+            document, self._token, its_bytes = self._left.popleft()
+            if document is not None:
+                documents.append(document)
+                byte_count += its_bytes
+        is_last = self._is_over and not self._left
+        held_bytes = sum(SHOWN_BYTES + shown.byte_count for shown in self._left)
+        return Batch(documents, is_last, held_bytes, {"postBatchResumeToken": self._token}, self._let_go)
+
+    def _let_go(self) -> None:
+        """Forget the events that wait. The next batch reads them from the change log again."""
+        # Safety: the last one is only a token or an `invalidate`, which no token leads to. Alone, it stays.
+        if len(self._left) > 1:
+            self._since = self._opened(self._token)
+            self._left.clear()
+            self._is_over = False
+
+    async def _ask(self, command: Command, wait_ms: int) -> FeedBatch:
+        """Return what comes next in the feed.
+
+        A node that has lost the leader says so to a getMore, and the driver resumes the stream on any node. The first
+        command waits for a leader instead: after its error, the stream would end.
+        """
+        request, is_first = command.request, command.name != "getMore"
+        while True:
+            request.asks_once = not is_first
+            try:
+                return await self._database.follow(request, self._name, self._scope, self._since, wait_ms=wait_ms)
+            except (Compacted, DatabaseReplaced) as error:
+                # Drivers do not have this option of HTTP.
+                detail = error.detail.replace("with snapshot=true", "without a token, and then use find")
+                raise CommandRefused(detail, HISTORY_LOST) from None
+            except ELSEWHERE:
+                # A feed over parts does not wait by itself.
+                if not is_first or self._database.now_ns() + LEADER_PAUSE_MS * NS_PER_MS >= request.deadline_ns:
+                    raise
+            await asyncio.sleep(LEADER_PAUSE_MS / 1000)
+
+    async def _follow(self, command: Command, wait_ms: int) -> FeedBatch:
+        told = await self._ask(command, wait_ms)
+        # Safety: the stream moves only after the last wait. After an error, the driver may ask for the same batch.
+        events = self._tellable(told)
+        self._left += await self._converted(told, events)
+        if events and self._ends_with(events[-1]):
+            self._is_over = True
+            return told
+        reached = told.batch.reached if len(events) == len(told.batch.events) else events[-1].reached
+        self._since = encode_token(told.epoch, self._scope.name, reached)
+        if self._left:
+            # What comes behind the last event was looked at as well.
+            self._left.append(_Shown(None, self._token_of(told, reached)))
+        else:
+            self._token = self._token_of(told, reached)
+        return told
+
+    def _tellable(self, told: FeedBatch) -> list[Event]:
+        """Return the events up to the end of the stream, or before the first one that cannot be told.
+
+        Raises:
+            CommandRefused: the next one cannot be told.
+        """
+        events: list[Event] = []
+        for event in map(_as_seen, told.batch.events):
+            if event.old is None and event.operation in self._options.needs_old:
+                # Safety: an update would be told as if it had removed no field.
+                if not events:
+                    detail = "the document before the next change was not kept, because `old` of the change log was off"
+                    raise CommandRefused(f"{detail}: begin again, without a token", HISTORY_LOST)
+                # The events in front of it come first.
+                break
+            events.append(event)
+            if self._ends_with(event):
+                break
+        return events
+
+    def _ends_with(self, event: Event) -> bool:
+        return event.operation in ENDING and self._collection is not None
+
+    async def _converted(self, told: FeedBatch, events: list[Event]) -> list[_Shown]:
+        """Return events as the client gets them.
+
+        One transaction can bring thousands, and to all streams at the same moment. So the loop converts only a few.
+        """
+        is_quick = self._options.is_brief and sum(map(_cost_of, events)) <= PARSED_AT_ONCE_BYTES_MAX
+        shown: list[_Shown] = []
+        # Other clients have the thread between two pieces.
+        for piece in divide_events(events, PARSED_AT_ONCE_BYTES_MAX, event_bytes=EVENT_BYTES):
+            work = partial(self._convert, piece, [self._token_of(told, event.reached) for event in piece])
+            shown += work() if is_quick else await self._parser.run_in_turn(work)
+        return shown
+
+    def _convert(self, events: Sequence[Event], tokens: list[dict[str, str]]) -> list[_Shown]:
+        """This may run in a thread."""
+        shown = []
+        for event, token in zip(events, tokens, strict=True):
+            if event.operation in OPERATIONS:
+                shown.append(_Shown(_encoded(self._shown(event, token)), token, event.byte_count))
+            if self._ends_with(event):
+                shown.append(_Shown(self._run_pipeline(event, _head(event, token, "invalidate")), token))
+        return shown
+
+    def _shown(self, event: Event, token: dict[str, str]) -> Any:
+        """Return an event as the pipeline leaves it; None: it leaves it out."""
+        shown = _head(event, token, event.operation)
+        shown["ns"] = {"db": self._name, "coll": event.collection}
+        document = None if event.document is None else _read(event.document)
+        old = None if event.old is None else _read(event.old)
+        if event.to:
+            shown["to"] = {"db": self._name, "coll": event.to}
+        if event.id:
+            shown["documentKey"] = {"_id": _read(event.id)}
+        if event.operation == "update" and document is not None and old is not None:
+            updated, removed = difference(old, document)
+            shown["updateDescription"] = {"updatedFields": updated, "removedFields": removed, "truncatedArrays": []}
+        if event.operation in ("insert", "replace") or (event.operation == "update" and self._options.with_late):
+            shown["fullDocument"] = document
+        if self._options.with_early and event.operation in WITH_OLD:
+            shown["fullDocumentBeforeChange"] = old
+        return self._run_pipeline(event, shown)
+
+    def _run_pipeline(self, event: Event, shown: dict[str, Any]) -> Any:
+        """Return what the pipeline makes of `shown`, or None if it leaves the event out.
+
+        Raises:
+            CommandRefused: it changes the token, without which a driver cannot resume the stream.
+        """
+        context = Context(now=shown["wallTime"], seed=self._seeds.draw())
+        made = next((each for each in self._options.pipeline.run([shown], context) if each is not None), None)
+        if made is None:
+            return None
+        if made.get("_id") != shown["_id"]:
+            raise CommandRefused("the pipeline must keep the _id of an event: it is the resume token", STREAM_FAILED)
+        if made.get("clusterTime") == shown["clusterTime"]:
+            return {**bson_of(made), "clusterTime": cluster_time(event)}
+        return bson_of(made)
+
+    # Where it begins ------------------------------------------------------------------------------
+
+    def _find_row_filter(self, command: Command) -> JsonValue:
+        """Return the filter of the documents that there are for the reader; None: all.
+
+        Raises:
+            AccessDenied: he may not follow this, or not any more.
+        """
+        caller = command.request.caller
+        if caller is not None and self._collection is None:
+            require_whole(caller, Verb.READ, self._name, "follow")
+        return filter_of(command.request, Verb.READ, self._name, self._collection or "")
+
+    def _check_row_filter(self, command: Command) -> None:
+        """Raises: AccessDenied: the reader may not see what he could see when the stream began, or more."""
+        if Holder.of(self._name, self._find_row_filter(command)) != self._holder:
+            raise AccessDenied("what you may read has changed: begin the change stream anew")
+
+    def _read(self, pipeline: list[Any]) -> StreamOptions:
+        first, *stages = pipeline
+        asked = first[STAGE]
+        if not isinstance(asked, dict):
+            raise CommandRefused(f"the options of {STAGE} must be an object, not {shown_bson(asked)}", BAD_VALUE)
+        for name in asked.keys() - OPTIONS:
+            if name == "allChangesForCluster":
+                raise CommandRefused("a change stream is of a collection or a database, not of the cluster", BAD_VALUE)
+            raise CommandRefused(f"BSON field '{STAGE}.{name}' is an unknown field", UNKNOWN_FIELD)
+        for name, words in IMAGES.items():
+            if asked.get(name) is not None and asked[name] not in words:
+                detail = f"{name} must be one of {', '.join(sorted(words))}, not {shown_bson(asked[name])}"
+                raise CommandRefused(detail, BAD_VALUE)
+        for stage in stages:
+            if not isinstance(stage, dict) or not stage.keys() <= STAGES:
+                raise CommandRefused(f"a change stream can only be followed by {', '.join(sorted(STAGES))}", BAD_VALUE)
+        # An empty token is a wrong one: to begin now instead would leave out changes.
+        token = next((asked[name] for name in ("resumeAfter", "startAfter") if asked.get(name) is not None), None)
+        check_spec_size(stages, "/pipeline", SHORT)
+        return StreamOptions(
+            since="now" if token is None else self._opened(token),
+            with_late=asked.get("fullDocument") in LATE_IMAGES,
+            with_early=asked.get("fullDocumentBeforeChange") in EARLY_IMAGES,
+            needs_old=WITH_OLD if asked.get("fullDocumentBeforeChange") == "required" else frozenset({"update"}),
+            pipeline=parse_pipeline(stages, "/pipeline"),
+            is_brief=is_brief(stages),
+        )
+
+    def _opened(self, token: object) -> bytes:
+        data = token.get(TOKEN_DATA) if isinstance(token, dict) else None
+        if not isinstance(data, str) or not data.isascii():
+            raise CommandRefused("the resume token is not one of this cluster", INVALID_TOKEN)
+        try:
+            return self._holder.open(self._database.cursor_key(), data)
+        except InvalidCursor as error:
+            raise CommandRefused(error.detail, INVALID_TOKEN) from None
+
+    def _token_of(self, told: FeedBatch, reached: Reached | Joint) -> dict[str, str]:
+        token = encode_token(told.epoch, self._scope.name, reached)
+        return {TOKEN_DATA: self._holder.seal(self._database.cursor_key(), token)}
+
+
+def refuse_start_time(pipeline: object) -> None:
+    """Refuse a stream that is to begin at a time. `pipeline` is still BSON, because JSON has no such time.
+
+    Raises:
+        CommandRefused: it has `startAtOperationTime`.
+    """
+    match pipeline:
+        case [{"$changeStream": {"startAtOperationTime": _}}, *_]:
+            detail = "a change stream cannot begin at a time: give a token as resumeAfter, not startAtOperationTime"
+            raise CommandRefused(detail, BAD_VALUE)
+
+
+def _cost_of(event: Event) -> int:
+    return EVENT_BYTES + event.byte_count
+
+
+def _encoded(shown: Any) -> Any:
+    """Return an event so that the loop only has to copy its bytes."""
+    if shown is not None:
+        # If a pipeline makes what BSON cannot have, the server refuses the answer that has it.
+        with suppress(BSONError, OverflowError):
+            return RawBSONDocument(bson.encode(shown))
+    return shown
+
+
+def _head(event: Event, token: dict[str, str], operation: str) -> dict[str, Any]:
+    """Return the members that every event has."""
+    return {
+        "_id": token,
+        "operationType": operation,
+        "clusterTime": tagged_date(event.time_ms, ""),
+        "wallTime": tagged_date(event.time_ms, ""),
+    }
+
+
+def _read(text: bytes) -> Any:
+    """Return a stored value as a stream can tell it: without the members whose names BSON cannot have.
+
+    Only HTTP clients write these. A stream that refused such a document could never go on behind it.
+    """
+    value = orjson.loads(text)
+    return _without_nul(value) if NUL in text else value
+
+
+def _without_nul(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {name: _without_nul(member) for name, member in value.items() if "\0" not in name}
+    return list(map(_without_nul, value)) if isinstance(value, list) else value
+
+
+def _as_seen(event: Event) -> Event:
+    return event._replace(operation=SEEN_AS[event.operation]) if event.operation in SEEN_AS else event
+
+
+def cluster_time(event: Event) -> Timestamp:
+    """Return when a change was done, as programs order changes by it: it never goes back.
+
+    Writes of one millisecond differ by their index in the log, which adds half a second in a billion. Those that came
+    into the log together have the same time.
+    """
+    ticks = event.time_ms * TICKS // 1000 + (event.reached.position >> REVISION_ORDINAL_BITS)
+    return Timestamp(ticks // TICKS, ticks % TICKS)

@@ -1,0 +1,64 @@
+"""Makes the batch of an answer from JSON documents: out of the cache, on the loop, or in a thread."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Final
+
+from raftdoc.gateway.codec.cache import BsonCache
+from raftdoc.gateway.codec.documents import CONVERTED_AT_ONCE_BYTES_MAX
+from raftdoc.gateway.codec.encoding import DocumentArray, array_of, encode_documents
+from raftdoc.limits import MIB
+from raftdoc.node.parser import Parser
+
+LOOKED_UP_MAX: Final = 2000
+LOOKED_UP_BYTES_MAX: Final = 1 * MIB
+"""Of a batch that the loop looks up in the cache: some 2 ms. A larger one is part of a scan, and passes the cache."""
+
+
+class Converter:
+    def __init__(self, parser: Parser) -> None:
+        self._parser = parser
+        self._cache = BsonCache()
+
+    def convert_one(self, text: bytes) -> DocumentArray:
+        """Return a batch of one document of at most CONVERTED_AT_ONCE_BYTES_MAX.
+
+        Raises:
+            InvalidDocument: BSON cannot have it.
+        """
+        documents = self._cache.get_each((text,))
+        if not documents[0]:
+            documents = encode_documents((text,))
+            self._cache.offer(text, documents[0])
+        return array_of(documents)
+
+    async def convert(self, texts: Sequence[bytes], deadline_ns: int) -> DocumentArray:
+        """Return a batch of documents.
+
+        Raises:
+            InvalidDocument: BSON cannot have one of them.
+            OverBudget, DeadlineExceeded: they need the thread, and it is busy.
+        """
+        byte_count = sum(map(len, texts))
+        if len(texts) > LOOKED_UP_MAX or byte_count > LOOKED_UP_BYTES_MAX:
+            return await self._parser.run(partial(_encode_array, texts), byte_count, deadline_ns, at_once_bytes=0)
+        documents = self._cache.get_each(texts)
+        if not all(documents):
+            places = [place for place, document in enumerate(documents) if not document]
+            missing = [texts[place] for place in places]
+            encoded = await self._parser.run(
+                partial(encode_documents, missing),
+                sum(map(len, missing)),
+                deadline_ns,
+                at_once_bytes=CONVERTED_AT_ONCE_BYTES_MAX,
+            )
+            for place, document in zip(places, encoded, strict=True):
+                documents[place] = document
+                self._cache.offer(texts[place], document)
+        return array_of(documents)
+
+
+def _encode_array(texts: Sequence[bytes]) -> DocumentArray:
+    return array_of(encode_documents(texts))

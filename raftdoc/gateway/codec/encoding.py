@@ -1,0 +1,139 @@
+"""JSON documents as the bytes of BSON, many at once. Pure.
+
+The result is what `bson.encode` makes of `values.bson_document`, which stays the reference. But the libraries are
+called once for many documents, and Python code looks at a document only until it has found its tagged scalars.
+"""
+
+from __future__ import annotations
+
+import re
+import struct
+from bisect import bisect_right
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from itertools import accumulate
+from typing import Any, Final
+
+import bson
+import orjson
+from bson.errors import BSONError
+
+from raftdoc.errors import InvalidDocument
+from raftdoc.gateway.codec.values import NUL, READERS, bson_document
+from raftdoc.limits import KIB
+
+PIECE_BYTES: Final = 32 * KIB
+"""Of documents that one call of a library gets. It holds Python's lock for a third of a millisecond."""
+
+_TAG_START: Final = b'{"$'
+_UTC_TIME: Final = re.compile(r"\d{4}-\d\d-\d\dT(?:[01]\d|2[0-3]):\d\d:\d\d(?:\.\d{3})?Z", re.ASCII)
+"""A date as the gateway and expressions write it."""
+_INT32: Final = struct.Struct("<i")
+_FIRST_ELEMENT: Final = 10
+"""Where the elements begin in the BSON of `{"": [...]}`."""
+_ELEMENT_HEADS: Final = tuple([b"\x03%d\0" % place for place in range(10_000)])
+"""The type and the name of each document in an array."""
+
+
+@dataclass(slots=True)
+class DocumentArray:
+    """The documents of a cursor's batch as an array of BSON. `framing` copies it into the answer."""
+
+    data: bytes
+    count: int
+
+    def __len__(self) -> int:
+        return self.count
+
+
+def array_of(documents: Sequence[bytes]) -> DocumentArray:
+    """Return the array of documents that are BSON already."""
+    count = len(documents)
+    if count == 1:
+        return DocumentArray(b"%b\x030\0%b\0" % (_INT32.pack(len(documents[0]) + 8), documents[0]), 1)
+    parts = [b""] * (2 * count)
+    parts[::2] = _ELEMENT_HEADS[:count] if count <= len(_ELEMENT_HEADS) else [b"\x03%d\0" % n for n in range(count)]
+    parts[1::2] = documents
+    elements = b"".join(parts)
+    return DocumentArray(b"".join((_INT32.pack(len(elements) + 5), elements, b"\0")), count)
+
+
+def encode_documents(texts: Sequence[bytes]) -> list[bytes]:
+    """Return the BSON of each document. The texts have no white space, as stored documents and results have none.
+
+    Raises:
+        InvalidDocument: BSON cannot have one of them.
+    """
+    if len(texts) == 1:
+        return _encode_piece(texts)
+    return [document for piece in _pieces(texts) for document in _encode_piece(piece)]
+
+
+def _pieces(texts: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
+    ends = [*accumulate(map(len, texts))]
+    start = 0
+    while start < len(texts):
+        stop_max = min(len(texts), start + len(_ELEMENT_HEADS))
+        stop = bisect_right(ends, ends[start] - len(texts[start]) + PIECE_BYTES, start + 1, stop_max)
+        yield texts[start:stop]
+        start = stop
+
+
+def _encode_piece(texts: Sequence[bytes]) -> list[bytes]:
+    joined = b"[%b]" % b",".join(texts)
+    documents = orjson.loads(joined)
+    # The search for one byte is many times faster.
+    if ord("\\") in joined and NUL in joined:
+        for text in texts:
+            if NUL in text:
+                # This raises the refusal if the character is in a name.
+                bson_document(text)
+    if ord("$") in joined:
+        for document, text in zip(documents, texts, strict=True):
+            if count := text.count(_TAG_START, 1):
+                _replace_tagged(document, count)
+    try:
+        # At the top level, the library would move an `_id` to the front.
+        return _elements(bson.encode({"": documents}), len(texts))
+    except (BSONError, OverflowError) as error:
+        raise InvalidDocument(f"a document cannot be written as BSON: {str(error)[:200]}") from None
+
+
+def _replace_tagged(document: dict[str, Any], count_max: int) -> None:
+    """Put values of BSON in the places of the tagged scalars, level by level, because most are at the top."""
+    holders: list[Any] = [document]
+    for holder in holders:
+        for step, member in holder.items() if type(holder) is dict else enumerate(holder):
+            kind = type(member)
+            if kind is dict and len(member) == 1 and (value := _scalar_of(member)) is not None:
+                holder[step] = value
+                count_max -= 1
+                if not count_max:
+                    return
+            elif kind is dict or kind is list:
+                holders.append(member)
+
+
+def _scalar_of(value: dict[str, Any]) -> Any:
+    """Return what an object with one member stands for; None: it is an ordinary object."""
+    ((name, content),) = value.items()
+    if name == "$date" and type(content) is str and _UTC_TIME.fullmatch(content):
+        try:
+            # The library takes a time without a zone for UTC.
+            return datetime.fromisoformat(content[:-1])
+        except ValueError:
+            return READERS[name](value)
+    read = READERS.get(name)
+    return None if read is None else read(value)
+
+
+def _elements(data: bytes, count: int) -> list[bytes]:
+    """Return the documents in the BSON of `{"": [...]}`."""
+    documents, stop = [], _FIRST_ELEMENT
+    for head in _ELEMENT_HEADS[:count]:
+        start = stop + len(head)
+        stop = start + _INT32.unpack_from(data, start)[0]
+        documents.append(data[start:stop])
+    assert stop + 2 == len(data), (stop, len(data))
+    return documents

@@ -1,0 +1,9 @@
+"""The meaning of command options. Nothing here accesses the database.
+
+unsupported  options and commands that are rejected, each with an alternative
+ignored      options that are accepted and have no effect
+collations   the supported collations
+variables    substitutes the variables of `let`
+index_names  the index names that drivers derive from fields
+drivers      workarounds for particular drivers
+"""

@@ -1,0 +1,154 @@
+"""The variables of a command (`let`). They are constants: each reference becomes its value before the query is parsed.
+
+    {"find": "stock", "filter": {"$expr": {"$gt": ["$qty", "$$least"]}}, "let": {"least": 5}}
+
+Only expressions refer to variables: in a filter that is what stands in `$expr`, and in an update a pipeline. A name
+that an expression binds itself hides the one of the command.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from raftdoc.database.outputs.spec import NEW
+from raftdoc.document.path import MISSING, mapped_value, parse_path
+from raftdoc.errors import escaped
+from raftdoc.errors.mongo_codes import TYPE_MISMATCH
+from raftdoc.gateway.protocol.failures import CommandRefused
+from raftdoc.query.context import Context
+from raftdoc.query.expressions.compile import check_outer
+from raftdoc.query.expressions.expression import compile_in, evaluate, new_scope
+from raftdoc.query.values.regex import PATTERN
+
+READS_FIELD: Final = 4890500
+"""The dialect's number for a variable that needs a document."""
+_PIPELINES: Final = {"$lookup": "pipeline", "$unionWith": "pipeline", "$merge": "whenMatched"}
+"""Stages with a pipeline inside, and the member that has it."""
+_LOGIC: Final = frozenset({"$and", "$or", "$nor"})
+
+
+class Variables:
+    def __init__(self, let: Any, context: Context) -> None:
+        """Work out the values.
+
+        Raises:
+            InvalidQuery, CommandRefused: they are no constants, or have names that cannot be.
+        """
+        if not isinstance(let, dict):
+            raise CommandRefused("let must be an object", TYPE_MISMATCH)
+        self._values: dict[str, Any] = {}
+        for name, spec in let.items():
+            place = f"/let/{escaped(name)}"
+            scope = new_scope()
+            expression = compile_in(scope, spec, place)
+            if scope.size.reads_root:
+                detail = f"the variable {name} of let cannot read a field: put a text that begins with $ into $literal"
+                raise CommandRefused(detail, READS_FIELD)
+            self._values[check_outer(name, place)] = evaluate(expression, {}, context)
+
+    def in_filter(self, filter: Any) -> Any:
+        """Return a filter without references to the variables."""
+        return _in_filter(filter, self._values) if self._values else filter
+
+    def in_projection(self, projection: Any) -> Any:
+        """Return a projection without references to the variables."""
+        return _in_expression(projection, self._values) if self._values else projection
+
+    def in_pipeline(self, pipeline: Any) -> Any:
+        """Return a pipeline without references to the variables."""
+        return _in_pipeline(pipeline, self._values) if self._values else pipeline
+
+
+def has_expression(filter: Any) -> bool:
+    """Return whether a filter has `$expr`. It need not be valid."""
+    if not isinstance(filter, dict):
+        return False
+    lists = [filter[name] for name in _LOGIC if isinstance(filter.get(name), list)]
+    return "$expr" in filter or any(has_expression(each) for filters in lists for each in filters)
+
+
+def _in_filter(filter: Any, values: Mapping[str, Any]) -> Any:
+    if not isinstance(filter, dict):
+        return filter
+    made = {}
+    for name, condition in filter.items():
+        if name == "$expr":
+            made[name] = _in_expression(condition, values)
+        elif name in _LOGIC and isinstance(condition, list):
+            made[name] = [_in_filter(each, values) for each in condition]
+        else:
+            made[name] = condition
+    return made
+
+
+def _in_pipeline(pipeline: Any, values: Mapping[str, Any]) -> Any:
+    if not isinstance(pipeline, list):
+        return pipeline
+    return [
+        {name: _in_stage(name, spec, values) for name, spec in stage.items()} if isinstance(stage, dict) else stage
+        for stage in pipeline
+    ]
+
+
+def _in_stage(name: str, spec: Any, values: Mapping[str, Any]) -> Any:
+    if name == "$match":
+        return _in_filter(spec, values)
+    if name == "$facet" and isinstance(spec, dict):
+        return {branch: _in_pipeline(pipeline, values) for branch, pipeline in spec.items()}
+    if name in _PIPELINES and isinstance(spec, dict):
+        member = _PIPELINES[name]
+        let = spec.get("let")
+        own: dict[str, Any] = let if isinstance(let, dict) else {}
+        if name == "$merge":
+            # The stage binds this name without a `let`.
+            own = own | {NEW: None}
+        made = {other: _in_expression(value, values) for other, value in spec.items() if other != member}
+        return made | ({member: _in_pipeline(spec[member], _without(values, own))} if member in spec else {})
+    return _in_expression(spec, values)
+
+
+def _in_expression(spec: Any, values: Mapping[str, Any]) -> Any:
+    if isinstance(spec, str):
+        return _value_of(spec, values) if spec.startswith("$$") else spec
+    if isinstance(spec, list):
+        return [_in_expression(each, values) for each in spec]
+    if not isinstance(spec, dict):
+        return spec
+    return {name: _in_operator(name, argument, values) for name, argument in spec.items()}
+
+
+def _in_operator(name: str, argument: Any, values: Mapping[str, Any]) -> Any:
+    """Return the argument of an operator; what it binds is its own."""
+    if name in ("$literal", "$const", "$elemMatch", PATTERN):
+        return argument
+    if not isinstance(argument, dict):
+        return _in_expression(argument, values)
+    if name == "$let":
+        bound = argument.get("vars")
+        inner = _without(values, bound if isinstance(bound, dict) else {})
+        return {part: _in_expression(value, inner if part == "in" else values) for part, value in argument.items()}
+    if name in ("$map", "$filter"):
+        inner = _without(values, {str(argument.get("as", "this")): None})
+        return {
+            part: _in_expression(value, inner if part in ("in", "cond") else values) for part, value in argument.items()
+        }
+    if name == "$reduce":
+        inner = _without(values, {"this": None, "value": None})
+        return {part: _in_expression(value, inner if part == "in" else values) for part, value in argument.items()}
+    return _in_expression(argument, values)
+
+
+def _without(values: Mapping[str, Any], names: Mapping[Any, Any]) -> Mapping[str, Any]:
+    return {name: value for name, value in values.items() if name not in names}
+
+
+def _value_of(reference: str, values: Mapping[str, Any]) -> Any:
+    """Return the value of `$$name` or `$$name.path`; other names are left as they are."""
+    name, _, path = reference[2:].partition(".")
+    if name not in values:
+        return reference
+    value = values[name]
+    if path and value is not MISSING:
+        value = mapped_value(value, parse_path(path, "/let"))
+    return "$$REMOVE" if value is MISSING else {"$literal": value}

@@ -1,0 +1,270 @@
+"""Messages as MongoDB's wire protocol frames them: bytes in, commands out; answers in, bytes out. Pure.
+
+    length (4) | id (4) | id of the request, in an answer (4) | opcode (4) | content         little-endian
+
+Clients send OP_MSG; most say their first hello as OP_QUERY, and get an OP_REPLY. An OP_MSG has a command, and may have
+sequences of documents beside it, which belong into the command. Either can be compressed, and the answer is so then.
+Source: the specification of OP_MSG.
+"""
+
+from __future__ import annotations
+
+import struct
+from dataclasses import dataclass, replace
+from typing import Any, Final, TypeAlias
+
+import bson
+from bson.codec_options import CodecOptions, DatetimeConversion
+from bson.errors import BSONError
+
+from raftdoc.errors import RaftdocError
+from raftdoc.gateway.codec.encoding import DocumentArray
+from raftdoc.gateway.codec.losses import find_loss
+from raftdoc.gateway.protocol import compression
+from raftdoc.gateway.protocol.compression import Compressor, Content
+from raftdoc.limits import MONGO_MESSAGE_BYTES_MAX
+
+Body: TypeAlias = "dict[str, Any]"
+"""A command or an answer: values of Python and of `bson`."""
+Converted: TypeAlias = "dict[int, tuple[Any, Any]]"
+"""By the `id` of a value: the value, so that no other gets that `id`, and its JSON or the error that refuses it."""
+
+HEADER: Final = struct.Struct("<iiii")
+OP_REPLY: Final = 1
+OP_QUERY: Final = 2004
+OP_COMPRESSED: Final = 2012
+OP_MSG: Final = 2013
+
+CHECKSUM_PRESENT: Final = 1
+MORE_TO_COME: Final = 2
+"""In a request: nobody waits for an answer. In an answer: another one follows."""
+EXHAUST_ALLOWED: Final = 1 << 16
+"""The client takes several answers."""
+HELLOS: Final = ("hello", "isMaster", "ismaster")
+STREAMED_BYTES_MAX: Final = 1024
+"""Of a hello that gets several answers, because it is parsed again for each. Drivers send about 200."""
+_FLAGS_THAT_MUST_BE_KNOWN: Final = 0xFFFF
+CHECKSUM_BYTES: Final = 4
+DOCUMENT_BYTES_MIN: Final = 5
+
+AS_SENT: Final[CodecOptions[Body]] = CodecOptions(datetime_conversion=DatetimeConversion.DATETIME_MS)
+_INT32: Final = struct.Struct("<i")
+_UINT32: Final = struct.Struct("<I")
+_REPLY: Final = struct.Struct("<iqii")
+_REPLY_BYTES: Final = HEADER.size + _REPLY.size
+_ID_AND_NAMESPACE: Final = struct.Struct("<4sq4si")
+"""The members of a cursor behind its batch, up to the text of the namespace."""
+_OK: Final = b"\x01ok\0" + struct.pack("<d", 1.0)
+_MORE_FLAGS: Final = _UINT32.pack(MORE_TO_COME)
+_COMPRESSED_OPCODE: Final = _INT32.pack(OP_COMPRESSED)
+_COMPRESSED_BYTES_MIN: Final = HEADER.size + compression.HEAD_BYTES
+
+
+class BadFrame(RaftdocError):
+    """What came is no message: nothing that follows on the connection can be understood either."""
+
+    code = "malformed_message"
+    title = "This is not a message of the protocol"
+
+
+@dataclass(slots=True)
+class Message:
+    id: int
+    body: Body
+    """The command, with the documents of all sequences in their places."""
+    is_answered: bool = True
+    is_old: bool = False
+    """An OP_QUERY."""
+    fault: str | None = None
+    """What the command cannot have, though it could be read."""
+    compressor: Compressor | None = None
+    """What the answer is to be compressed with."""
+    is_streamed: bool = False
+    """A hello that gets one answer after the other, until one is an error."""
+    converted: Converted | None = None
+    """Of a large message: see `command.convert_ahead`."""
+
+
+def parse_header(data: bytes | bytearray) -> tuple[int, int, int]:
+    """Return what the header at the beginning of the data says: the length of the whole message, id and opcode.
+
+    Raises:
+        BadFrame: no message begins so.
+    """
+    length, id, _, opcode = HEADER.unpack_from(data)
+    if opcode not in (OP_MSG, OP_QUERY, OP_COMPRESSED):
+        raise BadFrame(f"unknown opcode {opcode}")
+    if not HEADER.size + DOCUMENT_BYTES_MIN <= length <= MONGO_MESSAGE_BYTES_MAX:
+        raise BadFrame(f"a message of {length} bytes: it must have at most {MONGO_MESSAGE_BYTES_MAX}")
+    return length, id, opcode
+
+
+def is_compressed(data: bytes) -> bool:
+    return data[12:16] == _COMPRESSED_OPCODE
+
+
+def size_of(data: bytes) -> int:
+    """Return how long a compressed message is when it is unpacked.
+
+    Raises:
+        BadFrame: longer than messages can be.
+    """
+    if len(data) < _COMPRESSED_BYTES_MIN:
+        raise BadFrame(f"a compressed message of {len(data)} bytes")
+    size = compression.size_of(data[HEADER.size : _COMPRESSED_BYTES_MIN])
+    if not DOCUMENT_BYTES_MIN <= size <= MONGO_MESSAGE_BYTES_MAX - HEADER.size:
+        raise BadFrame(f"compressed content of {size} bytes: it must have at most {MONGO_MESSAGE_BYTES_MAX}")
+    return HEADER.size + size
+
+
+def parse_message(data: bytes) -> Message:
+    """Return what a whole message says.
+
+    Raises:
+        BadFrame: its parts do not fit together.
+    """
+    length, id, opcode = parse_header(data)
+    assert length == len(data), (length, len(data))
+    try:
+        if opcode == OP_COMPRESSED:
+            content = compression.unpack(data[HEADER.size :])
+            plain = HEADER.pack(HEADER.size + len(content.data), id, 0, content.opcode) + content.data
+            if content.opcode == OP_COMPRESSED:
+                raise BadFrame("it is compressed twice")
+            message = parse_message(plain)
+            if message.is_streamed and len(data) <= STREAMED_BYTES_MAX:
+                # Its answers stay plain, for `promises_more`. Clients take either.
+                return message
+            return replace(message, compressor=content.compressor, is_streamed=False)
+        return _parse_query(id, data) if opcode == OP_QUERY else _parse_msg(id, data)
+    except (BSONError, struct.error, ValueError, IndexError) as error:
+        raise BadFrame(f"the content is damaged: {str(error)[:200]}") from None
+
+
+def _parse_msg(id: int, data: bytes) -> Message:
+    (flags,) = _UINT32.unpack_from(data, HEADER.size)
+    unknown = flags & _FLAGS_THAT_MUST_BE_KNOWN & ~(CHECKSUM_PRESENT | MORE_TO_COME)
+    if unknown:
+        raise BadFrame(f"unknown flags {unknown:#x}")
+    end = len(data) - (CHECKSUM_BYTES if flags & CHECKSUM_PRESENT else 0)
+    body: Body | None = None
+    sequences: Body = {}
+    fault: str | None = None
+    at = HEADER.size + _UINT32.size
+    while at < end:
+        kind, at = data[at], at + 1
+        (size,) = _INT32.unpack_from(data, at)
+        if size < DOCUMENT_BYTES_MIN or at + size > end:
+            raise BadFrame(f"a section of {size} bytes, where {end - at} are left")
+        section = data[at : at + size]
+        at += size
+        if kind == 0 and body is None:
+            # Its own length was that of the section, so it is one document.
+            documents, found = _decoded(section)
+            body, fault = documents[0], fault or found
+        elif kind == 1:
+            name_end = section.index(0, _INT32.size)
+            name = section[_INT32.size : name_end].decode()
+            documents, found = _decoded(section[name_end + 1 :])
+            fault = fault or found
+            if name in sequences:
+                raise BadFrame(f"the sequence {name!r} is there twice")
+            sequences[name] = documents
+        else:
+            raise BadFrame("two commands in one message" if kind == 0 else f"unknown kind of section {kind}")
+    if body is None:
+        raise BadFrame("no command in the message")
+    if sequences:
+        if both := body.keys() & sequences.keys():
+            raise BadFrame(f"{min(both)!r} is there twice")
+        body |= sequences
+    if not flags:
+        return Message(id, body, fault=fault)
+    is_streamed = (
+        bool(flags & EXHAUST_ALLOWED)
+        and "maxAwaitTimeMS" in body
+        and next(iter(body)) in HELLOS
+        and len(data) <= STREAMED_BYTES_MAX
+    )
+    is_answered = not flags & MORE_TO_COME
+    return Message(id, body, is_answered=is_answered, fault=fault, is_streamed=is_streamed)
+
+
+def _decoded(content: bytes) -> tuple[list[Body], str | None]:
+    """Return documents that lie one behind the other, and what is wrong with them.
+
+    What cannot be read, such as a text in Latin-1, does not prevent that the next messages are. So the client is told.
+    """
+    try:
+        documents = bson.decode_all(content, AS_SENT)
+        return documents, find_loss(content, documents)
+    except (BSONError, ValueError, IndexError, RecursionError) as error:
+        return [{}], f"the BSON is damaged: {str(error)[:200]}"
+
+
+def _parse_query(id: int, data: bytes) -> Message:
+    """Return the command of an OP_QUERY: flags, name of the collection, how many to skip and to return, command."""
+    at = HEADER.size + _INT32.size
+    name_end = data.index(0, at)
+    collection = data[at:name_end].decode()
+    database, _, rest = collection.partition(".")
+    if rest != "$cmd":
+        raise BadFrame(f"an old query on {collection[:100]!r}: only commands can be sent so")
+    at = name_end + 1 + 2 * _INT32.size
+    (size,) = _INT32.unpack_from(data, at)
+    # A second document may follow, which names the fields of the answer: no client sends one with a command.
+    (body, *_), fault = _decoded(data[at : at + max(size, 0)])
+    return Message(id, {**body, "$db": database}, is_old=True, fault=fault)
+
+
+def encode_answer(request: Message, body: Body, last: bytes = b"") -> bytes:
+    """Return the answer to a message. `last`: members behind those of the body, as `encode_members` returns them."""
+    members = _encode_cursor(body) if "cursor" in body else None
+    if members is None:
+        members = encode_members(body)
+    content = b"".join((_INT32.pack(DOCUMENT_BYTES_MIN + len(members) + len(last)), members, last, b"\0"))
+    if request.is_old:
+        head = HEADER.pack(_REPLY_BYTES + len(content), 0, request.id, OP_REPLY) + _REPLY.pack(0, 0, 0, 1)
+        return head + content
+    size = HEADER.size + _UINT32.size + 1 + len(content)
+    if request.is_streamed and body.get("ok"):
+        # The next answer must name the id of this one as its request. So all have the same.
+        return HEADER.pack(size, request.id, request.id, OP_MSG) + _MORE_FLAGS + b"\0" + content
+    return HEADER.pack(size, 0, request.id, OP_MSG) + b"\0\0\0\0\0" + content
+
+
+def encode_members(body: Body) -> bytes:
+    """Return the BSON of an object without its length and its end."""
+    return bson.encode(body)[_INT32.size : -1]
+
+
+def _encode_cursor(body: Body) -> bytes | None:
+    """Return the members of an answer whose batch is bytes already; None: the codec has to write it."""
+    cursor = body["cursor"]
+    name = "firstBatch" if "firstBatch" in cursor else "nextBatch"
+    batch = cursor.get(name)
+    if type(batch) is not DocumentArray:
+        return None
+    if len(cursor) == 3:
+        namespace = cursor["ns"].encode()
+        rest = _ID_AND_NAMESPACE.pack(b"\x12id", cursor["id"], b"\x02ns", len(namespace) + 1) + namespace + b"\0"
+    else:
+        rest = encode_members({other: value for other, value in cursor.items() if other != name})
+    if len(body) == 2 and body.get("ok") == 1:
+        others = _OK
+    else:
+        others = encode_members({other: value for other, value in body.items() if other != "cursor"})
+    size = _INT32.pack(DOCUMENT_BYTES_MIN + len(name) + 2 + len(batch.data) + len(rest))
+    return b"".join((b"\x03cursor\0", size, b"\x04", name.encode(), b"\0", batch.data, rest, b"\0", others))
+
+
+def promises_more(answer: bytes) -> bool:
+    """Return whether another answer to the same message must follow."""
+    return answer.startswith(_MORE_FLAGS, HEADER.size) and not is_compressed(answer)
+
+
+def compress_answer(answer: bytes, compressor: Compressor) -> bytes:
+    """Return an answer as a client gets it that compresses its messages."""
+    _, id, request, opcode = HEADER.unpack_from(answer)
+    packed = compression.pack(Content(opcode, answer[HEADER.size :], compressor))
+    return HEADER.pack(HEADER.size + len(packed), id, request, OP_COMPRESSED) + packed

@@ -1,0 +1,266 @@
+"""Open cursors: answers that clients fetch in several batches.
+
+They belong to the node that opened them, not to a connection: a driver has many of these. A cursor over a query holds
+a position, and the writes of its transaction that it shows; one over a pipeline holds a page of documents. Both may
+name a result that a node keeps for them (`database.reads.results`), which ends with the cursor.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection
+from dataclasses import dataclass
+from random import Random
+from typing import Any, Final, NamedTuple, TypeVar
+
+from bson.int64 import Int64
+
+from raftdoc.errors import OverBudget, RaftdocError
+from raftdoc.gateway.codec.encoding import DocumentArray
+from raftdoc.gateway.protocol.failures import CURSOR_FROM_OUTSIDE, CURSOR_NOT_FOUND, CommandRefused
+from raftdoc.gateway.request.command import Command
+from raftdoc.gateway.request.retries import key_of
+from raftdoc.gateway.transactions.open_transactions import Transaction, Transactions
+from raftdoc.limits import LIST_LIMIT_MAX, MIB, NS_PER_S
+from raftdoc.query.reads.paging import Paging
+
+T = TypeVar("T")
+
+IDLE_S_MAX: Final = 600
+CURSORS_MAX: Final = 10_000
+HELD_BYTES_MAX: Final = 256 * MIB
+"""Of documents and commands that cursors hold, about."""
+BATCH_BYTES: Final = 3 * MIB // 2
+"""Of the documents of a batch as JSON, without the last. As BSON, numbers take up to six times that, and MongoDB ends a
+batch at 16 MiB: some drivers take no longer answer."""
+FIRST_BATCH: Final = 101
+"""Documents of the first batch, if the client asks for no number."""
+FIRST_PAGE: Final = Paging(LIST_LIMIT_MAX, BATCH_BYTES)
+"""Of a pipeline. Most results are no longer, and no node has to keep them."""
+
+
+class Batch(NamedTuple):
+    documents: list[Any] | DocumentArray
+    """As BSON has them."""
+    is_last: bool
+    held_bytes: int = 0
+    """Of documents that the cursor holds for the next batches."""
+    more: dict[str, Any] | None = None
+    """Other members of the answer's cursor."""
+    let_go: Callable[[], None] | None = None
+    """Frees `held_bytes`, if the cursor can read these documents again."""
+
+
+Fetch = Callable[[Command, int | None], Awaitable[Batch]]
+"""Returns the next batch: of this many documents, or as many as fit. If it fails, the next call returns the same."""
+
+
+@dataclass(slots=True)
+class Cursor:
+    id: int
+    namespace: str
+    user: str
+    """Who opened it, and may go on; empty in an open cluster."""
+    fetch: Fetch
+    idle_since_ns: int
+    command_bytes: int
+    """Of the command that opened it: its filter is needed for every batch."""
+    transaction: Transaction | None
+    """The one in which it was opened. It ends with that: what it shows may never be committed."""
+    held_bytes: int = 0
+    close: Callable[[], None] | None = None
+    """Frees what `fetch` has."""
+    wait: asyncio.Timeout | None = None
+    """Set while a command fetches a batch. It expires only when the cursor is closed."""
+
+    @property
+    def is_busy(self) -> bool:
+        return self.wait is not None
+
+    @property
+    def is_orphan(self) -> bool:
+        """Whether its transaction takes no more commands, so that nobody can ask for a batch."""
+        owner = self.transaction
+        return owner is not None and (owner.is_over or owner.is_sealed or bool(owner.failure))
+
+    async def next_batch(self, command: Command, size: int | None) -> Batch:
+        """Return the next batch, or an empty one as soon as the cursor is closed."""
+        wait = self.wait = asyncio.timeout(None)
+        try:
+            async with wait:
+                return await self.fetch(command, size)
+        except TimeoutError:
+            if not wait.expired():
+                raise
+            # Safety: it is not the last one. If the client asks for more, it learns that the cursor is gone.
+            return Batch([], is_last=False)
+        finally:
+            self.wait = None
+
+
+class Cursors:
+    def __init__(self, now_ns: Callable[[], int], random: Random, transactions: Transactions) -> None:
+        self._now_ns = now_ns
+        self._random = random
+        self._transactions = transactions
+        self._open: dict[int, Cursor] = {}
+        self._held_bytes = 0
+        """Of all that are open."""
+        self._tasks: set[asyncio.Future[Any]] = set()
+
+    @property
+    def count(self) -> int:
+        return len(self._open)
+
+    async def open(
+        self,
+        command: Command,
+        namespace: str,
+        fetch: Fetch,
+        size: int | None,
+        *,
+        held_bytes: int = 0,
+        close: Callable[[], None] | None = None,
+    ) -> dict[str, Any]:
+        """Return the answer with the first batch; `size`: how many documents the client asks for, None for any.
+
+        `held_bytes`: of documents that `fetch` holds before the first batch. `close` is called when the cursor ends.
+        """
+        id = 0
+        try:
+            if size == 0:
+                batch = Batch([], is_last=False, held_bytes=held_bytes)
+            else:
+                batch = await fetch(command, FIRST_BATCH if size is None else size)
+            if not batch.is_last:
+                id = self._keep(command, namespace, fetch, self._settle(batch))
+                self._open[id].close = close
+        finally:
+            if close is not None and not id:
+                close()
+        return _answer("firstBatch", batch, id, namespace)
+
+    async def go_on(self, command: Command, id: int, namespace: str, size: int | None) -> dict[str, Any]:
+        """Return the answer with the next batch.
+
+        Raises:
+            CommandRefused: there is no such cursor of this client, or not in this transaction.
+        """
+        cursor = self._find(command, id)
+        if cursor is None or cursor.namespace != namespace:
+            raise CommandRefused(f"cursor id {id} not found", CURSOR_NOT_FOUND)
+        if cursor.transaction is not None and cursor.transaction.key != _transaction(command):
+            raise CommandRefused(f"cursor id {id} can only be used in its transaction", CURSOR_NOT_FOUND)
+        if cursor.transaction is None and command.is_in_transaction:
+            # Safety: the batch would lack the writes of the transaction, and no check would cover a pipeline.
+            detail = f"cursor id {id} was opened outside the transaction: send the query again in it"
+            raise CommandRefused(detail, CURSOR_FROM_OUTSIDE)
+        if cursor.is_busy:
+            raise CommandRefused(f"cursor id {id} is already in use", CURSOR_NOT_FOUND)
+        try:
+            batch = await cursor.next_batch(command, size or None)
+        except BaseException as error:
+            # What will pass is no reason to begin anew: a driver may ask for the same batch again.
+            if not isinstance(error, RaftdocError) or not error.retryable:
+                self._close(id)
+            raise
+        cursor.idle_since_ns = self._now_ns()
+        if batch.is_last:
+            self._close(id)
+        elif id not in self._open:
+            # It was killed meanwhile, and `fetch` may have begun something since.
+            if cursor.close is not None:
+                cursor.close()
+        else:
+            self._held_bytes -= cursor.held_bytes
+            cursor.held_bytes = self._settle(batch)
+            self._held_bytes += cursor.held_bytes
+        return _answer("nextBatch", batch, 0 if batch.is_last else id, namespace)
+
+    def kill(self, command: Command, ids: Collection[int]) -> tuple[list[int], list[int]]:
+        """Forget cursors; return the ids that there were, and the others."""
+        killed = [id for id in ids if self._find(command, id) is not None]
+        for id in killed:
+            self._close(id)
+        gone = set(killed)
+        return killed, [id for id in ids if id not in gone]
+
+    def close_unsent(self, answer: dict[str, Any]) -> None:
+        """Forget the cursor of an answer that cannot be sent: its next batch would leave these documents out."""
+        if "cursor" in answer:
+            self._close(answer["cursor"]["id"])
+
+    def start(self, work: Awaitable[T]) -> asyncio.Future[T]:
+        """Run work for a cursor between its commands."""
+        task = asyncio.ensure_future(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def close_all(self) -> None:
+        """Forget all cursors, and wait until nothing reads for them."""
+        for id in list(self._open):
+            self._close(id)
+        if self._tasks:
+            await asyncio.wait(self._tasks)
+
+    def close_idle(self) -> None:
+        """Forget the cursors that nobody has asked for a batch for long, and those of ended transactions."""
+        oldest_ns = self._now_ns() - IDLE_S_MAX * NS_PER_S
+        for cursor in list(self._open.values()):
+            if not cursor.is_busy and (cursor.idle_since_ns < oldest_ns or cursor.is_orphan):
+                self._close(cursor.id)
+
+    def _find(self, command: Command, id: int) -> Cursor | None:
+        cursor = self._open.get(id)
+        return cursor if cursor is not None and cursor.user == _user(command) else None
+
+    def _settle(self, batch: Batch) -> int:
+        """Return how many bytes a cursor holds after a batch. If room is short, it frees what it can read again.
+
+        One large write comes to all change streams at once. That must neither end them nor keep other cursors out.
+        """
+        if batch.let_go is not None and self._held_bytes + batch.held_bytes > HELD_BYTES_MAX // 2:
+            batch.let_go()
+            return 0
+        return batch.held_bytes
+
+    def _keep(self, command: Command, namespace: str, fetch: Fetch, held_bytes: int) -> int:
+        more = held_bytes + command.size
+        transaction = self._transactions.around(command)
+        if len(self._open) >= CURSORS_MAX or self._held_bytes + more > HELD_BYTES_MAX:
+            self.close_idle()
+        if len(self._open) >= CURSORS_MAX:
+            raise OverBudget(f"this node is at its limit of {CURSORS_MAX} open cursors")
+        if self._held_bytes + more > HELD_BYTES_MAX:
+            raise OverBudget(f"the open cursors of this node would hold more than {HELD_BYTES_MAX} bytes")
+        self._held_bytes += more
+        id = self._random.getrandbits(62) + 1
+        self._open[id] = Cursor(
+            id, namespace, _user(command), fetch, self._now_ns(), command.size, transaction, held_bytes
+        )
+        return id
+
+    def _close(self, id: int) -> None:
+        """Forget a cursor, if another command has not done it meanwhile."""
+        cursor = self._open.pop(id, None)
+        if cursor is not None:
+            self._held_bytes -= cursor.held_bytes + cursor.command_bytes
+            if cursor.wait is not None:
+                cursor.wait.reschedule(0)
+            if cursor.close is not None:
+                cursor.close()
+
+
+def _answer(name: str, batch: Batch, id: int, namespace: str) -> dict[str, Any]:
+    # Drivers read the id only if it is a long.
+    return {"cursor": {name: batch.documents, "id": Int64(id), "ns": namespace, **(batch.more or {})}, "ok": 1.0}
+
+
+def _transaction(command: Command) -> str | None:
+    return key_of(command) if command.is_in_transaction else None
+
+
+def _user(command: Command) -> str:
+    caller = command.request.caller
+    return "" if caller is None else caller.name

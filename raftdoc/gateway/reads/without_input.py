@@ -1,0 +1,94 @@
+"""Pipelines that begin with no documents of a collection: there is none of the name, or they bring their own.
+
+They may still join other collections. So they run over one that is there, of which they take nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+from typing import Any, Final
+
+from raftdoc.access.grants import Verb
+from raftdoc.database.database import Database
+from raftdoc.errors import NotFound
+from raftdoc.gateway.reads.cursors import FIRST_PAGE
+from raftdoc.gateway.request.command import Command
+from raftdoc.query.aggregate import parse_pipeline
+from raftdoc.query.context import Context
+from raftdoc.query.expressions.calendar import tagged_date
+from raftdoc.query.plans.inline_cost import is_brief
+from raftdoc.query.reads import answers, requests
+from raftdoc.query.reads.paging import Rest
+from raftdoc.query.reads.prepared import PreparedRead
+
+SOURCE: Final = "$documents"
+NOTHING: Final[dict[str, Any]] = {"$match": {"$nor": [{}]}}
+
+
+async def run_without_input(database: Database, command: Command, pipeline: list[Any]) -> answers.FindAnswer:
+    """Return the first page of what a pipeline makes of no documents, or of those that it begins with."""
+    gone: set[str] = set()
+    while (collection := await _any_collection(database, command, gone)) is not None:
+        parse = partial(requests.parse_aggregate, {"pipeline": taking_nothing(pipeline)})
+        request = await database.aside_if_large(command.size, parse)
+        work: answers.Work[answers.FindAnswer] = PreparedRead.of(request, answers.aggregate_work).paged(
+            FIRST_PAGE, database.level
+        )
+        try:
+            answer = await database.run_query(command.step(), command.database, collection, work, max_time_ms=None)
+        except NotFound as error:
+            if error.what != "collection":
+                raise
+            # Another client has dropped or renamed it. The pipeline does not need this one.
+            gone.add(collection)
+        else:
+            return answer
+    return await run_without_collections(database, command, pipeline)
+
+
+async def run_without_collections(database: Database, command: Command, pipeline: list[Any]) -> answers.FindAnswer:
+    """Return what a pipeline makes if none of its collections exists. This reads nothing."""
+    now = tagged_date(command.request.now_ms or database.wall_ms(), "")
+    context = Context(now=now, seed=database.now_ns(), reader=_NoCollections())
+    parsed = await database.aside_if_large(command.size, partial(parse_pipeline, pipeline, "/pipeline"))
+    # A few documents can become millions, by `$range` and `$unwind`.
+    context.budget.on_loop = is_brief(pipeline)
+    step = command.step()
+    with database.spilling() as spill:
+        context.budget.spill = spill
+        made = parsed.run(iter(()), context)
+        steps = answers.pipeline_answer(made, lambda: answers.Stats(0, 0, None), FIRST_PAGE, context.budget)
+        answer = await database.finish_steps(steps, context.budget, step.deadline_ns, cancellation=step.cancellation)
+        if isinstance(answer.rest, Rest):
+            spill.hand_over(answer.rest.spool.file)
+        return database.results.keep(step, answer)
+
+
+def taking_nothing(pipeline: list[Any]) -> list[Any]:
+    """Return a pipeline that takes no documents of the collection that it runs over."""
+    begins = pipeline[:1] and isinstance(pipeline[0], dict) and SOURCE in pipeline[0]
+    return pipeline if begins else [NOTHING, *pipeline]
+
+
+async def _any_collection(database: Database, command: Command, gone: set[str]) -> str | None:
+    """Return a readable collection other than `gone`, or None if the caller may read no other."""
+    caller = command.request.caller
+    try:
+        infos = await database.collections(command.step(), command.database)
+    except NotFound:
+        return None
+    names = [info.name for info in infos if info.name not in gone]
+    return next(
+        (name for name in names if caller is None or caller.rights.may(Verb.READ, command.database, name)), None
+    )
+
+
+class _NoCollections:
+    """What a pipeline finds that joins collections where there are none."""
+
+    def documents(self, collection: str) -> Iterator[Any]:
+        return iter(())
+
+    def finder(self, collection: str) -> None:
+        return None

@@ -1,0 +1,9 @@
+"""What every command handler needs from its request.
+
+    command    the command, its session and its deadline, with typed readers for its options
+    hints      resolves an index hint
+    retries    derives the idempotency key of a retryable write
+    databases  creates a database on its first write
+
+Whether a retried write is applied once: `retries`.
+"""

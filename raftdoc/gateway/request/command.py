@@ -1,0 +1,431 @@
+"""One command: what it says, who sends it, and readers for its options.
+
+A command is refused if it has a field that nothing here reads, because the field could change its meaning; but those
+that are known to be harmless are in one table (`harmless`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from copy import copy
+from dataclasses import dataclass, field
+from typing import Any, Final, TypeAlias
+
+from bson.code import Code
+
+from raftdoc.access.caller import Caller
+from raftdoc.access.grants import Verb
+from raftdoc.access.scram import Exchange
+from raftdoc.document import JsonValue, parse_name
+from raftdoc.errors import InvalidName, InvalidRequest, shown
+from raftdoc.errors.mongo_codes import BAD_VALUE, INVALID_NAMESPACE, INVALID_OPTIONS, TYPE_MISMATCH
+from raftdoc.gateway.codec.values import json_of
+from raftdoc.gateway.options.collations import AS_STORED, Collation
+from raftdoc.gateway.options.drivers import Driver
+from raftdoc.gateway.options.unsupported import reason_for
+from raftdoc.gateway.options.variables import Variables
+from raftdoc.gateway.protocol.failures import UNKNOWN_FIELD, UNKNOWN_WRITE_CONCERN, CommandRefused
+from raftdoc.gateway.protocol.framing import Body, Converted
+from raftdoc.limits import NS_PER_MS, REQUEST_TIMEOUT_MS_MAX
+from raftdoc.query.context import EPOCH, Context
+from raftdoc.query.expressions.calendar import tagged_date
+from raftdoc.routing.requests import Request
+
+WRITES_MAX: Final = 10_000
+"""In one command. Drivers split longer lists."""
+INVALID_LENGTH: Final = 16
+NO_VARIABLES: Final = Variables({}, Context(now=EPOCH))
+
+EVERYWHERE: Final = frozenset(
+    {
+        "$db",
+        "lsid",
+        "txnNumber",
+        "autocommit",
+        "startTransaction",
+        "readConcern",
+        "writeConcern",
+        "maxTimeMS",
+        "collation",
+    }
+)
+"""Fields that every command may have, and that are read here, or by what looks for its session."""
+
+
+LONG_MEMBERS: Final = ("filter", "query", "pipeline", "update", "arrayFilters", "projection", "fields", "let")
+"""Those that commands read by `Command.json`."""
+
+WITH_COLLATION: Final = frozenset({"find", "aggregate", "count", "distinct", "findAndModify", "findandmodify"})
+"""Commands that can compare texts without letter case; updates and deletions say it in each statement."""
+
+
+@dataclass(frozen=True, slots=True)
+class Login:
+    """A login under way."""
+
+    exchange: Exchange
+    skips_end: bool = False
+    """The client needs no empty round at the end."""
+    is_proven: bool = False
+    """Only that round is left."""
+
+
+@dataclass(slots=True)
+class Session:
+    """What a connection knows of its client."""
+
+    id: int
+    address: str = ""
+    server: str = ""
+    """The address that the client came to."""
+    is_local: bool = False
+    """Whether the client is on this machine."""
+    certificate: str = ""
+    """The user whom the verified certificate of the connection names; empty without a certificate."""
+    driver: Driver = field(default_factory=Driver)
+    caller: Caller | None = None
+    """None: nobody has logged in."""
+    login: Login | None = None
+    lockout: str | None = None
+    """Why the login is no longer valid. The connection ends then, because drivers log in only on a new one."""
+    command: Command | None = None
+    """What it waits for."""
+    is_gone: bool = False
+    """The connection has ended."""
+    may_wait: bool = True
+    """False: the connection ends, so no command may begin to wait for news."""
+    is_waiting: bool = False
+    """A hello or a change stream waits for news. A connection that ends does not wait for its answer."""
+    hears_of_stop: bool = False
+    """Its driver learns at once that this node stops: see `monitors`."""
+    is_streaming: bool = False
+    """The last answer has promised another one."""
+    told_version: Body | None = None
+    """The `topologyVersion` that the last hello gave."""
+
+
+class Command:
+    __slots__ = (
+        "body",
+        "converted",
+        "database",
+        "has_denied_write",
+        "is_feed",
+        "limit_ns",
+        "makes_database",
+        "name",
+        "nodes_wanted",
+        "request",
+        "session",
+        "size",
+        "started_ns",
+        "to",
+    )
+
+    def __init__(self, body: Body, session: Session, now_ns: int, size: int) -> None:
+        """`size`: of the message, in bytes.
+
+        Raises:
+            CommandRefused: it names no database, or one of its fields is JavaScript code.
+        """
+        self.body = body
+        self.name = next(iter(body), "")
+        self.session = session
+        self.request = Request(now_ns + REQUEST_TIMEOUT_MS_MAX * NS_PER_MS, caller=session.caller)
+        self.size = size
+        self.converted: Converted | None = None
+        """See `convert_ahead`."""
+        self.nodes_wanted = 0
+        """How many are to acknowledge its writes."""
+        self.started_ns = now_ns
+        self.limit_ns: int | None = None
+        """When its `maxTimeMS` is over; None: it has none."""
+        self.is_feed = False
+        """It waits for changes, and takes as long as it is told to."""
+        self.has_denied_write = False
+        """The caller was not allowed one of the writes of a `bulkWrite`, whose answer may tell it in a later batch."""
+        self.to = ""
+        """For the audit: what a pipeline or a rename writes to, such as `shop.orders`."""
+        self.makes_database = False
+        """One of its statements makes documents. So the first one makes the database, where it is remembered what that
+        one found: a retry does not find what a later one has made."""
+        database = body.get("$db")
+        if Code in map(type, body.values()):
+            # It passes for a text, as the name of a collection for one, but cannot be looked up.
+            raise CommandRefused("JavaScript code cannot be a field of a command", TYPE_MISMATCH)
+        if not isinstance(database, str):
+            raise CommandRefused("a command must have a $db", UNKNOWN_FIELD)
+        self.database = database
+
+    def check_fields(self, known: frozenset[str]) -> None:
+        """Refuse what nothing reads, and what cannot be had.
+
+        Raises:
+            CommandRefused: names the field.
+        """
+        body = self.body
+        if not body.keys() <= known:
+            self._check_others(known)
+        # Safety: the command would be done at once, while its caller counts on an abort.
+        if (body.get("autocommit") is not None or body.get("startTransaction")) and not self.is_in_transaction:
+            detail = f"autocommit must be false in a transaction, not {shown_bson(body.get('autocommit'))}"
+            raise CommandRefused(detail, INVALID_OPTIONS)
+        if "readConcern" in body:
+            check_read_concern(body)
+        if "writeConcern" in body:
+            self.nodes_wanted = nodes_of(body["writeConcern"])
+        if "collation" in body and self.name not in WITH_COLLATION and not self.collation().is_simple:
+            raise CommandRefused(f"{self.name} can only have the collation simple", INVALID_OPTIONS)
+        if "maxTimeMS" in body and self.name != "getMore" and (limit_ms := self.integer("maxTimeMS", 0)):
+            self.limit_ns = self.end_ns(limit_ms)
+            self.request.deadline_ns = min(self.request.deadline_ns, self.limit_ns)
+
+    def _check_others(self, known: frozenset[str]) -> None:
+        """Refuse the first field that asks for something that is not there."""
+        for name, value in self.body.items():
+            if name in known:
+                continue
+            reason = reason_for(self.name, name)
+            if reason is None:
+                raise CommandRefused(f"BSON field '{self.name}.{name}' is an unknown field", UNKNOWN_FIELD)
+            if value:
+                raise CommandRefused(f"{self.name} cannot have {name}: {reason.replace('`', '')}", INVALID_OPTIONS)
+
+    def end_ns(self, limit_ms: int) -> int:
+        """Return when the command has to be done that may take so long."""
+        return self.started_ns + limit_ms * NS_PER_MS
+
+    def prolong(self, now_ns: int) -> None:
+        """Let the time of the command begin again, as far as `maxTimeMS` allows, unless its client is gone."""
+        if not self.session.is_gone:
+            end_ns = now_ns + REQUEST_TIMEOUT_MS_MAX * NS_PER_MS
+            self.request.deadline_ns = end_ns if self.limit_ns is None else min(end_ns, self.limit_ns)
+
+    def within(self, database: str) -> Command:
+        """Return the same command for another database."""
+        other = copy(self)
+        other.database = database
+        return other
+
+    def about(self, body: Body) -> Command:
+        """Return the command that this one has in it, with the same caller and deadline."""
+        other = copy(self)
+        other.body, other.name = body, next(iter(body), "")
+        return other
+
+    @property
+    def is_in_transaction(self) -> bool:
+        return self.body.get("autocommit") is False
+
+    @property
+    def is_ordered(self) -> bool:
+        """Whether its writes end with the first that is refused. Those of a transaction do: the refusal ends that."""
+        return self.flag("ordered", default=True) or self.is_in_transaction
+
+    def step(self) -> Request:
+        """Return a request of the same caller and deadline, for one of several steps of the command."""
+        return self.request.step()
+
+    def collection(self, name: str = "") -> str:
+        """Return the name of the collection that the command, or one of its fields, names.
+
+        Raises:
+            CommandRefused: there can be none of this name.
+        """
+        value = self.body.get(name or self.name)
+        if type(value) is not str:
+            raise CommandRefused(f"a collection must be named by a string, not {shown_bson(value)}", INVALID_NAMESPACE)
+        return checked_namespace(self.database, value)
+
+    def namespace(self, collection: str) -> str:
+        return f"{self.database}.{collection}"
+
+    # Options --------------------------------------------------------------------------------------
+
+    def flag(self, name: str, default: bool = False) -> bool:
+        """Return a truth value; clients send numbers as well."""
+        return flag_of(self.body, name, default)
+
+    def integer(self, name: str, default: int) -> int:
+        return integer_of(self.body, name, default)
+
+    def json(self, name: str) -> JsonValue:
+        """Return a field as JSON; None if it is not there.
+
+        Raises:
+            InvalidDocument: it has a type that JSON cannot hold.
+        """
+        value = self.body.get(name)
+        if self.converted is None or id(value) not in self.converted:
+            return None if value is None else json_of(value)
+        # Only one caller gets it, because the caller may change it.
+        made: JsonValue | InvalidRequest = self.converted.pop(id(value))[1]
+        if isinstance(made, InvalidRequest):
+            raise made
+        return made
+
+    def variables(self, now_ms: int) -> Variables:
+        """Return the variables that the command defines for its expressions."""
+        if "let" not in self.body:
+            return NO_VARIABLES
+        return Variables(self.json("let"), Context(now=tagged_date(now_ms, "/let"), seed=self.started_ns))
+
+    def collation(self) -> Collation:
+        """Return how the command compares texts.
+
+        Raises:
+            CommandRefused: there is no such collation.
+        """
+        return Collation(self.body["collation"]) if "collation" in self.body else AS_STORED
+
+    def cursor_options(self) -> Body:
+        """Return what the command asks of the cursor over its answer.
+
+        Raises:
+            CommandRefused: that is no object.
+        """
+        value = self.body.get("cursor")
+        if value is not None and not isinstance(value, dict):
+            raise CommandRefused(f"cursor must be an object, not {shown_bson(value)}", TYPE_MISMATCH)
+        return value or {}
+
+    def writes_of(self, name: str) -> list[Any]:
+        """Return the documents or statements of a write, of which there may be as many as `hello` says."""
+        writes = self.list_of(name)
+        if len(writes) > WRITES_MAX:
+            detail = f"Write batch sizes must be between 1 and {WRITES_MAX}. Got {len(writes)} operations."
+            raise CommandRefused(detail, INVALID_LENGTH)
+        return writes
+
+    def list_of(self, name: str) -> list[Any]:
+        value = self.body.get(name)
+        if not isinstance(value, list):
+            raise CommandRefused(f"{self.name}.{name} must be an array, not {shown_bson(value)}", TYPE_MISMATCH)
+        return value
+
+
+def convert_ahead(body: Body) -> Converted:
+    """Return what `Command.json` makes of the members that can be long.
+
+    The thread that parses a large message does this: 100,000 ObjectIds would hold the loop for a tenth of a second.
+    """
+    explained = body.get("explain")
+    converted: Converted = {}
+    for value in map((explained if isinstance(explained, dict) else body).get, LONG_MEMBERS):
+        if isinstance(value, dict | list):
+            try:
+                converted[id(value)] = value, json_of(value)
+            except InvalidRequest as error:
+                converted[id(value)] = value, error
+    return converted
+
+
+def flag_of(body: Body, name: str, default: bool = False) -> bool:
+    value = body.get(name, default)
+    if value is None:
+        return default
+    if not isinstance(value, (int, float)):
+        raise CommandRefused(f"{name} must be true or false, not {shown_bson(value)}", TYPE_MISMATCH)
+    return bool(value)
+
+
+def integer_of(body: Body, name: str, default: int) -> int:
+    value = body.get(name)
+    if value is None:
+        return default
+    if type(value) is int and value >= 0:
+        return value
+    if isinstance(value, bool) or not isinstance(value, int | float) or not float(value).is_integer():
+        raise CommandRefused(f"{name} must be a whole number, not {shown_bson(value)}", TYPE_MISMATCH)
+    if value < 0:
+        raise CommandRefused(f"{name} must be 0 or more, not {shown_bson(value)}", BAD_VALUE)
+    return int(value)
+
+
+def shown_bson(value: object) -> str:
+    """Return a value for a message."""
+    return shown(value) if isinstance(value, str | int | float | bool | None) else type(value).__name__
+
+
+def nodes_of(concern: object) -> int:
+    """Return how many nodes are to acknowledge a write; each write is acknowledged by a majority.
+
+    Raises:
+        CommandRefused: nodes that an operator of MongoDB has given a name.
+    """
+    mode = concern.get("w") if isinstance(concern, dict) else None
+    if mode is None or mode == "majority":
+        return 0
+    if not isinstance(mode, int | float) or not float(mode).is_integer():
+        raise CommandRefused(f"No write concern mode named {shown_bson(mode)} found", UNKNOWN_WRITE_CONCERN)
+    return int(mode)
+
+
+def check_read_concern(body: Body) -> None:
+    """Refuse reads of the past. All other levels are less than what every read has."""
+    concern = body["readConcern"]
+    if not isinstance(concern, dict):
+        return
+    if "atClusterTime" in concern or (concern.get("level") == "snapshot" and not body.get("startTransaction")):
+        detail = (
+            "there are no snapshot sessions, as no earlier state is kept: read in a transaction, whose commit tells "
+            "whether all of it was so at one moment"
+        )
+        raise CommandRefused(detail, INVALID_OPTIONS)
+
+
+def checked_namespace(database: str, collection: str | None = None) -> str:
+    """Return the name of the collection, if both can exist; None: the command names none.
+
+    Raises:
+        CommandRefused: one cannot.
+    """
+    try:
+        parse_name(database)
+        if collection is not None:
+            parse_name(collection)
+    except InvalidName as error:
+        raise CommandRefused(f"Invalid namespace: {error.detail}", INVALID_NAMESPACE) from None
+    return collection or ""
+
+
+def parse_namespace(value: str) -> tuple[str, str]:
+    """Return the database and the collection that a text such as `shop.orders` names.
+
+    Raises:
+        CommandRefused: there can be none of this name.
+    """
+    database, _, collection = value.partition(".")
+    if not collection:
+        raise CommandRefused(f"Invalid namespace: {shown_bson(value)} has no collection", INVALID_NAMESPACE)
+    return database, checked_namespace(database, collection)
+
+
+CommandResult: TypeAlias = "Body | Awaitable[Body]"
+"""Of a command that needs no wait, or of one that does."""
+
+
+async def settled(answer: CommandResult) -> Body:
+    return answer if isinstance(answer, dict) else await answer
+
+
+Handler: TypeAlias = "Callable[[Command], CommandResult]"
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    """A command that there is."""
+
+    handle: Handler
+    fields: frozenset[str] = frozenset()
+    """Those that it reads, beside the ones of every command, and its name."""
+    needs: tuple[Verb, ...] = ()
+    """Of a caller in a locked cluster: in the database, and in the collection where the command names one."""
+    does: tuple[Verb, ...] = ()
+    """What it does in other places than that."""
+    is_for_anybody: bool = False
+    """Whether somebody may send it who has not logged in."""
+    has_filter: bool = False
+    """Whether its other fields are a filter."""
+    is_of_database: bool = False
+    """Whether it is about the whole database, whatever value its name has."""

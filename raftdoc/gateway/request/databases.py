@@ -1,0 +1,51 @@
+"""Databases come into being with the first write to them, as clients of MongoDB expect."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+from raftdoc.access.grants import Verb
+from raftdoc.database.database import Database
+from raftdoc.errors import Conflict, NotFound
+from raftdoc.gateway.protocol.failures import DATABASE_DROP_PENDING, CommandRefused
+from raftdoc.gateway.request.command import Command
+from raftdoc.routing.outcomes import not_applied
+
+T = TypeVar("T")
+
+
+async def in_database(database: Database, command: Command, write: Callable[[], Awaitable[T]], *, name: str = "") -> T:
+    """Do a write, and make its database first if there is none: `name`, or that of the command.
+
+    Raises:
+        AccessDenied: the caller may not make one.
+        CommandRefused: the database is being dropped.
+    """
+    try:
+        return await write()
+    except NotFound as error:
+        # Safety: the answer of a second run would hide what the first one has written, if the database was renamed.
+        if error.what != "database" or error.outcome != "not_applied":
+            raise
+    caller = command.request.caller
+    if caller is not None:
+        caller.rights.require(Verb.SCHEMA, name or command.database)
+    try:
+        with not_applied():
+            await database.create_database(command.step(), name or command.database, {})
+    except Conflict as conflict:
+        if conflict.code != Conflict.code:
+            raise
+        return await _after_conflict(conflict, write)
+    return await write()
+
+
+async def _after_conflict(conflict: Conflict, write: Callable[[], Awaitable[T]]) -> T:
+    """Do a write if another client has created its database with parts. Otherwise the database is being dropped."""
+    try:
+        return await write()
+    except NotFound as error:
+        if error.what != "database" or error.outcome != "not_applied":
+            raise
+        raise CommandRefused(conflict.detail, DATABASE_DROP_PENDING) from error

@@ -1,0 +1,95 @@
+"""Retried writes: a driver sends a command again under the same number of its session, perhaps to another node.
+
+Session and number are the idempotency key, so that no write is done twice. A command with several statements has a key
+for each.
+"""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+from typing import Final
+
+from bson.objectid import ObjectId
+
+from raftdoc.document import DocumentId, encode_json
+from raftdoc.errors import Cancelled, RaftdocError
+from raftdoc.errors.mongo_codes import TYPE_MISMATCH
+from raftdoc.gateway.protocol.failures import CommandRefused, is_for_all
+from raftdoc.gateway.request.command import Command
+from raftdoc.routing.fingerprints import Fingerprint
+from raftdoc.routing.requests import Request
+from raftdoc.statemachine.outcome import Idempotency
+from raftdoc.statemachine.requests import SESSION_PREFIX
+
+RETENTION_MS: Final = 30 * 60 * 1000
+"""Drivers forget a session that was idle for so long, and send a command again at once or never."""
+OBJECT_ID_BYTES: Final = 12
+UUID_BYTES: Final = 16
+
+
+def key_of(command: Command, position: int = 0) -> str | None:
+    """Return the idempotency key of a statement; None: the driver would not send it again."""
+    session, number = command.body.get("lsid"), command.body.get("txnNumber")
+    id = session.get("id") if isinstance(session, dict) else None
+    if not isinstance(number, int) or not isinstance(id, bytes) or len(id) != UUID_BYTES:
+        return None
+    return f"{SESSION_PREFIX}{id.hex()}:{number}" + (f":{position}" if position else "")
+
+
+def next_key(command: Command) -> str | None:
+    """Return the key for the next number of a command's session."""
+    key = key_of(command)
+    return None if key is None else f"{key.rpartition(':')[0]}:{command.body['txnNumber'] + 1}"
+
+
+def check_key(command: Command) -> None:
+    """Refuse a command that may be sent again, if its retry could not be told from a new one.
+
+    Raises:
+        CommandRefused: it has a number, but no key.
+    """
+    if "txnNumber" in command.body and key_of(command) is None:
+        raise CommandRefused("a txnNumber must be a long, and needs an lsid whose id is a UUID", TYPE_MISMATCH)
+
+
+def ends_command(command: Command, error: RaftdocError, count: int) -> bool:
+    """Return whether an error that met `count` writes together is told as that of the whole command, without counts."""
+    if isinstance(error, Cancelled):
+        # Else the driver would go on with the other commands of an unordered bulk.
+        return True
+    if key_of(command) is not None:
+        # The driver sends all of it again, and what was done is not done again.
+        return is_for_all(error)
+    # Safety: the error of one write of an ordered command says that those behind it were not done.
+    return command.is_ordered and count > 1 and error.outcome == "unknown"
+
+
+def keyed_request(command: Command, content: object, position: int = 0) -> Request:
+    """Return the request of a statement, with its key if it has one. `content` is JSON that tells it from others."""
+    request = command.step()
+    key = key_of(command, position)
+    if key is not None:
+        fingerprint = Fingerprint([command.name.encode(), command.database.encode()], request.caller)
+        fingerprint.update(content if isinstance(content, bytes) else encode_json(content))
+        request.idempotency = Idempotency(key, fingerprint.digest(), RETENTION_MS)
+        request.is_key_fresh = True
+    return request
+
+
+def timed_id() -> DocumentId:
+    """Return a new id that begins with the time: programs sort and expire documents by that.
+
+    An upsert of one document can take another one in each attempt, because its remembered outcome names the first.
+    """
+    return {"$oid": str(ObjectId())}
+
+
+def object_id(command: Command, position: int) -> DocumentId:
+    """Return the id of a document that has none: a retry names the same.
+
+    The commands of a transaction have one number, and are not sent again.
+    """
+    key = None if command.is_in_transaction else key_of(command, position)
+    if key is None:
+        return timed_id()
+    return {"$oid": blake2b(key.encode(), digest_size=OBJECT_ID_BYTES).hexdigest()}

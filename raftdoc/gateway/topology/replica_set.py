@@ -1,0 +1,101 @@
+"""The nodes as members of a replica set, for clients whose URI has `replicaSet=`.
+
+Such a client sends its writes to one node, the primary: here that is the leader of the catalog. In truth any node takes
+any write. So a client that has not heard of a new leader yet, or writes to a secondary directly, does no harm.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+from urllib.parse import urlsplit
+
+from bson.datetime_ms import DatetimeMS
+from bson.objectid import ObjectId
+
+from raftdoc.database.database import Database
+from raftdoc.gateway.protocol.failures import HOST_UNREACHABLE, NETWORK_TIMEOUT, ROLE_CHANGED, name_of
+from raftdoc.gateway.protocol.framing import Body
+from raftdoc.gateway.settings import GatewaySettings
+from raftdoc.ids import NodeId, Term
+
+ABOVE_OTHERS: Final = b"\x7f\xff\xff\xff"
+"""The first bytes of the id of an election, as a client may have it from another server at these addresses."""
+
+
+class Role(NamedTuple):
+    """What a node presents itself as."""
+
+    is_writable: bool
+    """Whether clients may send it writes."""
+    shown: Body
+    """The other members of a hello that say so."""
+
+
+ROUTER: Final = Role(is_writable=True, shown={"msg": "isdbgrid"})
+
+
+class ReplicaSet:
+    def __init__(self, database: Database, settings: GatewaySettings) -> None:
+        self._database = database
+        self._name = settings.replica_set
+        self._port = settings.port
+        self._addresses = settings.addresses
+
+    def role(self, *, is_well: bool = True) -> Role:
+        """Return what this node is in the set now. One that is not well is neither primary nor secondary."""
+        hosts = self._hosts()
+        me = hosts.get(self._database.node)
+        if me is None:
+            # Clients wait until it is a member.
+            return Role(is_writable=False, shown={"isreplicaset": True})
+        leader, term = self._database.catalog_leader()
+        is_primary = is_well and leader == self._database.node
+        shown: Body = {
+            "setName": self._name,
+            "setVersion": 1,
+            "hosts": [*hosts.values()],
+            "me": me,
+            "secondary": is_well and not is_primary,
+            # Drivers leave out nodes that are too old for a program. Here none answers from an old state.
+            "lastWrite": {"lastWriteDate": DatetimeMS(self._database.wall_ms())},
+        }
+        if leader in hosts:
+            shown["primary"] = hosts[leader]
+        if is_primary:
+            # Of two nodes that both take themselves for the leader, clients believe the later one.
+            shown["electionId"] = _election_id(term)
+        return Role(is_primary, shown)
+
+    def state(self) -> object:
+        """Return a value that changes with the primary and with the members."""
+        hosts = self._hosts()
+        return hosts, self._database.catalog_leader() if self._database.node in hosts else None
+
+    def redirect(self, command: Body, failure: Body, version: Body) -> Body:
+        """Return the answer to a failed command, with a number that sends its next attempt to the primary.
+
+        A driver repeats a write only once. After the numbers of the network it chooses the same node again, although
+        that one may be cut off or removed. Without the version, a driver that knows the role already would avoid this
+        node until its waiting hello ends.
+        """
+        is_repeated = "txnNumber" in command and failure["code"] in (HOST_UNREACHABLE, NETWORK_TIMEOUT)
+        if is_repeated and not self.role().is_writable:
+            return {**failure, "code": ROLE_CHANGED, "codeName": name_of(ROLE_CHANGED), "topologyVersion": version}
+        return failure
+
+    def _hosts(self) -> dict[NodeId, str]:
+        """Return the addresses of the members, in the order of their names."""
+        nodes = sorted(self._database.nodes().items())
+        return {
+            node: self._addresses.get(node) or self._address(record.http)
+            for node, record in nodes
+            if record.state != "joining"
+        }
+
+    def _address(self, http: str) -> str:
+        host = urlsplit(http).hostname or ""
+        return f"[{host}]:{self._port}" if ":" in host else f"{host}:{self._port}"
+
+
+def _election_id(term: Term) -> ObjectId:
+    return ObjectId(ABOVE_OTHERS + term.to_bytes(8, "big"))

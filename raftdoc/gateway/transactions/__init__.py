@@ -1,0 +1,11 @@
+"""Interactive transactions. They are optimistic: the node buffers the writes, and the commit validates the reads.
+
+    open_transactions  the open transactions of this node, with their reads and writes
+    held_writes        evaluates a write before the commit, and buffers it
+    write_set          the documents that a transaction has written, before and after
+    unique_values      the unique index values that these writes take or release
+    pending            lets the reads of a transaction see its buffered writes
+    write_conflicts    reports a conflict at the write, as MongoDB does
+
+The commit itself is in `gateway.commands.commits`.
+"""

@@ -1,0 +1,442 @@
+"""Transactions that are open: what each has read, and what it is to write.
+
+Nothing is written before the commit. Writes are held back here, and every later read of the transaction answers as if
+they were done. What was read becomes checks: the commit is one command of the database, which does all writes if
+nothing that was read has changed since, and else nothing. Most conflicts show earlier: see `write_conflicts`.
+
+A driver sends all commands of a transaction to one node. If that node is lost, another one tells by the idempotency key
+of the commit what became of it (`commands.commits`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Final
+
+from raftdoc.database.reads.queries import refused_write
+from raftdoc.database.transactions.spec import TransactionCheck, TransactionRead, TransactionWrite
+from raftdoc.document import DocumentId, JsonValue, encode_json, id_key
+from raftdoc.errors import OverBudget, RaftdocError, TooLarge
+from raftdoc.gateway.protocol.failures import (
+    ILLEGAL_OPERATION,
+    NO_SUCH_TRANSACTION,
+    TRANSIENT,
+    WRITE_CONFLICT,
+    CommandRefused,
+)
+from raftdoc.gateway.protocol.framing import Body
+from raftdoc.gateway.request.command import Command, Handler
+from raftdoc.gateway.request.retries import key_of
+from raftdoc.gateway.transactions.unique_values import Move
+from raftdoc.gateway.transactions.write_set import HeldWrite, WriteSet
+from raftdoc.ids import CATALOG_GROUP, GroupId, Index
+from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, MIB, NS_PER_MS, NS_PER_S
+from raftdoc.query.filters.portable import portable_part
+from raftdoc.routing.requests import Request
+from raftdoc.statemachine import checks
+from raftdoc.statemachine.catalog_records import DatabaseRecord
+from raftdoc.statemachine.transaction_limits import SMALL, TransactionLimits
+
+LIFE_S_MAX: Final = 60
+"""Drivers expect that a transaction ends after a minute."""
+STEP_LIFE_MS: Final = 2
+"""A transaction lives this much longer for each of its reads and writes, so that its size alone does not end it."""
+TRANSACTIONS_MAX: Final = 10_000
+OF_TRANSACTIONS: Final = frozenset({"lsid", "txnNumber", "autocommit", "startTransaction"})
+HELD_BYTES_MAX: Final = 256 * MIB
+"""Of the writes, the documents before them, the filters and the waiting commands of all open transactions."""
+VALUE_BYTES: Final = 100
+"""What it takes to follow a unique value, besides its key."""
+
+
+@dataclass(slots=True)
+class Unchecked:
+    """What the command under way has done since it last looked for conflicts: see `write_conflicts`."""
+
+    keys: dict[str, list[bytes]] = field(default_factory=dict)
+    """By collection, the ids and unique values that have no intent yet."""
+    reads: list[TransactionRead] = field(default_factory=list)
+    reached: dict[GroupId, Index] = field(default_factory=dict)
+    """The groups that have answered."""
+    statement_count: int = 0
+
+
+@dataclass(slots=True, weakref_slot=True)
+class Transaction:
+    key: str
+    """The idempotency key of its commit."""
+    number: int
+    """In its session: each one has a higher number than those before it."""
+    database: str
+    started_ns: int
+    record: DatabaseRecord | None = None
+    """The database that had the name at the first command. Safety: no other knows the key of an earlier attempt."""
+    limits: TransactionLimits = SMALL
+    """Those of the cluster's level, from the first command on."""
+    before_query: Callable[[Command, str], Awaitable[None]] | None = None
+    """Prepares the database for the check of a query in a collection. None: it is prepared."""
+    reads: list[TransactionRead] = field(default_factory=list)
+    queries: dict[tuple[str, bytes, bool], TransactionRead] = field(default_factory=dict)
+    """By collection, filter, and whether the read has left the groups of the first one. Of each, the first counts."""
+    revisions: dict[tuple[str, bytes], TransactionRead] = field(default_factory=dict)
+    """By collection and id key, the first read of a document by its id."""
+    checks_bytes: int = 0
+    """Of the filters of the checks."""
+    passed: dict[GroupId, Index] = field(default_factory=dict)
+    """How far its writes have looked for changes of what it has read. The commit does not rely on this."""
+    moment_count: int = 0
+    """Of how many moments the reads are: two need not be of the same, nor need the parts of a database."""
+    writes: list[TransactionWrite] = field(default_factory=list)
+    has_driver: Callable[[], bool] | None = None
+    """Tells whether its driver may still come back. None before its first write, and after its end was asked for."""
+    conflicts_before: int = 0
+    """How many transactions of its session have met a conflict in a row on this node, just before it."""
+    has_conflict: bool = False
+    written: dict[str, WriteSet] = field(default_factory=dict)
+    """By collection."""
+    written_bytes: int = 0
+    """Of the documents and unique values in these, as far as they are not in the writes."""
+    unchecked: Unchecked | None = None
+    """None: no command is writing."""
+    made: list[tuple[Handler, Body]] = field(default_factory=list)
+    """Commands that make collections and indexes, and what does them in front of the writes."""
+    made_bytes: int = 0
+    is_claimed: bool = False
+    """The database knows that it is on this node."""
+    is_sealed: bool = False
+    """Its commit has begun, and may be done. A later write would be left out, and a later error would deny it."""
+    is_committed: bool = False
+    failure: str = ""
+    """The error that has ended it; empty: none has, or one after which it may be begun again."""
+    byte_count: int = 0
+    """Of the documents and changes in its writes."""
+    is_over: bool = False
+    """It was aborted, it took too long, or its session has begun another one."""
+    turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """Its commands are done one after the other: each works out its writes from what the ones before have left."""
+    waiting_count: int = 0
+    """Of the commands that wait for their turn."""
+
+    @property
+    def session(self) -> str:
+        return self.key.rpartition(":")[0]
+
+    @property
+    def recovery_token(self) -> Body:
+        """Tells another node where to look for the commit. A database keeps its group when it gets another name."""
+        return {"database": self.database, "group": None if self.record is None else self.record.group}
+
+    @property
+    def is_writing(self) -> bool:
+        """Whether it keeps its write intents. A program that has crashed must not hold up others for a minute."""
+        return self.has_driver is not None and self.has_driver()
+
+    @property
+    def checks(self) -> list[TransactionCheck]:
+        return [read.check for read in self.reads]
+
+    @property
+    def step_count(self) -> int:
+        return len(self.reads) + len(self.writes)
+
+    def is_answered_by(self, read: Request) -> bool:
+        """Return whether a read was answered by the database of this transaction, and by no other."""
+        record = self.record
+        if record is None or not read.indexes:
+            return False
+        return all(group == record.group or group in record.parts for group, _ in read.indexes)
+
+    def check_open(self) -> None:
+        """Refuse what comes after the end of the transaction.
+
+        Raises:
+            CommandRefused: its commit has begun, or it is forgotten, or ended by an error.
+        """
+        if self.is_over or self.is_sealed:
+            raise gone(self.key)
+        self.check_not_failed()
+
+    def check_not_failed(self) -> None:
+        """Refuse what comes after the error that has ended the transaction.
+
+        There is no label for this: a driver would run the function again, and meet the same error, for two minutes.
+
+        Raises:
+            CommandRefused: there was one.
+        """
+        if self.failure:
+            raise CommandRefused(f"an error has ended the transaction: {self.failure}", NO_SUCH_TRANSACTION)
+
+    def check_database(self, name: str) -> None:
+        """Refuse what is in another database.
+
+        Raises:
+            CommandRefused: it is.
+        """
+        if name != self.database:
+            detail = f"a transaction is of one database: this one began in {self.database}"
+            raise CommandRefused(detail, ILLEGAL_OPERATION)
+
+
+class Transactions:
+    """The open ones of this node, and those that have ended just now: one for each session."""
+
+    def __init__(self, now_ns: Callable[[], int]) -> None:
+        self._now_ns = now_ns
+        self._known: dict[tuple[str, str], Transaction] = {}
+        self._held_bytes = 0
+
+    @property
+    def count(self) -> int:
+        return len(self._known)
+
+    def of(self, command: Command, database: str) -> Transaction:
+        """Return the transaction that a command belongs to; the first one begins it, in `database`.
+
+        Safety: a number is begun only once. Several commands may say that they are the first, if a driver sends them at
+        once. To begin anew would lose the writes of the others, which the client takes for done.
+
+        Raises:
+            CommandRefused: there is no such transaction any more.
+        """
+        session, key = _session(command), key_of(command)
+        if key is None:
+            raise CommandRefused("a command of a transaction must have an lsid and a txnNumber", ILLEGAL_OPERATION)
+        number, known = command.body["txnNumber"], self._known.get(session)
+        if command.body.get("startTransaction") and (known is None or known.number < number):
+            conflicts = known.conflicts_before + 1 if known is not None and known.has_conflict else 0
+            return self._begin(session, Transaction(key, number, database, self._now_ns(), conflicts_before=conflicts))
+        found = self.find(command)
+        if found is None:
+            raise gone(key)
+        found.check_open()
+        return found
+
+    def around(self, command: Command) -> Transaction | None:
+        """Return the transaction of a command that is under way; None: the command is of no transaction.
+
+        Raises:
+            CommandRefused: it has ended meanwhile. The command must not go on as if it had come by itself.
+        """
+        if not command.is_in_transaction:
+            return None
+        found = self.find(command)
+        if found is None:
+            raise gone(key_of(command) or "")
+        return found
+
+    def find(self, command: Command) -> Transaction | None:
+        """Return the transaction of a session, if it has the number that the command names, and is not over."""
+        if "autocommit" not in command.body:
+            return None
+        found = self._known.get(_session(command))
+        return found if found is not None and found.key == key_of(command) and not found.is_over else None
+
+    def hold(self, transaction: Transaction, collection: str, writes: Sequence[HeldWrite]) -> None:
+        """Have a transaction do more writes at its end.
+
+        Raises:
+            TooLarge: it would be larger than a command can be.
+            OverBudget: all open transactions together would hold more than a node has memory for.
+            CommandRefused: it has ended meanwhile.
+        """
+        if transaction.is_over:
+            raise gone(transaction.key)
+        byte_count = sum([write.item.byte_count for write in writes])
+        transaction.limits.check_counts(0, len(transaction.writes) + len(writes))
+        transaction.limits.check_bytes(transaction.byte_count + byte_count)
+        self._reserve(byte_count)
+        transaction.writes += [TransactionWrite(collection, write.item) for write in writes]
+        transaction.byte_count += byte_count
+
+    def add_written(
+        self, transaction: Transaction, written: WriteSet, writes: Sequence[HeldWrite], moves: Sequence[Move]
+    ) -> None:
+        """Let later reads see writes that are held. Raises as `hold` does."""
+        if transaction.is_over:
+            raise gone(transaction.key)
+        byte_count = sum([len(write.before or b"") for write in writes if write.key not in written.documents])
+        byte_count += sum([len(write.after or b"") for write in writes if write.item.change is not None])
+        byte_count += sum([VALUE_BYTES + len(value) for move in moves for values in move for value in values])
+        self._reserve(byte_count)
+        transaction.written_bytes += byte_count
+        written.add(writes, moves)
+
+    def note_read(self, transaction: Transaction, collection: str, filter: JsonValue, read: Request) -> None:
+        """Have the commit check that no document that matches has come, gone or changed since a read.
+
+        Raises:
+            TooLarge: it would have more to check than one command can.
+            OverBudget: all open transactions together would hold more than a node has memory for.
+        """
+        since = read.oldest or read.indexes
+        transaction.moment_count += max(1, len(since)) + (since != read.indexes)
+        text = encode_json(filter)
+        first = transaction.queries.get((collection, text, False))
+        key = collection, text, first is not None and _is_elsewhere(first, read)
+        # One that is over has no commit, and nothing would give its bytes back.
+        if transaction.is_over:
+            return
+        if key not in transaction.queries:
+            check = TransactionCheck(collection, None, checks.unchanged(portable_part(filter), since))
+            transaction.queries[key] = self._add_read(transaction, TransactionRead(check, since), len(text))
+        if transaction.unchecked is not None:
+            transaction.unchecked.reads.append(transaction.queries[key])
+
+    def note_revision(
+        self, transaction: Transaction, collection: str, id: DocumentId, revision: int, read: Request
+    ) -> None:
+        """Have the commit check that a document still has a revision, or is still absent. Raises as `note_read`."""
+        transaction.moment_count += 1
+        if transaction.is_over:
+            return
+        key = id_key(id)
+        check = TransactionCheck(collection, id, checks.revision(key, revision))
+        first = transaction.revisions.get((collection, key))
+        # Safety: a document that was absent may be absent again at the commit, so each other answer counts too.
+        if first is None or first.check.check != check.check:
+            added = self._add_read(transaction, TransactionRead(check, read.oldest or read.indexes), len(key))
+            first = transaction.revisions.setdefault((collection, key), added)
+        if transaction.unchecked is not None:
+            transaction.unchecked.reads.append(first)
+
+    def _add_read(self, transaction: Transaction, read: TransactionRead, byte_count: int) -> TransactionRead:
+        count_max = transaction.limits.check_count
+        if len(transaction.reads) >= count_max or transaction.checks_bytes + byte_count > ATOMIC_BATCH_BYTES_MAX:
+            raise TooLarge("what a transaction reads", limit=count_max, unit="different queries, or 8 MiB of them")
+        self._reserve(byte_count)
+        transaction.reads.append(read)
+        transaction.checks_bytes += byte_count
+        return read
+
+    def make_later(self, transaction: Transaction, handle: Handler, command: Command) -> None:
+        """Have a command done by the commit, as if it came then by itself.
+
+        Raises:
+            OverBudget: all open transactions together would hold more than a node has memory for.
+            CommandRefused: the transaction has ended meanwhile.
+        """
+        transaction.check_open()
+        self._reserve(command.size)
+        body = {name: value for name, value in command.body.items() if name not in OF_TRANSACTIONS}
+        transaction.made.append((handle, body))
+        transaction.made_bytes += command.size
+
+    def note_commit(self, transaction: Transaction) -> None:
+        """Keep no more of a transaction than that it was committed."""
+        self._let_go(transaction)
+        transaction.is_committed = True
+
+    def end(self, command: Command) -> None:
+        """End the transaction of a command. Only its number is kept, so that no late command begins it again."""
+        found = self.find(command)
+        if found is not None:
+            self._let_go(found)
+            found.is_over = True
+
+    def drop_intents(self, command: Command) -> None:
+        """Let others write the documents of a transaction whose commit or abort may have failed.
+
+        Its driver takes it for ended, or asks another node.
+        """
+        found = self.find(command)
+        if found is not None:
+            found.has_driver = None
+
+    def fail(self, command: Command, failure: str) -> None:
+        """End the transaction of a command by an error that would come again."""
+        found = self.find(command)
+        if found is not None:
+            self._let_go(found)
+            found.failure = failure
+
+    def close_old(self) -> None:
+        """Forget those that have taken too long."""
+        oldest_ns = self._now_ns() - LIFE_S_MAX * NS_PER_S
+        for session, transaction in list(self._known.items()):
+            if transaction.started_ns + transaction.step_count * STEP_LIFE_MS * NS_PER_MS < oldest_ns:
+                self._forget(session)
+
+    def _begin(self, session: tuple[str, str], begun: Transaction) -> Transaction:
+        self._forget(session)
+        if len(self._known) >= TRANSACTIONS_MAX:
+            # The oldest that has ended makes room. The database still knows its commit.
+            ended = (name for name, each in self._known.items() if each.is_over or each.is_committed or each.failure)
+            oldest = next(ended, None)
+            if oldest is None:
+                raise OverBudget(f"this node is at its limit of {TRANSACTIONS_MAX} open transactions")
+            self._forget(oldest)
+        self._known[session] = begun
+        return begun
+
+    def _forget(self, session: tuple[str, str]) -> None:
+        forgotten = self._known.pop(session, None)
+        if forgotten is not None:
+            forgotten.is_over = True
+            self._let_go(forgotten)
+
+    def _reserve(self, byte_count: int) -> None:
+        if self._held_bytes + byte_count > HELD_BYTES_MAX:
+            raise OverBudget(f"the open transactions of this node would hold more than {HELD_BYTES_MAX} bytes")
+        self._held_bytes += byte_count
+
+    def _let_go(self, transaction: Transaction) -> None:
+        self._held_bytes -= transaction.byte_count + transaction.checks_bytes + transaction.made_bytes
+        self._held_bytes -= transaction.written_bytes
+        transaction.writes, transaction.written, transaction.made = [], {}, []
+        transaction.reads, transaction.queries, transaction.revisions = [], {}, {}
+        transaction.byte_count = transaction.written_bytes = transaction.checks_bytes = transaction.made_bytes = 0
+        transaction.has_driver = transaction.unchecked = None
+
+
+def gone(key: str) -> CommandRefused:
+    """Return the error for a transaction that this node does not know, and that has done nothing."""
+    detail = (
+        f"Given transaction number does not match any in-progress transactions: {key.rpartition(':')[2]}. "
+        f"It has ended, has taken more than {LIFE_S_MAX} seconds, or has lost its node"
+    )
+    return CommandRefused(detail, NO_SUCH_TRANSACTION, labels=(TRANSIENT,))
+
+
+def overtaken(error: RaftdocError) -> CommandRefused:
+    """Return what tells a driver to begin a transaction again, because another client was quicker."""
+    return CommandRefused(f"WriteConflict: {error.detail}", WRITE_CONFLICT, labels=(TRANSIENT,))
+
+
+@contextmanager
+def seeing(write_count: int | None = None) -> Iterator[None]:
+    """Around a read that sees held writes, of which the first `write_count` could be done when they were held.
+
+    None: all could.
+
+    Raises:
+        CommandRefused: one of these cannot be done any more.
+    """
+    try:
+        yield
+    except RaftdocError as error:
+        position = refused_write(error)
+        if position is None:
+            raise
+        # The read may not see all held writes, so this number tells the client nothing.
+        error.detail = error.detail.removeprefix(f"pending write {position + 1}, ")
+        if write_count is not None and position >= write_count:
+            raise
+        raise overtaken(error) from None
+
+
+def _is_elsewhere(first: TransactionRead, read: Request) -> bool:
+    """Return whether a repeated query was answered by none of the groups that answered it first.
+
+    Safety: a database can lose its name and get it back. Its change log does not show that, so the first check holds.
+    """
+    return dict(first.since).keys() & dict(read.indexes).keys() <= {CATALOG_GROUP}
+
+
+def _session(command: Command) -> tuple[str, str]:
+    """Return the name of a session: of its client, and of its user."""
+    key, caller = key_of(command) or "", command.session.caller
+    return key.rpartition(":")[0], "" if caller is None else caller.name

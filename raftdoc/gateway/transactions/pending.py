@@ -1,0 +1,156 @@
+"""Reads of a transaction see its held writes. Each read is sent with those that it can depend on: see `write_set`."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from inspect import isawaitable
+from typing import Any, Final, NamedTuple
+
+import orjson
+
+from raftdoc.access.grants import Verb
+from raftdoc.auth.permissions import filter_of
+from raftdoc.database.database import Database
+from raftdoc.database.transactions.spec import TransactionWrite
+from raftdoc.database.transactions.transactions import encode_transaction
+from raftdoc.document import DocumentId, JsonValue, id_key
+from raftdoc.errors import InvalidQuery, NotFound, QueryOverBudget
+from raftdoc.gateway.request.command import Command
+from raftdoc.gateway.transactions.open_transactions import Transaction, Transactions
+from raftdoc.gateway.transactions.write_set import WriteSet
+from raftdoc.query.context import Budget
+from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.filters.portable import portable_part
+from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES, is_brief
+from raftdoc.read_sets.dependencies import read_by
+from raftdoc.read_sets.equalities import required_keys
+from raftdoc.routing.requests import Request
+
+FEW: Final = 4
+"""A query is sent with this many held documents without a look at them."""
+ON_LOOP_MAX: Final = 64
+"""The writes of more documents are encoded in a thread."""
+TESTS_MAX: Final = 500_000
+"""Of one filter in the arrays of held documents. The query sees the rest untested, because it may have an index."""
+
+
+class Got(NamedTuple):
+    """A document as a transaction sees it."""
+
+    text: bytes | None
+    revision: int | None = None
+    """The revision of the stored document, or 0 if it is absent. None: the transaction has written it."""
+
+
+class Pending:
+    def __init__(self, database: Database, transactions: Transactions, bytes_max: int) -> None:
+        self._database = database
+        self._transactions = transactions
+        self._bytes_max = bytes_max
+
+    async def get(self, transaction: Transaction, request: Request, collection: str, id: DocumentId) -> Got | None:
+        """Return a document without a query. The caller notes the read. None: only a query can do that."""
+        if request.caller is not None and request.caller.rights.has_filters:
+            return None
+        filter_of(request, Verb.READ, transaction.database, collection)
+        written = transaction.written.get(collection)
+        held = None if written is None else written.documents.get(id_key(id))
+        if held is not None:
+            return Got(held.text)
+        try:
+            asked = self._database.get_document(request, transaction.database, collection, id)
+            found = await asked if isawaitable(asked) else asked
+        except NotFound as error:
+            found, is_there = None, error.what == "collection"
+        else:
+            is_there = True
+        if not is_there or not transaction.is_answered_by(request):
+            # Safety: the commit could not tell the absence of a document in another database from that in its own.
+            request.indexes = request.oldest = ()
+            return None
+        return Got(None, 0) if found is None else Got(found.body, found.revision)
+
+    async def read(self, transaction: Transaction, command: Command, collection: str, id: DocumentId) -> Got | None:
+        """The same as `get`, and the commit checks the document."""
+        got = await self.get(transaction, command.request, collection, id)
+        if got is not None and got.revision is not None:
+            self._transactions.note_revision(transaction, collection, id, got.revision, command.request)
+        return got
+
+    async def for_read(
+        self, transaction: Transaction, command: Command, collection: str, body: Mapping[str, Any]
+    ) -> bytes | None:
+        """Prepare for a read request that is valid, and return its `pending`. None: it depends on no held write."""
+        if transaction.before_query is not None:
+            await transaction.before_query(command, collection)
+        writes: list[TransactionWrite] = []
+        # A collection that is joined comes last, with all its documents.
+        for name, filter in dict(read_by(collection, body)).items() if transaction.written else ():
+            if (written := transaction.written.get(name)) is not None:
+                keys = await self._concerned(written, filter, command.request.deadline_ns)
+                writes += await self._database.aside_if_large(0, written.writes_for, keys, is_brief=_are_few(keys))
+        if len(writes) > len(transaction.writes) or _bytes_of(writes) > transaction.limits.byte_count:
+            # These may not fit a command, but the writes themselves do.
+            writes = transaction.writes
+        return await self.encoded(writes) if writes else None
+
+    async def encoded(self, writes: list[TransactionWrite]) -> bytes:
+        def encode() -> bytes:
+            return encode_transaction([], writes, bytes_max=self._bytes_max)
+
+        return await self._database.aside_if_large(0, encode, is_brief=_are_few(writes))
+
+    async def _concerned(self, written: WriteSet, filter: JsonValue, deadline_ns: int) -> Collection[bytes]:
+        """Return the held documents that may match a filter, as they are stored or as they are to be.
+
+        Safety: another client may have changed a stored document since. Then the commit is refused, whatever was read.
+        """
+        if len(written.documents) <= FEW or not filter:
+            return written.documents
+        is_short = is_brief(filter)
+        required = await self._database.aside_if_large(0, _required, filter, is_brief=is_short)
+        on_loop = is_short and written.bytes_max <= LARGE_DOCUMENT_BYTES
+        finish = self._database.finish_steps
+        keys = await finish(written.candidates(required), Budget(on_loop=on_loop), deadline_ns)
+        if len(keys) <= FEW:
+            return keys
+        on_loop = is_short and written.bytes_max * len(keys) <= LARGE_DOCUMENT_BYTES
+        return await finish(_matching(written, keys, filter), Budget(on_loop=on_loop), deadline_ns)
+
+
+def _are_few(things: Collection[object]) -> bool:
+    return len(things) <= ON_LOOP_MAX
+
+
+def _bytes_of(writes: list[TransactionWrite]) -> int:
+    return sum([write.item.byte_count for write in writes])
+
+
+def _required(filter: JsonValue) -> dict[str, set[bytes]]:
+    # Some libraries write every equality as an expression.
+    return required_keys(filter) or required_keys(portable_part(filter))
+
+
+def _matching(written: WriteSet, keys: Collection[bytes], filter: JsonValue) -> Iterator[Collection[bytes] | None]:
+    """Yield pauses, then those of some held documents that may match a filter."""
+    # Other conditions may depend on more than the document, or take long.
+    judged = filter if is_brief(filter) else portable_part(filter)
+    if judged is None:
+        yield keys
+        return
+    kept, tests_left = [], TESTS_MAX
+    try:
+        judge = parse_filter(judged).judge
+        for key in keys:
+            document = written.documents[key]
+            for text in [text for text in (document.stored, document.text) if text is not None]:
+                may_match, test_count = judge(orjson.loads(text)) if tests_left > 0 else (True, 0)
+                tests_left -= test_count
+                if may_match:
+                    kept.append(key)
+                    break
+            yield None
+    except (InvalidQuery, QueryOverBudget):
+        # The query reports this error if it meets it too.
+        kept = [*keys]
+    yield kept

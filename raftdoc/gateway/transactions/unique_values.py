@@ -1,0 +1,65 @@
+"""The values of unique indexes that the writes of a transaction take or give up."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+import orjson
+
+from raftdoc.database.database import Database
+from raftdoc.errors import NotFound, NotIndexable
+from raftdoc.gateway.request.command import Command
+from raftdoc.query.indexes.definition import IndexDefinition
+from raftdoc.query.indexes.keys import IndexKeyMaker
+from raftdoc.query.indexes.work import DocumentWork
+
+
+class Move(NamedTuple):
+    """What a write does to the unique values of its document. Each value begins with the name of its index."""
+
+    taken: Sequence[bytes] = ()
+    given_up: Collection[bytes] = ()
+
+
+NO_MOVE: Final = Move()
+
+
+class UniqueValues:
+    """The unique indexes of a collection."""
+
+    def __init__(self, indexes: Sequence[IndexDefinition]) -> None:
+        self.index_count = len(indexes)
+        self._makers = [IndexKeyMaker(index) for index in indexes]
+
+    def move(self, before: bytes | None, after: bytes | None) -> Move:
+        if not self._makers:
+            return NO_MOVE
+        try:
+            old, new = self._values(before), self._values(after)
+        except NotIndexable:
+            # The trial of the write reports this error.
+            return NO_MOVE
+        return NO_MOVE if old == new else Move(sorted(new - old), old - new)
+
+    def _values(self, text: bytes | None) -> set[bytes]:
+        if text is None:
+            return set()
+        document, work = orjson.loads(text), DocumentWork(len(text))
+        # No id key begins with a zero.
+        return {
+            b"\0%b\0%b" % (maker.name.encode(), key)
+            for maker in self._makers
+            for key in maker.entries(document, work).entries
+        }
+
+
+async def unique_values(database: Database, command: Command, collection: str) -> UniqueValues:
+    """Ask for the unique indexes of a collection that are ready or being built."""
+    request, indexes = command.step(), []
+    # Only the home group has unique indexes, so a write does not depend on all parts for this.
+    request.shard = database.primary_of(command.database)
+    with suppress(NotFound):
+        indexes = [each.info.definition for each in await database.list_indexes(request, command.database, collection)]
+    return UniqueValues([index for index in indexes if index.unique and index.state != "failed"])

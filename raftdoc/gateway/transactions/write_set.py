@@ -1,0 +1,172 @@
+"""The documents that an open transaction has written, each as it is stored and as it is to be.
+
+A read is sent with the difference between the two, and only for the documents that it can find. So it takes no longer
+after many writes than after a few. The commit does the writes themselves, and checks that what is stored is still so.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+import orjson
+
+from raftdoc.database.transactions.spec import TransactionWrite
+from raftdoc.database.writes.bulk_writes import BulkItem
+from raftdoc.document import DocumentId
+from raftdoc.gateway.transactions.unique_values import Move, UniqueValues
+from raftdoc.read_sets.equalities import keys_at
+from raftdoc.statemachine import update_steps
+
+PATHS_MAX: Final = 8
+"""The paths of one collection by which held documents are looked up."""
+BYTES_PER_KEY: Final = 64
+"""A document with more values at a path than its size allows by this is a candidate for every value."""
+
+
+class HeldWrite(NamedTuple):
+    """A write, with its document before and after it, as JSON."""
+
+    item: BulkItem
+    before: bytes | None
+    after: bytes | None
+
+    @property
+    def key(self) -> bytes:
+        key: bytes = self.item.step[1]
+        return key
+
+    @property
+    def byte_count(self) -> int:
+        return len(self.before or b"") + len(self.after or b"")
+
+
+@dataclass(slots=True)
+class HeldDocument:
+    id: DocumentId
+    stored: bytes | None
+    """As it was before its first write."""
+    text: bytes | None
+    """As it is after its last write."""
+    taken: tuple[bytes, ...] = ()
+    """The unique values that it has, and has got from a write."""
+
+
+@dataclass(slots=True)
+class _PathIndex:
+    """A hash index over the versions of held documents. Versions that were overwritten stay in it."""
+
+    documents: dict[bytes, list[bytes]] = field(default_factory=dict)
+    """By the key of a value, the id keys."""
+    others: set[bytes] = field(default_factory=set)
+    """The documents with too many values."""
+    version_count: int = 0
+
+
+class WriteSet:
+    """Of one collection. A thread may use it while the command of its transaction waits."""
+
+    def __init__(self, collection: str) -> None:
+        self.collection = collection
+        self.unique: UniqueValues | None = None
+        """None: no write has needed them yet."""
+        self.documents: dict[bytes, HeldDocument] = {}
+        """By id key."""
+        self.bytes_max = 0
+        """The size of the largest version of a document."""
+        self._versions: list[tuple[bytes, bytes]] = []
+        self._indexes: dict[str, _PathIndex] = {}
+        self._takers: dict[bytes, bytes] = {}
+        """By unique value, the last document that has taken it."""
+        self._givers: dict[bytes, bytes] = {}
+        """By unique value, the document that is stored with it, and has given it up."""
+
+    def add(self, writes: Sequence[HeldWrite], moves: Sequence[Move]) -> None:
+        for write, move in zip(writes, moves, strict=True):
+            key, (item, before, after) = write.key, write
+            document = self.documents.get(key)
+            if document is None:
+                document = self.documents[key] = HeldDocument(item.id, before, after)
+                self._add_version(key, before)
+            document.text = after
+            self._add_version(key, after)
+            self._move(key, document, move)
+
+    def follow(self, unique: UniqueValues) -> None:
+        """Go by other unique indexes from now on."""
+        self.unique, self._takers, self._givers = unique, {}, {}
+        for key, document in self.documents.items():
+            document.taken = ()
+            self._move(key, document, unique.move(document.stored, document.text))
+
+    def writes_for(self, keys: Collection[bytes], values: Iterable[bytes] = ()) -> list[TransactionWrite]:
+        """Return writes after which these held documents are as they are to be, and nothing else has these values.
+
+        A stored document that has given up one of their unique values is deleted first. So two can swap their values.
+        """
+        documents = self.documents
+        needed = [*values, *[value for key in keys for value in documents[key].taken]] if self._givers else []
+        gone = dict.fromkeys([self._givers[value] for value in needed if value in self._givers])
+        items = [_item(documents[key].id, key, is_stored=True, text=None) for key in gone]
+        for key in keys:
+            document = documents[key]
+            is_stored = document.stored is not None and key not in gone
+            if is_stored or document.text is not None:
+                items.append(_item(document.id, key, is_stored=is_stored, text=document.text))
+        return [TransactionWrite(self.collection, item) for item in items]
+
+    def writes_before(self, writes: Sequence[HeldWrite], moves: Sequence[Move]) -> list[TransactionWrite]:
+        """Return the writes that decide whether new ones can be done."""
+        values = [value for move in moves for value in move.taken]
+        keys = [key for write in writes if (key := write.key) in self.documents]
+        keys += [self._takers[value] for value in values if value in self._takers]
+        return self.writes_for(dict.fromkeys(keys), values)
+
+    def candidates(self, required: dict[str, set[bytes]]) -> Iterator[Collection[bytes] | None]:
+        """Yield pauses, then the documents of which a version may have the values that a filter requires."""
+        if "_id" in required:
+            yield sorted([key for key in required["_id"] if key in self.documents])
+            return
+        best: tuple[int, Iterable[Collection[bytes]]] = len(self.documents), [self.documents]
+        for path, values in required.items():
+            if path in self._indexes or len(self._indexes) < PATHS_MAX:
+                index = self._indexes.setdefault(path, _PathIndex())
+                yield from self._catch_up(path, index)
+                found = [index.others, *[index.documents.get(value, ()) for value in values]]
+                if (count := sum(map(len, found))) < best[0]:
+                    best = count, found
+        yield sorted({key for keys in best[1] for key in keys})
+
+    def _catch_up(self, path: str, index: _PathIndex) -> Iterator[None]:
+        while index.version_count < len(self._versions):
+            key, text = self._versions[index.version_count]
+            values = keys_at(orjson.loads(text), path)
+            if len(values) > 1 + len(text) // BYTES_PER_KEY:
+                index.others.add(key)
+            else:
+                for value in values:
+                    keys = index.documents.setdefault(value, [])
+                    if keys[-1:] != [key]:
+                        keys.append(key)
+            index.version_count += 1
+            yield None
+
+    def _add_version(self, key: bytes, text: bytes | None) -> None:
+        if text is not None:
+            self._versions.append((key, text))
+            self.bytes_max = max(self.bytes_max, len(text))
+
+    def _move(self, key: bytes, document: HeldDocument, move: Move) -> None:
+        if move.taken or move.given_up:
+            self._givers.update({value: key for value in move.given_up if value not in document.taken})
+            self._takers.update(dict.fromkeys(move.taken, key))
+            document.taken = (*[value for value in document.taken if value not in move.given_up], *move.taken)
+
+
+def _item(id: DocumentId, key: bytes, *, is_stored: bool, text: bytes | None) -> BulkItem:
+    if text is None:
+        return BulkItem(id, update_steps.delete(key), None, 0)
+    return BulkItem(
+        id, update_steps.updated(key, text) if is_stored else update_steps.insert(id, text), None, len(text)
+    )

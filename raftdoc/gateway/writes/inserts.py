@@ -1,0 +1,139 @@
+"""New documents: one by itself, or many together."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+from raftdoc.database.database import Database
+from raftdoc.database.files.layout import CHUNKS
+from raftdoc.database.writes.bulk_writes import BulkItem
+from raftdoc.document import encode_json, id_text
+from raftdoc.errors import DuplicateKey, NotFound, RaftdocError
+from raftdoc.errors.mongo_codes import TYPE_MISMATCH
+from raftdoc.gateway.codec.documents import stored_document
+from raftdoc.gateway.protocol.failures import CommandRefused, is_for_all
+from raftdoc.gateway.request.command import Command, shown_bson
+from raftdoc.gateway.request.databases import in_database
+from raftdoc.gateway.request.retries import ends_command, keyed_request, object_id
+from raftdoc.gateway.settings import GatewaySettings
+from raftdoc.gateway.transactions.held_writes import HeldWrites
+from raftdoc.gateway.transactions.open_transactions import Transactions
+from raftdoc.gateway.writes.sharded_chunks import taken_chunks
+from raftdoc.node.parser import Parser
+from raftdoc.routing.outcomes import error_of
+from raftdoc.routing.pacing import paced
+from raftdoc.routing.requests import Request
+from raftdoc.statemachine import update_steps
+from raftdoc.statemachine.update_steps import Mode
+
+
+class Inserts:
+    def __init__(
+        self, database: Database, settings: GatewaySettings, parser: Parser, transactions: Transactions
+    ) -> None:
+        self._database = database
+        self._bytes_max = settings.document_bytes_max
+        self._parser = parser
+        self._transactions = transactions
+        self._held = HeldWrites(database, settings, parser, transactions)
+
+    async def run(
+        self, command: Command, collection: str, documents: Sequence[Any], *, is_ordered: bool, first: int = 0
+    ) -> list[RaftdocError | None]:
+        """Return the error of each document, or None; of fewer where an ordered command ended with an error.
+
+        `first`: the position of the first one in the command.
+
+        Raises:
+            RaftdocError: it is about none of them, and the command may be sent again.
+        """
+        convert = partial(_items, command, documents, self._bytes_max, first, is_ordered=is_ordered)
+        items, failed = await self._parser.run(convert, command.size, command.request.deadline_ns)
+        # A transaction may have deleted the chunks that the check would find.
+        if collection == CHUNKS and not command.is_in_transaction:
+            failed = failed | await taken_chunks(self._database, command, documents, items, first)
+            stop = min(failed) if is_ordered and failed else len(documents)
+            items = {position: item for position, item in items.items() if position < stop and position not in failed}
+        if items:
+            failed = failed | await self._create(command, collection, items, first, is_ordered=is_ordered)
+        results = [failed.get(position) for position in range(len(documents))]
+        if is_ordered and failed:
+            # The documents behind it were not tried.
+            return results[: min(failed) + 1]
+        return results
+
+    async def _create(
+        self, command: Command, collection: str, items: Mapping[int, BulkItem], first: int, *, is_ordered: bool
+    ) -> dict[int, RaftdocError]:
+        """Create documents; return the errors by their positions."""
+        command.request.check_not_cancelled()
+        transaction = self._transactions.around(command)
+        if transaction is not None:
+            refused = await self._held.create(transaction, command, collection, items)
+        else:
+            request = keyed_request(command, b"".join([item.step[2] for item in items.values()]), first)
+            create = self._create_one if len(items) == 1 else partial(self._create_many, command, is_ordered=is_ordered)
+            place = _Place(request, command.database, collection)
+            refused = await in_database(self._database, command, partial(create, place, items))
+        if not refused:
+            return refused
+        async for position, error in paced(refused.items()):
+            if isinstance(error, DuplicateKey) and error.index is None and error.key is None:
+                error.key = encode_json({"_id": items[position].id}).decode()
+        return refused
+
+    async def _create_one(self, place: _Place, items: Mapping[int, BulkItem]) -> dict[int, RaftdocError]:
+        ((position, item),) = items.items()
+        try:
+            await self._database.create_document(*place, item.id, item.step[2])
+        except RaftdocError as error:
+            if is_for_all(error) or isinstance(error, NotFound):
+                raise
+            return {position: error}
+        return {}
+
+    async def _create_many(
+        self, command: Command, place: _Place, items: Mapping[int, BulkItem], *, is_ordered: bool
+    ) -> dict[int, RaftdocError]:
+        mode = Mode.ORDERED if is_ordered else Mode.UNORDERED
+        bulk = await self._database.write_bulk(*place, [*items.values()], mode=mode, bytes_max=self._bytes_max)
+        refused = {}
+        async for (position, item), result in paced(zip(items.items(), bulk.results, strict=False)):
+            if result.code != "ok":
+                names = {"collection": place.collection, "document": id_text(item.id)}
+                refused[position] = error = error_of(result.code, names, result.reason)
+                if ends_command(command, error, len(items)):
+                    raise error
+        return refused
+
+
+class _Place(NamedTuple):
+    """Where documents are created, and for whom."""
+
+    request: Request
+    database: str
+    collection: str
+
+
+class _Items(NamedTuple):
+    items: dict[int, BulkItem]
+    failed: dict[int, RaftdocError]
+
+
+def _items(command: Command, documents: Sequence[Any], bytes_max: int, first: int, *, is_ordered: bool) -> _Items:
+    """Return what to insert, and what cannot be inserted, by their positions; if ordered, nothing behind an error."""
+    found = _Items({}, {})
+    for position, document in enumerate(documents):
+        try:
+            if not isinstance(document, dict):
+                raise CommandRefused(f"a document must be an object, not {shown_bson(document)}", TYPE_MISMATCH)
+            id, text = stored_document(document, partial(object_id, command, first + position), bytes_max)
+        except RaftdocError as error:
+            found.failed[position] = error
+            if is_ordered:
+                break
+            continue
+        found.items[position] = BulkItem(id, update_steps.insert(id, text), None, len(text))
+    return found

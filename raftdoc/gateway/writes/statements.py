@@ -1,0 +1,357 @@
+"""The statements of an update or a delete command: one after the other, or many at once where each names its document.
+
+There may be thousands. Those that apply can do by itself, with the id in the filter, go through the log together. The
+others of one document are offered to the database in batches (`database.updates.statement_batch`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from itertools import groupby
+from typing import Any, Final, NamedTuple, TypeAlias
+
+from raftdoc.database.database import Database
+from raftdoc.database.updates.plan import Plan, UpdateSpec
+from raftdoc.database.updates.results import Changed
+from raftdoc.database.writes.bulk_writes import BulkItem
+from raftdoc.document import encode_json, id_text
+from raftdoc.errors import AccessDenied, DuplicateKey, LoginRequired, NotFound, RaftdocError
+from raftdoc.errors.mongo_codes import TYPE_MISMATCH
+from raftdoc.gateway.codec.values import json_of
+from raftdoc.gateway.protocol.failures import CommandRefused, describe_write, is_for_all
+from raftdoc.gateway.protocol.framing import Body
+from raftdoc.gateway.request.command import Command, shown_bson
+from raftdoc.gateway.request.databases import in_database
+from raftdoc.gateway.request.hints import Hints, UnusableIndex, check_has_all, order_of
+from raftdoc.gateway.request.retries import ends_command, key_of, keyed_request
+from raftdoc.gateway.settings import GatewaySettings
+from raftdoc.gateway.transactions.held_writes import HeldWrites
+from raftdoc.gateway.transactions.open_transactions import Transactions
+from raftdoc.limits import NS_PER_MS, QUERY_PARSED_AT_ONCE_BYTES_MAX
+from raftdoc.node.parser import Parser
+from raftdoc.query.filters.named import named_id
+from raftdoc.routing.outcomes import error_of
+from raftdoc.routing.pacing import paced
+from raftdoc.routing.requests import Request
+from raftdoc.statemachine.update_steps import MISSING, PREFIX_LEVEL, STEPS_MAX, Flag, Mode, StepResult
+
+Result: TypeAlias = "Changed | RaftdocError"
+
+STATEMENTS_PER_TURN: Final = 16
+"""A command pauses after this number of statements, because a refused one may never let other requests run."""
+
+
+def error_in(result: Result) -> RaftdocError | None:
+    """Return what was wrong with a statement; an update of many may have been done in part."""
+    if isinstance(result, RaftdocError):
+        return result
+    return result.errors[0].error if result.refused else None
+
+
+def describe_failure(result: Result, position: int, namespace: str) -> Body | None:
+    """Return what is told of a statement that failed; None: it did not."""
+    error = error_in(result)
+    if error is None:
+        return None
+    told = describe_write(error, position, namespace)
+    if isinstance(result, Changed):
+        # For `update_many`, drivers show the error without the counts.
+        told["errmsg"] += f"; {result.refused} documents did not take the update, {result.modified} were changed"
+    return told
+
+
+class Statement(NamedTuple):
+    position: int
+    asked: Body
+    """As JSON: a retry asks the same."""
+    wanted: UpdateSpec
+    item: BulkItem | None
+    """What does all of it at apply; None: it needs a search, or goes by itself."""
+
+
+class NoDatabase(Changed):
+    """The result of a statement whose database is missing."""
+
+
+Want: TypeAlias = Callable[[Body, int], UpdateSpec]
+"""Reads a statement at a position."""
+
+
+class Statements:
+    def __init__(
+        self, database: Database, settings: GatewaySettings, parser: Parser, transactions: Transactions
+    ) -> None:
+        self._database = database
+        self._settings = settings
+        self._parser = parser
+        self._transactions = transactions
+        self._held = HeldWrites(database, settings, parser, transactions)
+        self._hints = Hints(database)
+
+    async def run(
+        self,
+        command: Command,
+        collection: str,
+        given: Sequence[Any],
+        want: Want,
+        *,
+        is_ordered: bool,
+        first: int = 0,
+    ) -> list[Result]:
+        """Return what became of each statement; of fewer where an ordered command ended with an error.
+
+        `first`: the position of the first one in the command.
+
+        Raises:
+            RaftdocError: it is about none of them, and the command may be sent again.
+        """
+        # A statement that goes by itself is planned where it is done. Without a database, nothing would check it there.
+        is_alone = len(given) == 1 and self._database.primary_of(command.database) is not None
+        now_ms = None if is_alone or command.is_in_transaction else self._database.wall_ms()
+        read = partial(_read, given, want, first, now_ms)
+        at_once = QUERY_PARSED_AT_ONCE_BYTES_MAX
+        found = await self._parser.run(read, command.size, command.request.deadline_ns, at_once_bytes=at_once)
+        command.makes_database |= _makes(found)
+        results: list[Result] = []
+        for is_together, group in groupby(found, self._goes_with_others(command)):
+            some = [*group]
+            together = [each for each in some if isinstance(each, Statement)]
+            if is_together and len(together) > 1:
+                try:
+                    results += await self._run_together(command, collection, together, is_ordered=is_ordered)
+                except RaftdocError as error:
+                    results += told_of_each(command, error, len(together), has_others=bool(results))
+            else:
+                results += await self._run_in_turn(command, collection, some, is_ordered=is_ordered)
+            if is_ordered and results and error_in(results[-1]) is not None:
+                break
+        return results
+
+    def _goes_with_others(self, command: Command) -> Callable[[Statement | RaftdocError], bool]:
+        if self._transactions.around(command) is not None:
+            return lambda _: False
+        return lambda each: isinstance(each, Statement) and each.item is not None
+
+    async def _run_together(
+        self, command: Command, collection: str, statements: list[Statement], *, is_ordered: bool
+    ) -> list[Result]:
+        request = keyed_request(command, [each.asked for each in statements], statements[0].position)
+        items = [each.item for each in statements if each.item is not None]
+        write = partial(
+            self._database.write_bulk,
+            request,
+            command.database,
+            collection,
+            items,
+            mode=Mode.ORDERED_PAST_MISSING if is_ordered else Mode.UNORDERED,
+            bytes_max=self._settings.document_bytes_max,
+        )
+        try:
+            bulk = await (in_database(self._database, command, write) if command.makes_database else write())
+        except NotFound as error:
+            if error.what not in ("database", "collection") or _makes(statements):
+                raise
+            return [Changed() for _ in statements]
+        results = [_result_of(collection, *both) async for both in paced(zip(statements, bulk.results, strict=False))]
+        for result in results:
+            if isinstance(result, RaftdocError) and ends_command(command, result, len(results)):
+                raise result
+        return results
+
+    async def _run_in_turn(
+        self,
+        command: Command,
+        collection: str,
+        statements: Sequence[Statement | RaftdocError],
+        *,
+        is_ordered: bool,
+    ) -> list[Result]:
+        results: list[Result] = []
+        may_batch = self._database.level >= PREFIX_LEVEL and self._transactions.around(command) is None
+        offer_max, alone_count, next_offer = STEPS_MAX - 1, 1, 0
+        while len(results) < len(statements) and not (is_ordered and results and error_in(results[-1]) is not None):
+            start = len(results)
+            offered = _batch(statements[start : start + 1 + offer_max])[1:] if may_batch and start >= next_offer else ()
+            done = await self._run_one(command, collection, statements[start], offered, is_ordered=is_ordered)
+            results += done
+            if _is_undecided(command, done[0]) and not (is_ordered and error_in(done[0]) is not None):
+                # Safety: another attempt may do those behind it under this one's key. So they share its result.
+                results += done[:1] * (len(_batch(statements[start:])) - len(done))
+            if offered:
+                # What is offered and not done is wasted work, so offers follow what has been taken.
+                offer_max = min(STEPS_MAX - 1, 2 * len(done))
+                alone_count = 1 if len(done) > 1 else min(STEPS_MAX, 2 * alone_count)
+                next_offer = start + alone_count
+        return results[: len(statements)]
+
+    async def _run_one(
+        self,
+        command: Command,
+        collection: str,
+        statement: Statement | RaftdocError,
+        offered: tuple[UpdateSpec, ...],
+        *,
+        is_ordered: bool,
+    ) -> list[Result]:
+        """Return what became of a statement, and of those behind it that were done with it."""
+        if isinstance(statement, RaftdocError):
+            return [statement]
+        if statement.position and not statement.position % STATEMENTS_PER_TURN:
+            await asyncio.sleep(0)
+        command.request.check_not_cancelled()
+        wanted = replace(statement.wanted, following=offered, is_ordered=is_ordered) if offered else statement.wanted
+        try:
+            request = keyed_request(command, statement.asked, statement.position)
+            changed = await self.change(command, collection, wanted, request, statement.asked.get("hint"))
+        except RaftdocError as error:
+            if (is_for_all(error) and statement.position == 0) or ends_command(command, error, 1):
+                raise
+            if offered and error.outcome == "unknown":
+                # Safety: those behind it may be done as well.
+                return told_of_each(command, error, 1 + len(offered), has_others=True)
+            return [error]
+        return [changed, *changed.following]
+
+    async def _hinted(self, command: Command, collection: str, wanted: UpdateSpec, hint: object) -> UpdateSpec:
+        """Return a write that takes its first match in the order of a hint. It chooses its index itself.
+
+        Raises:
+            UnusableIndex: the hint names no index, or one that could narrow the write.
+        """
+        index = await self._hints.index(command, collection, hint)
+        if index is not None and (index.sparse or index.partial is not None):
+            check = partial(check_has_all, index, wanted.filter)
+            at_once = QUERY_PARSED_AT_ONCE_BYTES_MAX
+            await self._parser.run(check, command.size, command.request.deadline_ns, at_once_bytes=at_once)
+        return wanted if wanted.multi or wanted.sort else replace(wanted, sort=order_of(index))
+
+    async def change(
+        self, command: Command, collection: str, wanted: UpdateSpec, request: Request, hint: object
+    ) -> Changed:
+        """Do one update or deletion; within a transaction, hold it."""
+        try:
+            if hint:
+                wanted = await self._hinted(command, collection, wanted, hint)
+        except UnusableIndex as error:
+            if request.idempotency is None or wanted.multi or command.is_in_transaction:
+                raise
+            # Safety: another attempt may meet other indexes, so the key has to decide between them.
+            wanted = replace(wanted, refusal=error.detail)
+        try:
+            changed = await self._change(command, collection, wanted, request)
+        except DuplicateKey as error:
+            _name_taken_id(error, wanted)
+            raise
+        _name_taken_id(error_in(changed), wanted)
+        return changed
+
+    async def _change(self, command: Command, collection: str, wanted: UpdateSpec, request: Request) -> Changed:
+        transaction = self._transactions.around(command)
+        if transaction is not None:
+            return await self._held.change(transaction, command, collection, wanted)
+        if not wanted.multi:
+            # The time counts from now, because thousands of statements may have come before this one.
+            end_ns = self._database.now_ns() + self._settings.request_timeout_ms * NS_PER_MS
+            request.deadline_ns = min(request.deadline_ns, end_ns)
+        change = partial(self._database.change_documents, request, command.database, collection, wanted)
+        try:
+            makes_database = wanted.upsert or command.makes_database
+            return await (in_database(self._database, command, change) if makes_database else change())
+        except NotFound as error:
+            if error.what not in ("database", "collection") or wanted.upsert or error.changed_before:
+                raise
+            return NoDatabase() if error.what == "database" else Changed()
+
+
+def _read(given: Sequence[Any], want: Want, first: int, now_ms: int | None) -> list[Statement | RaftdocError]:
+    """Return what the statements say, or what is wrong with them. Without `now_ms`, none gets an item."""
+    return [_read_one(each, want, position, now_ms) for position, each in enumerate(given, first)]
+
+
+def _read_one(given: Any, want: Want, position: int, now_ms: int | None) -> Statement | RaftdocError:
+    try:
+        if not isinstance(given, dict):
+            raise CommandRefused(f"a statement must be an object, not {shown_bson(given)}", TYPE_MISMATCH)
+        asked = json_of(given)
+        wanted = want(asked, position)
+        return Statement(position, asked, wanted, None if now_ms is None else _item_of(wanted, asked, now_ms))
+    except RaftdocError as error:
+        return error
+
+
+def _item_of(wanted: UpdateSpec, asked: Body, now_ms: int) -> BulkItem | None:
+    """Return the step that does a statement at apply, if its filter has the id."""
+    id = named_id(wanted.filter)
+    if wanted.multi or id is None or asked.get("hint") or wanted.sort:
+        return None
+    plan = Plan(wanted, now_ms)
+    step = plan.by_id_step()
+    if step is None:
+        return None
+    (change,) = plan.changes()
+    return BulkItem(id, step, change, plan.change_size)
+
+
+def _batch(statements: Sequence[Statement | RaftdocError]) -> tuple[UpdateSpec, ...]:
+    """Return the first statements, as far as one command may do them together."""
+    batch = []
+    for each in statements:
+        if isinstance(each, RaftdocError) or each.wanted.multi or each.wanted.sort or each.asked.get("hint"):
+            break
+        batch.append(each.wanted)
+    return tuple(batch)
+
+
+def _is_undecided(command: Command, result: Result) -> bool:
+    """Return whether a statement has ended without a record under its key, so that a retry may still do it."""
+    if isinstance(result, NoDatabase):
+        # An upsert behind it must not be told that nothing matches.
+        is_unrecorded = not command.makes_database
+    elif isinstance(result, AccessDenied):
+        # Apply refuses single documents for the filter of a grant, and records that.
+        is_unrecorded = command.request.caller is None or not command.request.caller.rights.has_filters
+    else:
+        is_unrecorded = isinstance(result, LoginRequired)
+    return is_unrecorded and key_of(command) is not None and not command.is_in_transaction
+
+
+def _makes(statements: Sequence[Statement | RaftdocError]) -> bool:
+    return any(isinstance(each, Statement) and each.wanted.upsert for each in statements)
+
+
+def _result_of(collection: str, statement: Statement, result: StepResult) -> Result:
+    """Return what became of a statement by the result of its step."""
+    assert statement.item is not None
+    if result.code == MISSING:
+        return Changed()
+    if result.code != "ok":
+        error = error_of(result.code, {"collection": collection, "document": id_text(statement.item.id)}, result.reason)
+        _name_taken_id(error, statement.wanted)
+        return error
+    if result.flags & Flag.CREATED:
+        return Changed(upserted_id=statement.item.id)
+    return Changed(matched=1, modified=int(bool(result.flags & Flag.MODIFIED)))
+
+
+def _name_taken_id(error: RaftdocError | None, wanted: UpdateSpec) -> None:
+    """Give the error of an upsert the id that is taken, if the filter or the update plainly names it."""
+    if wanted.upsert and isinstance(error, DuplicateKey) and error.index is None and error.key is None:
+        update = wanted.update if isinstance(wanted.update, dict) else {}
+        for fields in (wanted.filter, update, update.get("$setOnInsert"), update.get("$set")):
+            if (id := named_id(fields)) is not None:
+                error.key = encode_json({"_id": id}).decode()
+                return
+
+
+def told_of_each(command: Command, error: RaftdocError, count: int, *, has_others: bool) -> list[Result]:
+    """Return an error that came between as that of each of some writes, if others of the command are done.
+
+    Raises:
+        RaftdocError: `error`: there are no others, or it `ends_command`.
+    """
+    if not has_others or ends_command(command, error, count):
+        raise error
+    return [error] * (1 if command.is_ordered else count)
