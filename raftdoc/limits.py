@@ -215,7 +215,7 @@ INSERT_INDEX_BYTES_MAX: Final = 128 * MIB
 APPLY_WORK_BYTES_MAX: Final = 512 * KIB
 """After commands have changed this many bytes of documents, the next entries wait for the next call."""
 COMMAND_BYTES_MAX: Final = 17 * MIB
-"""A transaction may be longer: see `statemachine/transaction_limits.py`."""
+"""A transaction may be longer: see `statemachine/transactions/transaction_limits.py`."""
 UNCOMMITTED_BYTES_MAX_GROUP: Final = 48 * MIB
 UNCOMMITTED_BYTES_MAX_NODE: Final = 128 * MIB
 APPLY_LAG_ENTRIES_MAX: Final = 4096

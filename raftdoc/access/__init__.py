@@ -9,5 +9,5 @@
     scram       the server's side of a login by SCRAM-SHA-256
     caller      who sends a request
 
-The records are in the catalog (`statemachine.access_records`). `auth` compares a request with them.
+The records are in the catalog (`statemachine.catalog.access_records`). `auth` compares a request with them.
 """

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from raftdoc import limits
-from raftdoc.statemachine.transaction_limits import LARGE
+from raftdoc.statemachine.transactions.transaction_limits import LARGE
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -33,7 +33,7 @@ from raftdoc.routing.outcomes import applied, result_of
 from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.access_records import RoleRecord, TokenRecord, UserRecord
+from raftdoc.statemachine.catalog.access_records import RoleRecord, TokenRecord, UserRecord
 from raftdoc.statemachine.commands import AccessKind
 from raftdoc.threads import finished
 

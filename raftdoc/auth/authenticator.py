@@ -28,7 +28,7 @@ from raftdoc.routing.callers import CLUSTER_USER, NOT_VALID, Callers
 from raftdoc.routing.directory import Directory
 from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
-from raftdoc.statemachine.access_records import AccessState
+from raftdoc.statemachine.catalog.access_records import AccessState
 from raftdoc.threads import finished
 
 PASSWORD_KEPT_MS: Final = 5 * 60 * 1000

@@ -1,7 +1,7 @@
 """Rights below the collection that a request's path names: on others that it names too, and on single documents.
 
 A grant with a filter makes a collection look as if it had only the documents that match. Reads are given the filter as
-their `row_filter`; writes are judged where they are applied (`statemachine.guards`), before and after.
+their `row_filter`; writes are judged where they are applied (`statemachine.documents.guards`), before and after.
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ from raftdoc.query.filters.named import only_names_id
 from raftdoc.query.spec_size import LONG
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.guards import check_size_with_grants, filter_of_grants
-from raftdoc.statemachine.outcome import Outcome
-from raftdoc.statemachine.reader import DatabaseReader
-from raftdoc.statemachine.transaction_commands import Transaction
-from raftdoc.statemachine.update_steps import (
+from raftdoc.statemachine.documents.guards import check_size_with_grants, filter_of_grants
+from raftdoc.statemachine.documents.update_steps import (
     EncodedChange,
     change_of,
     decode_results,
     encode_results,
     has_conditions,
 )
+from raftdoc.statemachine.outcome import Outcome
+from raftdoc.statemachine.reader import DatabaseReader
+from raftdoc.statemachine.transactions.handlers import Transaction
 
 BROKEN: Final = "the document breaks a rule of its collection"
 HIDDEN_MAX: Final = 64

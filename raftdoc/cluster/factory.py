@@ -28,7 +28,7 @@ from raftdoc.node.replica import Replica, StateMachine
 from raftdoc.raft import Configuration, Raft, RaftSettings, Restored
 from raftdoc.raft.membership import decode_configuration
 from raftdoc.raft.messages import HardState
-from raftdoc.statemachine.catalog_machine import CatalogMachine
+from raftdoc.statemachine.catalog.machine import CatalogMachine
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.storage.engine import Engine
 from raftdoc.storage.keyspace import GroupKeys

@@ -15,8 +15,8 @@ from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
 from raftdoc.node.node import Node
 from raftdoc.raft import Configuration
 from raftdoc.routing.directory import Directory
-from raftdoc.statemachine.access_records import AccessState
-from raftdoc.statemachine.catalog_machine import GroupRecord
+from raftdoc.statemachine.catalog.access_records import AccessState
+from raftdoc.statemachine.catalog.machine import GroupRecord
 from raftdoc.storage.keyspace import GroupKeys
 from raftdoc.storage.log.log import log_record
 

@@ -9,7 +9,7 @@ from raftdoc.node.loads import NOTHING, Loads
 from raftdoc.routing.directory import Directory
 from raftdoc.routing.leaders import Leaders
 from raftdoc.sharding import GroupView, NodeView, View
-from raftdoc.statemachine.catalog_machine import GroupRecord
+from raftdoc.statemachine.catalog.machine import GroupRecord
 
 
 class ClusterView:

@@ -26,7 +26,7 @@ from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId, Term
 from raftdoc.levels import CALLS_SINCE
 from raftdoc.routing.outcomes import applied
 from raftdoc.routing.requests import Request
-from raftdoc.statemachine.catalog_machine import DatabaseRecord, NodeRecord
+from raftdoc.statemachine.catalog.machine import DatabaseRecord, NodeRecord
 from raftdoc.statemachine.outcome import Outcome
 
 

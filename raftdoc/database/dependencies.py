@@ -15,7 +15,7 @@ from raftdoc.node.clock import Clock
 from raftdoc.node.log_writer import Persister
 from raftdoc.node.node import Node
 from raftdoc.query.spill import MemorySpillStore, SpillStore
-from raftdoc.statemachine.catalog_machine import NodeRecord
+from raftdoc.statemachine.catalog.machine import NodeRecord
 from raftdoc.storage.engine import Engine
 from raftdoc.storage.log.log import SharedLog
 from raftdoc.telemetry.metrics import Registry

@@ -7,12 +7,12 @@ from typing import Final, NamedTuple
 from raftdoc.ids import GroupId, Index, NodeId
 from raftdoc.routing.outcomes import NO_COLLECTION
 from raftdoc.sharding import Load
-from raftdoc.statemachine.index_records import IndexInfo
+from raftdoc.statemachine.indexes.records import IndexInfo
 from raftdoc.statemachine.outcome import (
     ChangesInfo,
     Outcome,
 )
-from raftdoc.statemachine.service import is_claim
+from raftdoc.statemachine.shards.service import is_claim
 
 FILE_COLLECTIONS: Final = ("fs.files", "fs.chunks", "fs.upkeep")
 """The collections that hold the files of a database: see `database.files.layout`."""

@@ -31,12 +31,12 @@ from raftdoc.routing.fingerprints import is_of
 from raftdoc.routing.outcomes import error_of
 from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
-from raftdoc.statemachine.catalog_machine import CatalogMachine
+from raftdoc.statemachine.catalog.machine import CatalogMachine
 from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.statemachine.documents.update_steps import MISSING, StepResult, decode_results
+from raftdoc.statemachine.idempotency.records import PART_MARK, has_expired, is_chunk, uuid7_time_ms
 from raftdoc.statemachine.outcome import OK, Idempotency, Outcome, RequestRecord, Whole
-from raftdoc.statemachine.requests import PART_MARK, has_expired, is_chunk, uuid7_time_ms
-from raftdoc.statemachine.service import is_claim
-from raftdoc.statemachine.update_steps import MISSING, StepResult, decode_results
+from raftdoc.statemachine.shards.service import is_claim
 
 _OPERATION: Final = re.compile(r"update-(\d{1,10})-([\x20-\x7e]{1,160})")
 OWN_ANSWER: Final = b" "

@@ -49,9 +49,9 @@ from raftdoc.routing.rpc.encoding import (
     with_lists,
 )
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.index_records import IndexInfo
+from raftdoc.statemachine.indexes.records import IndexInfo
 from raftdoc.statemachine.outcome import ChangesInfo, CollectionInfo, Outcome, StoredDocument
-from raftdoc.statemachine.service import Distribution
+from raftdoc.statemachine.shards.service import Distribution
 
 ShareOfShard: TypeAlias = tuple[GroupId, int, Terms, Sequence[Any] | None]
 """What a group does for a query: it serves the part with this number, and has these terms. Last, the writes that the

@@ -40,10 +40,10 @@ from raftdoc.query.spill import Spill
 from raftdoc.query.validation.rules import check_options, new_options
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.catalog_machine import DatabaseRecord
-from raftdoc.statemachine.catalog_records import RESTORING_SUFFIX
+from raftdoc.statemachine.catalog.machine import DatabaseRecord
+from raftdoc.statemachine.catalog.records import RESTORING_SUFFIX
+from raftdoc.statemachine.documents.update_steps import ChangeKind, Mode
 from raftdoc.statemachine.outcome import CollectionInfo, Outcome, StoredDocument
-from raftdoc.statemachine.update_steps import ChangeKind, Mode
 
 Found = TypeVar("Found")
 

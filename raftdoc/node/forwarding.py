@@ -28,8 +28,8 @@ from raftdoc.node.admission import admit
 from raftdoc.node.proposals import Proposal, Waiter, cut
 from raftdoc.node.replica import Replica
 from raftdoc.statemachine.commands import Op, bulk_size, is_known, unguarded
+from raftdoc.statemachine.documents.updates import Modify
 from raftdoc.statemachine.outcome import Outcome
-from raftdoc.statemachine.update_commands import Modify
 from raftdoc.wire.messages import Forward, Forwarded
 
 Responder = Callable[[NodeId, GroupId, Forwarded], None]

@@ -28,8 +28,8 @@ from raftdoc.limits import ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX, LONG_IN_FLIGHT_U
 from raftdoc.node.document_holds import DocumentHold
 from raftdoc.raft.messages import Entry
 from raftdoc.statemachine.commands import Op, op_of, unordered_bulk_of
-from raftdoc.statemachine.locks import BUSY
 from raftdoc.statemachine.outcome import Outcome
+from raftdoc.statemachine.transactions.locks import BUSY
 
 PASS_HOLDS: Final = (Op.DECIDE, Op.FINISH, Op.RESOLVE)
 """The commands that end transactions: whoever holds a group waits for them."""

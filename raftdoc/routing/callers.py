@@ -12,7 +12,7 @@ from raftdoc.access.roles import BUILT_IN, grants_of
 from raftdoc.errors import LoginRequired, NoLeader, Unavailable
 from raftdoc.routing.directory import Directory
 from raftdoc.routing.requests import Request
-from raftdoc.statemachine.access_records import AccessState, read_grants
+from raftdoc.statemachine.catalog.access_records import AccessState, read_grants
 
 CLUSTER_USER: Final = "the cluster's secret"
 """The name of a caller who proves to have the secret, and of nodes. No user can have this name."""

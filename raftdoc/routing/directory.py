@@ -14,8 +14,8 @@ from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId, StoreId
 from raftdoc.levels import CALLS_SINCE
 from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
-from raftdoc.statemachine.catalog_machine import CatalogMachine, DatabaseRecord, GroupRecord, NodeRecord
-from raftdoc.statemachine.catalog_records import RESTORING
+from raftdoc.statemachine.catalog.machine import CatalogMachine, DatabaseRecord, GroupRecord, NodeRecord
+from raftdoc.statemachine.catalog.records import RESTORING
 from raftdoc.statemachine.database_machine import DatabaseMachine
 
 NAMES_MAX: Final = 4096

@@ -37,10 +37,10 @@ from raftdoc.limits import (
     USERS_MAX,
 )
 from raftdoc.query.indexes.work import TOO_MUCH_WORK
+from raftdoc.statemachine.documents.update_steps import error_of_reason
+from raftdoc.statemachine.fencing.output_leases import PASSED
 from raftdoc.statemachine.outcome import Outcome
-from raftdoc.statemachine.output_leases import PASSED
-from raftdoc.statemachine.service import is_claim
-from raftdoc.statemachine.update_steps import error_of_reason
+from raftdoc.statemachine.shards.service import is_claim
 
 ACCESS_MAX: Final = {"token": TOKENS_MAX, "role": ROLES_MAX, "user": USERS_MAX}
 """A token is named together with its user, so it comes first."""

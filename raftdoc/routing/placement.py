@@ -28,8 +28,8 @@ from raftdoc.routing.directory import Directory, database_machine
 from raftdoc.routing.pacing import paced
 from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
-from raftdoc.statemachine.catalog_machine import DatabaseRecord
-from raftdoc.statemachine.service import PLAIN, Distribution
+from raftdoc.statemachine.catalog.machine import DatabaseRecord
+from raftdoc.statemachine.shards.service import PLAIN, Distribution
 
 LEARNED_MAX: Final = 10_000
 SAMPLE_DOCUMENTS: Final = 100

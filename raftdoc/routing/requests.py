@@ -11,7 +11,7 @@ from raftdoc.errors import NoLeader, NotFound
 from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Index, NodeId
 from raftdoc.query.context import Budget
 from raftdoc.routing.cancellation import Cancellation
-from raftdoc.statemachine.catalog_machine import DatabaseRecord
+from raftdoc.statemachine.catalog.machine import DatabaseRecord
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 
 Consistency = Literal["linearizable", "stale", "snapshot"]
@@ -81,9 +81,9 @@ class Request:
     bound_to: DatabaseRecord | None = None
     """The only database that it may write, and read under that name, even if another one gets the name. None: any."""
     attempt: str | None = None
-    """The attempt at a restore that must have the database, or nothing is written: see `statemachine.fences`."""
+    """The attempt at a restore that must have the database, or nothing is written: see `statemachine.fencing`."""
     lease: tuple[str, int] | None = None
-    """A collection, and the epoch that its lease must have to write documents: see `statemachine.output_leases`."""
+    """A collection, and the epoch that its lease must have to write documents: see `statemachine.fencing`."""
     snapshot: ConsistentSnapshot | None = None
     """The moment as of which this is read. None: the state as it is now."""
     asks_once: bool = False

@@ -48,7 +48,7 @@ from raftdoc.server.memory import default_bytes_max, resident_bytes
 from raftdoc.server.setting_values import Address
 from raftdoc.server.settings import Settings
 from raftdoc.server.vitals import Process
-from raftdoc.statemachine.catalog_machine import NodeRecord
+from raftdoc.statemachine.catalog.machine import NodeRecord
 from raftdoc.storage.data_directory import START_RANDOM_BITS, DataDirectory, filesystem_of
 from raftdoc.storage.keyspace import GroupKeys
 from raftdoc.storage.log.log import SharedLog

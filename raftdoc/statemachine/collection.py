@@ -16,10 +16,10 @@ import orjson
 from raftdoc.errors import FormatTooNew, InvalidRequest, StateCorrupt
 from raftdoc.ids import GroupId, Incarnation
 from raftdoc.query.validation.rules import CollectionRules
-from raftdoc.statemachine.index_records import FIRST_INDEX_ID, CollectionIndex, decode_index, load_totals
+from raftdoc.statemachine.documents.validation import rules_of
+from raftdoc.statemachine.indexes.records import FIRST_INDEX_ID, CollectionIndex, decode_index, load_totals
 from raftdoc.statemachine.outcome import CollectionInfo, StoredDocument
 from raftdoc.statemachine.staging import DIGEST_BYTES, DIGEST_MASK, digest_of
-from raftdoc.statemachine.validation import rules_of
 from raftdoc.storage.engine import Engine, EngineSnapshot
 from raftdoc.storage.keyspace import GroupKeys, KeyKind
 

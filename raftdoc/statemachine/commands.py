@@ -104,12 +104,8 @@ from raftdoc.levels import LEVEL_MAX, LEVEL_MIN
 from raftdoc.limits import COMMAND_BYTES_MAX, DOCUMENT_BYTES_MAX, NODE_GROUPS_MAX, REPLICAS
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.sharding.view import NodeState
-from raftdoc.statemachine import update_steps
-from raftdoc.statemachine.checks import Check
-from raftdoc.statemachine.outcome import Idempotency
-from raftdoc.statemachine.requests import PART_MARK
-from raftdoc.statemachine.transaction_limits import LARGE, LARGE_LEVEL, SMALL, limits_at
-from raftdoc.statemachine.update_steps import (
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import (
     ATOMIC_STEPS_MAX,
     PREFIX_LEVEL,
     STEPS_MAX,
@@ -122,6 +118,10 @@ from raftdoc.statemachine.update_steps import (
     StepKind,
     creates_document,
 )
+from raftdoc.statemachine.idempotency.records import PART_MARK
+from raftdoc.statemachine.outcome import Idempotency
+from raftdoc.statemachine.transactions.checks import Check
+from raftdoc.statemachine.transactions.transaction_limits import LARGE, LARGE_LEVEL, SMALL, limits_at
 
 NEVER: Final = -1
 """An expected revision that no document has: the condition always fails."""

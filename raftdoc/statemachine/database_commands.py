@@ -10,33 +10,33 @@ import orjson
 from raftdoc.document.shard_hash import HashRange
 from raftdoc.errors import InvalidRequest
 from raftdoc.query.validation.rules import merged_options
-from raftdoc.statemachine.change_commands import set_changes
-from raftdoc.statemachine.changes import SET_COLLECTION
+from raftdoc.statemachine.changes.handlers import set_changes
+from raftdoc.statemachine.changes.log import SET_COLLECTION
 from raftdoc.statemachine.commands import ANEW_MAX, Op, encode_options
 from raftdoc.statemachine.database_slice import ANEW_NAME, CLOSED_NAME, REVISIONS_NAME, DatabaseSlice
-from raftdoc.statemachine.decide_commands import decide, resolve
 from raftdoc.statemachine.dispatch import Command, Handler
-from raftdoc.statemachine.document_commands import DOCUMENT_HANDLERS
-from raftdoc.statemachine.fences import do_fenced, set_fence
-from raftdoc.statemachine.guards import read_guards
-from raftdoc.statemachine.index_commands import INDEX_HANDLERS, expire
-from raftdoc.statemachine.locks import beside_locks, change_beside_locks, is_held
+from raftdoc.statemachine.documents.guards import read_guards
+from raftdoc.statemachine.documents.handlers import DOCUMENT_HANDLERS
+from raftdoc.statemachine.documents.shared_puts import put_many
+from raftdoc.statemachine.documents.update_steps import stored_reason
+from raftdoc.statemachine.documents.updates import UPDATE_HANDLERS
+from raftdoc.statemachine.fencing.fences import do_fenced, set_fence
+from raftdoc.statemachine.fencing.output_leases import raise_epoch, renew_lease, take_lease
+from raftdoc.statemachine.indexes.handlers import INDEX_HANDLERS, expire
 from raftdoc.statemachine.outcome import OK, Outcome
-from raftdoc.statemachine.output_leases import raise_epoch, renew_lease, take_lease
-from raftdoc.statemachine.prepare_commands import finish, prepare
 from raftdoc.statemachine.refusal import Refused
-from raftdoc.statemachine.service import Service
-from raftdoc.statemachine.shard_commands import (
+from raftdoc.statemachine.shards.handlers import (
     align,
     begin_alignment,
     handlers_of_shard,
     handlers_on_primary,
     refuse_moved,
 )
-from raftdoc.statemachine.shared_puts import put_many
-from raftdoc.statemachine.transaction_commands import transact
-from raftdoc.statemachine.update_commands import UPDATE_HANDLERS
-from raftdoc.statemachine.update_steps import stored_reason
+from raftdoc.statemachine.shards.service import Service
+from raftdoc.statemachine.transactions.decide import decide, resolve
+from raftdoc.statemachine.transactions.handlers import transact
+from raftdoc.statemachine.transactions.locks import beside_locks, change_beside_locks, is_held
+from raftdoc.statemachine.transactions.prepare import finish, prepare
 
 
 def create_collection(target: DatabaseSlice, command: Command) -> Outcome:

@@ -19,9 +19,9 @@ from raftdoc.ids import REVISION_ORDINAL_BITS, Index
 from raftdoc.limits import APPLY_WORK_BYTES_MAX, ENTRY_BYTES_MAX, KIB, LONG_COMMAND_US
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.raft.messages import Entry
-from raftdoc.statemachine.change_log import DEFAULT_BOUNDS as DEFAULT_CHANGE_BOUNDS
-from raftdoc.statemachine.change_log import ChangeBounds, ChangeLog, end_of, is_overdue, load_log, log_digest
-from raftdoc.statemachine.changes import ChangeView, last_change_ms
+from raftdoc.statemachine.changes.log import ChangeView, last_change_ms
+from raftdoc.statemachine.changes.retention import DEFAULT_BOUNDS as DEFAULT_CHANGE_BOUNDS
+from raftdoc.statemachine.changes.retention import ChangeBounds, ChangeLog, end_of, is_overdue, load_log, log_digest
 from raftdoc.statemachine.collection import Collection, load_collections, stored_document
 from raftdoc.statemachine.commands import Described, Op, bulk_size, change_count, unfenced, unguarded
 from raftdoc.statemachine.database_commands import handlers_of
@@ -35,9 +35,11 @@ from raftdoc.statemachine.database_slice import (
     DatabaseSlice,
     load_dropped,
 )
-from raftdoc.statemachine.depth import reserve_stack
 from raftdoc.statemachine.digest import CHANGES, changes_digest, index_digest_name, machine_digest
 from raftdoc.statemachine.dispatch import apply_commands, holds_commands
+from raftdoc.statemachine.documents.depth import reserve_stack
+from raftdoc.statemachine.documents.update_steps import ATOMIC_STEPS_MAX
+from raftdoc.statemachine.documents.updates import Modify
 from raftdoc.statemachine.draft import Draft, DraftSlice
 from raftdoc.statemachine.effort import (
     BYTES_PER_US,
@@ -50,8 +52,9 @@ from raftdoc.statemachine.effort import (
     TakesLong,
     effort_of_updates,
 )
-from raftdoc.statemachine.index_estimate import KeptEstimates
-from raftdoc.statemachine.index_reads import (
+from raftdoc.statemachine.idempotency.records import DEFAULT_BOUNDS, RequestBounds, Requests
+from raftdoc.statemachine.indexes.estimate import KeptEstimates
+from raftdoc.statemachine.indexes.reads import (
     Build,
     ExpiryOutlook,
     IndexRef,
@@ -60,9 +63,8 @@ from raftdoc.statemachine.index_reads import (
     next_expired,
     next_stop,
 )
-from raftdoc.statemachine.index_records import IndexInfo
-from raftdoc.statemachine.locks import forget_ended, load_prepared
-from raftdoc.statemachine.open_transactions import OpenTransactions
+from raftdoc.statemachine.indexes.records import IndexInfo
+from raftdoc.statemachine.indexes.unique_lookup import Lookup, look_up
 from raftdoc.statemachine.outcome import (
     ChangesInfo,
     CollectionInfo,
@@ -72,8 +74,8 @@ from raftdoc.statemachine.outcome import (
     StoredDocument,
 )
 from raftdoc.statemachine.reader import DatabaseReader
-from raftdoc.statemachine.requests import DEFAULT_BOUNDS, RequestBounds, Requests
-from raftdoc.statemachine.service import (
+from raftdoc.statemachine.shards.handlers import describe, describe_log
+from raftdoc.statemachine.shards.service import (
     ALIGNED_BYTES_MAX,
     ALIGNED_MAX,
     EVERYTHING,
@@ -83,13 +85,11 @@ from raftdoc.statemachine.service import (
     load_service,
     spread_of,
 )
-from raftdoc.statemachine.shard_commands import describe, describe_log
 from raftdoc.statemachine.staging import Ahead, Locked, Staged, load_number, load_progress, state_format
-from raftdoc.statemachine.transaction_commands import Transaction
-from raftdoc.statemachine.transaction_limits import LARGE_LEVEL
-from raftdoc.statemachine.unique_lookup import Lookup, look_up
-from raftdoc.statemachine.update_commands import Modify
-from raftdoc.statemachine.update_steps import ATOMIC_STEPS_MAX
+from raftdoc.statemachine.transactions.handlers import Transaction
+from raftdoc.statemachine.transactions.locks import forget_ended, load_prepared
+from raftdoc.statemachine.transactions.open_transactions import OpenTransactions
+from raftdoc.statemachine.transactions.transaction_limits import LARGE_LEVEL
 from raftdoc.storage.engine import Engine, EngineBusy, EngineReads
 from raftdoc.storage.keyspace import GroupKeys, prefix_stop
 

@@ -8,8 +8,8 @@ from typing import Final, NamedTuple
 from raftdoc.document.json_writer import encode_json
 from raftdoc.limits import COLLECTIONS_MAX
 from raftdoc.query.filters.filter import Filter
-from raftdoc.statemachine.change_log import CHANGES_NAME, ChangeBounds, ChangeLog, close_segment, end_of, forget, is_due
-from raftdoc.statemachine.changes import (
+from raftdoc.statemachine.changes.filter_index import FilterIndex
+from raftdoc.statemachine.changes.log import (
     CREATE_COLLECTION,
     DROP_COLLECTION,
     RENAME_COLLECTION,
@@ -17,17 +17,25 @@ from raftdoc.statemachine.changes import (
     WRITER_WITH_OLD,
     ChangeWriter,
 )
+from raftdoc.statemachine.changes.retention import (
+    CHANGES_NAME,
+    ChangeBounds,
+    ChangeLog,
+    close_segment,
+    end_of,
+    forget,
+    is_due,
+)
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.commands import Op
 from raftdoc.statemachine.dispatch import Command, Handler
-from raftdoc.statemachine.filter_index import FilterIndex
-from raftdoc.statemachine.guards import Guards
-from raftdoc.statemachine.index_records import CollectionIndex
+from raftdoc.statemachine.documents.guards import Guards
+from raftdoc.statemachine.documents.validation import rules_of
+from raftdoc.statemachine.indexes.records import CollectionIndex
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.refusal import Undecided
-from raftdoc.statemachine.service import MOVED, SERVICE_NAME, Service
+from raftdoc.statemachine.shards.service import MOVED, SERVICE_NAME, Service
 from raftdoc.statemachine.staging import Progress, Staged
-from raftdoc.statemachine.validation import rules_of
 from raftdoc.storage.engine import Changes, Engine, EngineSnapshot
 from raftdoc.storage.keyspace import HEAD_BYTES, GroupKeys, KeyKind, prefix_stop
 

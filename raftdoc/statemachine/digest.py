@@ -20,10 +20,10 @@ from __future__ import annotations
 
 from xxhash import xxh3_128_intdigest
 
-from raftdoc.statemachine.change_log import CHANGES_NAME, ChangeLog, parse_log
+from raftdoc.statemachine.changes.retention import CHANGES_NAME, ChangeLog, parse_log
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection, documents_digest, parse_descriptor
 from raftdoc.statemachine.database_slice import DROPPED_PREFIX, documents_name, entries_name
-from raftdoc.statemachine.index_records import entries_digest
+from raftdoc.statemachine.indexes.records import entries_digest
 from raftdoc.statemachine.staging import DIGEST_MASK, STATE_NAME, Progress, digest_of, encode_progress
 from raftdoc.storage.engine import Engine, EngineSnapshot
 from raftdoc.storage.keyspace import COLLECTION_ID_BYTES, HEAD_BYTES, GroupKeys, KeyKind, change_position

@@ -10,9 +10,9 @@ import msgpack
 from raftdoc.errors import FormatTooNew, StateCorrupt
 from raftdoc.levels import LEVEL_MAX
 from raftdoc.raft.messages import Entry, EntryKind
+from raftdoc.statemachine.idempotency.records import Requests
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.refusal import Refused, Undecided
-from raftdoc.statemachine.requests import Requests
 from raftdoc.statemachine.staging import Staged
 
 Command: TypeAlias = Sequence[Any]

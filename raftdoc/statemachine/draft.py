@@ -18,7 +18,7 @@ from raftdoc.errors import InvalidRequest
 from raftdoc.ids import Index
 from raftdoc.limits import KIB
 from raftdoc.query.indexes.keys import IndexKeyMaker
-from raftdoc.statemachine.changes_since import changed, query_of
+from raftdoc.statemachine.changes.since import changed, query_of
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.database_slice import EMPTY_OPTIONS, DatabaseSlice
 from raftdoc.statemachine.effort import ENDLESS, TakesLong

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from raftdoc.limits import DOCUMENT_BYTES_MAX
-from raftdoc.statemachine.update_steps import ChangeKind, EncodedChange
+from raftdoc.statemachine.documents.update_steps import ChangeKind, EncodedChange
 
 ENDLESS: Final = 1 << 62
 """The allowance in a thread."""

@@ -28,11 +28,11 @@ from raftdoc.query.reads.by_index import ByIndex
 from raftdoc.query.validation.rules import CollectionRules
 from raftdoc.statemachine.checksum import Checksum
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection, stored_document
-from raftdoc.statemachine.index_estimate import KeptEstimates
-from raftdoc.statemachine.index_reads import IndexView
-from raftdoc.statemachine.index_records import IndexInfo
+from raftdoc.statemachine.indexes.estimate import KeptEstimates
+from raftdoc.statemachine.indexes.reads import IndexView
+from raftdoc.statemachine.indexes.records import IndexInfo
 from raftdoc.statemachine.outcome import CollectionInfo, StoredDocument
-from raftdoc.statemachine.service import LOG_SETTINGS, Distribution, Service, spread_of
+from raftdoc.statemachine.shards.service import LOG_SETTINGS, Distribution, Service, spread_of
 from raftdoc.storage.engine import Engine, EngineSnapshot
 from raftdoc.storage.keyspace import prefix_stop
 from raftdoc.storage.overlay import OverlaidSnapshot

@@ -20,8 +20,8 @@ from raftdoc.levels import LEVEL_MAX
 from raftdoc.limits import APPLY_FETCH_KEYS
 from raftdoc.raft.messages import Entry
 from raftdoc.statemachine.effort import ENDLESS, TakesLong
+from raftdoc.statemachine.idempotency.queues import QueueSlice
 from raftdoc.statemachine.outcome import Outcome
-from raftdoc.statemachine.request_queues import QueueSlice
 from raftdoc.storage.engine import Changes, Engine, EngineReads
 from raftdoc.storage.keyspace import HEAD_BYTES, GroupKeys
 

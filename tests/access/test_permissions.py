@@ -19,9 +19,10 @@ from raftdoc.errors import AccessDenied, InvalidRequest
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.spec_size import SHORT
 from raftdoc.routing.requests import Request
-from raftdoc.statemachine import commands, update_steps
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import ChangeKind, StepResult, encode_results
 from raftdoc.statemachine.outcome import Outcome
-from raftdoc.statemachine.update_steps import ChangeKind, StepResult, encode_results
 from tests.statemachine.histories import Runner
 
 DOCUMENTS = [{"_id": id, "mine": id % 2, "open": id // 2} for id in range(4)]

@@ -43,7 +43,7 @@ async def test_a_user_who_is_refused_is_named_and_keeps_no_other_from_coming_bac
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     """The administrator of a new cluster takes a place."""
-    monkeypatch.setattr("raftdoc.statemachine.access_commands.USERS_MAX", 2)
+    monkeypatch.setattr("raftdoc.statemachine.catalog.access_handlers.USERS_MAX", 2)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     await ask("PUT", "/v1/users/ada", {"password": PASSWORD, "roles": ["root"]})
     monkeypatch.setenv("RAFTDOC_TOKEN", (await ask("POST", "/v1/login", by="ada")).json()["session"])

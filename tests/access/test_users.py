@@ -67,7 +67,7 @@ async def test_the_first_user_has_to_administrate(ask: Ask) -> None:
 async def test_one_token_too_many_is_not_refused_as_one_that_exists(
     locked: Ask, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftdoc.statemachine.access_commands.TOKENS_MAX", 0)
+    monkeypatch.setattr("raftdoc.statemachine.catalog.access_handlers.TOKENS_MAX", 0)
     refused = await locked("PUT", "/v1/tokens/ci", {}, by="ada")
     assert (refused.status, refused.code) == (409, "limit_reached")
     assert refused.json()["detail"] == "a cluster can have at most 10000 tokens"
@@ -76,7 +76,7 @@ async def test_one_token_too_many_is_not_refused_as_one_that_exists(
 async def test_a_new_token_takes_the_room_of_the_one_that_has_expired_first(
     world: World, locked: Ask, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftdoc.statemachine.access_commands.TOKENS_MAX", 3)
+    monkeypatch.setattr("raftdoc.statemachine.catalog.access_handlers.TOKENS_MAX", 3)
     database = world.database("n1")
     for name, expires_ms in (("a", 2), ("b", 1), ("c", None)):
         request = database.own_step(world.request())

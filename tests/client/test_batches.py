@@ -14,7 +14,7 @@ from raftdoc.client import errors
 from raftdoc.client.batches import LANES_MAX
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.options import ClientOptions
-from raftdoc.statemachine.requests import shared_key
+from raftdoc.statemachine.idempotency.records import shared_key
 from tests.client.scripted import answer
 from tests.client.virtual import Cluster, Health
 

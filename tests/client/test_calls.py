@@ -11,7 +11,7 @@ from raftdoc.client import errors
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.generated_ids import KeySource
 from raftdoc.client.options import CallOptions, ClientOptions
-from raftdoc.statemachine.requests import uuid7_time_ms
+from raftdoc.statemachine.idempotency.records import uuid7_time_ms
 from tests.client.scripted import Act, Received, ScriptedServer, answer, echo, problem, running
 from tests.client.virtual import Cluster
 

@@ -25,7 +25,7 @@ from raftdoc.client.connection import Connection
 from raftdoc.client.files import Body
 from raftdoc.client.options import CallOptions, ClientOptions
 from raftdoc.http.codings import pack
-from raftdoc.statemachine.requests import uuid7_time_ms
+from raftdoc.statemachine.idempotency.records import uuid7_time_ms
 from tests.client.scripted import Received, ScriptedServer, answer, problem, running
 
 CONTENT = bytes(range(251)) * 4000

@@ -125,7 +125,7 @@ async def test_work_that_meets_a_bug_is_shown_and_tried_again(
     for module in (driver, file_keeper, janitor, transaction_keeper):
         monkeypatch.setattr(module, "ROUND_INTERVAL_S", 0.005)
     monkeypatch.setattr(replica_scheduler, "IDLE_INTERVAL_S", 0.005)
-    monkeypatch.setattr("raftdoc.statemachine.open_transactions.OpenTransactions.__bool__", lambda _: True)
+    monkeypatch.setattr("raftdoc.statemachine.transactions.open_transactions.OpenTransactions.__bool__", lambda _: True)
     async with World(count=1) as world:
         await world.create()
         shop, bugs = world.database("n1"), world.members[N1].fatal

@@ -11,7 +11,7 @@ from raftdoc.cluster.diagnostics.findings import Backup, Cluster, Group, Member,
 from raftdoc.cluster.diagnostics.health import _backup
 from raftdoc.cluster.diagnostics.report import Report
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
-from raftdoc.statemachine.backup_schedules import BackupSchedule
+from raftdoc.statemachine.catalog.backup_schedules import BackupSchedule
 
 N1, N2, N3 = NODES = NodeId("n1"), NodeId("n2"), NodeId("n3")
 SHOP = GroupId(7)

@@ -12,7 +12,7 @@ from raftdoc.errors import DeadlineExceeded, NotFound
 from raftdoc.ids import CATALOG_GROUP, NodeId, StoreId
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.catalog_records import DatabaseRecord
+from raftdoc.statemachine.catalog.records import DatabaseRecord
 from tests.database.world import World
 
 FOUNDERS = ("n1", "n2", "n3")

@@ -30,7 +30,7 @@ from raftdoc.node import staleness
 from raftdoc.routing import leaders
 from raftdoc.sharding import GiveUp, GroupState, Step
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.catalog_machine import DatabaseRecord, GroupRecord
+from raftdoc.statemachine.catalog.machine import DatabaseRecord, GroupRecord
 from raftdoc.statemachine.outcome import Outcome
 from tests.database.world import CLUSTER, World
 

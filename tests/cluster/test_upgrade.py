@@ -11,8 +11,8 @@ from raftdoc.errors import NodeTooOld, NodeUnreachable
 from raftdoc.ids import CATALOG_GROUP, ClusterId, NodeId, StoreId
 from raftdoc.levels import LEVEL_MAX, LEVEL_MIN, LEVELS
 from raftdoc.limits import MIB
-from raftdoc.statemachine import update_commands, update_steps
-from raftdoc.statemachine.update_steps import Mode
+from raftdoc.statemachine.documents import update_steps, updates
+from raftdoc.statemachine.documents.update_steps import Mode
 from tests.database.world import World
 
 OLD_FORMAT, NEW_FORMAT = LEVELS[LEVEL_MIN].disk_format, LEVELS[LEVEL_MAX].disk_format
@@ -150,7 +150,7 @@ async def test_node_that_joins_comes_to_the_level_of_the_cluster_and_its_format(
 
 async def test_lines_that_level_one_has_refused_stay_refused_after_the_upgrade(monkeypatch: pytest.MonkeyPatch) -> None:
     """The caller has sent them again under another key, so the retry of the first would do them twice."""
-    monkeypatch.setattr(update_commands, "LIMIT_OF_BULK", update_commands.LIMIT_OF_BULK._replace(work_bytes=1))
+    monkeypatch.setattr(updates, "LIMIT_OF_BULK", updates.LIMIT_OF_BULK._replace(work_bytes=1))
     items = [BulkItem(id, update_steps.insert(id, b'{"_id":%d}' % id), None, 10) for id in range(3)]
 
     async def codes() -> list[str]:

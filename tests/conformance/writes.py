@@ -10,9 +10,9 @@ from raftdoc.database.updates.plan import Found, Plan, UpdateSpec
 from raftdoc.document import id_key
 from raftdoc.routing.outcomes import error_of
 from raftdoc.statemachine import commands
+from raftdoc.statemachine.documents.update_steps import ReturnDocument as Shown
+from raftdoc.statemachine.documents.update_steps import Step
 from raftdoc.statemachine.outcome import Outcome
-from raftdoc.statemachine.update_steps import ReturnDocument as Shown
-from raftdoc.statemachine.update_steps import Step
 
 from .database import NOW_MS, Database
 

@@ -9,7 +9,7 @@ import orjson
 from raftdoc.document import id_key
 from raftdoc.errors import Compacted
 from raftdoc.ids import REVISION_ORDINAL_BITS, Index
-from raftdoc.statemachine.changes import Change
+from raftdoc.statemachine.changes.log import Change
 from raftdoc.statemachine.outcome import StoredDocument
 
 Key = tuple[str, bytes]

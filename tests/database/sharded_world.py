@@ -31,12 +31,14 @@ from raftdoc.ids import GroupId, Incarnation, Index, Term
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.raft.messages import Entry, EntryKind
 from raftdoc.simulation.nodes.event_loop import OWNER, VirtualLoop
-from raftdoc.statemachine import checks, commands, update_steps
+from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import ChangesAction, Op, Part
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import recompute_digest
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import ChangeKind
 from raftdoc.statemachine.outcome import Idempotency, Outcome
-from raftdoc.statemachine.update_steps import ChangeKind
+from raftdoc.statemachine.transactions import checks
 from raftdoc.storage.keyspace import GroupKeys
 from raftdoc.storage.memory import MemoryEngine
 

@@ -31,8 +31,8 @@ from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import Op
+from raftdoc.statemachine.documents.update_steps import ChangeKind, Mode, insert
 from raftdoc.statemachine.outcome import Outcome, StoredDocument
-from raftdoc.statemachine.update_steps import ChangeKind, Mode, insert
 from tests.database.world import World
 
 DB, COLLECTION = "shop", "orders"

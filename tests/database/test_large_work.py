@@ -31,9 +31,9 @@ from raftdoc.query.reads.answers import aggregate_work, get_many_work
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_aggregate, parse_get_many
 from raftdoc.routing.requests import Request
-from raftdoc.statemachine import changes
-from raftdoc.statemachine.transaction_commands import CheckKind
-from raftdoc.statemachine.update_steps import ReturnDocument
+from raftdoc.statemachine.changes import log as changes
+from raftdoc.statemachine.documents.update_steps import ReturnDocument
+from raftdoc.statemachine.transactions.handlers import CheckKind
 from tests.database.world import World
 from tests.database.writing_outputs import write
 

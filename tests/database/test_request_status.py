@@ -22,10 +22,10 @@ from raftdoc.ids import NodeId
 from raftdoc.levels import LEVEL_MAX
 from raftdoc.limits import IDEMPOTENCY_RETENTION_MS, MIB
 from raftdoc.routing.directory import database_machine
-from raftdoc.statemachine import update_steps
 from raftdoc.statemachine.database_machine import DatabaseMachine
-from raftdoc.statemachine.requests import FORGET_PER_ENTRY_MAX, RequestBounds
-from raftdoc.statemachine.update_steps import STEPS_MAX, ChangeKind, Mode, ReturnDocument
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import STEPS_MAX, ChangeKind, Mode, ReturnDocument
+from raftdoc.statemachine.idempotency.records import FORGET_PER_ENTRY_MAX, RequestBounds
 from tests.database.world import LateClock, SteadyClock, World
 
 COUNT = (2 * CHUNKS_IN_FLIGHT + 3) * CHUNK_DOCUMENTS + 5

@@ -12,9 +12,9 @@ WORLD = "tests.database.sharded_world"
 COORDINATOR = "raftdoc.database.transactions.coordinator"
 SETTLER = "raftdoc.database.transactions.intent_resolver"
 READING = "raftdoc.database.transactions.reading"
-LOCKS = "raftdoc.statemachine.locks"
-PREPARE = "raftdoc.statemachine.prepare_commands"
-DECIDE = "raftdoc.statemachine.decide_commands"
+LOCKS = "raftdoc.statemachine.transactions.locks"
+PREPARE = "raftdoc.statemachine.transactions.prepare"
+DECIDE = "raftdoc.statemachine.transactions.decide"
 
 
 class Fault(NamedTuple):
@@ -95,7 +95,7 @@ FAULTS = (
     Fault(
         "a repeated commit is done again",
         Piece(
-            "raftdoc.statemachine.requests",
+            "raftdoc.statemachine.idempotency.records",
             "        stored = staged.get(record_key)\n        if stored is not None:",
             "        stored = staged.get(record_key)\n        if stored is not None and False:",
         ),

@@ -31,7 +31,7 @@ from raftdoc.query.spill import MemorySpillStore
 from raftdoc.routing.callers import Callers
 from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
-from raftdoc.statemachine.catalog_machine import NodeRecord
+from raftdoc.statemachine.catalog.machine import NodeRecord
 from raftdoc.statemachine.outcome import Idempotency
 from raftdoc.storage.data_directory import FORMAT_MIN
 from raftdoc.storage.log.log import SharedLog

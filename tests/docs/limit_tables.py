@@ -19,8 +19,8 @@ from raftdoc.query.sort import SORT_FIELDS_MAX
 from raftdoc.query.spec_size import PROGRAMS_MAX
 from raftdoc.query.values.extent import CHARACTERS_MAX, DEPTH_MAX, VALUES_MAX
 from raftdoc.statemachine.commands import CREATE_MANY_ITEMS_MAX
-from raftdoc.statemachine.transaction_limits import LARGE, SMALL
-from raftdoc.statemachine.update_steps import ATOMIC_STEPS_MAX
+from raftdoc.statemachine.documents.update_steps import ATOMIC_STEPS_MAX
+from raftdoc.statemachine.transactions.transaction_limits import LARGE, SMALL
 
 HEAD = ("Limit", "Value")
 

@@ -27,8 +27,8 @@ from raftdoc.errors import (
 )
 from raftdoc.gateway.protocol.failures import describe, describe_write
 from raftdoc.routing.outcomes import error_of
+from raftdoc.statemachine.documents.update_steps import STEPS_MAX
 from raftdoc.statemachine.outcome import Outcome
-from raftdoc.statemachine.update_steps import STEPS_MAX
 from tests.database.world import World
 
 Send: TypeAlias = Callable[[], Awaitable[Outcome]]

@@ -404,7 +404,7 @@ async def test_lost_history_advises_what_a_driver_can_do(orders: Any, monkeypatc
     async with await orders.watch() as stream:
         token = stream.resume_token
     await orders.insert_one({"_id": 1})
-    monkeypatch.setattr("raftdoc.statemachine.changes.ChangeView.first", 1 << 60)
+    monkeypatch.setattr("raftdoc.statemachine.changes.log.ChangeView.first", 1 << 60)
     with pytest.raises(OperationFailure, match="no longer kept: begin again, without a token") as refusal:
         await take(await orders.watch(resume_after=token), 1)
     assert refusal.value.code == 286

@@ -18,7 +18,7 @@ import pytest
 from pymongo.errors import OperationFailure
 
 from raftdoc.gateway.transactions import pending, write_conflicts
-from raftdoc.statemachine import filter_index
+from raftdoc.statemachine.changes import filter_index
 from tests.database.world import World
 
 from .test_pending import some_call

@@ -15,7 +15,7 @@ from raftdoc.gateway.transactions import held_writes, pending, write_set
 from raftdoc.query.filters.filter import Filter
 from raftdoc.statemachine.draft import Draft
 from raftdoc.statemachine.outcome import Outcome
-from raftdoc.statemachine.transaction_commands import Transaction
+from raftdoc.statemachine.transactions.handlers import Transaction
 from tests.long import examples
 
 

@@ -25,10 +25,10 @@ from raftdoc.gateway.transactions import open_transactions as transactions
 from raftdoc.gateway.transactions import write_conflicts
 from raftdoc.limits import MIB, NS_PER_MS, REQUEST_TIMEOUT_MS
 from raftdoc.node.parser import Parser
-from raftdoc.statemachine import transaction_limits
 from raftdoc.statemachine.draft import Draft
 from raftdoc.statemachine.outcome import Outcome
-from raftdoc.statemachine.transaction_commands import Transaction
+from raftdoc.statemachine.transactions import transaction_limits
+from raftdoc.statemachine.transactions.handlers import Transaction
 from raftdoc.telemetry.metrics import Registry
 from tests.database.world import World
 

@@ -16,9 +16,9 @@ MODULES = (
     "raftdoc.access.tokens",
     "raftdoc.auth.permissions",
     # Locks and two-phase commit
-    "raftdoc.statemachine.locks",
-    "raftdoc.statemachine.prepare_commands",
-    "raftdoc.statemachine.decide_commands",
+    "raftdoc.statemachine.transactions.locks",
+    "raftdoc.statemachine.transactions.prepare",
+    "raftdoc.statemachine.transactions.decide",
     "raftdoc.database.transactions.coordinator",
     "raftdoc.database.transactions.intent_resolver",
     # Consistent snapshots over shards
@@ -32,7 +32,7 @@ MODULES = (
     "raftdoc.tools.backup.compaction",
     "raftdoc.tools.backup.latest",
     # Idempotency
-    "raftdoc.statemachine.requests",
+    "raftdoc.statemachine.idempotency.records",
     "raftdoc.routing.fingerprints",
     "raftdoc.api.protocol.idempotency",
 )

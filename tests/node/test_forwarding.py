@@ -21,9 +21,10 @@ from raftdoc.ids import GroupId, NodeId
 from raftdoc.limits import DOCUMENT_BYTES_CEILING, FRAME_BYTES_MAX
 from raftdoc.node.forwarding import Forwarding, Served
 from raftdoc.node.proposals import Proposal
-from raftdoc.statemachine import commands, update_steps
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import ReturnDocument
 from raftdoc.statemachine.outcome import Outcome
-from raftdoc.statemachine.update_steps import ReturnDocument
 from raftdoc.wire.messages import Forward, Forwarded
 
 LEADER, ASKER, GROUP = NodeId("n1"), NodeId("n2"), GroupId(4)

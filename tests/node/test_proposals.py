@@ -13,11 +13,12 @@ from raftdoc.ids import GroupId, Index, NodeId, Term, revision
 from raftdoc.limits import ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX, LONG_IN_FLIGHT_US_MAX
 from raftdoc.node.proposals import Hold, Proposal, Proposals
 from raftdoc.raft.messages import Entry, EntryKind
-from raftdoc.statemachine import commands, update_steps
+from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import Part
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import Mode
+from raftdoc.statemachine.idempotency.records import PART_MARK
 from raftdoc.statemachine.outcome import Idempotency, Outcome
-from raftdoc.statemachine.requests import PART_MARK
-from raftdoc.statemachine.update_steps import Mode
 
 
 class Recorded:

@@ -7,7 +7,7 @@ from raftdoc.node.health import Verdict
 from raftdoc.node.replica import Replica
 from raftdoc.raft import Rejection, RejectReason, Role
 from raftdoc.raft.messages import AppendEntries, ReadIndexRequest, ReadIndexResponse, TimeoutNow
-from raftdoc.statemachine.catalog_machine import CatalogMachine
+from raftdoc.statemachine.catalog.machine import CatalogMachine
 from raftdoc.storage.keyspace import GroupKeys
 from raftdoc.storage.memory import MemoryEngine
 

@@ -28,7 +28,7 @@ from raftdoc.query.reads.requests import parse_aggregate, parse_count, parse_fin
 from raftdoc.raft import CatchUp
 from raftdoc.routing import leaders
 from raftdoc.routing.requests import Request
-from raftdoc.statemachine.update_steps import ChangeKind, ReturnDocument
+from raftdoc.statemachine.documents.update_steps import ChangeKind, ReturnDocument
 from tests.database.world import World
 
 

@@ -69,7 +69,7 @@ ELSEWHERE = (
     ),
     Fault(
         "no memory of idempotency keys",
-        "raftdoc.statemachine.requests",
+        "raftdoc.statemachine.idempotency.records",
         "        stored = staged.get(record_key)\n        if stored is not None:",
         "        stored = staged.get(record_key)\n        if stored is not None and False:",
     ),
@@ -81,7 +81,7 @@ ELSEWHERE = (
     ),
     Fault(
         "idempotency keys expire by the local clock",
-        "raftdoc.statemachine.requests",
+        "raftdoc.statemachine.idempotency.records",
         "is_expired = oldest.expires_ms <= staged.time_ms",
         "is_expired = oldest.expires_ms <= __import__('time').time_ns() // 1_000_000",
     ),
@@ -177,7 +177,7 @@ NODES = (
     ),
     Fault(
         "an index that keeps what was deleted",
-        "raftdoc.statemachine.index_maintenance",
+        "raftdoc.statemachine.indexes.maintenance",
         "    plan.index.remove_entries(staged, id_key, plan.removed)\n",
         "",
     ),
@@ -195,31 +195,31 @@ NODES = (
     ),
     Fault(
         "checks of a transaction that nobody judges",
-        "raftdoc.statemachine.transaction_commands",
+        "raftdoc.statemachine.transactions.handlers",
         "time_ms=staged.time_ms) if failed else None",
         "time_ms=staged.time_ms) if False else None",
     ),
     Fault(
         "a check of what a filter finds that sees no phantoms",
-        "raftdoc.statemachine.changes_since",
+        "raftdoc.statemachine.changes.since",
         "documents = parsed(change.old, change.document)",
         "documents = parsed(change.old)",
     ),
     Fault(
         "a check of what a filter finds, from the commit on",
-        "raftdoc.statemachine.transaction_commands",
+        "raftdoc.statemachine.transactions.handlers",
         "dict(argument).get(staged.keys.group)",
         "staged.index - 1",
     ),
     Fault(
         "a check of what a filter finds that misses its own entry",
-        "raftdoc.statemachine.changes_since",
+        "raftdoc.statemachine.changes.since",
         "    for key in sorted([key for key in staged.changes if start <= key < stop]):\n",
         "    for key in ():\n",
     ),
     Fault(
         "a check of what a filter finds over a log that began later",
-        "raftdoc.statemachine.changes_since",
+        "raftdoc.statemachine.changes.since",
         "    return log.first <= after and (not with_old or (log.first_old is not None and log.first_old <= after))\n",
         "    return log.first_old is not None\n",
     ),
@@ -231,7 +231,7 @@ NODES = (
     ),
     Fault(
         "a feed that does not look whether its changes are still there",
-        "raftdoc.statemachine.changes",
+        "raftdoc.statemachine.changes.log",
         "        if after < self.first:\n",
         "        if after < 0:\n",
     ),
@@ -269,7 +269,7 @@ NODES = (
     ),
     Fault(
         "a part that is made like an earlier home",
-        "raftdoc.statemachine.shard_commands",
+        "raftdoc.statemachine.shards.handlers",
         "    if (epoch, as_of) < (service.epoch, service.aligned):\n",
         "    if False:\n",
         test="statemachine/test_shards.py::test_a_late_alignment_does_not_bring_back_a_dropped_collection",

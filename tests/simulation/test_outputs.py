@@ -124,7 +124,7 @@ def test_only_the_fence_keeps_stalled_steps_out(monkeypatch: pytest.MonkeyPatch,
         return run_seed(seed, plan=plan).verdict
 
     with monkeypatch.context() as planted:
-        planted.setattr("raftdoc.statemachine.fences.check_epoch", lambda *_: None)
+        planted.setattr("raftdoc.statemachine.fencing.fences.check_epoch", lambda *_: None)
         seed = next((seed for seed in range(1, 20) if "results are mixed" in verdict(seed)), None)
     assert seed is not None
     assert verdict(seed) == "ok"

@@ -6,7 +6,7 @@ import pytest
 
 from raftdoc.simulation.nodes.plan import MS, Plan
 from raftdoc.simulation.nodes.run import run_seed
-from raftdoc.statemachine.requests import PART_MARK
+from raftdoc.statemachine.idempotency.records import PART_MARK
 
 
 @pytest.mark.parametrize("between", ["-", f"-{PART_MARK}"], ids=["no step", "a step of no request"])

@@ -11,10 +11,11 @@ from raftdoc.document import id_key, with_id
 from raftdoc.errors import NotFound
 from raftdoc.query.indexes.definition import parse_index_definition
 from raftdoc.raft.messages import Entry
-from raftdoc.statemachine import commands, update_steps
+from raftdoc.statemachine import commands
 from raftdoc.statemachine.collection import load_collections
 from raftdoc.statemachine.database_machine import DatabaseMachine
-from raftdoc.statemachine.update_steps import ChangeKind, Mode
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import ChangeKind, Mode
 from raftdoc.storage.engine import Changes
 from raftdoc.storage.keyspace import prefix_stop
 from raftdoc.storage.memory import MemoryEngine

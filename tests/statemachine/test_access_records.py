@@ -7,8 +7,8 @@ import pytest
 from raftdoc.access.passwords import PasswordKeys
 from raftdoc.cluster.factory import load_machine
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.access_commands import _without
-from raftdoc.statemachine.access_records import AccessState, RoleRecord, UserRecord
+from raftdoc.statemachine.catalog.access_handlers import _without
+from raftdoc.statemachine.catalog.access_records import AccessState, RoleRecord, UserRecord
 from raftdoc.statemachine.commands import AccessKind
 from raftdoc.storage.memory import MemoryEngine
 

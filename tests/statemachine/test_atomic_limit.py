@@ -9,8 +9,9 @@ from raftdoc.errors import TooLarge
 from raftdoc.limits import ATOMIC_KEYS_MAX, INDEXES_MAX
 from raftdoc.query.indexes.definition import parse_index_definition
 from raftdoc.routing.outcomes import error_of
-from raftdoc.statemachine import commands, update_steps
-from raftdoc.statemachine.update_steps import Mode
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import Mode
 
 from .histories import Runner
 

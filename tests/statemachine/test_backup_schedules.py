@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from raftdoc.ids import GroupId
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.backup_schedules import BackupSchedule
-from raftdoc.statemachine.catalog_machine import CatalogMachine
+from raftdoc.statemachine.catalog.backup_schedules import BackupSchedule
+from raftdoc.statemachine.catalog.machine import CatalogMachine
 
 from .test_catalog_machine import KEYS, Catalog, _database
 

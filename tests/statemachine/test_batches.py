@@ -10,8 +10,9 @@ from hypothesis import strategies as st
 
 from raftdoc.document import id_key
 from raftdoc.query.indexes.definition import parse_index_definition
-from raftdoc.statemachine import commands, update_steps
-from raftdoc.statemachine.update_steps import Mode, Step
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import Mode, Step
 from tests.long import examples
 
 from .histories import Runner, contents

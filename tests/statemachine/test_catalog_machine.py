@@ -11,7 +11,7 @@ from raftdoc.ids import CATALOG_GROUP, ClusterId, GroupId, Incarnation, NodeId, 
 from raftdoc.levels import LEVEL_MAX, LEVEL_MIN
 from raftdoc.limits import CLUSTER_NODES_MAX, DATABASES_MAX, GROUPS_MAX, SHARDS_MAX
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.catalog_machine import CatalogMachine, NodeRecord
+from raftdoc.statemachine.catalog.machine import CatalogMachine, NodeRecord
 from raftdoc.statemachine.digest import recompute_digest
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.storage.engine import EngineBusy

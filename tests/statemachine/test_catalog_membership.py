@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from raftdoc.ids import CATALOG_GROUP, ClusterId, GroupId, Incarnation, NodeId, StoreId
 from raftdoc.limits import CLUSTER_NODES_MAX
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.catalog_machine import CatalogMachine, NodeRecord
+from raftdoc.statemachine.catalog.machine import CatalogMachine, NodeRecord
 from raftdoc.statemachine.digest import recompute_digest
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.storage.keyspace import GroupKeys

@@ -6,7 +6,7 @@ import msgpack
 
 from raftdoc.ids import GroupId, NodeId
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.catalog_machine import CatalogMachine, RebalancingRecord
+from raftdoc.statemachine.catalog.machine import CatalogMachine, RebalancingRecord
 
 from .test_catalog_membership import KEYS, Catalog
 

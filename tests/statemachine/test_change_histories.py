@@ -12,13 +12,14 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from raftdoc.document import DocumentId, id_key
 from raftdoc.errors import Compacted
 from raftdoc.raft.messages import Entry
-from raftdoc.statemachine import commands, update_steps
-from raftdoc.statemachine.change_log import ChangeBounds
-from raftdoc.statemachine.changes import Change
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.changes.log import Change
+from raftdoc.statemachine.changes.retention import ChangeBounds
 from raftdoc.statemachine.commands import ChangesAction
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import recompute_digest
-from raftdoc.statemachine.update_steps import ChangeKind, Mode
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import ChangeKind, Mode
 from raftdoc.storage.memory import MemoryEngine
 from tests.long import examples
 

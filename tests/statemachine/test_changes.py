@@ -8,12 +8,13 @@ from raftdoc.document import id_key
 from raftdoc.errors import Compacted
 from raftdoc.limits import CHANGES_KEEP_MS, CHANGES_UNREAD_MS_MAX
 from raftdoc.query.indexes.definition import parse_index_definition
-from raftdoc.statemachine import commands, update_steps
-from raftdoc.statemachine.changes import Change
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.changes.log import Change
 from raftdoc.statemachine.commands import ChangesAction
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import recompute_digest
-from raftdoc.statemachine.update_steps import ChangeKind, Mode
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import ChangeKind, Mode
 
 from .histories import KEYS, Runner, contents, document
 

@@ -15,14 +15,16 @@ from raftdoc.ids import ClusterId, GroupId, Index, NodeId, StoreId
 from raftdoc.levels import LEVEL_MAX, LEVEL_MIN
 from raftdoc.limits import COMMAND_BYTES_MAX
 from raftdoc.query.indexes.definition import parse_index_definition
-from raftdoc.statemachine import checks, commands, update_steps
-from raftdoc.statemachine.access_commands import ACCESS_HANDLERS
-from raftdoc.statemachine.backup_schedules import BACKUP_HANDLERS
-from raftdoc.statemachine.catalog_commands import CATALOG_HANDLERS
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.catalog.access_handlers import ACCESS_HANDLERS
+from raftdoc.statemachine.catalog.backup_schedules import BACKUP_HANDLERS
+from raftdoc.statemachine.catalog.handlers import CATALOG_HANDLERS
 from raftdoc.statemachine.commands import AccessKind, Op
 from raftdoc.statemachine.database_commands import CLOSED_HANDLERS, OPEN_HANDLERS
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import Aim, ChangeKind, Mode, ReturnDocument
 from raftdoc.statemachine.outcome import Idempotency
-from raftdoc.statemachine.update_steps import Aim, ChangeKind, Mode, ReturnDocument
+from raftdoc.statemachine.transactions import checks
 
 KEY = Idempotency("k", b"f" * 16, 7)
 DOCUMENT = b'{"_id":"a"}'

@@ -11,13 +11,14 @@ from raftdoc.ids import Index, Term
 from raftdoc.levels import LEVEL_MAX
 from raftdoc.limits import APPLY_EFFORT_US_MAX, COLLECTIONS_MAX
 from raftdoc.raft.messages import Entry, EntryKind
-from raftdoc.statemachine import commands, update_steps
+from raftdoc.statemachine import commands
 from raftdoc.statemachine.collection import DOCUMENT_FORMAT, DOCUMENT_HEADER, stored_document
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import recompute_digest
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import Mode
 from raftdoc.statemachine.effort import TakesLong
 from raftdoc.statemachine.outcome import StoredDocument
-from raftdoc.statemachine.update_steps import Mode
 from raftdoc.storage.keyspace import KeyKind
 from raftdoc.storage.memory import MemoryEngine
 from tests.long import examples

@@ -11,9 +11,10 @@ import pytest
 from raftdoc.document import id_key
 from raftdoc.errors import InvalidQuery
 from raftdoc.limits import BODY_DEPTH_MAX, DOCUMENT_BYTES_MAX, FILTER_DEPTH_MAX
-from raftdoc.statemachine import checks, commands
-from raftdoc.statemachine.update_changes import Change
-from raftdoc.statemachine.update_steps import ChangeKind, EncodedChange, change, update
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.documents.update_changes import Change
+from raftdoc.statemachine.documents.update_steps import ChangeKind, EncodedChange, change, update
+from raftdoc.statemachine.transactions import checks
 
 from .histories import Runner
 

@@ -17,9 +17,10 @@ from raftdoc.query.indexes.definition import parse_index_definition
 from raftdoc.query.plans.position_token import Position
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.answers import Work
-from raftdoc.statemachine import commands, update_steps
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import ChangeKind, Step
 from raftdoc.statemachine.reader import DatabaseReader
-from raftdoc.statemachine.update_steps import ChangeKind, Step
 from raftdoc.storage.memory import MemoryEngine
 from raftdoc.storage.overlay import OverlaidSnapshot
 

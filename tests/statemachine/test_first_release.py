@@ -15,10 +15,11 @@ from raftdoc.errors import InvalidRequest
 from raftdoc.levels import LEVEL_MIN
 from raftdoc.query.indexes.definition import parse_index_definition
 from raftdoc.query.updates.update import OPERATORS
-from raftdoc.statemachine import commands, update_steps
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_changes import Change
+from raftdoc.statemachine.documents.update_steps import ChangeKind
 from raftdoc.statemachine.outcome import Idempotency
-from raftdoc.statemachine.update_changes import Change
-from raftdoc.statemachine.update_steps import ChangeKind
 from tests.releases import ROOT, release_or_skip
 
 from .played import played

@@ -12,8 +12,8 @@ from raftdoc.document import JsonValue
 from raftdoc.document.key import encode_key
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.keys import IndexKeyMaker
-from raftdoc.statemachine.index_estimate import KEPT_USES, KeptEstimates, estimated_entries
-from raftdoc.statemachine.index_records import CollectionIndex
+from raftdoc.statemachine.indexes.estimate import KEPT_USES, KeptEstimates, estimated_entries
+from raftdoc.statemachine.indexes.records import CollectionIndex
 from raftdoc.storage.memory import MemoryEngine
 from raftdoc.storage.rocksdb import RocksEngine
 

@@ -10,10 +10,11 @@ import pytest
 from raftdoc.document import id_key
 from raftdoc.query.indexes.definition import parse_index_definition
 from raftdoc.routing.outcomes import error_of
-from raftdoc.statemachine import commands, update_steps
+from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import Part
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import ChangeKind, Mode, decode_results
 from raftdoc.statemachine.outcome import Idempotency
-from raftdoc.statemachine.update_steps import ChangeKind, Mode, decode_results
 
 from .histories import Runner, entry
 
@@ -23,8 +24,8 @@ RETITLE = [update_steps.change(ChangeKind.UPDATE, {"$set": {"title": "new"}})]
 
 @pytest.fixture(autouse=True)
 def room_for_one_document(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftdoc.statemachine.index_room.ENTRY_INDEX_BYTES_MAX", 10_000)
-    monkeypatch.setattr("raftdoc.statemachine.index_room.INSERT_INDEX_BYTES_MAX", 20_000)
+    monkeypatch.setattr("raftdoc.statemachine.indexes.room.ENTRY_INDEX_BYTES_MAX", 10_000)
+    monkeypatch.setattr("raftdoc.statemachine.indexes.room.INSERT_INDEX_BYTES_MAX", 20_000)
 
 
 def document(id: int, letter: str = "x") -> bytes:
@@ -88,7 +89,7 @@ def test_an_insert_of_many_refuses_the_documents_that_have_no_room(level: int, c
 
 
 def test_an_atomic_insert_stops_at_the_document_that_is_too_much(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftdoc.statemachine.atomic_limit.ATOMIC_KEYS_MAX", 30)
+    monkeypatch.setattr("raftdoc.statemachine.documents.atomic_limit.ATOMIC_KEYS_MAX", 30)
     runner = filled(2, INDEX)
     digest = runner.machine.digest()["c"]
     outcome = runner.one(commands.create_many("c", [(id, document(id)) for id in range(3, 13)], atomic=True))

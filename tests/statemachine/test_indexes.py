@@ -17,8 +17,8 @@ from raftdoc.query.indexes.keys import decode_values
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import differing, recompute_digest
-from raftdoc.statemachine.index_maintenance import LEFT_OUT_MAX
-from raftdoc.statemachine.index_reads import after
+from raftdoc.statemachine.indexes.maintenance import LEFT_OUT_MAX
+from raftdoc.statemachine.indexes.reads import after
 from raftdoc.statemachine.outcome import Idempotency
 from raftdoc.statemachine.reader import CollectionReader
 from raftdoc.storage.keyspace import HEAD_BYTES, KeyKind

@@ -14,16 +14,18 @@ from raftdoc.document.shard_hash import spans
 from raftdoc.ids import GroupId, Index
 from raftdoc.levels import LEVEL_MAX
 from raftdoc.query.indexes.definition import parse_index_definition
-from raftdoc.statemachine import checks, commands, update_steps
+from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import ChangesAction, Part
 from raftdoc.statemachine.database_machine import DatabaseMachine
-from raftdoc.statemachine.decide_commands import is_decision
 from raftdoc.statemachine.digest import recompute_digest
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import Mode
 from raftdoc.statemachine.effort import BYTES_PER_US, DOCUMENT, TakesLong
-from raftdoc.statemachine.locks import FORGET_EACH_ENTRIES, patience_ms
 from raftdoc.statemachine.outcome import Idempotency, Outcome
-from raftdoc.statemachine.prepare_commands import LOCK_EFFORT, first_refusal, renumbered
-from raftdoc.statemachine.update_steps import Mode
+from raftdoc.statemachine.transactions import checks
+from raftdoc.statemachine.transactions.decide import is_decision
+from raftdoc.statemachine.transactions.locks import FORGET_EACH_ENTRIES, patience_ms
+from raftdoc.statemachine.transactions.prepare import LOCK_EFFORT, first_refusal, renumbered
 from raftdoc.storage.keyspace import KeyKind
 from raftdoc.storage.memory import MemoryEngine
 
@@ -261,7 +263,7 @@ def with_conditions(count: int, level: int = LEVEL_MAX) -> Shard:
 def test_a_write_that_needs_too_many_tests_waits_from_level_3_on(
     monkeypatch: pytest.MonkeyPatch, count: int, level: int, code: str
 ) -> None:
-    monkeypatch.setattr("raftdoc.statemachine.locks.TESTS_MAX", 2)
+    monkeypatch.setattr("raftdoc.statemachine.transactions.locks.TESTS_MAX", 2)
     assert with_conditions(count, level).apply(commands.put("stock", 0, body(0, 2))).code == code
 
 

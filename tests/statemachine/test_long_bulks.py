@@ -8,10 +8,11 @@ import pytest
 from raftdoc.document import id_key
 from raftdoc.limits import APPLY_EFFORT_US_MAX, LONG_IN_FLIGHT_US_MAX
 from raftdoc.query.indexes.definition import parse_index_definition
-from raftdoc.statemachine import commands, update_steps
+from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import STEPS_MAX, ChangeKind, Mode
 from raftdoc.statemachine.effort import TakesLong
-from raftdoc.statemachine.update_steps import STEPS_MAX, ChangeKind, Mode
 from raftdoc.storage.memory import MemoryEngine
 
 from .histories import KEYS, entry

@@ -9,9 +9,11 @@ import pytest
 from raftdoc.document import id_key
 from raftdoc.ids import Index
 from raftdoc.limits import APPLY_EFFORT_US_MAX
-from raftdoc.statemachine import checks, commands, update_steps
+from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.effort import TakesLong
+from raftdoc.statemachine.transactions import checks
 from raftdoc.storage.memory import MemoryEngine
 
 from .histories import KEYS, document, entry

@@ -16,17 +16,19 @@ from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Incarnation, Index
 from raftdoc.limits import ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX
 from raftdoc.node.proposals import Proposal, cut
 from raftdoc.query.indexes.definition import parse_index_definition
-from raftdoc.statemachine import checks, commands, update_steps
-from raftdoc.statemachine.change_log import load_log
-from raftdoc.statemachine.changes import Change
-from raftdoc.statemachine.checks import Check
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.changes.log import Change
+from raftdoc.statemachine.changes.retention import load_log
 from raftdoc.statemachine.commands import ChangesAction, Part
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import recompute_digest
-from raftdoc.statemachine.index_reads import IndexRef
-from raftdoc.statemachine.locks import FORGET_EACH_ENTRIES
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import ATOMIC_STEPS_MAX, ChangeKind, Step, decode_results
+from raftdoc.statemachine.indexes.reads import IndexRef
 from raftdoc.statemachine.outcome import Idempotency, Outcome
-from raftdoc.statemachine.update_steps import ATOMIC_STEPS_MAX, ChangeKind, Step, decode_results
+from raftdoc.statemachine.transactions import checks
+from raftdoc.statemachine.transactions.checks import Check
+from raftdoc.statemachine.transactions.locks import FORGET_EACH_ENTRIES
 from raftdoc.storage.keyspace import GroupKeys, KeyKind
 from raftdoc.storage.memory import MemoryEngine
 
@@ -301,7 +303,7 @@ def test_a_condition_is_judged_by_what_is_already_prepared(runner, is_prepared) 
 
 def test_many_conditions_lock_only_what_they_are_about(runner, monkeypatch) -> None:
     """With more tests than one for each document, everything would be locked."""
-    monkeypatch.setattr("raftdoc.statemachine.locks.TESTS_MAX", 2)
+    monkeypatch.setattr("raftdoc.statemachine.transactions.locks.TESTS_MAX", 2)
     low, high = ([since(runner, {"qty": qty, "of": None}) for qty in range(start, start + 20)] for start in (10, 30))
     assert runner.one(prepare(T, *low, writes=[insert("a", qty=50)])).is_ok
     assert runner.one(prepare(U, *high, since(runner, {"qty": 50}), writes=[])).code == "locked"
@@ -530,7 +532,7 @@ def entries_of(machine: DatabaseMachine, ids: Sequence[bytes]) -> list[list[byte
 def test_the_writes_that_one_entry_finishes_have_positions_enough(monkeypatch, has_applied: bool) -> None:
     """Here a transaction has one write at most. A new leader may not have applied the votes yet."""
     bits = REVISION_ORDINAL_BITS - (ATOMIC_STEPS_MAX - 1).bit_length()
-    monkeypatch.setattr("raftdoc.statemachine.changes.REVISION_ORDINAL_BITS", bits)
+    monkeypatch.setattr("raftdoc.statemachine.changes.log.REVISION_ORDINAL_BITS", bits)
     runner = Runner()
     runner.run(commands.put("stock", "ink", b'{"_id":"ink"}'), commands.set_changes(ChangesAction.KEEP))
     ids = [commands.transaction_id(DEADLINE_MS, number.to_bytes(7)) for number in range(ENTRY_COMMANDS_MAX)]

@@ -9,11 +9,13 @@ from raftdoc.document import id_key
 from raftdoc.document.shard_hash import spans
 from raftdoc.errors import NotFound, UpgradeUnfinished
 from raftdoc.query.indexes.definition import parse_index_definition
-from raftdoc.statemachine import checks, commands, update_steps
+from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import ChangesAction
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import recompute_digest
+from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.outcome import Idempotency
+from raftdoc.statemachine.transactions import checks
 
 from .histories import KEYS, MANY, Runner, contents, document
 

@@ -15,11 +15,12 @@ import pytest
 from raftdoc.document import id_key
 from raftdoc.levels import LEVEL_MAX
 from raftdoc.limits import IDEMPOTENCY_KEY_AHEAD_MS_MAX
-from raftdoc.statemachine import commands, update_steps
+from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import recompute_digest
-from raftdoc.statemachine.outcome import Idempotency, Outcome, Whole
-from raftdoc.statemachine.requests import (
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import ChangeKind, Mode, ReturnDocument
+from raftdoc.statemachine.idempotency.records import (
     FORGET_PER_ENTRY_MAX,
     INLINE_BYTES_MAX,
     PART_MARK,
@@ -28,7 +29,7 @@ from raftdoc.statemachine.requests import (
     RequestBounds,
     shared_key,
 )
-from raftdoc.statemachine.update_steps import ChangeKind, Mode, ReturnDocument
+from raftdoc.statemachine.outcome import Idempotency, Outcome, Whole
 from raftdoc.storage.keyspace import KeyKind
 from raftdoc.storage.memory import MemoryEngine
 

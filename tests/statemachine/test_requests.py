@@ -17,11 +17,13 @@ from raftdoc.ids import Index
 from raftdoc.levels import LEVEL_MAX
 from raftdoc.limits import IDEMPOTENCY_ANSWER_BYTES_MAX, IDEMPOTENCY_KEY_AHEAD_MS_MAX, IDEMPOTENCY_RETENTION_MS
 from raftdoc.query.indexes.definition import parse_index_definition
-from raftdoc.statemachine import commands, update_steps
+from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import recompute_digest
-from raftdoc.statemachine.outcome import Idempotency, Outcome, Whole
-from raftdoc.statemachine.requests import (
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.results import compact_data, expand_data
+from raftdoc.statemachine.documents.update_steps import ReturnDocument
+from raftdoc.statemachine.idempotency.records import (
     FORGET_PER_ENTRY_MAX,
     INLINE_BYTES_MAX,
     KEEPING_LEVEL,
@@ -30,8 +32,7 @@ from raftdoc.statemachine.requests import (
     RequestBounds,
     uuid7_time_ms,
 )
-from raftdoc.statemachine.results import compact_data, expand_data
-from raftdoc.statemachine.update_steps import ReturnDocument
+from raftdoc.statemachine.outcome import Idempotency, Outcome, Whole
 from raftdoc.storage.keyspace import KeyKind
 from raftdoc.storage.memory import MemoryEngine
 from tests.long import examples

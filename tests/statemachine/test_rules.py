@@ -18,12 +18,13 @@ from raftdoc.query.plans.position_token import Position
 from raftdoc.query.reads.answers import FindAnswer, violations_work
 from raftdoc.query.reads.requests import ViolationsQuery
 from raftdoc.query.validation.rules import merged_options
-from raftdoc.statemachine import commands, update_steps
+from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import recompute_digest
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import ChangeKind, Mode, decode_results
 from raftdoc.statemachine.effort import TakesLong
 from raftdoc.statemachine.outcome import Idempotency, Outcome
-from raftdoc.statemachine.update_steps import ChangeKind, Mode, decode_results
 from raftdoc.storage.memory import MemoryEngine
 
 from .histories import KEYS, Runner, contents, entry

@@ -12,10 +12,12 @@ import pytest
 
 from raftdoc.document import DocumentId, encode_json, id_key, with_id
 from raftdoc.query.indexes.definition import parse_index_definition
-from raftdoc.statemachine import checks, commands, update_steps
+from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import ChangesAction, Op, Part
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import Aim, ChangeKind, Mode, ReturnDocument, Step
 from raftdoc.statemachine.outcome import Idempotency, Whole
-from raftdoc.statemachine.update_steps import Aim, ChangeKind, Mode, ReturnDocument, Step
+from raftdoc.statemachine.transactions import checks
 from tests.releases import ROOT, release_or_skip
 
 from .histories import KEYS, Runner, uuid7

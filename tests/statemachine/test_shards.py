@@ -10,12 +10,14 @@ from raftdoc.errors import Moved, NotFound, OnePartOnly
 from raftdoc.ids import Index
 from raftdoc.limits import KIB
 from raftdoc.query.indexes.definition import parse_index_definition
-from raftdoc.statemachine import checks, commands, update_steps
+from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import Mode
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.statemachine.refusal import LOCKED
-from raftdoc.statemachine.service import ALIGNED_MAX, MOVED, PLAIN, Distribution
-from raftdoc.statemachine.update_steps import Mode
+from raftdoc.statemachine.shards.service import ALIGNED_MAX, MOVED, PLAIN, Distribution
+from raftdoc.statemachine.transactions import checks
 
 from .histories import KEYS, Runner
 

@@ -11,8 +11,8 @@ from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import ChangesAction
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import recompute_digest
+from raftdoc.statemachine.idempotency.records import SHARED_KEY_BYTES, RequestBounds, shared_key
 from raftdoc.statemachine.outcome import Idempotency, Outcome
-from raftdoc.statemachine.requests import SHARED_KEY_BYTES, RequestBounds, shared_key
 from raftdoc.storage.memory import MemoryEngine
 
 from .histories import KEYS, Runner, document, uuid7

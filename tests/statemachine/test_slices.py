@@ -14,8 +14,8 @@ from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import recompute_digest
 from raftdoc.statemachine.effort import TakesLong
+from raftdoc.statemachine.idempotency.records import RequestBounds
 from raftdoc.statemachine.outcome import Outcome
-from raftdoc.statemachine.requests import RequestBounds
 from raftdoc.storage.engine import EngineBusy
 from raftdoc.storage.memory import MemoryEngine
 from tests.long import examples

@@ -9,9 +9,10 @@ import pytest
 from raftdoc.document import id_key
 from raftdoc.errors import PatchConflict, RaftdocError
 from raftdoc.levels import LEVEL_MAX, LEVEL_MIN
-from raftdoc.statemachine import commands, update_steps
-from raftdoc.statemachine.update_changes import Change
-from raftdoc.statemachine.update_steps import ChangeKind
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_changes import Change
+from raftdoc.statemachine.documents.update_steps import ChangeKind
 
 from .histories import Runner
 

@@ -16,12 +16,15 @@ from raftdoc.errors import NotFound, TooLarge, UpgradeUnfinished
 from raftdoc.ids import Index
 from raftdoc.limits import ENTRY_BYTES_MAX, TRANSACTION_ANSWER_BYTES_MAX
 from raftdoc.query.indexes.definition import parse_index_definition
-from raftdoc.statemachine import changes_since, checks, commands, update_steps
-from raftdoc.statemachine.checks import CHECKS_MAX, Check
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.changes import since as changes_since
 from raftdoc.statemachine.digest import recompute_digest
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import ATOMIC_STEPS_MAX, ChangeKind, Step, decode_results
 from raftdoc.statemachine.outcome import Idempotency, Outcome
-from raftdoc.statemachine.transaction_limits import LARGE
-from raftdoc.statemachine.update_steps import ATOMIC_STEPS_MAX, ChangeKind, Step, decode_results
+from raftdoc.statemachine.transactions import checks
+from raftdoc.statemachine.transactions.checks import CHECKS_MAX, Check
+from raftdoc.statemachine.transactions.transaction_limits import LARGE
 
 from .histories import KEYS, Runner, contents
 from .index_histories import expected_entries, stored_entries

@@ -21,11 +21,11 @@ from raftdoc.limits import (
     MIB,
 )
 from raftdoc.query.indexes.definition import parse_index_definition
-from raftdoc.statemachine import commands, update_steps
+from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import recompute_digest
-from raftdoc.statemachine.outcome import Idempotency, Outcome
-from raftdoc.statemachine.update_steps import (
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import (
     ATOMIC_STEPS_MAX,
     STEPS_MAX,
     Aim,
@@ -35,6 +35,7 @@ from raftdoc.statemachine.update_steps import (
     decode_results,
     error_of_reason,
 )
+from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.storage.memory import MemoryEngine
 from tests.long import examples
 

@@ -6,7 +6,7 @@ import re
 from typing import Final
 
 from raftdoc.errors import InvalidRequest
-from raftdoc.statemachine.catalog_records import NO_ATTEMPT
+from raftdoc.statemachine.catalog.records import NO_ATTEMPT
 
 ATTEMPT_FORM: Final = re.compile(f"{NO_ATTEMPT}|[0-9a-f]{{16}}")
 FENCED_OPERATIONS: Final = frozenset(

@@ -23,7 +23,7 @@ from raftdoc.api.routes.shapes import TEXT, TIME_MS, Schema, array_of, object_of
 from raftdoc.auth.accounts import AccessChange, UserChange, check_filters
 from raftdoc.auth.authenticator import SESSION_MS
 from raftdoc.errors import AccessDenied, Conflict, InvalidName, InvalidRequest, NotFound, shown
-from raftdoc.statemachine.access_records import RoleRecord, TokenRecord, UserRecord
+from raftdoc.statemachine.catalog.access_records import RoleRecord, TokenRecord, UserRecord
 
 TOKEN_MS: Final = 90 * 24 * 3600 * 1000
 """How long a token is valid if nothing else is said."""

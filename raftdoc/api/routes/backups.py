@@ -16,7 +16,7 @@ from raftdoc.api.routes.shapes import TEXT, Schema, array_of, object_of, options
 from raftdoc.database.backups.options import DAY_MS, SECOND_MS, Schedule, check_place
 from raftdoc.errors import InvalidRequest, shown
 from raftdoc.periods import parse_period, shown_period
-from raftdoc.statemachine.backup_schedules import BackupSchedule
+from raftdoc.statemachine.catalog.backup_schedules import BackupSchedule
 
 PERIODS: Final = {
     "every": (SECOND_MS, DAY_MS),

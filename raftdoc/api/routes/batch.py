@@ -49,8 +49,8 @@ from raftdoc.errors import AccessDenied, InvalidRequest, LoginRequired, NotFound
 from raftdoc.limits import BODY_DEPTH_MAX, MIB
 from raftdoc.routing.fingerprints import Fingerprint
 from raftdoc.routing.requests import Request
+from raftdoc.statemachine.documents.update_steps import Mode
 from raftdoc.statemachine.outcome import Idempotency, Outcome, StoredDocument
-from raftdoc.statemachine.update_steps import Mode
 
 KEY: Final = "idempotency_key"
 KINDS: Final = ("get", *VERBS)

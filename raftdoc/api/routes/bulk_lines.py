@@ -22,8 +22,8 @@ from raftdoc.limits import BODY_DEPTH_MAX
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.spec_size import PORTABLE
 from raftdoc.query.updates.update import parse_update
-from raftdoc.statemachine import update_steps
 from raftdoc.statemachine.commands import expected_revision
+from raftdoc.statemachine.documents import update_steps
 
 VERBS: Final = ("insert", "replace", "update", "delete")
 REPLACE_MEMBERS: Final = frozenset({"_id", "document", "upsert", "if_match"})

@@ -37,9 +37,9 @@ from raftdoc.document import id_text
 from raftdoc.errors import InvalidRequest
 from raftdoc.routing.cancellation import Cancellation
 from raftdoc.routing.outcomes import error_of
-from raftdoc.statemachine import update_steps
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import Flag, Mode, StepKind, StepResult
 from raftdoc.statemachine.outcome import Outcome
-from raftdoc.statemachine.update_steps import Flag, Mode, StepKind, StepResult
 
 PARAMETERS: Final[dict[str, Parameter]] = {
     "ordered": (

@@ -35,7 +35,7 @@ from raftdoc.errors import AccessDenied, Fatal, InvalidCursor, InvalidRequest, R
 from raftdoc.limits import MIB, NS_PER_MS, NS_PER_S
 from raftdoc.routing.cancellation import report_cancellation
 from raftdoc.routing.requests import Request
-from raftdoc.statemachine.guards import check_size_with_grants
+from raftdoc.statemachine.documents.guards import check_size_with_grants
 
 TOKEN_EVERY_MS: Final = 4500
 """A stream without changes tells this often how far it is."""

@@ -31,8 +31,8 @@ from raftdoc.document.patch import parse_json_patch
 from raftdoc.errors import InvalidPatch, RaftdocError, shown
 from raftdoc.limits import BODY_DEPTH_MAX
 from raftdoc.query.updates.update import parse_update
+from raftdoc.statemachine.documents.update_steps import ChangeKind
 from raftdoc.statemachine.outcome import Outcome
-from raftdoc.statemachine.update_steps import ChangeKind
 
 UPDATE_POINTER: Final = "/update"
 """Where an update stands in the commands; here it is the whole body."""

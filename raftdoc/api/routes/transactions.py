@@ -39,10 +39,10 @@ from raftdoc.limits import TRANSACTION_ANSWER_BYTES_MAX
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.filters.portable import is_portable, portable_part
 from raftdoc.query.spec_size import SHORT, fits
-from raftdoc.statemachine import checks
 from raftdoc.statemachine.commands import expected_revision
 from raftdoc.statemachine.outcome import Outcome
-from raftdoc.statemachine.transaction_limits import LARGE
+from raftdoc.statemachine.transactions import checks
+from raftdoc.statemachine.transactions.transaction_limits import LARGE
 
 MEMBERS: Final = frozenset({"checks", "writes", "answer"})
 CONDITIONS: Final = ("etag", "absent", "filter")

@@ -36,8 +36,8 @@ from raftdoc.document import DocumentId
 from raftdoc.errors import InvalidRequest, shown, unknown_member
 from raftdoc.limits import BODY_DEPTH_MAX
 from raftdoc.routing.cancellation import Cancellation
+from raftdoc.statemachine.documents.update_steps import ReturnDocument
 from raftdoc.statemachine.outcome import Outcome
-from raftdoc.statemachine.update_steps import ReturnDocument
 
 UPDATE_MEMBERS: Final = frozenset({"filter", "update", "array_filters", "sort", "upsert", "multi"})
 DELETE_MEMBERS: Final = frozenset({"filter", "sort", "multi"})

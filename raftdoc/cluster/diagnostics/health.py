@@ -17,7 +17,7 @@ from raftdoc.node.background_tasks import BackgroundTasks
 from raftdoc.node.node import Node
 from raftdoc.routing.directory import Directory
 from raftdoc.routing.requests import Request
-from raftdoc.statemachine.backup_schedules import BackupSchedule
+from raftdoc.statemachine.catalog.backup_schedules import BackupSchedule
 
 REPORT: Final = "report"
 

@@ -40,7 +40,7 @@ from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
 from raftdoc.sharding import NodeState, View, at_risk, awaited
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.catalog_machine import NodeRecord
+from raftdoc.statemachine.catalog.machine import NodeRecord
 from raftdoc.statemachine.outcome import Outcome
 
 log = logging.getLogger("raftdoc.database")

@@ -23,7 +23,7 @@ from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
 from raftdoc.sharding import Relocation, View, leaderships, relocations
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.catalog_machine import GroupRecord, RebalancingRecord
+from raftdoc.statemachine.catalog.machine import GroupRecord, RebalancingRecord
 
 log = logging.getLogger("raftdoc.database")
 

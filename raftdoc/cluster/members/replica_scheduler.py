@@ -43,7 +43,7 @@ from raftdoc.sharding import (
 )
 from raftdoc.sharding.steps import CAUGHT_UP
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.catalog_machine import GroupRecord
+from raftdoc.statemachine.catalog.machine import GroupRecord
 from raftdoc.wire.messages import GroupAnswer
 
 log = logging.getLogger("raftdoc.database")

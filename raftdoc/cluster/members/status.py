@@ -13,7 +13,7 @@ from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
 from raftdoc.routing.directory import Directory
 from raftdoc.routing.leaders import Leaders
-from raftdoc.statemachine.catalog_machine import DatabaseRecord, GroupRecord
+from raftdoc.statemachine.catalog.machine import DatabaseRecord, GroupRecord
 from raftdoc.statemachine.database_machine import DatabaseMachine
 
 READY_LAG_ENTRIES_MAX = 1000

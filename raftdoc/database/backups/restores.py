@@ -16,7 +16,7 @@ from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.placement import Placements
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.catalog_records import NO_ATTEMPT, RESTORING, attempt_of
+from raftdoc.statemachine.catalog.records import NO_ATTEMPT, RESTORING, attempt_of
 from raftdoc.statemachine.checksum import added
 
 
@@ -41,7 +41,7 @@ class Restores:
         """Say how far the restore of a database has come; nobody else may use it until it is renamed.
 
         With `above`, an empty database is prepared for the documents of an earlier one: see `commands.begin_restore`.
-        A note that names another attempt than the request gives it the database: see `statemachine.fences`.
+        A note that names another attempt than the request gives it the database: see `statemachine.fencing.fences`.
 
         Raises:
             Conflict: it is not empty.

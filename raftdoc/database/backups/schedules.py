@@ -11,7 +11,7 @@ from raftdoc.routing.outcomes import applied, result_of
 from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.backup_schedules import BackupSchedule
+from raftdoc.statemachine.catalog.backup_schedules import BackupSchedule
 
 
 class BackupSchedules:

@@ -20,7 +20,7 @@ from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
 from raftdoc.sharding import choose_all
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.catalog_machine import DatabaseRecord
+from raftdoc.statemachine.catalog.machine import DatabaseRecord
 from raftdoc.statemachine.outcome import Outcome
 
 

@@ -24,7 +24,7 @@ from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.outcomes import applied, not_applied
 from raftdoc.routing.placement import Placements
 from raftdoc.routing.requests import Request
-from raftdoc.statemachine.catalog_records import RESTORING, DatabaseRecord
+from raftdoc.statemachine.catalog.records import RESTORING, DatabaseRecord
 from raftdoc.statemachine.outcome import Outcome
 
 

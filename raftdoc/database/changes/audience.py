@@ -16,7 +16,7 @@ from raftdoc.database.changes.scope import Scope
 from raftdoc.errors import InvalidQuery, NotIndexable, QueryOverBudget
 from raftdoc.query.indexes.definition import parse_index_definition
 from raftdoc.query.indexes.keys import IndexKeyMaker
-from raftdoc.statemachine.changes import Change
+from raftdoc.statemachine.changes.log import Change
 
 Waiter = TypeVar("Waiter", bound=Hashable)
 Names: TypeAlias = "dict[bytes, Interest[Any]]"

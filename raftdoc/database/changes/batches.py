@@ -20,8 +20,8 @@ from raftdoc.errors import Compacted
 from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Index
 from raftdoc.query.context import Budget
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
-from raftdoc.statemachine.change_log import end_of
-from raftdoc.statemachine.changes import Change
+from raftdoc.statemachine.changes.log import Change
+from raftdoc.statemachine.changes.retention import end_of
 from raftdoc.statemachine.outcome import StoredDocument
 
 BATCH_BYTES: Final = 256 * 1024

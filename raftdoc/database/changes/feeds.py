@@ -35,7 +35,7 @@ from raftdoc.routing.outcomes import result_of
 from raftdoc.routing.pacing import Throttle
 from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
-from raftdoc.statemachine.change_log import ChangeLog, end_of
+from raftdoc.statemachine.changes.retention import ChangeLog, end_of
 from raftdoc.statemachine.commands import ChangesAction, set_changes
 from raftdoc.statemachine.outcome import Outcome
 

@@ -19,7 +19,7 @@ from typing import NamedTuple
 from raftdoc.database.changes.batches import SNAPSHOTS_AT_ONCE, Batch, Event, FeedBatch
 from raftdoc.database.changes.token import BEGINNING, Joint, Reached
 from raftdoc.ids import REVISION_ORDINAL_BITS, Index
-from raftdoc.statemachine.change_log import end_of
+from raftdoc.statemachine.changes.retention import end_of
 
 ALIGN = "align"
 """The operation by which a part says that it follows home. Readers are not told."""

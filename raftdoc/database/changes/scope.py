@@ -23,8 +23,8 @@ from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.filters.portable import is_portable
 from raftdoc.query.plans.bounds import conjunction_of
 from raftdoc.query.spec_size import SHORT
-from raftdoc.statemachine.change_log import end_of
-from raftdoc.statemachine.changes import Change
+from raftdoc.statemachine.changes.log import Change
+from raftdoc.statemachine.changes.retention import end_of
 
 SCOPE_BYTES: Final = 8
 Parse: TypeAlias = Callable[[bytes], Any]

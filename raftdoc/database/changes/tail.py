@@ -25,8 +25,8 @@ from raftdoc.node.replica import Replica
 from raftdoc.query.context import Budget
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.routing.directory import database_machine
-from raftdoc.statemachine.change_log import end_of
-from raftdoc.statemachine.changes import Change
+from raftdoc.statemachine.changes.log import Change
+from raftdoc.statemachine.changes.retention import end_of
 from raftdoc.wire.messages import CommitsAwaited
 
 REST_S: Final = 0.005

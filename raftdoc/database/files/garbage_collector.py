@@ -29,7 +29,7 @@ from raftdoc.query.expressions.calendar import tagged_date
 from raftdoc.routing.callers import Callers
 from raftdoc.routing.directory import Directory
 from raftdoc.routing.requests import Request
-from raftdoc.statemachine.catalog_machine import DatabaseRecord
+from raftdoc.statemachine.catalog.machine import DatabaseRecord
 from raftdoc.statemachine.database_machine import DatabaseMachine
 
 log = logging.getLogger("raftdoc.database")

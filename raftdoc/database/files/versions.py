@@ -45,10 +45,10 @@ from raftdoc.pauses import doubled
 from raftdoc.query.expressions.calendar import tagged_date
 from raftdoc.routing.outcomes import applied, error_of, result_of
 from raftdoc.routing.requests import Request
-from raftdoc.statemachine import update_steps
-from raftdoc.statemachine.guards import filter_of_grants
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.guards import filter_of_grants
+from raftdoc.statemachine.idempotency.records import PART_MARK
 from raftdoc.statemachine.outcome import Idempotency, StoredDocument
-from raftdoc.statemachine.requests import PART_MARK
 
 TURNS: Final = 1024
 VERSIONS_MAX: Final = 1000

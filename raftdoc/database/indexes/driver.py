@@ -27,7 +27,7 @@ from raftdoc.node.replica import Replica
 from raftdoc.routing.directory import Directory
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
-from raftdoc.statemachine.index_reads import Build, IndexRef
+from raftdoc.statemachine.indexes.reads import Build, IndexRef
 from raftdoc.statemachine.outcome import Outcome
 
 log = logging.getLogger("raftdoc.database")

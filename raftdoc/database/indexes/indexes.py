@@ -23,7 +23,7 @@ from raftdoc.routing.directory import Directory, database_machine
 from raftdoc.routing.outcomes import applied
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.index_records import IndexInfo
+from raftdoc.statemachine.indexes.records import IndexInfo
 from raftdoc.statemachine.outcome import CollectionInfo, Outcome
 
 OPERATION = re.compile(r"index-(\d{1,9})-(\d{1,9})-(\d{1,9})", re.ASCII)

@@ -19,7 +19,7 @@ from raftdoc.pauses import doubled
 from raftdoc.routing.directory import Directory
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.database_machine import DatabaseMachine
-from raftdoc.statemachine.index_reads import IndexRef
+from raftdoc.statemachine.indexes.reads import IndexRef
 
 TIMEOUT_NS: Final = 5 * NS_PER_S
 PAUSE_S_MIN: Final = 0.1

@@ -1,4 +1,4 @@
-"""The lease that one attempt at `$out` has on its collection: see `statemachine.output_leases`.
+"""The lease that one attempt at `$out` has on its collection: see `statemachine.fencing.output_leases`.
 
 Without it, two requests would delete each other's documents, or keep those of both.
 """
@@ -20,9 +20,9 @@ from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.outcomes import error_of, not_applied, result_of
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.catalog_records import DatabaseRecord
+from raftdoc.statemachine.catalog.records import DatabaseRecord
+from raftdoc.statemachine.fencing.output_leases import PASSED
 from raftdoc.statemachine.outcome import Outcome
-from raftdoc.statemachine.output_leases import PASSED
 
 T = TypeVar("T")
 

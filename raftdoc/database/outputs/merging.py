@@ -33,7 +33,7 @@ from raftdoc.query.updates.pipeline import run_update_pipeline
 from raftdoc.query.values.order import identity_key
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.requests import Request
-from raftdoc.statemachine import update_steps
+from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.outcome import StoredDocument
 
 READ_AT_ONCE: Final = 64

@@ -21,8 +21,8 @@ from raftdoc.limits import NS_PER_S
 from raftdoc.pauses import doubled
 from raftdoc.routing.outcomes import applied, error_of
 from raftdoc.routing.requests import Request
+from raftdoc.statemachine.idempotency.records import PART_MARK
 from raftdoc.statemachine.outcome import Idempotency, Outcome
-from raftdoc.statemachine.requests import PART_MARK
 
 ALL: Final = b"\xff"
 """The place behind all documents: no other begins with this byte."""

@@ -29,9 +29,9 @@ from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.routing.outcomes import error_of
 from raftdoc.routing.pacing import SLICE_BYTES, paced
-from raftdoc.statemachine import atomic_limit, update_commands, update_steps
 from raftdoc.statemachine.collection import DOCUMENT_HEADER
-from raftdoc.statemachine.update_steps import ATOMIC_STEPS_MAX, MISSING, Mode
+from raftdoc.statemachine.documents import atomic_limit, update_steps, updates
+from raftdoc.statemachine.documents.update_steps import ATOMIC_STEPS_MAX, MISSING, Mode
 
 T = TypeVar("T")
 
@@ -201,7 +201,7 @@ class Replacing:
             not _fits_one_step([*[item async for item in paced(again) if id_key(item.id) in puts], *puts.values()])
             # Apply also counts the old documents, and the entries of indexes.
             or sum(old_bytes.get(key, 0) + item.byte_count for key, item in puts.items())
-            > update_commands.LIMIT_OF_ATOMIC.work_bytes
+            > updates.LIMIT_OF_ATOMIC.work_bytes
             or sum(old_keys.get(key, 0) + unique.key_counts.get(key, 1) for key in puts)
             > atomic_limit.keys_max(atomic_limit.LEVEL)
         ):

@@ -29,7 +29,7 @@ from raftdoc.query.reads.paging import KEPT_SINCE
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.routing.outcomes import error_of, not_applied
 from raftdoc.routing.pacing import paced
-from raftdoc.statemachine.update_steps import Mode
+from raftdoc.statemachine.documents.update_steps import Mode
 
 log = logging.getLogger("raftdoc.database")
 

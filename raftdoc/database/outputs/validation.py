@@ -13,7 +13,7 @@ from raftdoc.document import encode_json, id_text
 from raftdoc.errors import SchemaViolation
 from raftdoc.limits import NS_PER_MS
 from raftdoc.query.validation.rules import WARN, CollectionRules
-from raftdoc.statemachine.validation import TEXT_MAX
+from raftdoc.statemachine.documents.validation import TEXT_MAX
 
 SLICE_NS: Final = 100 * NS_PER_MS
 """A count of documents would not keep the lease: a single one can take some 200 ms."""

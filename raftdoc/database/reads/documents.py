@@ -25,9 +25,9 @@ from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.placement import Placements
 from raftdoc.routing.requests import UNKNOWN_AGE_MS, Request
 from raftdoc.routing.router import Router
-from raftdoc.statemachine.catalog_records import DatabaseRecord
+from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.database_machine import DatabaseMachine
-from raftdoc.statemachine.open_transactions import OpenTransactions
+from raftdoc.statemachine.idempotency.records import has_expired
 from raftdoc.statemachine.outcome import (
     CollectionInfo,
     Idempotency,
@@ -35,7 +35,7 @@ from raftdoc.statemachine.outcome import (
     RequestRecord,
     StoredDocument,
 )
-from raftdoc.statemachine.requests import has_expired
+from raftdoc.statemachine.transactions.open_transactions import OpenTransactions
 
 SeeCommitted: TypeAlias = Callable[[Request, Replica, Sequence[bytes]], Awaitable[bool]]
 GetLater: TypeAlias = Callable[[Request, str, str, DocumentId], Awaitable[StoredDocument | None]]

@@ -40,7 +40,7 @@ from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.draft import Draft
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.reader import DatabaseReader
-from raftdoc.statemachine.transaction_commands import Transaction
+from raftdoc.statemachine.transactions.handlers import Transaction
 from raftdoc.threads import finished
 
 Answer = TypeVar("Answer")

@@ -27,8 +27,8 @@ from raftdoc.limits import DOCUMENT_BYTES_MAX
 from raftdoc.routing.outcomes import not_applied
 from raftdoc.routing.placement import Placements
 from raftdoc.routing.requests import Request
+from raftdoc.statemachine.documents.update_steps import Mode, StepResult, creates_document, insert
 from raftdoc.statemachine.outcome import OK, Outcome, Whole
-from raftdoc.statemachine.update_steps import Mode, StepResult, creates_document, insert
 
 T = TypeVar("T")
 

@@ -36,7 +36,7 @@ from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.placement import Placements
 from raftdoc.routing.requests import Request
 from raftdoc.routing.rpc.attempts import ELSEWHERE
-from raftdoc.statemachine.change_log import end_of
+from raftdoc.statemachine.changes.retention import end_of
 
 PAUSE_S: Final = 0.02
 """Before all groups are asked again, if none of them will wake the feed: a part has to follow home first."""

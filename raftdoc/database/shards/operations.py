@@ -36,7 +36,7 @@ from raftdoc.routing.requests import Request
 from raftdoc.routing.rpc.encoding import Kind
 from raftdoc.statemachine.collection import documents_digest
 from raftdoc.statemachine.outcome import ChangesInfo, CollectionInfo, Outcome, StoredDocument, Whole
-from raftdoc.statemachine.service import is_claim
+from raftdoc.statemachine.shards.service import is_claim
 
 T = TypeVar("T")
 

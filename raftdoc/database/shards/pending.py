@@ -14,8 +14,8 @@ from raftdoc.errors import RaftdocError
 from raftdoc.ids import GroupId
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.placement import Placements
-from raftdoc.statemachine.transaction_commands import Transaction
-from raftdoc.statemachine.update_steps import ChangeKind, EncodedChange, StepKind
+from raftdoc.statemachine.documents.update_steps import ChangeKind, EncodedChange, StepKind
+from raftdoc.statemachine.transactions.handlers import Transaction
 
 S = TypeVar("S")
 T = TypeVar("T")

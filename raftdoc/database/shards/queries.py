@@ -57,7 +57,7 @@ from raftdoc.routing.requests import ConsistentSnapshot, Request
 from raftdoc.routing.router import Router
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.reader import DatabaseReader
-from raftdoc.statemachine.service import Distribution
+from raftdoc.statemachine.shards.service import Distribution
 
 T = TypeVar("T")
 

@@ -25,9 +25,9 @@ from raftdoc.limits import MIB
 from raftdoc.routing.outcomes import MADE_WHOLE, NO_COLLECTION, earlier_ms, result_of, result_of_items
 from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
+from raftdoc.statemachine.documents.update_steps import DEFERRED, MISSING, Mode, StepKind, StepResult, decode_results
 from raftdoc.statemachine.outcome import Outcome
-from raftdoc.statemachine.transaction_limits import SMALL
-from raftdoc.statemachine.update_steps import DEFERRED, MISSING, Mode, StepKind, StepResult, decode_results
+from raftdoc.statemachine.transactions.transaction_limits import SMALL
 
 REFUSALS: Final = frozenset(CATALOGUE) | {MISSING, NO_COLLECTION}
 """All codes: a refusal of a line decides nothing before the lines in front of it are done."""

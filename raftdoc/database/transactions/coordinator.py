@@ -23,14 +23,14 @@ from raftdoc.pauses import doubled
 from raftdoc.routing.fan_out import check_answers, fan_out
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import Part
-from raftdoc.statemachine.locks import BUSY
+from raftdoc.statemachine.fencing.output_leases import PASSED
 from raftdoc.statemachine.outcome import Idempotency, Outcome
-from raftdoc.statemachine.output_leases import PASSED
-from raftdoc.statemachine.prepare_commands import ABORTED, first_refusal
 from raftdoc.statemachine.refusal import LOCKED
-from raftdoc.statemachine.service import MOVED
-from raftdoc.statemachine.transaction_commands import CONFLICT
-from raftdoc.statemachine.transaction_limits import SMALL
+from raftdoc.statemachine.shards.service import MOVED
+from raftdoc.statemachine.transactions.handlers import CONFLICT
+from raftdoc.statemachine.transactions.locks import BUSY
+from raftdoc.statemachine.transactions.prepare import ABORTED, first_refusal
+from raftdoc.statemachine.transactions.transaction_limits import SMALL
 
 Ask: TypeAlias = Callable[[GroupId, bytes, int], Awaitable[Outcome]]
 """`ask(group, command, deadline_ns)` returns the outcome of a command that may be applied twice."""

@@ -41,11 +41,11 @@ from raftdoc.routing.placement import Placement, Placements, numbered
 from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.checks import Check, CheckKind, placed
 from raftdoc.statemachine.commands import Part
+from raftdoc.statemachine.documents.update_steps import StepResult, creates_document, encode_results, reason_of
 from raftdoc.statemachine.outcome import Outcome
-from raftdoc.statemachine.service import Distribution, is_claim
-from raftdoc.statemachine.update_steps import StepResult, creates_document, encode_results, reason_of
+from raftdoc.statemachine.shards.service import Distribution, is_claim
+from raftdoc.statemachine.transactions.checks import Check, CheckKind, placed
 
 KEPT: Final = "kept"
 """The code for a transaction that was not tried, because a part may have done it under the same key."""

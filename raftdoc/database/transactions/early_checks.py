@@ -23,8 +23,8 @@ from raftdoc.routing.directory import Directory, database_machine
 from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.placement import Placements
 from raftdoc.routing.requests import Request
-from raftdoc.statemachine.checks import CheckKind
 from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.statemachine.transactions.checks import CheckKind
 
 
 class EarlyChecks:

@@ -51,9 +51,9 @@ from raftdoc.routing.outcomes import error_of
 from raftdoc.routing.placement import Placements
 from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
-from raftdoc.statemachine.guards import filter_of_grants
+from raftdoc.statemachine.documents.guards import filter_of_grants
+from raftdoc.statemachine.documents.update_steps import MISSED, ReturnDocument
 from raftdoc.statemachine.outcome import OK, Outcome, StoredDocument
-from raftdoc.statemachine.update_steps import MISSED, ReturnDocument
 
 Change: TypeAlias = Callable[[Request, str, str, UpdateSpec], Awaitable[Changed]]
 

@@ -16,8 +16,8 @@ from raftdoc.database.transactions.coordinator import Ask
 from raftdoc.ids import GroupId
 from raftdoc.limits import TRANSACTION_MS
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.locks import deadline_ms
-from raftdoc.statemachine.open_transactions import OpenTransactions
+from raftdoc.statemachine.transactions.locks import deadline_ms
+from raftdoc.statemachine.transactions.open_transactions import OpenTransactions
 
 T = TypeVar("T")
 

@@ -26,8 +26,8 @@ from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
-from raftdoc.statemachine.locks import patience_ms
 from raftdoc.statemachine.outcome import Outcome
+from raftdoc.statemachine.transactions.locks import patience_ms
 
 ROUND_INTERVAL_S: Final = 0.5
 STEP_TIMEOUT_MS: Final = 5000

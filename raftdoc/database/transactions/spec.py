@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import DocumentId
 from raftdoc.ids import GroupId, Index
-from raftdoc.statemachine.checks import Check
+from raftdoc.statemachine.transactions.checks import Check
 
 ON_LOOP_STEPS_MAX: Final = 500
 """A thread goes through more checks and writes."""

@@ -32,12 +32,13 @@ from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.outcomes import error_of, refusal_at
 from raftdoc.routing.placement import Placements
 from raftdoc.routing.requests import Request
-from raftdoc.statemachine import commands, update_steps
-from raftdoc.statemachine.checks import CheckKind
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import ChangeKind, StepKind, creates_document, decode_results
 from raftdoc.statemachine.outcome import Idempotency, Outcome
-from raftdoc.statemachine.transaction_commands import CONFLICT
-from raftdoc.statemachine.transaction_limits import TransactionLimits, limits_at
-from raftdoc.statemachine.update_steps import ChangeKind, StepKind, creates_document, decode_results
+from raftdoc.statemachine.transactions.checks import CheckKind
+from raftdoc.statemachine.transactions.handlers import CONFLICT
+from raftdoc.statemachine.transactions.transaction_limits import TransactionLimits, limits_at
 
 READ_AT_ONCE: Final = 64
 """Documents that a grant may hide. Each can be large, and come from another node."""

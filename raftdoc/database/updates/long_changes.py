@@ -20,11 +20,12 @@ from raftdoc.database.writes.writes import Writes
 from raftdoc.document import DocumentId
 from raftdoc.errors import NotFound, PreconditionFailed, RaftdocError
 from raftdoc.routing.requests import Request
-from raftdoc.statemachine import commands, update_steps
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_changes import Change
+from raftdoc.statemachine.documents.update_steps import Aim, EncodedChange, ReturnDocument, Step, StepKind
 from raftdoc.statemachine.effort import effort_of_change
 from raftdoc.statemachine.outcome import Outcome, StoredDocument
-from raftdoc.statemachine.update_changes import Change
-from raftdoc.statemachine.update_steps import Aim, EncodedChange, ReturnDocument, Step, StepKind
 
 LONG_US: Final = 20_000
 """What a change of one document may take at apply, by an estimate that is mostly too high."""

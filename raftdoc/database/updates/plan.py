@@ -38,9 +38,9 @@ from raftdoc.query.sort import Sort, parse_sort
 from raftdoc.query.spec_size import PORTABLE, fits
 from raftdoc.query.updates.update import Update, parse_encoded_update
 from raftdoc.query.updates.upsert import document_from
-from raftdoc.statemachine import update_steps
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import ChangeKind, EncodedChange, ReturnDocument, Step
 from raftdoc.statemachine.effort import effort_of_change
-from raftdoc.statemachine.update_steps import ChangeKind, EncodedChange, ReturnDocument, Step
 
 STEP_EFFORT_MAX = 300
 """A change that takes longer at apply is done here, though it could be done there: there are up to 128 in a chunk."""

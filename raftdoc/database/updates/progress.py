@@ -14,8 +14,8 @@ import msgpack
 from raftdoc.database.writes.bulk import chunk_key
 from raftdoc.ids import GroupId
 from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.statemachine.documents.update_steps import MISSED, StepResult
 from raftdoc.statemachine.outcome import Idempotency, Outcome, RequestRecord
-from raftdoc.statemachine.update_steps import MISSED, StepResult
 
 LEVEL_1_FIELDS: Final = 6
 LEVEL_2_FIELDS: Final = 11

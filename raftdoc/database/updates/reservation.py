@@ -24,7 +24,7 @@ from raftdoc.routing.directory import Directory
 from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.requests import Request
 from raftdoc.routing.rpc.encoding import Kind
-from raftdoc.statemachine.update_steps import Step
+from raftdoc.statemachine.documents.update_steps import Step
 
 LEVEL: Final = 3
 """From this level on, nodes know these calls. Below it, only the leader itself can reserve a document."""

@@ -19,12 +19,12 @@ from raftdoc.errors import (
     RaftdocError,
 )
 from raftdoc.routing.outcomes import applied, earlier_ms
-from raftdoc.statemachine.outcome import Idempotency, Outcome
-from raftdoc.statemachine.requests import is_chunk
-from raftdoc.statemachine.update_steps import (
+from raftdoc.statemachine.documents.update_steps import (
     Flag,
     decode_results,
 )
+from raftdoc.statemachine.idempotency.records import is_chunk
+from raftdoc.statemachine.outcome import Idempotency, Outcome
 
 ERRORS_SHOWN_MAX: Final = 16
 FORGOTTEN: Final = "is_forgotten"

@@ -16,7 +16,7 @@ from raftdoc.routing.rpc.encoding import (
     with_lists,
 )
 from raftdoc.routing.rpc.errors import decode_fault, encode_fault
-from raftdoc.statemachine.update_steps import ReturnDocument
+from raftdoc.statemachine.documents.update_steps import ReturnDocument
 
 
 def _encode_changed(changed: Changed) -> Plain:

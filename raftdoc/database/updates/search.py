@@ -32,9 +32,9 @@ from raftdoc.query.reads.find import FindQuery, choose, ordered_rows, projected
 from raftdoc.query.reads.selection import Selection, rows_of
 from raftdoc.routing.directory import database_machine
 from raftdoc.routing.requests import Request
+from raftdoc.statemachine.documents.update_steps import Step, StepKind
 from raftdoc.statemachine.outcome import Idempotency, Outcome, StoredDocument
 from raftdoc.statemachine.reader import collection_epoch
-from raftdoc.statemachine.update_steps import Step, StepKind
 
 SLICE_DOCUMENTS: Final = 64
 SLICE_BYTES: Final = 64 * 1024

@@ -33,8 +33,8 @@ from raftdoc.query.plans.counters import Counters
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.selection import Selection, rows_of
 from raftdoc.query.values.order import member_key
+from raftdoc.statemachine.documents.update_steps import Step
 from raftdoc.statemachine.outcome import StoredDocument
-from raftdoc.statemachine.update_steps import Step
 
 EXAMINED_MAX: Final = 16_384
 """Documents that the query reads. With more, a statement alone may well find its first match sooner."""

@@ -49,10 +49,9 @@ from raftdoc.query.filters.named import named_id
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.routing.outcomes import error_of
 from raftdoc.routing.requests import Request
-from raftdoc.statemachine import commands, update_steps
-from raftdoc.statemachine.outcome import Idempotency, Outcome
-from raftdoc.statemachine.requests import is_chunk
-from raftdoc.statemachine.update_steps import (
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import (
     ATOMIC_STEPS_MAX,
     MISSED,
     STEPS_MAX,
@@ -64,6 +63,8 @@ from raftdoc.statemachine.update_steps import (
     decode_results,
     reason_of,
 )
+from raftdoc.statemachine.idempotency.records import is_chunk
+from raftdoc.statemachine.outcome import Idempotency, Outcome
 
 CHUNK_BYTES: Final = 256 * 1024
 CHUNK_RESULT_BYTES: Final = 2 * MIB

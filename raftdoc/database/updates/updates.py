@@ -37,9 +37,10 @@ from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.placement import Placements
 from raftdoc.routing.requests import Request
 from raftdoc.routing.rpc.attempts import goes_on
-from raftdoc.statemachine import commands, update_steps
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import PREFIX_LEVEL, Aim, ChangeKind, Mode, ReturnDocument
 from raftdoc.statemachine.outcome import Outcome
-from raftdoc.statemachine.update_steps import PREFIX_LEVEL, Aim, ChangeKind, Mode, ReturnDocument
 
 SPEC_PARTS_MAX: Final = 500
 """Of the filter and the update of a request that is parsed on the loop: some 3 ms."""

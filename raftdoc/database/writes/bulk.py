@@ -18,9 +18,9 @@ from raftdoc.routing.placement import Placements
 from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
+from raftdoc.statemachine.documents.update_steps import Mode, StepResult
+from raftdoc.statemachine.idempotency.records import PART_MARK
 from raftdoc.statemachine.outcome import Idempotency, Outcome, Whole
-from raftdoc.statemachine.requests import PART_MARK
-from raftdoc.statemachine.update_steps import Mode, StepResult
 
 Items = Sequence[tuple[DocumentId, bytes]]
 

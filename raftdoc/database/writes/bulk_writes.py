@@ -26,8 +26,7 @@ from raftdoc.errors import KeyExpired, RaftdocError
 from raftdoc.routing.outcomes import MADE_WHOLE, refusal_of
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.outcome import Idempotency, Outcome, Whole
-from raftdoc.statemachine.update_steps import (
+from raftdoc.statemachine.documents.update_steps import (
     STEPS_MAX,
     EncodedChange,
     Mode,
@@ -37,6 +36,7 @@ from raftdoc.statemachine.update_steps import (
     decode_results,
     reason_of,
 )
+from raftdoc.statemachine.outcome import Idempotency, Outcome, Whole
 
 UNKNOWN: Final = "outcome_unknown"
 

@@ -28,11 +28,11 @@ from raftdoc.routing.placement import Placements
 from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.catalog_records import DatabaseRecord
-from raftdoc.statemachine.decide_commands import is_decision
+from raftdoc.statemachine.catalog.records import DatabaseRecord
+from raftdoc.statemachine.idempotency.records import PART_MARK
 from raftdoc.statemachine.outcome import CollectionInfo, Idempotency, Outcome, Whole
-from raftdoc.statemachine.requests import PART_MARK
-from raftdoc.statemachine.service import CLAIMED, PLAIN, Distribution, is_claim, spread_in
+from raftdoc.statemachine.shards.service import CLAIMED, PLAIN, Distribution, is_claim, spread_in
+from raftdoc.statemachine.transactions.decide import is_decision
 
 log = logging.getLogger("raftdoc.database")
 

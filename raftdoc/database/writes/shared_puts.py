@@ -1,4 +1,4 @@
-"""Independent puts of one batch, done by one command with one idempotency record: see `statemachine.shared_puts`.
+"""Independent puts of one batch share a command and an idempotency record: see `statemachine.documents.shared_puts`.
 
 This is a short cut that changes no answer. The caller sends every put alone that it does not do.
 """
@@ -20,8 +20,8 @@ from raftdoc.routing.placement import Placements
 from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
+from raftdoc.statemachine.idempotency.records import SHARING_LEVEL, STEM_LENGTH, shared_key
 from raftdoc.statemachine.outcome import OK, Idempotency, Outcome
-from raftdoc.statemachine.requests import SHARING_LEVEL, STEM_LENGTH, shared_key
 
 PUTS_MIN: Final = 2
 

@@ -44,7 +44,7 @@ from raftdoc.query.expressions.calendar import tagged_date
 from raftdoc.query.plans.inline_cost import is_brief
 from raftdoc.query.spec_size import SHORT, check_spec_size
 from raftdoc.routing.rpc.attempts import ELSEWHERE
-from raftdoc.statemachine.guards import check_size_with_grants
+from raftdoc.statemachine.documents.guards import check_size_with_grants
 
 STAGE: Final = "$changeStream"
 TOKEN_DATA: Final = "_data"

@@ -42,10 +42,10 @@ from raftdoc.limits import NS_PER_MS
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.fingerprints import Fingerprint
 from raftdoc.routing.requests import Request
-from raftdoc.statemachine import checks
-from raftdoc.statemachine.catalog_records import DatabaseRecord
+from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.outcome import Idempotency
-from raftdoc.statemachine.transaction_limits import LARGE, limits_at
+from raftdoc.statemachine.transactions import checks
+from raftdoc.statemachine.transactions.transaction_limits import LARGE, limits_at
 
 FOLLOWED_MS: Final = 3600 * 1000
 """A node trusts for this long that a database keeps its changes."""

@@ -33,7 +33,7 @@ from raftdoc.limits import QUERY_PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.node.parser import Parser
 from raftdoc.query.updates.paths import NOT_ALLOWED
 from raftdoc.routing.pacing import paced
-from raftdoc.statemachine.update_steps import ReturnDocument
+from raftdoc.statemachine.documents.update_steps import ReturnDocument
 
 UPDATE_FIELDS: Final = frozenset({"q", "u", "multi", "upsert", "arrayFilters", "hint", "collation", "sort"})
 DELETE_FIELDS: Final = frozenset({"q", "limit", "hint", "collation"})

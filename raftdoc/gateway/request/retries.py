@@ -18,8 +18,8 @@ from raftdoc.gateway.protocol.failures import CommandRefused, is_for_all
 from raftdoc.gateway.request.command import Command
 from raftdoc.routing.fingerprints import Fingerprint
 from raftdoc.routing.requests import Request
+from raftdoc.statemachine.idempotency.records import SESSION_PREFIX
 from raftdoc.statemachine.outcome import Idempotency
-from raftdoc.statemachine.requests import SESSION_PREFIX
 
 RETENTION_MS: Final = 30 * 60 * 1000
 """Drivers forget a session that was idle for so long, and send a command again at once or never."""

@@ -40,8 +40,8 @@ from raftdoc.query.reads.find import FindQuery
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import ReadRequest
 from raftdoc.routing.requests import Request
-from raftdoc.statemachine import update_steps
-from raftdoc.statemachine.update_steps import EncodedChange, ReturnDocument
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import EncodedChange, ReturnDocument
 
 T = TypeVar("T")
 

@@ -36,9 +36,9 @@ from raftdoc.ids import CATALOG_GROUP, GroupId, Index
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, MIB, NS_PER_MS, NS_PER_S
 from raftdoc.query.filters.portable import portable_part
 from raftdoc.routing.requests import Request
-from raftdoc.statemachine import checks
-from raftdoc.statemachine.catalog_records import DatabaseRecord
-from raftdoc.statemachine.transaction_limits import SMALL, TransactionLimits
+from raftdoc.statemachine.catalog.records import DatabaseRecord
+from raftdoc.statemachine.transactions import checks
+from raftdoc.statemachine.transactions.transaction_limits import SMALL, TransactionLimits
 
 LIFE_S_MAX: Final = 60
 """Drivers expect that a transaction ends after a minute."""

@@ -17,7 +17,7 @@ from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import DocumentId
 from raftdoc.gateway.transactions.unique_values import Move, UniqueValues
 from raftdoc.read_sets.equalities import keys_at
-from raftdoc.statemachine import update_steps
+from raftdoc.statemachine.documents import update_steps
 
 PATHS_MAX: Final = 8
 """The paths of one collection by which held documents are looked up."""

@@ -25,8 +25,8 @@ from raftdoc.node.parser import Parser
 from raftdoc.routing.outcomes import error_of
 from raftdoc.routing.pacing import paced
 from raftdoc.routing.requests import Request
-from raftdoc.statemachine import update_steps
-from raftdoc.statemachine.update_steps import Mode
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import Mode
 
 
 class Inserts:

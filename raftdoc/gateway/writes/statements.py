@@ -36,7 +36,7 @@ from raftdoc.query.filters.named import named_id
 from raftdoc.routing.outcomes import error_of
 from raftdoc.routing.pacing import paced
 from raftdoc.routing.requests import Request
-from raftdoc.statemachine.update_steps import MISSING, PREFIX_LEVEL, STEPS_MAX, Flag, Mode, StepResult
+from raftdoc.statemachine.documents.update_steps import MISSING, PREFIX_LEVEL, STEPS_MAX, Flag, Mode, StepResult
 
 Result: TypeAlias = "Changed | RaftdocError"
 

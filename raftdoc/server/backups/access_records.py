@@ -8,8 +8,8 @@ from typing import Any
 import orjson
 
 from raftdoc.access.passwords import shown_keys
-from raftdoc.statemachine.access_records import AccessState, UserRecord
-from raftdoc.statemachine.backup_schedules import NOTHING_YET, BackupSchedule
+from raftdoc.statemachine.catalog.access_records import AccessState, UserRecord
+from raftdoc.statemachine.catalog.backup_schedules import NOTHING_YET, BackupSchedule
 
 
 class RecordsLine:

@@ -25,7 +25,7 @@ from raftdoc.server.backups.access_records import RecordsLine
 from raftdoc.server.backups.process import write_backups
 from raftdoc.server.config import environment_for_backups
 from raftdoc.server.settings import Settings
-from raftdoc.statemachine.backup_schedules import NOTHING_YET, BackupSchedule
+from raftdoc.statemachine.catalog.backup_schedules import NOTHING_YET, BackupSchedule
 from raftdoc.telemetry.metrics import Registry
 
 log = logging.getLogger("raftdoc.server")

@@ -23,8 +23,8 @@ from raftdoc.simulation.cores.clock import SimulatedClock
 from raftdoc.simulation.cores.disk import GROUP, Disk, Durable
 from raftdoc.simulation.cores.plan import MS, Plan
 from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.statemachine.idempotency.records import RequestBounds
 from raftdoc.statemachine.outcome import Outcome, RequestUsage
-from raftdoc.statemachine.requests import RequestBounds
 from raftdoc.storage.keyspace import GroupKeys
 from raftdoc.storage.log.log import log_record
 

@@ -32,9 +32,10 @@ from raftdoc.simulation.nodes.event_loop import VirtualLoop
 from raftdoc.simulation.nodes.gateway import Ask, Gateway, Lost, Refused
 from raftdoc.simulation.nodes.plan import MS, Plan
 from raftdoc.simulation.nodes.process import Process
-from raftdoc.statemachine import checks, update_steps
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import ChangeKind
 from raftdoc.statemachine.outcome import Idempotency
-from raftdoc.statemachine.update_steps import ChangeKind
+from raftdoc.statemachine.transactions import checks
 
 DATABASE: Final = "shop"
 COLLECTION: Final = "things"

@@ -22,8 +22,9 @@ from raftdoc.query.reads.requests import parse_find
 from raftdoc.routing.requests import Request
 from raftdoc.simulation.nodes.clients import DATABASE, Client, WrongAnswer, code_of
 from raftdoc.simulation.nodes.process import Process
-from raftdoc.statemachine import checks, update_steps
-from raftdoc.statemachine.update_steps import ChangeKind
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import ChangeKind
+from raftdoc.statemachine.transactions import checks
 
 DUTY: Final = "duty"
 """A collection, and the key of all its operations."""

@@ -23,7 +23,7 @@ from raftdoc.simulation.nodes.outputs import REPORT, OutClient
 from raftdoc.simulation.nodes.shards import OWN
 from raftdoc.simulation.nodes.swaps import LIVE, SwapClient, Swapper
 from raftdoc.simulation.nodes.world import World
-from raftdoc.statemachine.requests import PART_MARK
+from raftdoc.statemachine.idempotency.records import PART_MARK
 
 WEAK_READS = frozenset(("stale-get", "min-get"))
 LIMITS = Limits(configurations_max=200_000, steps_max=2_000_000)

@@ -17,8 +17,8 @@ from raftdoc.limits import MIB
 from raftdoc.raft.invariants import require
 from raftdoc.raft.messages import Entry
 from raftdoc.simulation.checkers.feeds import HIDDEN, FeedEvent, Key, replay
-from raftdoc.statemachine.change_log import end_of
-from raftdoc.statemachine.changes import Change
+from raftdoc.statemachine.changes.log import Change
+from raftdoc.statemachine.changes.retention import end_of
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.storage.keyspace import GroupKeys
 from raftdoc.storage.memory import MemoryEngine

@@ -14,8 +14,9 @@ from raftdoc.errors import NotFound
 from raftdoc.limits import MIB
 from raftdoc.simulation.nodes.clients import PROCESS_STEP, Client, code_of
 from raftdoc.simulation.nodes.process import Process
-from raftdoc.statemachine import checks, update_steps
-from raftdoc.statemachine.update_steps import ChangeKind
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import ChangeKind
+from raftdoc.statemachine.transactions import checks
 
 LISTS: Final = "lists"
 """A collection of lists. Its name is also the key of all these operations."""

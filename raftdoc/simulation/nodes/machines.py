@@ -14,7 +14,7 @@ from raftdoc.ids import CATALOG_GROUP, GroupId
 from raftdoc.limits import APPLY_ACCESS_CHANGES_MAX, APPLY_CHANGES_MAX
 from raftdoc.node.replica import StateMachine
 from raftdoc.raft.messages import Entry
-from raftdoc.statemachine.catalog_machine import CatalogMachine
+from raftdoc.statemachine.catalog.machine import CatalogMachine
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.storage.engine import Engine

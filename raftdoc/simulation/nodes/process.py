@@ -27,7 +27,7 @@ from raftdoc.simulation.nodes.event_loop import VirtualLoop
 from raftdoc.simulation.nodes.machines import watched_machines
 from raftdoc.simulation.nodes.network import Network
 from raftdoc.simulation.nodes.plan import Plan
-from raftdoc.statemachine.catalog_machine import NodeRecord
+from raftdoc.statemachine.catalog.machine import NodeRecord
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.storage.data_directory import FORMAT_MIN
 from raftdoc.transport.handshake import REMOVED, removal_of

@@ -26,7 +26,7 @@ from raftdoc.simulation.nodes.gateway import Gateway, Lost, Refused
 from raftdoc.simulation.nodes.ledger import GROUP, Ledger
 from raftdoc.simulation.nodes.plan import MS, Plan
 from raftdoc.simulation.nodes.process import Process
-from raftdoc.statemachine.change_log import end_of
+from raftdoc.statemachine.changes.retention import end_of
 
 WAITS_MS: Final = (0, 50, 400)
 """How long a reader has a node wait for something to tell."""

@@ -27,7 +27,7 @@ from raftdoc.simulation.nodes.process import Process
 from raftdoc.simulation.nodes.readers import CUT_SHARE, DRAINED_WITHIN_NS, WAITS_MS, told_event
 from raftdoc.simulation.nodes.readers import Service as FeedService
 from raftdoc.simulation.nodes.shards import AT_HOME, WIDE
-from raftdoc.statemachine.change_log import end_of
+from raftdoc.statemachine.changes.retention import end_of
 
 LASTING: Final = frozenset((COLLECTION, LISTS, AT_HOME))
 """The collections that nobody drops."""

@@ -30,9 +30,9 @@ from raftdoc.simulation.nodes.clients import COLLECTION, PROCESS_STEP, Answer, C
 from raftdoc.simulation.nodes.merges import APPEND
 from raftdoc.simulation.nodes.plan import MS
 from raftdoc.simulation.nodes.process import Process
-from raftdoc.statemachine import update_steps
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import ChangeKind, Mode
 from raftdoc.statemachine.outcome import OK, Idempotency
-from raftdoc.statemachine.update_steps import ChangeKind, Mode
 
 LIVE: Final = "live"
 """The shared name, and the key of all operations."""

@@ -18,9 +18,9 @@ from raftdoc.simulation.nodes.process import Process
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import differing, recompute_digest
 from raftdoc.statemachine.outcome import OK, Outcome
-from raftdoc.statemachine.prepare_commands import ABORTED
 from raftdoc.statemachine.refusal import LOCKED
-from raftdoc.statemachine.service import MOVED, is_claim
+from raftdoc.statemachine.shards.service import MOVED, is_claim
+from raftdoc.statemachine.transactions.prepare import ABORTED
 from raftdoc.storage.keyspace import GroupKeys
 
 if TYPE_CHECKING:

@@ -46,7 +46,7 @@ from raftdoc.simulation.nodes.shard_readers import LASTING, ShardedFeedReader
 from raftdoc.simulation.nodes.shards import WIDE, ShardClient, ShardedListClient
 from raftdoc.simulation.nodes.swaps import SwapClient, Swapper
 from raftdoc.simulation.nodes.watch import Watch
-from raftdoc.statemachine.catalog_machine import DatabaseRecord
+from raftdoc.statemachine.catalog.machine import DatabaseRecord
 
 POLL_NS: Final = 20 * MS
 FOUNDED_WITHIN_NS: Final = 20_000 * MS

@@ -36,7 +36,7 @@ from raftdoc.document import check_id, id_key, is_same_json
 from raftdoc.errors import DuplicateKey, TooLarge
 from raftdoc.limits import NAME_LENGTH_MAX
 from raftdoc.query.validation.rules import SPREADING, needs_whole
-from raftdoc.statemachine.catalog_records import ATTEMPT, NO_ATTEMPT, RESTORING_SUFFIX, attempt_of
+from raftdoc.statemachine.catalog.records import ATTEMPT, NO_ATTEMPT, RESTORING_SUFFIX, attempt_of
 from raftdoc.statemachine.checksum import Checksum
 from raftdoc.tools.backup.manifest import ArchiveFault, StoredCollection
 from raftdoc.tools.backup.records import REMOVING, Record

@@ -24,7 +24,7 @@ from raftdoc.errors import HistoryDiffers
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
 from raftdoc.raft import Configuration
 from raftdoc.raft.quorum import has_quorum
-from raftdoc.statemachine.catalog_records import GroupRecord
+from raftdoc.statemachine.catalog.records import GroupRecord
 from raftdoc.tools.recovery.reports import TERM_BLOCK, CatalogReport, LogReport, Report
 from raftdoc.tools.recovery.rewrite import GroupPlan, beginning, continuation, correction, founders_of
 from raftdoc.tools.recovery.stopped_node import StoppedNode

@@ -8,7 +8,7 @@ from pathlib import Path
 from raftdoc.client import control
 from raftdoc.errors import InvalidSettings, LogCorrupt, StateCorrupt, WrongStore
 from raftdoc.ids import CATALOG_GROUP, BootId, ClusterId, NodeId, StoreId
-from raftdoc.statemachine.catalog_records import NodeRecord
+from raftdoc.statemachine.catalog.records import NodeRecord
 from raftdoc.tools.console import complain
 from raftdoc.tools.recovery.reports import Report
 from raftdoc.tools.recovery.rewrite import Catalog

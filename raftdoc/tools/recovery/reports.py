@@ -14,7 +14,7 @@ import msgpack
 from raftdoc.ids import CATALOG_GROUP, ClusterId, GroupId, Index, NodeId, Term
 from raftdoc.raft import Configuration
 from raftdoc.raft.membership import decode_configuration
-from raftdoc.statemachine.catalog_records import DatabaseRecord, GroupRecord, NodeRecord, ShardRecord
+from raftdoc.statemachine.catalog.records import DatabaseRecord, GroupRecord, NodeRecord, ShardRecord
 from raftdoc.storage.folders import naming
 from raftdoc.tools.recovery.stopped_node import StoppedNode
 

@@ -33,9 +33,9 @@ from raftdoc.raft.membership import encode_configuration
 from raftdoc.raft.messages import Entry, EntryKind, HardState
 from raftdoc.raft.quorum import has_quorum
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.catalog_machine import CatalogMachine
-from raftdoc.statemachine.catalog_membership import HOSTS
-from raftdoc.statemachine.catalog_records import DatabaseRecord, GroupRecord
+from raftdoc.statemachine.catalog.machine import CatalogMachine
+from raftdoc.statemachine.catalog.membership import HOSTS
+from raftdoc.statemachine.catalog.records import DatabaseRecord, GroupRecord
 from raftdoc.storage.data_directory import DataDirectory
 from raftdoc.storage.log.group_log import GroupLog
 from raftdoc.storage.log.log import LogRecord, SharedLog, log_record

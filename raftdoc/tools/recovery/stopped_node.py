@@ -18,8 +18,8 @@ from raftdoc.node.incarnations import Incarnations
 from raftdoc.raft import Configuration
 from raftdoc.raft.membership import decode_configuration
 from raftdoc.raft.messages import Entry, EntryKind
-from raftdoc.statemachine.catalog_machine import CatalogMachine
-from raftdoc.statemachine.catalog_records import NodeRecord
+from raftdoc.statemachine.catalog.machine import CatalogMachine
+from raftdoc.statemachine.catalog.records import NodeRecord
 from raftdoc.statemachine.commands import Op
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import differing, recompute_digest

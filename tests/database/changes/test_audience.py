@@ -13,7 +13,7 @@ from raftdoc.database.changes.audience import Audience, Parsed
 from raftdoc.database.changes.batches import BATCH_BYTES
 from raftdoc.database.changes.scope import Scope, Subject
 from raftdoc.document import id_key
-from raftdoc.statemachine.changes import Change
+from raftdoc.statemachine.changes.log import Change
 
 VALUES = st.recursive(
     st.none() | st.booleans() | st.integers(-2, 2) | st.sampled_from([1.0, 0.5, "", "a", "b"]),

@@ -18,7 +18,7 @@ from raftdoc.document import id_key
 from raftdoc.errors import Compacted, DatabaseReplaced, InvalidCursor, InvalidQuery
 from raftdoc.ids import REVISION_ORDINAL_BITS, Index
 from raftdoc.query.context import Budget
-from raftdoc.statemachine.change_log import end_of
+from raftdoc.statemachine.changes.retention import end_of
 from tests.database.change_log import ChangeLog, Key, Moment
 
 ORDERS = Scope(Subject("orders"))

@@ -24,7 +24,7 @@ from raftdoc.ids import NodeId
 from raftdoc.limits import MIB
 from raftdoc.routing.directory import database_machine
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.change_log import end_of
+from raftdoc.statemachine.changes.retention import end_of
 from raftdoc.statemachine.commands import ChangesAction, set_changes
 from tests.database.world import LateClock, World
 

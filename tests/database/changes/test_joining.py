@@ -15,7 +15,7 @@ from raftdoc.database.reads.cursors import CursorKey
 from raftdoc.document import id_key
 from raftdoc.ids import REVISION_ORDINAL_BITS, Index
 from raftdoc.limits import CURSOR_BYTES_MAX, DOCUMENT_ID_BYTES_MAX, NAME_LENGTH_MAX, SHARDS_MAX
-from raftdoc.statemachine.change_log import end_of
+from raftdoc.statemachine.changes.retention import end_of
 
 PARTS = 3
 

@@ -16,7 +16,7 @@ from raftdoc.document import id_key
 from raftdoc.errors import Compacted
 from raftdoc.ids import Index
 from raftdoc.query.context import Budget
-from raftdoc.statemachine.change_log import end_of
+from raftdoc.statemachine.changes.retention import end_of
 from tests.database.change_log import ChangeLog, Key
 
 NAMES = "abc"

@@ -17,8 +17,8 @@ from raftdoc.ids import GroupId
 from raftdoc.limits import CHANGES_KEEP_MS
 from raftdoc.routing.directory import database_machine
 from raftdoc.routing.router import Router
-from raftdoc.statemachine.catalog_records import DatabaseRecord
-from raftdoc.statemachine.changes import Change
+from raftdoc.statemachine.catalog.records import DatabaseRecord
+from raftdoc.statemachine.changes.log import Change
 from raftdoc.statemachine.commands import align
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.outcome import ChangesInfo, Outcome

@@ -28,9 +28,10 @@ from raftdoc.node.replica import Replica
 from raftdoc.query.reads.prepared import KINDS, PreparedRead
 from raftdoc.routing.directory import Directory, database_machine
 from raftdoc.routing.requests import ConsistentSnapshot, Pinned, Request
-from raftdoc.statemachine import commands, update_steps
-from raftdoc.statemachine.service import MOVED
-from raftdoc.statemachine.update_steps import ChangeKind
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import ChangeKind
+from raftdoc.statemachine.shards.service import MOVED
 from tests.database.world import World
 
 ACCOUNTS = [f"account-{number}" for number in range(12)]

@@ -19,7 +19,8 @@ from raftdoc.errors import DeadlineExceeded, InvalidRequest, NoLeader, NotLeader
 from raftdoc.ids import GroupId, NodeId
 from raftdoc.limits import TRANSACTION_MS
 from raftdoc.routing.requests import ConsistentSnapshot, Pin, Request
-from raftdoc.statemachine import checks, commands
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.transactions import checks
 from tests.database.virtual_time import let_pass
 from tests.database.world import World
 

@@ -12,7 +12,7 @@ import pytest
 from raftdoc.database.indexes.build_pace import HASTE_MAX, haste
 from raftdoc.database.indexes.driver import ROUND_INTERVAL_S
 from raftdoc.limits import INDEX_STEP_BYTES_MAX, KIB
-from raftdoc.statemachine import index_commands
+from raftdoc.statemachine.indexes import handlers
 from tests.database.world import World
 
 
@@ -53,7 +53,7 @@ def test_steps_grow_only_when_the_build_falls_behind_and_within_a_bound(added: i
 
 async def test_haste_does_not_raise_the_bytes_of_a_step(monkeypatch: pytest.MonkeyPatch) -> None:
     """Only these bytes bound the index entries that one step makes of arrays."""
-    apply_step, step_documents = index_commands._build, list[int]()
+    apply_step, step_documents = handlers._build, list[int]()
 
     def count_step(target: Any, collection: Any, index: Any, start: bytes, stop: bytes | None) -> None:
         before = index.documents_done
@@ -76,6 +76,6 @@ async def test_haste_does_not_raise_the_bytes_of_a_step(monkeypatch: pytest.Monk
                 await asyncio.sleep(0.001)
 
     monkeypatch.setattr("raftdoc.database.indexes.driver.haste", lambda **_: HASTE_MAX)
-    monkeypatch.setattr(index_commands, "_build", count_step)
+    monkeypatch.setattr(handlers, "_build", count_step)
     await build()
     assert max(step_documents) * 8 * KIB <= INDEX_STEP_BYTES_MAX

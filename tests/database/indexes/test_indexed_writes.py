@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.errors import NotFound, RaftdocError
 from raftdoc.routing.directory import database_machine
-from raftdoc.statemachine.update_steps import ReturnDocument
+from raftdoc.statemachine.documents.update_steps import ReturnDocument
 from tests.database.world import World
 
 PLAIN, INDEXED = "plain", "indexed"

@@ -20,7 +20,7 @@ from raftdoc.node.proposals import Proposal
 from raftdoc.routing.directory import database_machine
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
-from raftdoc.statemachine.index_reads import Build, IndexRef
+from raftdoc.statemachine.indexes.reads import Build, IndexRef
 from tests.database.world import World
 
 DB, C = "shop", "orders"

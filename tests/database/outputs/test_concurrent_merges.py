@@ -10,7 +10,7 @@ import pytest
 from raftdoc.database.outputs.merging import Merging
 from raftdoc.database.store import get
 from raftdoc.limits import KIB
-from raftdoc.statemachine import transaction_limits
+from raftdoc.statemachine.transactions import transaction_limits
 from tests.database.world import World
 from tests.database.writing_outputs import write
 

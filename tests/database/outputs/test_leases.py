@@ -259,7 +259,7 @@ async def test_an_out_that_was_passed_between_its_steps_tells_what_it_has_writte
 ) -> None:
     """The other request need not replace these documents. Here, its collection only shares the slot."""
     set_lease(monkeypatch, 20)
-    monkeypatch.setattr("raftdoc.statemachine.output_leases.SLOTS", 1)
+    monkeypatch.setattr("raftdoc.statemachine.fencing.output_leases.SLOTS", 1)
     store = Stalled(world.database("n1"), 4, lambda: write(world, {"$out": "other"}, result("x")))
     with pytest.raises(Conflict, match="went ahead") as lost:
         await write(world, OUT, result("fedcba"), store=store, key=key, source=source)

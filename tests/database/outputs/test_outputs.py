@@ -37,10 +37,10 @@ from raftdoc.ids import NodeId
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, MIB, NS_PER_S
 from raftdoc.routing.directory import database_machine
 from raftdoc.routing.requests import Request
-from raftdoc.statemachine import transaction_limits
+from raftdoc.statemachine.documents.update_steps import ATOMIC_STEPS_MAX
+from raftdoc.statemachine.idempotency.records import RequestBounds
 from raftdoc.statemachine.outcome import Idempotency
-from raftdoc.statemachine.requests import RequestBounds
-from raftdoc.statemachine.update_steps import ATOMIC_STEPS_MAX
+from raftdoc.statemachine.transactions import transaction_limits
 from tests.database.world import LateClock, World
 from tests.database.writing_outputs import Shaky, Stalled, returning, write
 

@@ -17,8 +17,8 @@ from raftdoc.database.store import find
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.errors import DeadlineExceeded, DuplicateKey, NotIndexable, RaftdocError, SchemaViolation
 from raftdoc.query.reads.requests import parse_find
-from raftdoc.statemachine import update_commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.statemachine.documents import updates
 from tests.database.world import World
 from tests.database.writing_outputs import Shaky, write
 
@@ -178,11 +178,9 @@ async def test_old_documents_count_when_exchanges_are_refused_before_a_deletion(
     old = [each | {"sizes": list(range(100))} for each in OLD]
     await write(world, OUT, old)
     if limit == "bytes":
-        monkeypatch.setattr(
-            update_commands, "LIMIT_OF_ATOMIC", update_commands.LIMIT_OF_ATOMIC._replace(work_bytes=500)
-        )
+        monkeypatch.setattr(updates, "LIMIT_OF_ATOMIC", updates.LIMIT_OF_ATOMIC._replace(work_bytes=500))
     else:
-        monkeypatch.setattr("raftdoc.statemachine.atomic_limit.ATOMIC_KEYS_MAX", 150)
+        monkeypatch.setattr("raftdoc.statemachine.documents.atomic_limit.ATOMIC_KEYS_MAX", 150)
     with pytest.raises(DuplicateKey) as refused:
         await write(world, OUT, [{"_id": 0, "sku": "b"}, {"_id": 1, "sku": "a"}], key=key)
     assert await stock(world) == old
@@ -229,7 +227,7 @@ async def test_an_index_that_is_being_built_counts_before_a_deletion(
 ) -> None:
     old = [each | {"tags": [f"{each['sku']}{number}" for number in range(100)]} for each in OLD]
     await write(world, OUT, old)
-    monkeypatch.setattr("raftdoc.statemachine.atomic_limit.ATOMIC_KEYS_MAX", 150)
+    monkeypatch.setattr("raftdoc.statemachine.documents.atomic_limit.ATOMIC_KEYS_MAX", 150)
     with pytest.raises(error) as refused:
         await write_during_build(world, key, {"fields": {"tags": 1}, "unique": True, "sparse": True}, made)
     assert await stock(world) == old

@@ -20,8 +20,8 @@ from raftdoc.document.shard_hash import hash_of, shard_of
 from raftdoc.errors import DuplicateKey, OutcomeUnknown
 from raftdoc.limits import MIB
 from raftdoc.routing.router import Router
-from raftdoc.statemachine import update_steps
-from raftdoc.statemachine.update_steps import MISSING, ChangeKind, Mode
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import MISSING, ChangeKind, Mode
 from tests.database.virtual_time import let_pass
 from tests.database.world import World
 

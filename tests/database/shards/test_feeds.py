@@ -30,8 +30,9 @@ from raftdoc.ids import GroupId, NodeId
 from raftdoc.limits import MIB
 from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.router import Router
-from raftdoc.statemachine import commands, update_steps
-from raftdoc.statemachine.update_steps import ChangeKind
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import ChangeKind
 from tests.database.world import World
 
 ORDERS = Subject("orders")

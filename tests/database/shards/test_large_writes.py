@@ -22,8 +22,8 @@ from raftdoc.document import id_key
 from raftdoc.errors import DeadlineExceeded, OutcomeUnknown
 from raftdoc.ids import CATALOG_GROUP
 from raftdoc.limits import MIB
-from raftdoc.statemachine import update_steps
-from raftdoc.statemachine.update_steps import ChangeKind, Mode
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import ChangeKind, Mode
 from tests.database.virtual_time import let_pass
 from tests.database.world import World
 

@@ -15,7 +15,7 @@ from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult
 from raftdoc.database.writes.earlier_chunks import EarlierChunks
 from raftdoc.document import id_key
 from raftdoc.errors import KeyExpired
-from raftdoc.statemachine.update_steps import STEPS_MAX, ChangeKind, Mode, insert, update
+from raftdoc.statemachine.documents.update_steps import STEPS_MAX, ChangeKind, Mode, insert, update
 from tests.database.world import World
 
 

@@ -29,8 +29,9 @@ from raftdoc.query.reads.requests import go_on
 from raftdoc.query.sharded.rows import Packer
 from raftdoc.routing.cancellation import Cancellation
 from raftdoc.routing.requests import Request
-from raftdoc.statemachine import commands, update_steps
-from raftdoc.statemachine.update_steps import ChangeKind, Step
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import ChangeKind, Step
 from tests.database.world import World
 
 Body = dict[str, Any]

@@ -27,8 +27,8 @@ from raftdoc.document.shard_hash import hash_of, shard_of
 from raftdoc.errors import Conflict, NotFound, RaftdocError
 from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
-from raftdoc.statemachine import update_commands
-from raftdoc.statemachine.update_steps import ChangeKind, Mode, update
+from raftdoc.statemachine.documents import updates
+from raftdoc.statemachine.documents.update_steps import ChangeKind, Mode, update
 from tests.database.world import World
 from tests.database.writing_outputs import write
 
@@ -43,7 +43,7 @@ def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let each command write one document. Call `BEFORE_STEP` before it, and before each look at the collection."""
     monkeypatch.setattr(bulk, "CHUNK_DOCUMENTS", 1)
     monkeypatch.setattr(outputs, "MERGED_AT_ONCE", 1)
-    monkeypatch.setattr(update_commands, "LIMIT_OF_CHUNK", update_commands.LIMIT_OF_CHUNK._replace(work_bytes=1))
+    monkeypatch.setattr(updates, "LIMIT_OF_CHUNK", updates.LIMIT_OF_CHUNK._replace(work_bytes=1))
 
     def watched(step: Any) -> Any:
         async def do(self: Any, *arguments: Any, **options: Any) -> Any:

@@ -51,10 +51,12 @@ from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
 from raftdoc.routing.rpc.encoding import Kind
-from raftdoc.statemachine import checks, commands, update_steps
+from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import ChangeKind, Mode
 from raftdoc.statemachine.outcome import Idempotency
-from raftdoc.statemachine.update_steps import ChangeKind, Mode
+from raftdoc.statemachine.transactions import checks
 from tests.database.world import World
 
 SHARD_COUNT = 4

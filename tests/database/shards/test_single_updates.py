@@ -21,8 +21,8 @@ from raftdoc.database.updates.results import Changed
 from raftdoc.database.updates.updates import Updates
 from raftdoc.errors import AccessDenied, AnswerForgotten, DeadlineExceeded, DuplicateKey, NotFound, UpdateRefused
 from raftdoc.limits import TRANSACTION_ANSWER_BYTES_MAX
+from raftdoc.statemachine.documents.update_steps import ReturnDocument
 from raftdoc.statemachine.outcome import Outcome
-from raftdoc.statemachine.update_steps import ReturnDocument
 from tests.database.world import DEADLINE_S, World
 
 JOBS = [f"job-{number}" for number in range(9)]

@@ -29,11 +29,12 @@ from raftdoc.document import id_key
 from raftdoc.errors import AccessDenied, DeadlineExceeded, NoLeader
 from raftdoc.ids import GroupId
 from raftdoc.limits import MIB, NS_PER_S, TRANSACTION_MS
-from raftdoc.statemachine import commands, update_steps
+from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import Op, Part
-from raftdoc.statemachine.locks import PATIENCE_MS, deadline_ms, patience_ms
+from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.outcome import Idempotency, Outcome
-from raftdoc.statemachine.transaction_limits import SMALL
+from raftdoc.statemachine.transactions.locks import PATIENCE_MS, deadline_ms, patience_ms
+from raftdoc.statemachine.transactions.transaction_limits import SMALL
 
 A, B, PRIMARY = GroupId(1), GroupId(2), GroupId(3)
 WALL_MS = 1_000_000

@@ -45,10 +45,12 @@ from raftdoc.query.reads.requests import parse_aggregate, parse_find
 from raftdoc.routing.directory import database_machine
 from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
-from raftdoc.statemachine import checks, commands, transaction_limits, update_steps
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import ATOMIC_STEPS_MAX, ChangeKind, Mode
+from raftdoc.statemachine.idempotency.records import PART_MARK, RequestBounds
 from raftdoc.statemachine.outcome import Idempotency, Outcome
-from raftdoc.statemachine.requests import PART_MARK, RequestBounds
-from raftdoc.statemachine.update_steps import ATOMIC_STEPS_MAX, ChangeKind, Mode
+from raftdoc.statemachine.transactions import checks, transaction_limits
 from tests.database.world import SteadyClock, World
 
 NAMES = [f"account-{number}" for number in range(8)]

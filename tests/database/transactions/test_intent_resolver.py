@@ -15,8 +15,8 @@ from raftdoc.ids import GroupId
 from raftdoc.limits import TRANSACTION_MS
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import Op
-from raftdoc.statemachine.open_transactions import OpenTransactions
 from raftdoc.statemachine.outcome import Outcome
+from raftdoc.statemachine.transactions.open_transactions import OpenTransactions
 
 HOME, PART = GroupId(1), GroupId(2)
 COUNT = 1000

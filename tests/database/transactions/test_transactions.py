@@ -22,8 +22,9 @@ from raftdoc.limits import MIB
 from raftdoc.query.reads.answers import find_work
 from raftdoc.query.reads.prepared import PreparedRead, prepare_read
 from raftdoc.query.reads.requests import parse_find
-from raftdoc.statemachine import checks, update_steps
-from raftdoc.statemachine.update_steps import ChangeKind
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import ChangeKind
+from raftdoc.statemachine.transactions import checks
 from tests.database.world import World
 
 ACCOUNTS = ("ada", "bob", "eve")

@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from raftdoc import statemachine
 from raftdoc.database.transactions.coordinator import BEFORE_WRITES, UNSETTLED, Coordinator, Work
 from raftdoc.database.transactions.intent_resolver import settle
 from raftdoc.database.transactions.reading import see_committed
@@ -21,14 +22,16 @@ from raftdoc.document import id_key, with_id
 from raftdoc.errors import DeadlineExceeded, KeyExpired, KeysFull
 from raftdoc.ids import GroupId
 from raftdoc.limits import MIB, NS_PER_S, TRANSACTION_MS
-from raftdoc.statemachine import checks, commands, requests, update_steps
+from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import Op, Part
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import CHANGES, recompute_digest
-from raftdoc.statemachine.locks import BUSY
+from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.outcome import Idempotency, Outcome
-from raftdoc.statemachine.prepare_commands import ABORTED
-from raftdoc.statemachine.service import MOVED
+from raftdoc.statemachine.shards.service import MOVED
+from raftdoc.statemachine.transactions import checks
+from raftdoc.statemachine.transactions.locks import BUSY
+from raftdoc.statemachine.transactions.prepare import ABORTED
 from raftdoc.storage.memory import MemoryEngine
 from tests.database.sharded_world import HOME, A, B, World
 from tests.database.two_phase_faults import FAULTS, Fault, first_found
@@ -404,7 +407,11 @@ def codes_in(module: str, tree: ast.AST) -> set[str]:
 
 
 def test_the_coordinator_knows_every_refusal_that_the_state_machine_does_not_remember() -> None:
-    trees = {path.stem: ast.parse(path.read_text()) for path in Path(requests.__file__).parent.glob("*.py")}
+    root = Path(statemachine.__file__).parent
+    trees = {
+        ".".join(path.relative_to(root).with_suffix("").parts): ast.parse(path.read_text())
+        for path in root.rglob("[a-z]*.py")
+    }
     undecided: set[str] = set()
     for module, tree in trees.items():
         for definition in tree.body:
@@ -413,10 +420,10 @@ def test_the_coordinator_knows_every_refusal_that_the_state_machine_does_not_rem
                 for call in calls_of("Undecided", definition):
                     assert codes_in(module, call), (module, call.lineno)
                     undecided |= codes_in(module, call)
-    (records,) = [each for each in trees["requests"].body if getattr(each, "name", None) == "Requests"]
+    (records,) = [each for each in trees["idempotency.records"].body if getattr(each, "name", None) == "Requests"]
     assert undecided <= set(BEFORE_WRITES)
     # Only a PREPARE is told that its group is busy.
-    assert undecided - {BUSY} | codes_in("requests", records) - {"ok"} == UNSETTLED
+    assert undecided - {BUSY} | codes_in("idempotency.records", records) - {"ok"} == UNSETTLED
 
 
 @pytest.mark.parametrize(("count", "wait_ms", "aborted"), [(500, 1500, 1), (4096, 5000, 0), (4096, 9000, 1)])

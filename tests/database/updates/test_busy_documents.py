@@ -16,7 +16,7 @@ from raftdoc.database.updates.results import Changed
 from raftdoc.document import id_key
 from raftdoc.node.document_holds import DocumentHold
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.update_steps import Mode, ReturnDocument, delete
+from raftdoc.statemachine.documents.update_steps import Mode, ReturnDocument, delete
 from tests.database.world import World
 
 ADD = {"$inc": {"n": 1}}

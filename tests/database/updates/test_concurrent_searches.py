@@ -26,7 +26,7 @@ from raftdoc.errors import DeadlineExceeded, DuplicateKey
 from raftdoc.ids import NodeId
 from raftdoc.limits import MIB
 from raftdoc.routing.dispatcher import RpcDispatcher
-from raftdoc.statemachine.update_steps import Mode, ReturnDocument, replace
+from raftdoc.statemachine.documents.update_steps import Mode, ReturnDocument, replace
 from tests.database.world import World
 from tests.database.writing_outputs import write
 

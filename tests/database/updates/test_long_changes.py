@@ -16,8 +16,8 @@ from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.updates.results import Changed
 from raftdoc.errors import NotFound, PreconditionFailed, UpdateRefused
 from raftdoc.ids import REVISION_ORDINAL_BITS
+from raftdoc.statemachine.documents.update_steps import ChangeKind, ReturnDocument
 from raftdoc.statemachine.outcome import Outcome
-from raftdoc.statemachine.update_steps import ChangeKind, ReturnDocument
 from tests.database.world import World
 
 ELEMENTS = 20_000
@@ -67,7 +67,7 @@ async def test_apply_gets_the_result_of_a_long_change(world: World) -> None:
 async def test_changes_for_which_an_entry_has_no_room_are_done_once_with_the_next(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftdoc.statemachine.document_writes.ENTRY_WORK_BYTES_MAX", 1)
+    monkeypatch.setattr("raftdoc.statemachine.documents.writes.ENTRY_WORK_BYTES_MAX", 1)
     database = world.database("n1")
     await database.create_document(world.request(), "shop", "c", "a", b'{"_id":"a","n":0}')
     terms: dict[str, Any] = {"kind": ChangeKind.UPDATE, "if_match": None, "bytes_max": BYTES_MAX}

@@ -13,7 +13,7 @@ from raftdoc.database.store import find
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.updates.task import UpdateTask
 from raftdoc.errors import DeadlineExceeded, InvalidQuery, NotFound
-from raftdoc.statemachine.update_steps import STEPS_MAX, ReturnDocument
+from raftdoc.statemachine.documents.update_steps import STEPS_MAX, ReturnDocument
 from tests.database.world import World
 
 COUNT = STEPS_MAX + 10

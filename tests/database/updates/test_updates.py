@@ -33,9 +33,9 @@ from raftdoc.query.reads.answers import count_work
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_count
 from raftdoc.routing.directory import database_machine
-from raftdoc.statemachine import update_steps
-from raftdoc.statemachine.requests import PART_MARK
-from raftdoc.statemachine.update_steps import STEPS_MAX, ChangeKind, Mode, ReturnDocument
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import STEPS_MAX, ChangeKind, Mode, ReturnDocument
+from raftdoc.statemachine.idempotency.records import PART_MARK
 from tests.database.world import LateClock, World
 
 MANY = 2 * STEPS_MAX + 10

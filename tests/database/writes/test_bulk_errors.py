@@ -17,9 +17,9 @@ from raftdoc.ids import GroupId
 from raftdoc.limits import MIB, NS_PER_S, UNCOMMITTED_BYTES_MAX_GROUP
 from raftdoc.routing.outcomes import error_of
 from raftdoc.routing.requests import Request
-from raftdoc.statemachine import update_steps
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import Mode, StepResult, encode_results
 from raftdoc.statemachine.outcome import Idempotency, Outcome
-from raftdoc.statemachine.update_steps import Mode, StepResult, encode_results
 
 COUNT = 3 * CHUNK_DOCUMENTS
 SMALLER = 16

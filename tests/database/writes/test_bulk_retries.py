@@ -12,9 +12,10 @@ from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult
 from raftdoc.errors import DeadlineExceeded
 from raftdoc.limits import MIB
 from raftdoc.routing.requests import Request
-from raftdoc.statemachine import commands, update_steps
-from raftdoc.statemachine.requests import Requests
-from raftdoc.statemachine.update_steps import Mode
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import Mode
+from raftdoc.statemachine.idempotency.records import Requests
 from tests.database.world import World
 
 COUNT = 24

@@ -13,8 +13,9 @@ from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.errors import Moved
 from raftdoc.routing import pacing
 from raftdoc.routing import placement as places
-from raftdoc.statemachine import commands, update_steps
-from raftdoc.statemachine.update_steps import Mode
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import Mode
 from tests.database.world import World
 
 IDS = list(range(100))

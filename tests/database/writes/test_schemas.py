@@ -16,7 +16,7 @@ from raftdoc.limits import MIB
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.routing.requests import Request
-from raftdoc.statemachine.update_steps import STEPS_MAX, Mode, insert
+from raftdoc.statemachine.documents.update_steps import STEPS_MAX, Mode, insert
 from tests.database.world import World
 
 QTY = {"properties": {"qty": {"type": "integer", "minimum": 0}}}

@@ -15,8 +15,8 @@ from raftdoc.node.background_tasks import BackgroundTasks
 from raftdoc.server.backups import scheduler as backups
 from raftdoc.server.backups.scheduler import ScheduledBackups
 from raftdoc.server.config import load_settings
-from raftdoc.statemachine.access_records import AccessState, UserRecord
-from raftdoc.statemachine.backup_schedules import BackupSchedule
+from raftdoc.statemachine.catalog.access_records import AccessState, UserRecord
+from raftdoc.statemachine.catalog.backup_schedules import BackupSchedule
 from raftdoc.telemetry.metrics import Registry
 
 

@@ -19,8 +19,8 @@ from raftdoc.raft import Configuration
 from raftdoc.raft.membership import decode_configuration
 from raftdoc.raft.messages import Entry, EntryKind, HardState
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.catalog_machine import CatalogMachine
-from raftdoc.statemachine.catalog_records import DatabaseRecord, GroupRecord, NodeRecord, ShardRecord
+from raftdoc.statemachine.catalog.machine import CatalogMachine
+from raftdoc.statemachine.catalog.records import DatabaseRecord, GroupRecord, NodeRecord, ShardRecord
 from raftdoc.storage.data_directory import DataDirectory
 from raftdoc.storage.keyspace import GroupKeys
 from raftdoc.storage.log.log import SharedLog, log_record

@@ -17,7 +17,7 @@ from raftdoc.raft.membership import decode_configuration, final_configuration
 from raftdoc.raft.messages import Entry, EntryKind, HardState
 from raftdoc.raft.quorum import has_quorum, majority
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.catalog_machine import CatalogMachine
+from raftdoc.statemachine.catalog.machine import CatalogMachine
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.storage.data_directory import DataDirectory

@@ -14,7 +14,7 @@ import pytest
 from raftdoc.cli.main import main
 from raftdoc.client.blocking import Client, Collection
 from raftdoc.client.errors import Unavailable
-from raftdoc.statemachine.document_commands import NO_ROOM
+from raftdoc.statemachine.documents.handlers import NO_ROOM
 from raftdoc.testing import LocalCluster
 from raftdoc.tools.transfer.files.outputs import write_documents
 from raftdoc.tools.transfer.import_runs import Run, Runs

@@ -1,0 +1,161 @@
+"""The effect of the commands about users, roles and tokens.
+
+These records decide who gets in. The apply of a group never depends on them, so they cannot make replicas differ.
+
+Invariant: a cluster with users has an administrator. So a command searches for one only if it may take one away.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from heapq import nsmallest
+from typing import Any, Final, TypeVar
+
+from raftdoc.access.roles import grants_of_role, may_administrate
+from raftdoc.limits import ROLES_MAX, TOKENS_MAX, USERS_MAX
+from raftdoc.statemachine.catalog.access_records import (
+    AccessState,
+    RoleRecord,
+    TokenRecord,
+    UserRecord,
+)
+from raftdoc.statemachine.catalog.slice import CatalogSlice
+from raftdoc.statemachine.commands import AccessKind, Op
+from raftdoc.statemachine.dispatch import Command, Handler
+from raftdoc.statemachine.outcome import OK, Outcome
+
+NO_GRANTS: Final = b"[]"
+
+Record = TypeVar("Record")
+
+
+def set_user(target: CatalogSlice, command: Command) -> Outcome:
+    _, _, _, name, keys, roles, grants, must_exist, must_be_new, *epochs = command
+    access, time_ms = target.access, target.staged.time_ms
+    known = access.users.get(name)
+    if epochs and (known is None or known.epoch not in epochs):
+        return Outcome("login_required", time_ms=time_ms)
+    if known is None and must_exist:
+        return Outcome("user_not_found", time_ms=time_ms)
+    if known is not None and must_be_new:
+        return Outcome("precondition_failed", time_ms=time_ms)
+    if known is None and len(access.users) >= USERS_MAX:
+        return Outcome("limit_reached", time_ms=time_ms)
+    missing = _missing_role(access, roles or ())
+    if missing is not None:
+        return Outcome("role_not_found", data=missing, time_ms=time_ms)
+    number = access.number + 1
+    record = known or UserRecord(name, None, (), NO_GRANTS, time_ms, number)
+    record = record._replace(
+        keys=record.keys if keys is None else keys,
+        roles=record.roles if roles is None else roles,
+        grants_json=record.grants_json if grants is None else grants,
+        epoch=record.epoch if keys is None else number,
+    )
+    changed = AccessState(number, {**access.users, name: record}, access.roles, access.tokens)
+    is_needed = not access.users or (known is not None and access.is_administrator(known))
+    if is_needed and not changed.is_administrator(record) and not changed.has_administrator():
+        return Outcome("last_administrator", time_ms=time_ms)
+    target.set_access(changed, AccessKind.USER, name, record)
+    return Outcome(OK, created=known is None, data=number, time_ms=time_ms)
+
+
+def set_role(target: CatalogSlice, command: Command) -> Outcome:
+    _, _, _, name, grants, must_be_new = command
+    access, time_ms = target.access, target.staged.time_ms
+    known = access.roles.get(name)
+    if known is not None and must_be_new:
+        return Outcome("precondition_failed", time_ms=time_ms)
+    if known is None and len(access.roles) >= ROLES_MAX:
+        return Outcome("limit_reached", time_ms=time_ms)
+    record = RoleRecord(name, grants, time_ms if known is None else known.created_ms)
+    changed = AccessState(access.number + 1, access.users, {**access.roles, name: record}, access.tokens)
+    is_needed = known is not None and may_administrate(access.grants_of_roles[name])
+    if is_needed and access.users and not changed.has_administrator():
+        return Outcome("last_administrator", time_ms=time_ms)
+    target.set_access(changed, AccessKind.ROLE, name, record)
+    return Outcome(OK, created=known is None, data=changed.number, time_ms=time_ms)
+
+
+def add_token(target: CatalogSlice, command: Command) -> Outcome:
+    _, _, _, name, user, token_hash, roles, expires_ms = command
+    access, time_ms = target.access, target.staged.time_ms
+    if user not in access.users:
+        return Outcome("user_not_found", time_ms=time_ms)
+    known = access.tokens.get(name)
+    if known is not None:
+        # The same command again, after its answer was lost, does not create a second token.
+        return Outcome(OK if known.hash == token_hash else "conflict", data=access.number, time_ms=time_ms)
+    is_full = len(access.tokens) >= TOKENS_MAX
+    replaced = _first_expired(access, time_ms) if is_full else []
+    if is_full and not replaced:
+        return Outcome("limit_reached", time_ms=time_ms)
+    missing = _missing_role(access, roles or ())
+    if missing is not None:
+        return Outcome("role_not_found", data=missing, time_ms=time_ms)
+    record = TokenRecord(name, user, token_hash, roles, expires_ms, time_ms)
+    tokens = _without(access.tokens, *replaced)
+    tokens[name] = record
+    changed = AccessState(access.number + 1, access.users, access.roles, tokens)
+    for token in replaced:
+        target.set_access(changed, AccessKind.TOKEN, token, None)
+    target.set_access(changed, AccessKind.TOKEN, name, record)
+    return Outcome(OK, created=True, data=changed.number, time_ms=time_ms)
+
+
+def drop_access(target: CatalogSlice, command: Command) -> Outcome:
+    _, _, _, kind, name, *hashes = command
+    access, time_ms = target.access, target.staged.time_ms
+    kind, number = AccessKind(kind), access.number + 1
+    records: Mapping[str, Any] = {
+        AccessKind.USER: access.users,
+        AccessKind.ROLE: access.roles,
+        AccessKind.TOKEN: access.tokens,
+    }[kind]
+    if name not in records or (hashes and records[name].hash not in hashes):
+        return Outcome(f"{kind.name.lower()}_not_found", time_ms=time_ms)
+    if kind == AccessKind.USER:
+        users = _without(access.users, name)
+        orphans = [token.name for token in access.tokens.values() if token.user == name]
+        changed = AccessState(number, users, access.roles, _without(access.tokens, *orphans))
+        if access.is_administrator(access.users[name]) and not changed.has_administrator():
+            return Outcome("last_administrator", time_ms=time_ms)
+        for token in orphans:
+            target.set_access(changed, AccessKind.TOKEN, token, None)
+    elif kind == AccessKind.ROLE:
+        held = [user.roles for user in access.users.values()]
+        held += [token.roles or () for token in access.tokens.values()]
+        if any(name in roles for roles in held):
+            return Outcome("role_in_use", time_ms=time_ms)
+        changed = AccessState(number, access.users, _without(access.roles, name), access.tokens)
+    else:
+        changed = AccessState(number, access.users, access.roles, _without(access.tokens, name))
+    target.set_access(changed, kind, name, None)
+    return Outcome(OK, data=number, time_ms=time_ms)
+
+
+def _first_expired(access: AccessState, time_ms: int) -> list[str]:
+    """Return the name of the token that has expired first, if one has. Only one: a clock may be ahead."""
+    ends = [(token.expires_ms, token.name) for token in access.tokens.values() if token.expires_ms is not None]
+    return [name for end_ms, name in nsmallest(1, ends) if end_ms <= time_ms]
+
+
+def _missing_role(access: AccessState, roles: tuple[str, ...]) -> str | None:
+    """Return the first role that is neither the cluster's own nor built in. This reads no grants: that takes long."""
+    return next((role for role in roles if role not in access.roles and grants_of_role(role, {}) is None), None)
+
+
+def _without(records: Mapping[str, Record], *names: str) -> dict[str, Record]:
+    # Apply runs on the loop, and a copy is several times faster than a look at each of 10,000 records.
+    kept = dict(records)
+    for name in names:
+        del kept[name]
+    return kept
+
+
+ACCESS_HANDLERS: Final[dict[int, Handler[CatalogSlice]]] = {
+    Op.SET_USER: set_user,
+    Op.SET_ROLE: set_role,
+    Op.ADD_TOKEN: add_token,
+    Op.DROP_ACCESS: drop_access,
+}

@@ -1,0 +1,237 @@
+"""The effect of the catalog's commands, except those about members: its identity, databases, rebalancing passes."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from itertools import chain
+from typing import Final
+
+import orjson
+
+from raftdoc.ids import NodeId
+from raftdoc.levels import LEVEL_MIN
+from raftdoc.limits import DATABASES_MAX, GROUPS_MAX, REPLICAS
+from raftdoc.statemachine.catalog.backup_schedules import NOTHING_YET, ONLY_ENCRYPTED
+from raftdoc.statemachine.catalog.membership import (
+    add_node,
+    is_removed,
+    place_group,
+    register_node,
+    set_node_state,
+    settle_group,
+)
+from raftdoc.statemachine.catalog.records import (
+    RESTORING,
+    ChosenLeader,
+    ClusterRecord,
+    DatabaseRecord,
+    GroupRecord,
+    RebalancingRecord,
+    ShardRecord,
+    attempt_of,
+)
+from raftdoc.statemachine.catalog.slice import CatalogSlice
+from raftdoc.statemachine.commands import Op, encode_options
+from raftdoc.statemachine.dispatch import Command, Handler
+from raftdoc.statemachine.outcome import OK, Outcome
+
+
+def initialise(target: CatalogSlice, command: Command) -> Outcome:
+    _, _, _, cluster_id, cursor_key = command
+    time_ms = target.staged.time_ms
+    if target.cluster is None:
+        first_level = max(LEVEL_MIN, target.staged.progress.feature_level)
+        target.set_cluster(ClusterRecord(cluster_id, cursor_key, time_ms, first_level))
+        return Outcome(OK, created=True, time_ms=time_ms)
+    return Outcome(OK if target.cluster.id == cluster_id else "wrong_cluster", time_ms=time_ms)
+
+
+def create_database(target: CatalogSlice, command: Command) -> Outcome:
+    # Commands of before the count existed do not have it, and only databases with parts have those.
+    _, _, _, name, options, replicas, preferred_leader, *more = command
+    time_ms = target.staged.time_ms
+    known = target.databases.get(name)
+    if known is not None:
+        is_same = known.state != "closing" and known.options_json == options
+        return Outcome(OK if is_same else "conflict", data=known.group, time_ms=time_ms)
+    replica_count = more[0] if more else REPLICAS
+    parts = more[1] if len(more) > 1 else ()
+    if len(target.databases) >= DATABASES_MAX or _group_count(target) + 1 + len(parts) > GROUPS_MAX:
+        return Outcome("limit_reached", time_ms=time_ms)
+    if parts and (crowd := _crowd(target, [replicas, *(nodes for nodes, _ in parts)], more[2])):
+        return Outcome("limit_reached", data={"detail": crowd}, time_ms=time_ms)
+    group = target.take_group()
+    record = DatabaseRecord(
+        name,
+        group,
+        time_ms,
+        options,
+        "opening" if parts else "open",
+        *_still_there(target, replicas, preferred_leader),
+        replica_count,
+        parts=tuple([target.take_group() for _ in parts]),
+    )
+    target.set_database(record)
+    for part, (nodes, leader) in zip(record.parts, parts, strict=True):
+        target.set_group(ShardRecord(part, group, *_still_there(target, nodes, leader), replica_count))
+    return Outcome(OK, created=True, data=group, time_ms=time_ms)
+
+
+def _group_count(target: CatalogSlice) -> int:
+    return len(target.databases) + len(target.parts)
+
+
+def _crowd(target: CatalogSlice, placements: Sequence[Sequence[NodeId]], groups_max: int) -> str | None:
+    """Return what is wrong where a node would have too many groups with those that are placed now."""
+    groups: Iterable[GroupRecord] = chain(target.databases.values(), target.parts.values())
+    present = [record.placement for record in groups]
+    counts = Counter(node for nodes in (*present, *placements) for node in nodes)
+    # A node that has too many already does not matter if it gets none.
+    count, node = max((counts[node], node) for nodes in placements for node in nodes)
+    if count <= groups_max:
+        return None
+    return (
+        f"node {node} would have {count} groups, and may have {groups_max}: add nodes, take fewer parts, or raise "
+        "node_groups_max if the nodes have the processor time"
+    )
+
+
+def _still_there(
+    target: CatalogSlice, replicas: tuple[NodeId, ...], preferred_leader: NodeId
+) -> tuple[tuple[NodeId, ...], NodeId]:
+    """Return a placement that was chosen from an older view: a node that has left since then gets no replica."""
+    replicas = tuple(node for node in replicas if not is_removed(target, node)) or replicas
+    return replicas, preferred_leader if preferred_leader in replicas else replicas[0]
+
+
+def open_database(target: CatalogSlice, command: Command) -> Outcome:
+    _, _, _, name, group = command
+    time_ms = target.staged.time_ms
+    known = target.databases.get(name)
+    if known is None or known.group != group:
+        return Outcome("database_not_found", time_ms=time_ms)
+    if known.state == "opening":
+        target.set_database(known._replace(state="open"))
+    return Outcome("conflict" if known.state == "closing" else OK, time_ms=time_ms)
+
+
+def _is_of_another(known: DatabaseRecord, attempts: Sequence[str]) -> bool:
+    """Return whether a command names attempts at a restore, and none of them has the database: see `fences`."""
+    return bool(attempts) and attempt_of(known.options.get(RESTORING)) not in attempts
+
+
+def drop_database(target: CatalogSlice, command: Command) -> Outcome:
+    _, _, _, name, *attempts = command
+    time_ms = target.staged.time_ms
+    known = target.databases.get(name)
+    if known is None or (known.state != "closing" and _is_of_another(known, attempts)):
+        return Outcome("database_not_found", time_ms=time_ms)
+    if known.state != "closing":
+        target.set_database(known._replace(state="closing"))
+    return Outcome(OK, data=known.group, time_ms=time_ms)
+
+
+def rename_database(target: CatalogSlice, command: Command) -> Outcome:
+    _, _, _, name, new_name, *attempts = command
+    time_ms = target.staged.time_ms
+    known = target.databases.get(name)
+    if known is None or known.state != "open" or _is_of_another(known, attempts):
+        return Outcome("database_not_found", time_ms=time_ms)
+    if new_name in target.databases:
+        return Outcome("conflict", time_ms=time_ms)
+    backup = target.backups.get(name)
+    target.remove_database(name)
+    options = {option: value for option, value in known.options.items() if option != RESTORING}
+    renamed_at = target.staged.index
+    target.set_database(known._replace(name=new_name, options_json=encode_options(options), renamed_at=renamed_at))
+    if backup is not None:
+        # What was backed up lies under the earlier name. The place is the same, so it still needs the key.
+        status = ONLY_ENCRYPTED if backup.is_encrypted else NOTHING_YET
+        target.set_backup(backup._replace(database=new_name, since_ms=time_ms, status_json=status))
+    return Outcome(OK, data=known.group, time_ms=time_ms)
+
+
+def note_restore(target: CatalogSlice, command: Command) -> Outcome:
+    _, _, _, name, text, *attempts = command
+    time_ms, note = target.staged.time_ms, orjson.loads(text)
+    known = target.databases.get(name)
+    if attempts:
+        # A note that takes the database over may be sent twice.
+        attempts.append(attempt_of(note))
+    if known is None or known.state != "open" or _is_of_another(known, attempts):
+        return Outcome("database_not_found", time_ms=time_ms)
+    options = known.options | {RESTORING: note}
+    target.set_database(known._replace(options_json=encode_options(options)))
+    return Outcome(OK, data=target.staged.command, time_ms=time_ms)
+
+
+def forget_database(target: CatalogSlice, command: Command) -> Outcome:
+    _, _, _, name, group = command
+    time_ms = target.staged.time_ms
+    known = target.databases.get(name)
+    if known is None or known.group != group:
+        return Outcome("database_not_found", time_ms=time_ms)
+    if known.state != "closing":
+        return Outcome("conflict", time_ms=time_ms)
+    target.remove_database(name)
+    for part in known.parts:
+        target.remove_part(part)
+    return Outcome(OK, time_ms=time_ms)
+
+
+def begin_rebalancing(target: CatalogSlice, command: Command) -> Outcome:
+    _, _, _, total = command
+    time_ms = target.staged.time_ms
+    known = target.rebalancing
+    if known.is_open:
+        return Outcome(OK, data=known.number, time_ms=time_ms)
+    target.set_rebalancing(RebalancingRecord(known.number + 1, total, is_open=True))
+    return Outcome(OK, created=True, data=known.number + 1, time_ms=time_ms)
+
+
+def end_rebalancing(target: CatalogSlice, command: Command) -> Outcome:
+    _, _, _, number, note = command
+    time_ms = target.staged.time_ms
+    known = target.rebalancing
+    if number != known.number or not number:
+        return Outcome("conflict", data=known.number, time_ms=time_ms)
+    if known.is_open:
+        target.set_rebalancing(known._replace(is_open=False, note=note))
+    return Outcome(OK, time_ms=time_ms)
+
+
+def keep_leader(target: CatalogSlice, command: Command) -> Outcome:
+    _, _, _, group, node = command
+    time_ms = target.staged.time_ms
+    if target.group(group) is None:
+        return Outcome("group_not_found", time_ms=time_ms)
+    known = target.rebalancing
+    others = [each for each in known.chosen if each.group != group and target.group(each.group) is not None]
+    target.set_rebalancing(known._replace(chosen=(*others, ChosenLeader(group, node, time_ms))))
+    return Outcome(OK, time_ms=time_ms)
+
+
+def raise_level(target: CatalogSlice, _: Command) -> Outcome:
+    # The level is the highest of all applied commands, so this command has already raised it.
+    return Outcome(OK, data=target.staged.progress.feature_level, time_ms=target.staged.time_ms)
+
+
+CATALOG_HANDLERS: Final[dict[int, Handler[CatalogSlice]]] = {
+    Op.INITIALISE: initialise,
+    Op.REGISTER_NODE: register_node,
+    Op.CREATE_DATABASE: create_database,
+    Op.DROP_DATABASE: drop_database,
+    Op.FORGET_DATABASE: forget_database,
+    Op.RENAME_DATABASE: rename_database,
+    Op.NOTE_RESTORE: note_restore,
+    Op.OPEN_DATABASE: open_database,
+    Op.ADD_NODE: add_node,
+    Op.SET_NODE_STATE: set_node_state,
+    Op.PLACE_GROUP: place_group,
+    Op.SETTLE_GROUP: settle_group,
+    Op.BEGIN_REBALANCING: begin_rebalancing,
+    Op.END_REBALANCING: end_rebalancing,
+    Op.KEEP_LEADER: keep_leader,
+    Op.RAISE_LEVEL: raise_level,
+}

@@ -1,0 +1,272 @@
+"""The state of group 0: nodes, databases, which group serves a database and where its replicas are."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from types import MappingProxyType
+from typing import Final
+
+from raftdoc.ids import ClusterId, GroupId, Index, NodeId
+from raftdoc.levels import LEVEL_MIN
+from raftdoc.raft.messages import Entry
+from raftdoc.statemachine.catalog.access_handlers import ACCESS_HANDLERS
+from raftdoc.statemachine.catalog.access_records import AccessState
+from raftdoc.statemachine.catalog.backup_schedules import BACKUP_HANDLERS, BackupSchedule
+from raftdoc.statemachine.catalog.handlers import CATALOG_HANDLERS
+from raftdoc.statemachine.catalog.records import (
+    FIRST_GROUP,
+    NEXT_GROUP_NAME,
+    ClusterRecord,
+    DatabaseRecord,
+    GroupRecord,
+    NodeRecord,
+    RebalancingRecord,
+    ShardRecord,
+    load_access,
+    load_backups,
+    load_cluster,
+    load_databases,
+    load_nodes,
+    load_parts,
+    load_rebalancing,
+)
+from raftdoc.statemachine.catalog.slice import CatalogSlice
+from raftdoc.statemachine.digest import machine_digest
+from raftdoc.statemachine.dispatch import apply_commands, holds_commands
+from raftdoc.statemachine.idempotency.records import DEFAULT_BOUNDS, RequestBounds, Requests
+from raftdoc.statemachine.outcome import Outcome, RequestRecord, RequestUsage
+from raftdoc.statemachine.staging import Ahead, Staged, load_number, load_progress, state_format
+from raftdoc.storage.engine import Engine
+from raftdoc.storage.keyspace import GroupKeys
+
+__all__ = [
+    "CatalogMachine",
+    "ClusterRecord",
+    "DatabaseRecord",
+    "GroupRecord",
+    "NodeRecord",
+    "RebalancingRecord",
+    "ShardRecord",
+]
+
+
+HANDLERS: Final = {**CATALOG_HANDLERS, **ACCESS_HANDLERS, **BACKUP_HANDLERS}
+
+
+class CatalogMachine:
+    """The same entries give the same bytes, however they are divided into calls of apply."""
+
+    def __init__(
+        self,
+        engine: Engine,
+        keys: GroupKeys,
+        *,
+        request_bounds: RequestBounds = DEFAULT_BOUNDS,
+        access_changes_max: int | None = None,
+    ) -> None:
+        """Load the state from the engine. `request_bounds` have to be the same on every replica.
+
+        With `access_changes_max`, a call of apply ends with the entry that reaches this number of changes of access.
+
+        Raises:
+            StateCorrupt: a record cannot be read.
+            FormatTooNew: a newer version has written here.
+        """
+        self._engine = engine
+        self._keys = keys
+        self._access_changes_max = access_changes_max
+        self._progress = load_progress(engine, keys)
+        self._requests = Requests(engine, keys, request_bounds)
+        self._cluster = load_cluster(engine, keys)
+        self._nodes = load_nodes(engine, keys)
+        self._databases = load_databases(engine, keys)
+        self._parts = load_parts(engine, keys)
+        self._groups = _groups(self._databases, self._parts)
+        self._next_group = GroupId(load_number(engine, keys, NEXT_GROUP_NAME, FIRST_GROUP))
+        self._rebalancing = load_rebalancing(engine, keys)
+        self._access = load_access(engine, keys)
+        self._backups = load_backups(engine, keys)
+        self._ahead: Ahead[CatalogSlice] = Ahead()
+
+    @property
+    def applied_index(self) -> Index:
+        return self._progress.applied_index
+
+    @property
+    def log_time_ms(self) -> int:
+        """The log time of the last applied entry."""
+        return self._progress.log_time_ms
+
+    @property
+    def level(self) -> int:
+        """The level of the cluster: the highest level of an applied command. Each level begins with RAISE_LEVEL."""
+        return max(LEVEL_MIN, self._progress.feature_level)
+
+    @property
+    def state_format(self) -> int:
+        """The format of the stored state. Nodes that do not know it cannot receive this state."""
+        return state_format(self._progress.feature_level)
+
+    @property
+    def first_level(self) -> int:
+        """The level at which the cluster began."""
+        return LEVEL_MIN if self._cluster is None else self._cluster.first_level
+
+    @property
+    def cluster_id(self) -> ClusterId | None:
+        """None until the catalog is initialised."""
+        return None if self._cluster is None else self._cluster.id
+
+    @property
+    def cursor_key(self) -> bytes | None:
+        """Signs cursors, 32 bytes; None until the catalog is initialised."""
+        return None if self._cluster is None else self._cluster.cursor_key
+
+    @property
+    def nodes(self) -> Mapping[NodeId, NodeRecord]:
+        """The nodes by id. Removed nodes stay in it for good."""
+        return MappingProxyType(self._nodes)
+
+    @property
+    def databases(self) -> Mapping[str, DatabaseRecord]:
+        """The databases by name, including those that are not open."""
+        return MappingProxyType(self._databases)
+
+    @property
+    def groups(self) -> Mapping[GroupId, GroupRecord]:
+        """Where each group is: the home groups of all databases, then those of their parts."""
+        return MappingProxyType(self._groups)
+
+    def owner_of(self, group: GroupId) -> DatabaseRecord | None:
+        """Return the record of the database that a group belongs to, whatever its state."""
+        record = self._groups.get(group)
+        if isinstance(record, ShardRecord):
+            record = self._groups.get(record.home)
+        assert record is None or isinstance(record, DatabaseRecord), record
+        return record
+
+    @property
+    def next_group(self) -> GroupId:
+        """All group ids used so far are lower than this."""
+        return self._next_group
+
+    @property
+    def rebalancing(self) -> RebalancingRecord:
+        """The last rebalancing pass."""
+        return self._rebalancing
+
+    @property
+    def access(self) -> AccessState:
+        """Users, roles and tokens. Each change of them creates another object."""
+        return self._access
+
+    @property
+    def backups(self) -> Mapping[str, BackupSchedule]:
+        """The schedules of backups by database."""
+        return MappingProxyType(self._backups)
+
+    def apply(self, entries: Sequence[Entry]) -> list[list[Outcome]]:
+        """Apply the entries that follow applied_index, in one engine batch. Return the outcomes per applied entry.
+
+        It applies all entries, or the first ones up to `access_changes_max`. Apply the rest with the next call.
+
+        Raises:
+            EngineBusy: nothing was written and nothing changed in memory. Call again later.
+            FormatTooNew: this version does not know a command.
+            StateCorrupt: an entry has no valid content.
+        """
+        if not entries:
+            return []
+        target, outcomes = self._ahead.take(entries[0], self._slice)
+        most = self._access_changes_max
+        for entry in entries[len(outcomes) :]:
+            if most is not None and target.access.number - self._access.number >= most:
+                break
+            outcomes.append(self._apply_entry(target, entry))
+        staged = target.staged
+        staged.finish()
+        self._engine.write(staged.changes)
+        self._commit(target)
+        return outcomes
+
+    def estimate(self, command: bytes) -> int:
+        """Return 0: no command takes long here."""
+        return 0
+
+    def work_out(self, entry: Entry) -> None:
+        """The same as `prepare`: no command takes long here."""
+        self.prepare(entry)
+
+    def weight(self, command: bytes) -> int:
+        """Return the size of the entry: there are no large records here."""
+        return len(command)
+
+    def prepare(self, entry: Entry) -> None:
+        """Compute the effect of the entry after applied_index. It changes nothing, because the entry may never be
+        applied.
+
+        If the next call of `apply` has this very entry, it uses the result. Raises the same errors as `apply`.
+        """
+        self._ahead.prepare(entry, self._slice, self._apply_entry)
+
+    def _slice(self) -> CatalogSlice:
+        return CatalogSlice(
+            Staged(self._engine, self._keys, self._progress),
+            self._cluster,
+            self._nodes,
+            self._databases,
+            self._parts,
+            self._next_group,
+            self._rebalancing,
+            self._access,
+            self._backups,
+            HANDLERS,
+        )
+
+    def _apply_entry(self, target: CatalogSlice, entry: Entry) -> list[Outcome]:
+        target.staged.begin(entry)
+        if not holds_commands(entry):
+            return []
+        self._requests.forget(target.staged)
+        return apply_commands(target, self._requests, entry)
+
+    def _commit(self, target: CatalogSlice) -> None:
+        self._progress = target.staged.progress
+        self._requests.commit(target.staged)
+        self._cluster = target.cluster
+        self._nodes = target.nodes
+        self._databases = target.databases
+        self._parts = target.parts
+        self._groups = _groups(self._databases, self._parts)
+        self._next_group = target.next_group
+        self._rebalancing = target.rebalancing
+        self._access = target.access
+        self._backups = target.backups
+
+    @property
+    def document_bytes(self) -> int:
+        """There are no documents."""
+        return 0
+
+    @property
+    def request_usage(self) -> RequestUsage:
+        return RequestUsage(self._progress.request_count, self._progress.kept_bytes)
+
+    @property
+    def request_horizon_ms(self) -> int:
+        """The latest time in any UUIDv7 key that was forgotten."""
+        return self._progress.request_horizon_ms
+
+    def request_outcome(self, key: str) -> RequestRecord | None:
+        """Return the record of an idempotency key."""
+        return self._requests.get(key)
+
+    def digest(self) -> dict[str, str]:
+        """Return the state digest of `$requests` and `$meta`. It is equal on replicas at equal applied index."""
+        return machine_digest(self._progress, self._keys, {})
+
+
+def _groups(
+    databases: Mapping[str, DatabaseRecord], parts: Mapping[GroupId, ShardRecord]
+) -> dict[GroupId, GroupRecord]:
+    return {**{record.group: record for record in databases.values()}, **parts}

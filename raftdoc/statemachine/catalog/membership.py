@@ -1,0 +1,173 @@
+"""The effect of the commands about members: the states of a node, and the placement of groups.
+
+A node's life, and the commands that change it:
+
+    ADD_NODE -> joining -> member <-> draining
+                   \\         |          |
+                    `--------+----------+---> leaving -> removed
+
+One node joins at a time, and a member begins to leave only while no other node joins or leaves. From level 2 on, a node
+may join while another one leaves: that removal may need it, if a third node has died.
+
+A removed node stays in the catalog, so that its id is never used again. Every command may arrive twice, or late: the
+state at apply decides.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftdoc.ids import NodeId
+from raftdoc.limits import CLUSTER_NODES_MAX, REMOVED_NODES_MAX, REPLICAS_MAX
+from raftdoc.sharding.view import NodeState
+from raftdoc.statemachine.catalog.records import NodeRecord
+from raftdoc.statemachine.catalog.slice import CatalogSlice
+from raftdoc.statemachine.dispatch import Command
+from raftdoc.statemachine.outcome import OK, Outcome
+
+WAYS: Final[frozenset[tuple[NodeState, NodeState]]] = frozenset(
+    {
+        ("joining", "member"),
+        ("member", "draining"),
+        ("draining", "member"),
+        ("joining", "leaving"),
+        ("member", "leaving"),
+        ("draining", "leaving"),
+        ("leaving", "removed"),
+    }
+)
+"""The states from which a node can reach each state."""
+
+PENDING: Final = frozenset({"joining", "leaving"})
+HOSTS: Final = frozenset({"member", "draining", "leaving"})
+"""The states of nodes that have replicas of databases, or may still have them."""
+
+
+def register_node(target: CatalogSlice, command: Command) -> Outcome:
+    record = NodeRecord(*command[3:])
+    time_ms = target.staged.time_ms
+    known = target.nodes.get(record.id)
+    if known is None:
+        if _is_full(target):
+            return Outcome("limit_reached", time_ms=time_ms)
+        target.set_node(record)
+        return Outcome(OK, created=True, time_ms=time_ms)
+    if known.state == "removed":
+        return Outcome("node_id_used", data=known.state, time_ms=time_ms)
+    if known.store_id != record.store_id:
+        return Outcome("wrong_store", data=known.store_id, time_ms=time_ms)
+    _update(target, known, record)
+    return Outcome(OK, time_ms=time_ms)
+
+
+def add_node(target: CatalogSlice, command: Command) -> Outcome:
+    _, level, _, cluster_id, node, store_id, http, peer, host = command
+    record = NodeRecord(node, store_id, http, peer, host, "joining")
+    time_ms = target.staged.time_ms
+    if target.cluster is None or target.cluster.id != cluster_id:
+        return Outcome("other_cluster", time_ms=time_ms)
+    known = target.nodes.get(record.id)
+    if known is not None:
+        if known.state == "removed" or known.store_id != record.store_id:
+            return Outcome("node_id_used", data=known.state, time_ms=time_ms)
+        _update(target, known, record)
+        return Outcome(OK, time_ms=time_ms)
+    pending = _pending(target, record, level)
+    if pending is not None:
+        return Outcome("change_pending", data=pending, time_ms=time_ms)
+    if _is_full(target):
+        return Outcome("limit_reached", time_ms=time_ms)
+    target.set_node(record)
+    return Outcome(OK, created=True, time_ms=time_ms)
+
+
+def set_node_state(target: CatalogSlice, command: Command) -> Outcome:
+    _, level, _, node, state = command
+    time_ms = target.staged.time_ms
+    known = target.nodes.get(node)
+    if known is None:
+        return Outcome("node_not_found", time_ms=time_ms)
+    if known.state == state or (known.state == "removed" and state == "leaving"):
+        return Outcome(OK, data=known.state, time_ms=time_ms)
+    if (known.state, state) not in WAYS:
+        return Outcome("conflict", data=known.state, time_ms=time_ms)
+    refusal = _refuse_leaving(target, known, level) if state == "leaving" else None
+    if refusal is None and state == "removed" and _has_replicas(target, node):
+        refusal = Outcome("conflict", data=known.state, time_ms=time_ms)
+    if refusal is not None:
+        return refusal
+    target.set_node(known._replace(state=state))
+    return Outcome(OK, data=state, time_ms=time_ms)
+
+
+def place_group(target: CatalogSlice, command: Command) -> Outcome:
+    _, _, _, group, generation, replicas, note = command
+    time_ms = target.staged.time_ms
+    record = target.group(group)
+    if record is None:
+        return Outcome("group_not_found", time_ms=time_ms)
+    nodes = [target.nodes.get(node) for node in replicas]
+    are_hosts = all(node is not None and node.state in HOSTS for node in nodes)
+    if record.generation != generation or not are_hosts or not 0 < len(set(replicas)) <= REPLICAS_MAX:
+        return Outcome("conflict", data=record.generation, time_ms=time_ms)
+    target.set_group(
+        record._replace(
+            replicas=tuple(sorted({*record.replicas, *replicas})),
+            wanted=tuple(sorted(set(replicas))),
+            generation=generation + 1,
+            note=note,
+        )
+    )
+    return Outcome(OK, data=generation + 1, time_ms=time_ms)
+
+
+def settle_group(target: CatalogSlice, command: Command) -> Outcome:
+    _, _, _, group, generation = command
+    time_ms = target.staged.time_ms
+    record = target.group(group)
+    if record is None:
+        return Outcome("group_not_found", time_ms=time_ms)
+    if record.generation != generation:
+        return Outcome("conflict", data=record.generation, time_ms=time_ms)
+    if record.wanted:
+        target.set_group(record._replace(replicas=record.wanted, wanted=()))
+    return Outcome(OK, time_ms=time_ms)
+
+
+def is_removed(target: CatalogSlice, node: NodeId) -> bool:
+    known = target.nodes.get(node)
+    return known is not None and known.state == "removed"
+
+
+def _update(target: CatalogSlice, known: NodeRecord, record: NodeRecord) -> None:
+    """Update the addresses of a known node. A node cannot change its own state this way."""
+    record = record._replace(state=known.state)
+    if record != known:
+        target.set_node(record)
+
+
+def _is_full(target: CatalogSlice) -> bool:
+    removed = sum(record.state == "removed" for record in target.nodes.values())
+    return len(target.nodes) - removed >= CLUSTER_NODES_MAX or removed >= REMOVED_NODES_MAX
+
+
+def _pending(target: CatalogSlice, node: NodeRecord, level: int) -> NodeId | None:
+    """Return the other node that a node must wait for before it joins or leaves."""
+    # A joining node has no vote and no replica, so no quorum changes if it comes or is given up.
+    states = {"joining"} if node.state == "joining" and level >= 2 else PENDING
+    return min((other.id for other in target.nodes.values() if other.state in states and other != node), default=None)
+
+
+def _refuse_leaving(target: CatalogSlice, node: NodeRecord, level: int) -> Outcome | None:
+    time_ms = target.staged.time_ms
+    pending = _pending(target, node, level)
+    if pending is not None:
+        return Outcome("change_pending", data=pending, time_ms=time_ms)
+    if not any(other.state == "member" for other in target.nodes.values() if other != node):
+        return Outcome("quorum_at_risk", time_ms=time_ms)
+    return None
+
+
+def _has_replicas(target: CatalogSlice, node: NodeId) -> bool:
+    has_primary_group = any(node in record.replicas for record in target.databases.values())
+    return has_primary_group or any(node in record.replicas for record in target.parts.values())

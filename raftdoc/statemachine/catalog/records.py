@@ -1,0 +1,218 @@
+"""The records of the catalog, and how they are stored: one META record per node and per database."""
+
+from __future__ import annotations
+
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
+
+import msgpack
+import orjson
+
+from raftdoc.errors import StateCorrupt
+from raftdoc.ids import ClusterId, GroupId, Index, NodeId, StoreId
+from raftdoc.levels import LEVEL_MIN
+from raftdoc.limits import REPLICAS
+from raftdoc.sharding.view import NodeState
+from raftdoc.statemachine.catalog.access_records import (
+    ACCESS_NAME,
+    ROLE_PREFIX,
+    TOKEN_PREFIX,
+    USER_PREFIX,
+    AccessState,
+    RoleRecord,
+    TokenRecord,
+    UserRecord,
+)
+from raftdoc.statemachine.catalog.backup_schedules import BACKUP_PREFIX, BackupSchedule
+from raftdoc.statemachine.staging import load_number
+from raftdoc.storage.engine import Engine
+from raftdoc.storage.keyspace import GroupKeys, prefix_stop
+
+CLUSTER_NAME: Final = "cluster"
+NEXT_GROUP_NAME: Final = "next_group"
+REBALANCING_NAME: Final = "rebalancing"
+NODE_PREFIX: Final = "node/"
+DATABASE_PREFIX: Final = "database/"
+PART_PREFIX: Final = "part/"
+
+FIRST_GROUP: Final = GroupId(1)
+
+RESTORING: Final = "restoring"
+"""The option of a database that is being restored: a note of who restores it. It has not all its documents yet."""
+RESTORING_SUFFIX: Final = ".restoring"
+"""Restores and copies add this to the name of a database until it is complete."""
+ATTEMPT: Final = "attempt"
+"""The member of that note that names the attempt that has the database: see `fences`."""
+NO_ATTEMPT: Final = "none"
+"""Stands for the attempt of a database whose note names none, or that has no note."""
+
+DatabaseState = Literal["opening", "open", "closing"]
+"""Only a database with parts is `opening`: its groups are told what they serve."""
+
+
+class ClusterRecord(NamedTuple):
+    id: ClusterId
+    cursor_key: bytes
+    created_ms: int
+    first_level: int = LEVEL_MIN
+    """The level at which the cluster began. Only stored from level 2 on: the first release does not know it."""
+
+
+class NodeRecord(NamedTuple):
+    id: NodeId
+    store_id: StoreId
+    http: str
+    peer: str
+    host: str
+    state: NodeState = "member"
+
+
+NEVER_RENAMED: Final = Index(0)
+
+
+class DatabaseRecord(NamedTuple):
+    name: str
+    group: GroupId
+    """Its home group. Without parts, that has everything."""
+    created_ms: int
+    options_json: bytes
+    """JSON with sorted names."""
+    state: DatabaseState
+    replicas: tuple[NodeId, ...]
+    """The nodes that have a replica now. While the group moves, these are the old and the new ones."""
+    preferred_leader: NodeId
+    replica_count: int = REPLICAS
+    wanted: tuple[NodeId, ...] = ()
+    """The nodes that should have the replicas, while the group moves. Empty: the group does not move."""
+    generation: int = 0
+    """The number of times that the group was placed anew. At 0, its replicas begin with `replicas` as their
+    configuration. Later replicas begin without one, and learn it from the log."""
+    note: str = ""
+    """Why the last move was given up. Empty: it was not."""
+    parts: tuple[GroupId, ...] = ()
+    """The groups of its parts, in the order of their places. Only stored if there are any: the first release does not
+    know them."""
+    renamed_at: Index = NEVER_RENAMED
+    """Where in the catalog's log it was last renamed, also at the end of a restore. Only stored if it was."""
+
+    @property
+    def placement(self) -> tuple[NodeId, ...]:
+        """The nodes that should have the replicas."""
+        return self.wanted or self.replicas
+
+    @property
+    def options(self) -> dict[str, Any]:
+        options: dict[str, Any] = orjson.loads(self.options_json)
+        return options
+
+
+class ShardRecord(NamedTuple):
+    """Where the group of a part is. The fields that a `DatabaseRecord` also has mean the same."""
+
+    group: GroupId
+    home: GroupId
+    """The home group of its database."""
+    replicas: tuple[NodeId, ...]
+    preferred_leader: NodeId
+    replica_count: int
+    wanted: tuple[NodeId, ...] = ()
+    generation: int = 0
+    note: str = ""
+
+    @property
+    def placement(self) -> tuple[NodeId, ...]:
+        """The nodes that should have the replicas."""
+        return self.wanted or self.replicas
+
+
+GroupRecord: TypeAlias = DatabaseRecord | ShardRecord
+"""Where a group is."""
+
+
+class ChosenLeader(NamedTuple):
+    """An operator has handed the leadership of a group over."""
+
+    group: GroupId
+    node: NodeId | None
+    """None: he left it to the group who leads."""
+    since_ms: int
+
+
+class RebalancingRecord(NamedTuple):
+    """The last rebalancing pass. Number 0: there was none yet."""
+
+    number: int = 0
+    total: int = 0
+    """The number of steps that were planned when it began."""
+    is_open: bool = False
+    note: str = ""
+    """A description of what the pass could not change."""
+    chosen: tuple[ChosenLeader, ...] = ()
+    """Since the pass began. Only stored if there are any: the first release does not know them."""
+
+
+def encode_record(record: tuple[Any, ...]) -> bytes:
+    encoded: bytes = msgpack.packb(tuple(record))
+    return encoded
+
+
+def load_cluster(engine: Engine, keys: GroupKeys) -> ClusterRecord | None:
+    stored = engine.get(keys.meta(CLUSTER_NAME))
+    return None if stored is None else ClusterRecord(*_decode(keys, CLUSTER_NAME, stored))
+
+
+def load_nodes(engine: Engine, keys: GroupKeys) -> dict[NodeId, NodeRecord]:
+    records = [NodeRecord(*fields) for fields in _load(engine, keys, NODE_PREFIX)]
+    return {record.id: record for record in records}
+
+
+def load_databases(engine: Engine, keys: GroupKeys) -> dict[str, DatabaseRecord]:
+    records = [DatabaseRecord(*fields) for fields in _load(engine, keys, DATABASE_PREFIX)]
+    return {record.name: record for record in records}
+
+
+def load_parts(engine: Engine, keys: GroupKeys) -> dict[GroupId, ShardRecord]:
+    records = [ShardRecord(*fields) for fields in _load(engine, keys, PART_PREFIX)]
+    return {record.group: record for record in records}
+
+
+def load_rebalancing(engine: Engine, keys: GroupKeys) -> RebalancingRecord:
+    stored = engine.get(keys.meta(REBALANCING_NAME))
+    if stored is None:
+        return RebalancingRecord()
+    record = RebalancingRecord(*_decode(keys, REBALANCING_NAME, stored))
+    return record._replace(chosen=tuple([ChosenLeader(*each) for each in record.chosen]))
+
+
+def load_access(engine: Engine, keys: GroupKeys) -> AccessState:
+    users = [UserRecord(*fields) for fields in _load(engine, keys, USER_PREFIX)]
+    roles = [RoleRecord(*fields) for fields in _load(engine, keys, ROLE_PREFIX)]
+    tokens = [TokenRecord(*fields) for fields in _load(engine, keys, TOKEN_PREFIX)]
+    return AccessState(
+        load_number(engine, keys, ACCESS_NAME, 0),
+        {user.name: user for user in users},
+        {role.name: role for role in roles},
+        {token.name: token for token in tokens},
+    )
+
+
+def load_backups(engine: Engine, keys: GroupKeys) -> dict[str, BackupSchedule]:
+    records = [BackupSchedule(*fields) for fields in _load(engine, keys, BACKUP_PREFIX)]
+    return {record.database: record for record in records}
+
+
+def _load(engine: Engine, keys: GroupKeys, prefix: str) -> list[Any]:
+    start = keys.meta(prefix)
+    return [_decode(keys, prefix, value) for _, value in engine.scan(start, prefix_stop(start))]
+
+
+def _decode(keys: GroupKeys, name: str, stored: bytes) -> Any:
+    try:
+        return msgpack.unpackb(stored, use_list=False)
+    except ValueError as error:
+        raise StateCorrupt(f"group {keys.group}: the record META {name} is damaged: {error}") from error
+
+
+def attempt_of(note: dict[str, Any] | None) -> str:
+    """Return the attempt that the note of a restore names."""
+    attempt = (note or {}).get(ATTEMPT)
+    return attempt if isinstance(attempt, str) else NO_ATTEMPT

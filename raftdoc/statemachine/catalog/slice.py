@@ -1,0 +1,154 @@
+"""The catalog's part of a slice: copies of its records, and the changes to write."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from raftdoc.ids import GroupId, NodeId
+from raftdoc.levels import LEVEL_MIN
+from raftdoc.statemachine.catalog.access_records import (
+    ACCESS_NAME,
+    ROLE_PREFIX,
+    TOKEN_PREFIX,
+    USER_PREFIX,
+    AccessState,
+    RoleRecord,
+    TokenRecord,
+    UserRecord,
+)
+from raftdoc.statemachine.catalog.backup_schedules import BACKUP_PREFIX, BackupSchedule
+from raftdoc.statemachine.catalog.records import (
+    CLUSTER_NAME,
+    DATABASE_PREFIX,
+    NEXT_GROUP_NAME,
+    NODE_PREFIX,
+    PART_PREFIX,
+    REBALANCING_NAME,
+    ClusterRecord,
+    DatabaseRecord,
+    GroupRecord,
+    NodeRecord,
+    RebalancingRecord,
+    ShardRecord,
+    encode_record,
+)
+from raftdoc.statemachine.commands import AccessKind
+from raftdoc.statemachine.dispatch import Command, Handler
+from raftdoc.statemachine.staging import Staged
+
+
+class CatalogSlice:
+    """The state that the handlers of CatalogMachine change. All of it is copied: it is small and seldom written."""
+
+    __slots__ = (
+        "access",
+        "backups",
+        "cluster",
+        "databases",
+        "handlers",
+        "next_group",
+        "nodes",
+        "parts",
+        "rebalancing",
+        "staged",
+    )
+
+    def __init__(
+        self,
+        staged: Staged,
+        cluster: ClusterRecord | None,
+        nodes: Mapping[NodeId, NodeRecord],
+        databases: Mapping[str, DatabaseRecord],
+        parts: Mapping[GroupId, ShardRecord],
+        next_group: GroupId,
+        rebalancing: RebalancingRecord,
+        access: AccessState,
+        backups: Mapping[str, BackupSchedule],
+        handlers: Mapping[int, Handler[CatalogSlice]],
+    ) -> None:
+        self.staged = staged
+        self.handlers = handlers
+        self.cluster = cluster
+        self.nodes = dict(nodes)
+        self.databases = dict(databases)
+        self.parts = dict(parts)
+        self.next_group = next_group
+        self.rebalancing = rebalancing
+        self.access = access
+        self.backups = dict(backups)
+
+    def foresee(self, commands: Sequence[Command]) -> None:
+        """Do nothing: the whole catalog is in memory."""
+
+    def set_database(self, record: DatabaseRecord) -> None:
+        self.databases[record.name] = record
+        stored = record if record.renamed_at else record[:-1] if record.parts else record[:-2]
+        self._put(f"{DATABASE_PREFIX}{record.name}", encode_record(stored))
+
+    def remove_database(self, name: str) -> None:
+        del self.databases[name]
+        self._put(f"{DATABASE_PREFIX}{name}", None)
+        if name in self.backups:
+            self.remove_backup(name)
+
+    def set_backup(self, record: BackupSchedule) -> None:
+        self.backups[record.database] = record
+        self._put(f"{BACKUP_PREFIX}{record.database}", encode_record(record))
+
+    def remove_backup(self, database: str) -> None:
+        del self.backups[database]
+        self._put(f"{BACKUP_PREFIX}{database}", None)
+
+    def group(self, group: GroupId) -> GroupRecord | None:
+        """Return where the group of a database, or of a part, is."""
+        return self.parts.get(group) or next(
+            (record for record in self.databases.values() if record.group == group), None
+        )
+
+    def set_group(self, record: GroupRecord) -> None:
+        if isinstance(record, DatabaseRecord):
+            self.set_database(record)
+        else:
+            self.parts[record.group] = record
+            self._put(_part_name(record.group), encode_record(record))
+
+    def remove_part(self, group: GroupId) -> None:
+        del self.parts[group]
+        self._put(_part_name(group), None)
+
+    def set_node(self, record: NodeRecord) -> None:
+        self.nodes[record.id] = record
+        self._put(f"{NODE_PREFIX}{record.id}", encode_record(record))
+
+    def set_cluster(self, record: ClusterRecord) -> None:
+        self.cluster = record
+        stored = record if record.first_level > LEVEL_MIN else record[:-1]
+        self._put(CLUSTER_NAME, encode_record(stored))
+
+    def set_rebalancing(self, record: RebalancingRecord) -> None:
+        self.rebalancing = record
+        stored = record if record.chosen else record[:-1]
+        self._put(REBALANCING_NAME, encode_record(stored))
+
+    def set_access(
+        self, access: AccessState, kind: AccessKind, name: str, record: UserRecord | RoleRecord | TokenRecord | None
+    ) -> None:
+        """Set a new state of access, which differs by this record. None: the record was deleted."""
+        self.access = access
+        prefix = {AccessKind.USER: USER_PREFIX, AccessKind.ROLE: ROLE_PREFIX, AccessKind.TOKEN: TOKEN_PREFIX}[kind]
+        self._put(f"{prefix}{name}", None if record is None else encode_record(record))
+        self._put(ACCESS_NAME, b"%d" % access.number)
+
+    def take_group(self) -> GroupId:
+        """Return a group id that was never used before."""
+        group = self.next_group
+        self.next_group = GroupId(group + 1)
+        self._put(NEXT_GROUP_NAME, b"%d" % self.next_group)
+        return group
+
+    def _put(self, name: str, value: bytes | None) -> None:
+        self.staged.put_meta(self.staged.keys.meta(name), value)
+
+
+def _part_name(group: GroupId) -> str:
+    return f"{PART_PREFIX}{group:010d}"

@@ -1,0 +1,40 @@
+"""The effect of SET_CHANGES: who reads the change log, and who wants it to be kept."""
+
+from __future__ import annotations
+
+from raftdoc.levels import LEVEL_MAX
+from raftdoc.statemachine.changes.retention import ChangeLog, end_of
+from raftdoc.statemachine.commands import ChangesAction, Op
+from raftdoc.statemachine.database_slice import DatabaseSlice
+from raftdoc.statemachine.dispatch import Command
+from raftdoc.statemachine.outcome import OK, Outcome
+
+
+def follow(target: DatabaseSlice, *, with_old: bool) -> None:
+    """Note that the change log has a reader. It is on from the next entry on, with old documents if needed."""
+    set_changes(target, (Op.SET_CHANGES, LEVEL_MAX, None, ChangesAction.FOLLOW, with_old, 0))
+
+
+def set_changes(target: DatabaseSlice, command: Command) -> Outcome:
+    _, _, _, action, with_old, keep_ms = command
+    staged, before = target.staged, target.log
+    if action == ChangesAction.STOP:
+        if before is not None:
+            target.set_log(None)
+        return Outcome(OK, time_ms=staged.time_ms)
+    # An entry is logged completely or not at all, so logging begins with the next one.
+    begin = end_of(staged.index)
+    log = before or ChangeLog(begin, None, begun_ms=staged.time_ms, read_ms=staged.time_ms)
+    first_old = log.first_old
+    if with_old and first_old is None:
+        first_old = begin
+    if action == ChangesAction.KEEP:
+        log = log._replace(keep_ms=keep_ms or log.keep_ms, is_kept=True)
+        if with_old is False:
+            first_old = None
+    else:
+        log = log._replace(read_ms=staged.time_ms)
+    log = log._replace(first_old=first_old)
+    target.set_log(log)
+    data = {"first": log.first, "first_old": log.first_old}
+    return Outcome(OK, created=before is None, data=data, time_ms=staged.time_ms)

@@ -1,0 +1,177 @@
+"""Whether results of queries are still valid. The change log decides, by each document before and after its changes.
+
+So both new and removed documents are noticed, and writes that a query does not cover do not matter. If the log cannot
+tell, because it began later or has too many changes to examine, the answer is no. That costs the caller another try,
+but never leads to a wrong commit. The first question switches the log on, with old documents.
+
+All queries of a transaction are judged in one pass over the changes: it may have made thousands of them, and other
+writes of the group wait.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any, Final, NamedTuple
+
+import orjson
+
+from raftdoc.document import id_key
+from raftdoc.errors import InvalidRequest
+from raftdoc.ids import Index
+from raftdoc.limits import CHANGES_UNREAD_MS_MAX
+from raftdoc.query.filters.filter import Filter, parse_filter
+from raftdoc.query.filters.named import named_id, only_names_id
+from raftdoc.query.spec_size import SHORT
+from raftdoc.statemachine.changes.filter_index import FilterIndex
+from raftdoc.statemachine.changes.handlers import follow
+from raftdoc.statemachine.changes.log import Change, decode_change
+from raftdoc.statemachine.changes.retention import ChangeLog, end_of
+from raftdoc.statemachine.database_slice import DatabaseSlice
+from raftdoc.statemachine.effort import BYTES_PER_US, DOCUMENT, effort_of_change
+from raftdoc.statemachine.staging import Staged
+from raftdoc.storage.keyspace import KeyKind, change_position
+
+CHANGES_MAX: Final = 10_000
+"""The number of changes that are examined, in all collections. That takes some 100 ms."""
+BYTES_MAX: Final = 8 << 20
+CHANGES_PER_QUERY: Final = 2
+BYTES_PER_QUERY: Final = 2 << 10
+"""Where that is more than the two above. The 1000 checks of level 2 never reach it."""
+TESTS_MAX: Final = 10_000_000
+"""Of changes by queries. Level 2 never exceeds it."""
+RENEWAL_MS: Final = CHANGES_UNREAD_MS_MAX // 7
+"""The interval at which the log is told that it has a reader."""
+NOWHERE: Final = -1
+
+
+class Query(NamedTuple):
+    """What was read before, and is asked about."""
+
+    number: int
+    collection: str
+    id_key: bytes
+    """Of the only document that can match; empty: others can."""
+    condition: bytes | None
+    """A filter that apply can evaluate, as JSON. None: every document counts, or the one with this id."""
+    filter: Filter | None
+    """The same, parsed."""
+    after: int
+    """The last position in the change log that the result includes; NOWHERE: what was read was in another database."""
+
+
+def query_of(number: int, collection: str, condition: bytes | None, entry: Index | None) -> Query:
+    """Return a query whose result includes an entry, or None; the answer names it by its number.
+
+    Raises:
+        InvalidRequest: the condition is no filter.
+    """
+    after = NOWHERE if entry is None else end_of(entry)
+    if condition is None:
+        return Query(number, collection, b"", None, None, after)
+    asked = orjson.loads(condition)
+    filter, id = parse_filter(asked, "/filter", limits=SHORT), named_id(asked)
+    key = b"" if id is None else id_key(id)
+    if only_names_id(asked):
+        return Query(number, collection, key, None, None, after)
+    return Query(number, collection, key, condition, filter, after)
+
+
+def outdated(target: DatabaseSlice, queries: Sequence[Query]) -> set[int]:
+    """Return the numbers of the queries whose results may have changed: a document that matches came or went, or has
+    changed."""
+    log, staged = target.log, target.staged
+    if log is None or log.first_old is None or staged.time_ms - log.read_ms >= RENEWAL_MS:
+        follow(target, with_old=True)
+    told = [
+        query
+        for query in queries
+        if log is not None
+        and query.after < end_of(staged.index)
+        and _reaches(log, query.after, with_old=query.filter is not None)
+    ]
+    untold = {query.number for query in queries} - {query.number for query in told}
+    return untold | changed(staged, told)
+
+
+def changed(staged: Staged, queries: Sequence[Query]) -> set[int]:
+    """Return the numbers of the queries that a change in the log concerns; all, if there are too many changes."""
+    found = set[int]()
+    if not queries:
+        return found
+    readers = _Readers(queries, staged.progress.feature_level)
+    # A transaction with many queries takes long, so more happens meanwhile.
+    count_max = max(CHANGES_MAX, CHANGES_PER_QUERY * len(queries))
+    bytes_max = max(BYTES_MAX, BYTES_PER_QUERY * len(queries))
+    byte_count = test_count = 0
+    for count, (key, value) in enumerate(_records(staged, min([query.after for query in queries])), start=1):
+        byte_count += len(value)
+        if count > count_max or byte_count > bytes_max or test_count > TESTS_MAX:
+            return {query.number for query in queries}
+        staged.spend(DOCUMENT)
+        position = change_position(key)
+        change, _ = decode_change(position, value)
+        concerned = readers.of(change, staged)
+        test_count += len(concerned)
+        concerned = [query for query in concerned if query.after < position and query.number not in found]
+        documents = parsed(change.old, change.document) if any(query.filter for query in concerned) else []
+        for query in concerned:
+            if query.condition is not None:
+                staged.spend(DOCUMENT + effort_of_change((0, b"", None, query.condition), value))
+            if not change.id_key or matches(query.filter, documents):
+                found.add(query.number)
+    return found
+
+
+class _Readers:
+    """Finds the queries that a change may concern."""
+
+    def __init__(self, queries: Sequence[Query], level: int) -> None:
+        self._queries = queries
+        self._by_id: dict[tuple[str, bytes], list[Query]] = {}
+        others: dict[str, list[tuple[bytes | None, Query]]] = {}
+        for query in queries:
+            if query.id_key:
+                self._by_id.setdefault((query.collection, query.id_key), []).append(query)
+            else:
+                others.setdefault(query.collection, []).append((query.condition, query))
+        self._others = {collection: FilterIndex(filters, level) for collection, filters in others.items()}
+
+    def of(self, change: Change, staged: Staged) -> list[Query]:
+        if not change.id_key:
+            # The documents of a collection that was dropped, or got or gave up its name, have no records of their own.
+            is_swap = change.operation in ("drop_collection", "rename_collection")
+            return [query for query in self._queries if change.is_of(query.collection)] if is_swap else []
+        named, index = self._by_id.get((change.collection, change.id_key), []), self._others.get(change.collection)
+        if index is None:
+            return named
+        if not index.is_hashed:
+            return named + index.values
+        staged.spend(change.byte_count // BYTES_PER_US)
+        return named + index.candidates(parsed(change.old, change.document))
+
+
+def _reaches(log: ChangeLog, after: int, *, with_old: bool) -> bool:
+    """Return whether every change above a position is in the log, with old documents if they are needed."""
+    return log.first <= after and (not with_old or (log.first_old is not None and log.first_old <= after))
+
+
+def _records(staged: Staged, after: int) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the changes above a position, including those of this slice."""
+    start, (_, stop) = staged.keys.change(after + 1), staged.keys.kind_range(KeyKind.CHANGE)
+    yield from staged.engine.scan(start, stop)
+    for key in sorted([key for key in staged.changes if start <= key < stop]):
+        value = staged.changes[key]
+        if value is not None:
+            yield key, value
+
+
+def parsed(*documents: bytes | None) -> list[Any]:
+    return [orjson.loads(document) for document in documents if document is not None]
+
+
+def matches(filter: Filter | None, documents: Sequence[Any]) -> bool:
+    """Return whether a filter matches one of these documents, or cannot tell. None: it matches all."""
+    try:
+        return filter is None or any(filter.matches(document) for document in documents)
+    except InvalidRequest:
+        return True

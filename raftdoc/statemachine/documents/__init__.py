@@ -1,0 +1,1 @@
+"""What apply does to documents: puts, deletes, updates in place, and their checks."""

@@ -1,0 +1,40 @@
+"""Limits the changes of one atomic command: the engine writes them in one call, and everything else waits for it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import cache
+from typing import Final
+
+from raftdoc.errors import TooLarge
+from raftdoc.limits import ATOMIC_KEYS_MAX
+from raftdoc.query.indexes.definition import IndexDefinition
+from raftdoc.statemachine.documents.update_steps import StepResult, reason_of
+from raftdoc.statemachine.effort import ENDLESS
+
+LEVEL: Final = 2
+"""The level of the cluster from which on this limit applies."""
+
+
+@cache
+def too_many_bytes(limit: int) -> StepResult:
+    return StepResult("too_large", reason=reason_of(TooLarge("what an atomic command writes", limit=limit)))
+
+
+def too_many_keys(limit: int) -> StepResult:
+    error = TooLarge("what an atomic command changes", limit=limit, unit="documents and entries of indexes")
+    return StepResult("too_large", reason=reason_of(error))
+
+
+TOO_MANY_KEYS: Final = too_many_keys(ATOMIC_KEYS_MAX)
+
+
+def key_count_min(document_count: int, indexes: Sequence[IndexDefinition]) -> int:
+    """Return the minimal number of documents and index entries that new documents create."""
+    certain = sum(1 for index in indexes if not index.sparse and index.partial is None)
+    return document_count * (1 + certain)
+
+
+def keys_max(level: int) -> int:
+    """Return the number of documents and index entries that an atomic command may change at a level."""
+    return ATOMIC_KEYS_MAX if level >= LEVEL else ENDLESS

@@ -1,0 +1,117 @@
+"""Creates or deletes the documents of a bulk together, in a third of the time that they take one by one.
+
+These are short cuts for bulks of which nothing is refused. They store the same bytes as `document_writes`, and count
+the same work. For any other bulk they change nothing and return None.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from raftdoc.limits import APPLY_FETCH_KEYS
+from raftdoc.statemachine.changes.log import DELETE, INSERT
+from raftdoc.statemachine.collection import DOCUMENT_FORMAT, DOCUMENT_HEADER, Collection, revision_of
+from raftdoc.statemachine.database_slice import DatabaseSlice
+from raftdoc.statemachine.documents.update_steps import NO_CHANGE, Flag, Step, StepKind, StepResult
+from raftdoc.statemachine.effort import DOCUMENT
+from raftdoc.statemachine.indexes.batches import BATCH_BYTES_MAX, add_together, remove_together
+from raftdoc.statemachine.indexes.room import has_index_room
+from raftdoc.statemachine.outcome import OK
+from raftdoc.statemachine.staging import Staged, digest_of_all
+
+DOCUMENTS_MIN: Final = 4
+"""Fewer are quicker one by one."""
+
+
+def do_together(target: DatabaseSlice, name: str, steps: Sequence[Step]) -> list[StepResult] | None:
+    """Return the results of steps that all insert, or all delete without a guard.
+
+    They read or write at most BATCH_BYTES_MAX, which is below the limit of every command.
+    """
+    kinds = {step[0] for step in steps}
+    collection = target.collection(name) if kinds in ({StepKind.INSERT}, {StepKind.DELETE}) else None
+    if collection is None:
+        return None
+    id_keys = [step[1] for step in steps]
+    if StepKind.DELETE in kinds:
+        is_plain = all(step[3] == NO_CHANGE for step in steps)
+        is_done = is_plain and _delete_together(target, collection, id_keys, [step[2] for step in steps])
+        return [StepResult(OK, int(Flag.MODIFIED))] * len(steps) if is_done else None
+    documents = [step[2] for step in steps]
+    revisions = create_together(target, collection, id_keys, documents)
+    if revisions is None:
+        return None
+    target.staged.work_bytes += sum(map(len, documents))
+    created = int(Flag.CREATED)
+    return [StepResult(OK, created, revision) for revision in revisions]
+
+
+def create_together(
+    target: DatabaseSlice, collection: Collection, id_keys: list[bytes], documents: list[bytes]
+) -> range | None:
+    """Create documents (normal JSON), and return their revisions."""
+    staged, count, byte_count = target.staged, len(documents), sum(map(len, documents))
+    if not _is_ordinary(target, count) or collection.rules is not None or byte_count > BATCH_BYTES_MAX:
+        return None
+    staged.afford(DOCUMENT * count)
+    keys = [collection.prefix + id_key for id_key in id_keys]
+    if not staged.are_free(keys) or not add_together(staged, collection, id_keys, documents):
+        return None
+    revisions = _count(staged, count)
+    header, time_ms = DOCUMENT_HEADER.pack, staged.time_ms
+    values = [header(revision, time_ms, DOCUMENT_FORMAT) + documents[at] for at, revision in enumerate(revisions)]
+    staged.changes.update(zip(keys, values, strict=True))
+    collection.add_many(count, byte_count, digest_of_all(keys, values))
+    if target.writer is not None:
+        for id_key, revision, document in zip(id_keys, revisions, documents, strict=True):
+            target.writer.add(staged, INSERT, collection, id_key, revision, document, None)
+    return revisions
+
+
+def _delete_together(
+    target: DatabaseSlice, collection: Collection, id_keys: list[bytes], expected: list[int | None]
+) -> bool:
+    """Delete documents, if all exist and have their expected revisions."""
+    staged, count = target.staged, len(id_keys)
+    if not _is_ordinary(target, count) or len(set(id_keys)) < count:
+        return False
+    if count * collection.document_bytes > BATCH_BYTES_MAX * collection.document_count:
+        return False
+    keys = [collection.prefix + id_key for id_key in id_keys]
+    stored = _stored(staged, keys)
+    if stored is None or any(each not in (None, revision_of(old)) for each, old in zip(expected, stored, strict=True)):
+        return False
+    bodies = [old[DOCUMENT_HEADER.size :] for old in stored]
+    if not remove_together(staged, collection, id_keys, bodies):
+        return False
+    revisions = _count(staged, count)
+    staged.work_bytes += sum(map(len, stored))
+    staged.changes.update(dict.fromkeys(keys))
+    collection.add_many(-count, -sum(map(len, bodies)), -digest_of_all(keys, stored))
+    if target.writer is not None:
+        for id_key, revision, old in zip(id_keys, revisions, stored, strict=True):
+            target.writer.add(staged, DELETE, collection, id_key, revision, None, old)
+    return True
+
+
+def _is_ordinary(target: DatabaseSlice, count: int) -> bool:
+    return count >= DOCUMENTS_MIN and target.guards is None and has_index_room(target.staged)
+
+
+def _stored(staged: Staged, keys: list[bytes]) -> list[bytes] | None:
+    """Return the values of keys. None: one has none, or they are too large together."""
+    stored: list[bytes] = []
+    for start in range(0, len(keys), APPLY_FETCH_KEYS):
+        stored += filter(None, staged.get_many(keys[start : start + APPLY_FETCH_KEYS]))
+        if sum(map(len, stored)) > BATCH_BYTES_MAX:
+            return None
+    return stored if len(stored) == len(keys) else None
+
+
+def _count(staged: Staged, count: int) -> range:
+    """Count the changes of documents, and return their revisions."""
+    staged.spend(DOCUMENT * count)
+    staged.work_keys += count
+    first = staged.next_revision(count)
+    return range(first, first + count)

@@ -1,0 +1,168 @@
+"""The effect of the commands that write documents."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftdoc.statemachine.changes.log import WRITER_WITH_OLD
+from raftdoc.statemachine.collection import Collection, revision_of
+from raftdoc.statemachine.commands import Op
+from raftdoc.statemachine.database_slice import DatabaseSlice
+from raftdoc.statemachine.dispatch import Command, Handler
+from raftdoc.statemachine.documents.atomic_limit import TOO_MANY_KEYS, key_count_min, keys_max
+from raftdoc.statemachine.documents.batches import create_together
+from raftdoc.statemachine.documents.results import ItemResult
+from raftdoc.statemachine.documents.writes import check_room, create_plain, delete_document, write_document
+from raftdoc.statemachine.indexes.room import check_index_room, has_insert_room
+from raftdoc.statemachine.outcome import OK, Outcome
+from raftdoc.statemachine.refusal import Refused
+
+NO_ROOM: Final = "limit_reached", 0, "the documents before it made too many entries of indexes: send fewer at a time"
+
+
+def put(target: DatabaseSlice, command: Command) -> Outcome:
+    _, _, _, name, id_key, document = command
+    check_index_room(target.staged)
+    collection = target.collection(name) or target.create_collection(name)
+    if collection is None:
+        return Outcome("limit_reached", 0, False, False, None, target.staged.time_ms)
+    old = target.staged.get(collection.prefix + id_key)
+    _count_old(target, old)
+    revision = write_document(target, collection, id_key, document, old)
+    return Outcome(OK, revision, old is None, False, None, target.staged.time_ms)
+
+
+def put_if(target: DatabaseSlice, command: Command) -> Outcome:
+    _, _, _, name, id_key, document, expected = command
+    check_index_room(target.staged)
+    time_ms = target.staged.time_ms
+    collection = target.collection(name)
+    old = None if collection is None else target.staged.get(collection.prefix + id_key)
+    if revision_of(old) != expected:
+        return Outcome("precondition_failed", time_ms=time_ms)
+    collection = collection or target.create_collection(name)
+    if collection is None:
+        return Outcome("limit_reached", time_ms=time_ms)
+    _count_old(target, old)
+    revision = write_document(target, collection, id_key, document, old)
+    return Outcome(OK, revision, old is None, time_ms=time_ms)
+
+
+def create(target: DatabaseSlice, command: Command) -> Outcome:
+    _, _, _, name, id_key, document = command
+    check_index_room(target.staged)
+    time_ms = target.staged.time_ms
+    collection = target.collection(name) or target.create_collection(name)
+    if collection is None:
+        return Outcome("limit_reached", time_ms=time_ms)
+    if target.staged.get(collection.prefix + id_key) is not None:
+        return Outcome("duplicate_key", time_ms=time_ms)
+    return Outcome(OK, write_document(target, collection, id_key, document, None), True, time_ms=time_ms)
+
+
+def create_many(target: DatabaseSlice, command: Command) -> Outcome:
+    _, _, _, name, items, atomic = command
+    check_index_room(target.staged)
+    time_ms = target.staged.time_ms
+    if not items:
+        return Outcome(OK, data=(), time_ms=time_ms)
+    if atomic:
+        existing = _first_existing(target, name, items[::2])
+        if existing is not None:
+            return Outcome("duplicate_key", data=existing, time_ms=time_ms)
+    collection = target.collection(name) or target.create_collection(name)
+    if collection is None:
+        return Outcome("limit_reached", time_ms=time_ms)
+    if atomic and not (collection.is_plain and target.guards is None):
+        return _create_all(target, collection, items, level=command[1])
+    if collection.is_plain and target.guards is None and target.writer is None:
+        return Outcome(OK, created=True, data=create_plain(target, collection, items), time_ms=time_ms)
+    revisions = create_together(target, collection, [*items[::2]], [*items[1::2]])
+    if revisions is not None:
+        return Outcome(OK, created=True, data=tuple([(OK, revision) for revision in revisions]), time_ms=time_ms)
+    pairs = zip(items[::2], items[1::2], strict=True)
+    results = tuple([_create_one(target, collection, id_key, document) for id_key, document in pairs])
+    return Outcome(OK, created=True, data=results, time_ms=time_ms)
+
+
+def _create_all(target: DatabaseSlice, collection: Collection, items: tuple[bytes, ...], *, level: int) -> Outcome:
+    """Create documents whose ids are free, or none of them if a rule, an index or the sender's rights refuse one."""
+    ready = [index.definition for index in collection.indexes if index.definition.state == "ready"]
+    if key_count_min(len(items) // 2, ready) > keys_max(level):
+        data = {**(TOO_MANY_KEYS.reason or {}), "position": 0}
+        return Outcome(TOO_MANY_KEYS.code, data=data, time_ms=target.staged.time_ms)
+    savepoint = target.savepoint()
+    results = []
+    keys_before = target.staged.work_keys
+    for position in range(0, len(items), 2):
+        try:
+            results.append((OK, write_document(target, collection, items[position], items[position + 1], None)))
+        except Refused as refusal:
+            target.roll_back(savepoint)
+            outcome = refusal.outcome
+            return outcome._replace(data={**outcome.data, "position": position // 2})
+        if target.staged.work_keys - keys_before > keys_max(level):
+            target.roll_back(savepoint)
+            data = {**(TOO_MANY_KEYS.reason or {}), "position": position // 2}
+            return Outcome(TOO_MANY_KEYS.code, data=data, time_ms=target.staged.time_ms)
+    return Outcome(OK, created=True, data=tuple(results), time_ms=target.staged.time_ms)
+
+
+def delete(target: DatabaseSlice, command: Command) -> Outcome:
+    _, _, _, name, id_key, expected = command
+    check_index_room(target.staged)
+    staged = target.staged
+    collection = target.collection(name)
+    if collection is None:
+        return Outcome("collection_not_found", time_ms=staged.time_ms)
+    old = staged.get(collection.prefix + id_key)
+    if target.guards is not None and target.guards.hides(name, old):
+        old = None
+    if expected is not None and revision_of(old) != expected:
+        return Outcome("precondition_failed", time_ms=staged.time_ms)
+    if old is None:
+        return Outcome("document_not_found", time_ms=staged.time_ms)
+    _count_old(target, old)
+    delete_document(target, collection, id_key, old)
+    return Outcome(OK, time_ms=staged.time_ms)
+
+
+def _count_old(target: DatabaseSlice, old: bytes | None) -> None:
+    """Count the document that a command ends, if the change log keeps it. Raises as `check_room` does."""
+    if old is not None and target.writer is WRITER_WITH_OLD:
+        check_room(target)
+        target.staged.work_bytes += len(old)
+
+
+def _create_one(target: DatabaseSlice, collection: Collection, id_key: bytes, document: bytes) -> ItemResult:
+    if target.staged.get(collection.prefix + id_key) is not None:
+        return "duplicate_key", 0
+    if not has_insert_room(target.staged):
+        return NO_ROOM
+    try:
+        return OK, write_document(target, collection, id_key, document, None)
+    except Refused as refusal:
+        data = refusal.outcome.data
+        return refusal.outcome.code, 0, data.get("index", data["detail"])
+
+
+def _first_existing(target: DatabaseSlice, name: str, id_keys: tuple[bytes, ...]) -> int | None:
+    """Return the position of the first id that is taken by a stored document, or by an earlier one in the list."""
+    collection = target.collection(name)
+    seen: set[bytes] = set()
+    for position, id_key in enumerate(id_keys):
+        if id_key in seen:
+            return position
+        if collection is not None and target.staged.get(collection.prefix + id_key) is not None:
+            return position
+        seen.add(id_key)
+    return None
+
+
+DOCUMENT_HANDLERS: Final[dict[int, Handler[DatabaseSlice]]] = {
+    Op.PUT: put,
+    Op.PUT_IF: put_if,
+    Op.CREATE: create,
+    Op.CREATE_MANY: create_many,
+    Op.DELETE: delete,
+}

@@ -1,0 +1,42 @@
+"""The effect of PUT_MANY: independent puts that share one command and one idempotency record (see `requests`).
+
+Each put has a key of its own, and is done as a PUT would be. A put that does not simply succeed is left out of the
+record, and so is one whose key has a record already. The proposer sends those alone, under their own keys.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raftdoc.statemachine.commands import Op
+from raftdoc.statemachine.database_slice import DatabaseSlice
+from raftdoc.statemachine.dispatch import Command
+from raftdoc.statemachine.idempotency.records import STEM_LENGTH
+from raftdoc.statemachine.outcome import OK, Outcome
+from raftdoc.statemachine.refusal import Refused, Undecided
+
+
+def put_many(target: DatabaseSlice, command: Command) -> Outcome:
+    _, level, _, name, puts = command
+    staged, put = target.staged, target.handlers[Op.PUT]
+    # Safety: a put may have been sent again alone, and have passed this command.
+    records = staged.get_many([staged.keys.dedup(key) for key, _, _, _ in puts])
+    if (collection := target.collection(name)) is not None:
+        staged.foreseen[:0] = [collection.prefix + id_key for _, _, id_key, _ in puts]
+    done: dict[str, tuple[Any, ...]] = {}
+    revision = 0
+    for (key, fingerprint, id_key, document), record in zip(puts, records, strict=True):
+        ending = key[STEM_LENGTH:]
+        if record is not None or ending in done:
+            continue
+        # The change log tells changes with one number as one write. No command of the entry has this number.
+        staged.command = -1 - staged.ordinal
+        try:
+            outcome = put(target, (Op.PUT, level, None, name, id_key, document))
+        except (Refused, Undecided) as refusal:
+            outcome = refusal.outcome
+        violations, staged.violations = staged.violations, None
+        if outcome.code == OK:
+            revision = outcome.revision
+            done[ending] = fingerprint, revision, outcome.created, violations and violations[1]
+    return Outcome(OK, revision, data=done, time_ms=staged.time_ms)

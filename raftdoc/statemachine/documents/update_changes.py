@@ -1,0 +1,124 @@
+"""The effect of a change on a stored document, inside apply: the same on every replica.
+
+The only clock is log time. A change reads only its document and the command.
+"""
+
+from __future__ import annotations
+
+from typing import Final, TypeAlias, assert_never
+
+import orjson
+
+from raftdoc.document import JsonValue, compare, document_of, encode_value, parse_document
+from raftdoc.document.document import RESERVED
+from raftdoc.document.json_writer import encode_json
+from raftdoc.document.patch import PatchOperation, apply_json_patch, apply_merge_patch, parse_json_patch
+from raftdoc.errors import InvalidDocument, InvalidName, PatchConflict, TooLarge
+from raftdoc.levels import LEVEL_MAX
+from raftdoc.query.context import Context
+from raftdoc.query.expressions.calendar import tagged_now
+from raftdoc.query.filters.filter import Filter, parse_filter
+from raftdoc.query.spec_size import PORTABLE, SHORT
+from raftdoc.query.updates.update import Update, parse_encoded_update
+from raftdoc.statemachine.documents.update_steps import ChangeKind, EncodedChange
+
+Document: TypeAlias = "dict[str, JsonValue]"
+
+LENGTH_LEVEL: Final = 2
+"""From this level on, the `_id` does not count for the length of a changed document, and a refusal names the length."""
+
+DEPTH_LEVEL: Final = 2
+"""From this level on, the refusal of too many levels names no line and column."""
+
+PURPOSE_LEVEL: Final = 2
+"""From this level on, the refusal of a reserved name says what it is reserved for."""
+
+
+class Change:
+    """A parsed change of a command. It can be applied to any number of documents."""
+
+    __slots__ = ("_body", "_bytes_max", "_guard", "_kind", "_level", "_now_ms", "_parsed")
+
+    def __init__(self, encoded: EncodedChange, *, bytes_max: int, now_ms: int, level: int = LEVEL_MAX) -> None:
+        """Parse a change. `now_ms` is log time, bytes_max the limit for a document, `level` that of the command.
+
+        Raises:
+            InvalidRequest: the change is not valid. The proposer has already checked this.
+        """
+        kind, body, array_filters, guard = encoded
+        self._kind = ChangeKind(kind)
+        self._bytes_max = bytes_max
+        self._now_ms = now_ms
+        self._level = level
+        self._body: JsonValue = orjson.loads(body)
+        self._guard: Filter | None = (
+            None if guard is None else parse_filter(orjson.loads(guard), "/filter", limits=SHORT)
+        )
+        self._parsed: Update | tuple[PatchOperation, ...] | None = None
+        match self._kind:
+            case ChangeKind.UPDATE:
+                filters = None if array_filters is None else orjson.loads(array_filters)
+                self._parsed = parse_encoded_update(self._body, body, filters, level, PORTABLE)
+            case ChangeKind.JSON_PATCH:
+                self._parsed = parse_json_patch(self._body)
+            case ChangeKind.MERGE_PATCH:
+                pass
+            case _:
+                assert_never(self._kind)
+
+    @property
+    def is_replacement(self) -> bool:
+        """Whether it is a new document, and not about the old one."""
+        return isinstance(self._parsed, Update) and self._parsed.is_replacement
+
+    def matches(self, document: Document) -> bool:
+        """Return whether a document passes the guard."""
+        return self._guard is None or self._guard.matches(document)
+
+    def changed(self, document: Document, *, is_insert: bool) -> bytes | None:
+        """Return the normal bytes of the changed document. None: nothing changes.
+
+        Raises:
+            UpdateRefused, PatchConflict: the change cannot be applied to the document.
+            InvalidRequest: the result is not a document, or is too large.
+        """
+        after = self._apply(document, is_insert=is_insert)
+        if after is document:
+            return None
+        if not isinstance(after, dict) or after.get("_id") is not document["_id"]:
+            # Check the depth first, because a comparison goes through all levels.
+            encode_value(after)
+            if not isinstance(after, dict) or "_id" not in after or compare(after["_id"], document["_id"]):
+                raise PatchConflict("a document is an object, and a change keeps its _id", pointer="/_id")
+        if next(iter(after)) != "_id":
+            after = {"_id": document["_id"], **after}
+        after["_id"] = document["_id"]
+        if self._level < LENGTH_LEVEL and len(encode_value(after)) > self._bytes_max:
+            raise TooLarge("the document", limit=self._bytes_max)
+        try:
+            parsed = document_of(after, bytes_max=self._bytes_max)
+        except InvalidDocument:
+            if self._level < DEPTH_LEVEL:
+                # This raises the same error with the text that the first release stores.
+                parse_document(encode_value(after), bytes_max=self._bytes_max)
+            raise
+        except InvalidName as error:
+            if self._level < PURPOSE_LEVEL:
+                error.detail = error.detail[: error.detail.rindex(RESERVED) + len(RESERVED)]
+            raise
+        assert parsed.id is not None
+        assert parsed.id is document["_id"] or not compare(parsed.id, document["_id"]), parsed.id
+        return parsed.normal
+
+    def _apply(self, document: Document, *, is_insert: bool) -> JsonValue:
+        parsed = self._parsed
+        if isinstance(parsed, Update):
+            context = Context(now=tagged_now(self._now_ms))
+            return parsed.apply(
+                document, filter=self._guard, context=context, is_insert=is_insert, bytes_max=self._bytes_max
+            )
+        if parsed is None:
+            after = apply_merge_patch(document, self._body, level=self._level)
+        else:
+            after = apply_json_patch(document, parsed, bytes_max=self._bytes_max, level=self._level)
+        return document if encode_value(after) == encode_json(document) else after

@@ -1,0 +1,462 @@
+"""The effect of MODIFY and WRITE_MANY, which change documents in place. See `update_steps` for the steps."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
+
+import orjson
+
+from raftdoc.document.json_writer import encode_json
+from raftdoc.errors import InvalidRequest, PatchConflict, TooLarge
+from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, MIB
+from raftdoc.statemachine.changes.log import DELETE, INSERT, REPLACE, UPDATE
+from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection, revision_of
+from raftdoc.statemachine.commands import Op
+from raftdoc.statemachine.database_slice import DatabaseSlice
+from raftdoc.statemachine.dispatch import Command, Handler
+from raftdoc.statemachine.documents.atomic_limit import keys_max, too_many_bytes, too_many_keys
+from raftdoc.statemachine.documents.batches import do_together
+from raftdoc.statemachine.documents.update_changes import Change
+from raftdoc.statemachine.documents.update_steps import (
+    DEFERRED,
+    MISSED,
+    NO_CHANGE,
+    NO_ROOM,
+    Aim,
+    EncodedChange,
+    Flag,
+    Mode,
+    ReturnDocument,
+    Step,
+    StepKind,
+    StepResult,
+    creates_document,
+    encode_results,
+    stored_reason,
+)
+from raftdoc.statemachine.documents.writes import check_room, delete_document, write_document
+from raftdoc.statemachine.effort import ENDLESS, effort_of_change, effort_of_parsing, effort_of_updates
+from raftdoc.statemachine.indexes.room import check_index_room, has_index_room
+from raftdoc.statemachine.outcome import OK, Outcome
+from raftdoc.statemachine.refusal import Refused, Undecided
+from raftdoc.statemachine.transactions.transaction_limits import TransactionLimits
+
+ANSWERED_BYTES_MAX: Final = 60 * 1024
+"""The size of a document in an answer that is remembered at level 1. Later levels have no limit."""
+
+REASONS_BYTES_MAX: Final = 24 * 1024
+"""The size of all reasons in one answer."""
+
+SAME_BYTES_LEVEL: Final = 2
+"""From this level on, a change whose result is the stored document writes nothing, like a result that a node sends."""
+
+NOT_FOUND: Final = StepResult("document_not_found")
+STALE: Final = StepResult("precondition_failed")
+TAKEN: Final = StepResult("duplicate_key")
+"""The refusal because of the _id. A refusal by an index also has a reason."""
+
+UNDECIDED: Final = {Aim.FOUND: (NOT_FOUND, STALE, TAKEN), Aim.ABSENT: (STALE,)}
+"""The results that are caused by another write between the search and apply."""
+
+
+class WriteLimit(NamedTuple):
+    """The number of bytes that one command may read or write. After that, the remaining steps are refused."""
+
+    work_bytes: int
+    rest: StepResult
+
+
+LIMIT_OF_CHUNK: Final = WriteLimit(2 * MIB, STALE)
+"""For an update by filter. The remaining documents are examined again, and come with the next chunk."""
+LIMIT_OF_BULK: Final = WriteLimit(2 * ATOMIC_BATCH_BYTES_MAX, NO_ROOM)
+"""At level 1."""
+LIMIT_OF_ATOMIC: Final = WriteLimit(2 * ATOMIC_BATCH_BYTES_MAX, too_many_bytes(2 * ATOMIC_BATCH_BYTES_MAX))
+
+
+class Written(NamedTuple):
+    """One write of a document, as the change log tells it."""
+
+    revision: int
+    operation: int
+    collection: str
+    id_key: bytes
+    document: bytes | None
+    """The new document as normal JSON. None: it was deleted."""
+
+
+class Run:
+    """The state of one command: its collection and its changes. Equal changes in a row are parsed once."""
+
+    def __init__(
+        self,
+        target: DatabaseSlice,
+        name: str,
+        changes: Sequence[EncodedChange],
+        *,
+        bytes_max: int,
+        answered_bytes_max: int | None = None,
+    ) -> None:
+        self._target = target
+        self._name = name
+        self._changes = changes
+        self._parsed: tuple[EncodedChange, Change] | None = None
+        """Only the last one: thousands of them would keep the garbage collector busy."""
+        self._bytes_max = bytes_max
+        self._answered_bytes_max = answered_bytes_max
+        self._work_before = target.staged.work_bytes
+        self._keys_before = target.staged.work_keys
+        self.holder: bytes | None = None
+        """The id key of the document that has the key in a unique index for which the last step was refused."""
+        self.written: list[Written] | None = None
+        """If a caller puts a list here, the steps add their writes to it."""
+
+    @property
+    def work_bytes(self) -> int:
+        """The bytes of documents that were read or written. A change without effect is also work."""
+        return self._target.staged.work_bytes - self._work_before
+
+    @property
+    def work_keys(self) -> int:
+        """The number of changed documents and index entries."""
+        return self._target.staged.work_keys - self._keys_before
+
+    @property
+    def has_index_room(self) -> bool:
+        """Whether the entry takes more steps, if a later command could do them as well."""
+        return has_index_room(self._target.staged)
+
+    def do(self, step: Step, answer: ReturnDocument = ReturnDocument.NONE) -> tuple[StepResult, bytes | None]:
+        """Do one step, or nothing. Return its result, and the document for the answer."""
+        try:
+            return self._do(step, answer)
+        except Refused as refusal:
+            self.holder = refusal.holder
+            return StepResult(refusal.outcome.code, 0, 0, _bounded(refusal.outcome.data)), None
+        except (InvalidRequest, PatchConflict) as error:
+            return StepResult(error.code, 0, 0, stored_reason(error, self._target.staged.progress.feature_level)), None
+
+    def _do(self, step: Step, answer: ReturnDocument) -> tuple[StepResult, bytes | None]:
+        kind, id_key = step[:2]
+        collection = self._target.collection(self._name)
+        old = None if collection is None else self._target.staged.get(collection.prefix + id_key)
+        self._target.staged.work_bytes += 0 if old is None else len(old)
+        guards = self._target.guards
+        if guards is not None and kind != StepKind.INSERT and guards.hides(self._name, old):
+            if not creates_document(step):
+                return NOT_FOUND, None
+            # An upsert: it found no document to change, but its id is taken.
+            guards.check(self._name, old, None)
+        if kind == StepKind.INSERT:
+            return (TAKEN if old is not None else self._write(id_key, step[2], None)), None
+        expected, argument = step[2:4]
+        if expected is not None and expected != revision_of(old):
+            return STALE, None
+        if kind == StepKind.REPLACE:
+            return self._replace(id_key, old, argument, answer, REPLACE, upsert=step[4])
+        if kind == StepKind.UPDATED:
+            return self._replace(id_key, old, argument, answer, UPDATE, upsert=False)
+        if kind == StepKind.UPDATE:
+            return self._update(id_key, old, argument, answer, base=step[4])
+        assert kind == StepKind.DELETE, kind
+        return self._delete(collection, id_key, old, argument, answer)
+
+    def _replace(
+        self, id_key: bytes, old: bytes | None, document: bytes, answer: ReturnDocument, operation: int, *, upsert: bool
+    ) -> tuple[StepResult, bytes | None]:
+        if old is None and not upsert:
+            return NOT_FOUND, None
+        if old is not None and _body(old) == document:
+            return StepResult(OK, 0, revision_of(old)), self._shown(answer, old, document)
+        shown = self._shown(answer, old, document)
+        return self._write(id_key, document, old, operation), shown
+
+    def _update(
+        self, id_key: bytes, old: bytes | None, number: int, answer: ReturnDocument, *, base: bytes | None
+    ) -> tuple[StepResult, bytes | None]:
+        change = self._change(number)
+        if old is None:
+            return (NOT_FOUND, None) if base is None else self._insert(id_key, change, base, answer)
+        self._target.staged.spend(effort_of_change(self._changes[number], old))
+        document = orjson.loads(_body(old))
+        if not change.matches(document):
+            # A document has this id, so an upsert could only create a second one.
+            return (NOT_FOUND if base is None else TAKEN), None
+        after = change.changed(document, is_insert=False)
+        if after is None or (after == _body(old) and self._target.staged.progress.feature_level >= SAME_BYTES_LEVEL):
+            return StepResult(OK, 0, revision_of(old)), self._shown(answer, old, _body(old))
+        shown = self._shown(answer, old, after)
+        return self._write(id_key, after, old, REPLACE if change.is_replacement else UPDATE), shown
+
+    def _insert(
+        self, id_key: bytes, change: Change, base: bytes, answer: ReturnDocument
+    ) -> tuple[StepResult, bytes | None]:
+        after = change.changed(orjson.loads(base), is_insert=True) or base
+        shown = self._shown(answer, None, after)
+        return self._write(id_key, after, None), shown
+
+    def _delete(
+        self, collection: Collection | None, id_key: bytes, old: bytes | None, number: int, answer: ReturnDocument
+    ) -> tuple[StepResult, bytes | None]:
+        if collection is None or old is None:
+            return NOT_FOUND, None
+        if number != NO_CHANGE and not self._change(number).matches(orjson.loads(_body(old))):
+            return NOT_FOUND, None
+        shown = self._shown(answer, old, b"null")
+        revision = delete_document(self._target, collection, id_key, old)
+        if self.written is not None:
+            self.written.append(Written(revision, DELETE, self._name, id_key, None))
+        return StepResult(OK, Flag.MODIFIED), shown
+
+    def _write(self, id_key: bytes, document: bytes, old: bytes | None, operation: int = REPLACE) -> StepResult:
+        target = self._target
+        collection = target.collection(self._name) or target.create_collection(self._name)
+        if collection is None:
+            return StepResult("limit_reached")
+        revision = write_document(target, collection, id_key, document, old, operation)
+        if self.written is not None:
+            self.written.append(Written(revision, INSERT if old is None else operation, self._name, id_key, document))
+        self._target.staged.work_bytes += max(0, len(document) - (0 if old is None else len(old)))
+        return StepResult(OK, Flag.MODIFIED if old is not None else Flag.CREATED, revision)
+
+    def _change(self, number: int) -> Change:
+        encoded = self._changes[number]
+        if self._parsed is None or self._parsed[0] != encoded:
+            staged = self._target.staged
+            _, body, array_filters, guard = encoded
+            # Only `$pull` and `$pullAll` have conditions. Other operators store their values.
+            staged.spend(effort_of_parsing(guard, array_filters, body if b'"$pull' in body else None))
+            level = staged.progress.feature_level
+            self._parsed = encoded, Change(encoded, bytes_max=self._bytes_max, now_ms=staged.time_ms, level=level)
+        return self._parsed[1]
+
+    def _shown(self, answer: ReturnDocument, old: bytes | None, after: bytes) -> bytes | None:
+        """Return the document for the answer. This is decided before anything is written.
+
+        Raises:
+            TooLarge: the document is too large to be remembered.
+        """
+        if answer == ReturnDocument.NONE:
+            return None
+        shown = after if answer == ReturnDocument.AFTER else b"null" if old is None else _body(old)
+        limit = self._answered_bytes_max
+        if limit is not None and len(shown) > limit:
+            raise TooLarge("the document in an answer under an idempotency key", limit=limit)
+        return shown
+
+
+class Modify(NamedTuple):
+    """The fields of MODIFY."""
+
+    op: int
+    level: int
+    request: Any
+    collection: str
+    changes: Sequence[EncodedChange]
+    step: Step
+    answer: int
+    bytes_max: int
+    aim: int
+
+
+class WriteMany(NamedTuple):
+    """The fields of WRITE_MANY."""
+
+    op: int
+    level: int
+    request: Any
+    collection: str
+    changes: Sequence[EncodedChange]
+    steps: Sequence[Step]
+    mode: int
+    resume: bytes | None
+    bytes_max: int
+
+
+def modify(target: DatabaseSlice, command: Command) -> Outcome:
+    fields = Modify(*command)
+    time_ms = target.staged.time_ms
+    if fields.level >= 2:
+        check_room(target)
+        check_index_room(target.staged)
+    upserts = bool(fields.step[-1]) and fields.step[0] in (StepKind.REPLACE, StepKind.UPDATE)
+    if target.collection(fields.collection) is None and not upserts:
+        return Outcome("collection_not_found", time_ms=time_ms)
+    run = Run(
+        target,
+        fields.collection,
+        fields.changes,
+        bytes_max=fields.bytes_max,
+        answered_bytes_max=None if fields.request is None or fields.level >= 2 else ANSWERED_BYTES_MAX,
+    )
+    result, shown = run.do(fields.step, ReturnDocument(fields.answer))
+    if result.code != OK:
+        outcome = Outcome(result.code, data=result.reason, time_ms=time_ms)
+        if fields.level >= 2 and fields.aim == Aim.FOUND and _makes(fields.step) and run.holder is not None:
+            raise Undecided(_with_holder(outcome, run.holder))
+        if result in UNDECIDED.get(Aim(fields.aim), ()):
+            raise Undecided(outcome)
+        return _many([], None, time_ms) if fields.aim == Aim.FILTERED and result == NOT_FOUND else outcome
+    data = {"modified": bool(result.flags & Flag.MODIFIED), "document": shown}
+    is_created = bool(result.flags & Flag.CREATED)
+    if is_created:
+        data["id"] = _created_id(target, fields)
+    return Outcome(OK, result.revision, is_created, data=data, time_ms=time_ms)
+
+
+def _created_id(target: DatabaseSlice, fields: Modify) -> bytes:
+    """Return the id of the created document, as JSON."""
+    collection = target.collection(fields.collection)
+    assert collection is not None, fields.collection
+    stored = target.staged.get(collection.prefix + fields.step[1])
+    assert stored is not None, fields.step[1]
+    return encode_json(orjson.loads(_body(stored))["_id"])
+
+
+def write_many(target: DatabaseSlice, command: Command) -> Outcome:
+    fields = WriteMany(*command)
+    target.staged.spend(effort_of_updates(len(fields.changes), b"".join([body for _, body, _, _ in fields.changes])))
+    time_ms = target.staged.time_ms
+    run = Run(target, fields.collection, fields.changes, bytes_max=fields.bytes_max)
+    steps = [(run, step) for step in fields.steps]
+    if fields.mode == Mode.PREFIX:
+        return _many(_do_prefix(steps, time_ms), fields.resume, time_ms)
+    if fields.mode != Mode.ATOMIC:
+        limit = LIMIT_OF_CHUNK
+        if fields.resume is None:
+            # From level 2 on, the proposer sends the remaining steps with its next command.
+            limit = LIMIT_OF_CHUNK._replace(rest=DEFERRED) if fields.level >= 2 else LIMIT_OF_BULK
+        results = do_together(target, fields.collection, fields.steps)
+        if results is None:
+            results = _do_steps(steps, mode=Mode(fields.mode), limit=limit)
+        return _many(results, fields.resume, time_ms)
+    outcome, results = do_all(target, steps, fields.resume, level=fields.level)
+    if fields.resume is not None and not outcome.is_ok:
+        code = outcome.code
+        if code in MISSED or results[-1] == TAKEN:
+            raise Undecided(outcome)
+        if fields.level >= 2 and _makes(fields.steps[len(results) - 1]) and run.holder is not None:
+            raise Undecided(_with_holder(outcome, run.holder))
+    return outcome
+
+
+def _do_prefix(steps: Sequence[tuple[Run, Step]], time_ms: int) -> list[StepResult]:
+    """Return the results of the steps before the first one that is refused.
+
+    Raises:
+        Undecided: that is the very first one.
+    """
+    results = [result for result in _do_steps(steps, mode=Mode.PREFIX, limit=LIMIT_OF_CHUNK) if result.code == OK]
+    if steps and not results:
+        raise Undecided(Outcome(STALE.code, time_ms=time_ms))
+    return results
+
+
+def do_all(
+    target: DatabaseSlice,
+    steps: Sequence[tuple[Run, Step]],
+    resume: bytes | None,
+    *,
+    level: int,
+    skips_missing: bool = False,
+    limits: TransactionLimits | None = None,
+) -> tuple[Outcome, list[StepResult]]:
+    """Do all steps, or nothing. If nothing, the last result is of the refused step, and the outcome has its reason.
+
+    `limits` are those of a transaction. None: those of an atomic bulk.
+    """
+    limit, key_count = LIMIT_OF_ATOMIC, keys_max(level)
+    if limits is not None:
+        limit, key_count = WriteLimit(limits.work_bytes, too_many_bytes(limits.work_bytes)), limits.key_count
+    savepoint = target.savepoint()
+    mode = Mode.ORDERED_PAST_MISSING if skips_missing else Mode.ORDERED
+    try:
+        results = _do_steps(steps, mode=mode, limit=limit, keys_max=key_count, is_atomic=True)
+    except Undecided:
+        target.roll_back(savepoint)
+        raise
+    time_ms = target.staged.time_ms
+    if not results or mode.goes_on(results[-1].code):
+        return _many(results, resume, time_ms), results
+    target.roll_back(savepoint)
+    code, _, _, reason = results[-1]
+    return Outcome(code, data={**(reason or {}), "position": len(results) - 1}, time_ms=time_ms), results
+
+
+def _makes(step: Step) -> bool:
+    """Return whether a step can only create a document: an upsert whose filter found none."""
+    kind = step[0]
+    return bool(kind == StepKind.INSERT or (kind != StepKind.DELETE and step[2] == 0))
+
+
+def _with_holder(outcome: Outcome, holder: bytes) -> Outcome:
+    """Return the refusal by a unique index. The proposer then checks whether the existing document is the right one."""
+    return outcome._replace(data={**outcome.data, "holder": holder})
+
+
+def _do_steps(
+    steps: Sequence[tuple[Run, Step]],
+    *,
+    mode: Mode,
+    limit: WriteLimit,
+    keys_max: int = ENDLESS,
+    is_atomic: bool = False,
+) -> list[StepResult]:
+    """Return the results of the steps in their order, up to the first refused one if they are ordered.
+
+    Each step has the run of its collection. The runs began together, so each counts the work of all.
+
+    When the number of read or written bytes reaches the limit, the remaining steps are not done, and get the answer of
+    the limit. A step that makes the command exceed `keys_max` is refused although it was done. The caller has to undo
+    it.
+    """
+    results = []
+    for run, step in steps:
+        has_room = run.work_bytes < limit.work_bytes and (run.has_index_room or is_atomic)
+        result = run.do(step)[0] if has_room else limit.rest
+        if run.work_keys > keys_max:
+            result = too_many_keys(keys_max)
+        results.append(result)
+        if mode != Mode.UNORDERED and not mode.goes_on(result.code):
+            break
+    return results
+
+
+def _many(results: list[StepResult], resume: bytes | None, time_ms: int) -> Outcome:
+    revision = max((result.revision for result in results if result.flags), default=0)
+    data = {"results": encode_results(_with_bounded_reasons(results)), "resume": resume}
+    return Outcome(OK, revision, data=data, time_ms=time_ms)
+
+
+def _with_bounded_reasons(results: list[StepResult]) -> list[StepResult]:
+    """Return the results, with as many complete reasons as can be remembered."""
+    room, bounded = REASONS_BYTES_MAX, []
+    for result in results:
+        if result.reason is not None:
+            room -= len(encode_json(result.reason))
+        bounded.append(result if room >= 0 else _with_short_reason(result))
+    return bounded
+
+
+def _with_short_reason(result: StepResult) -> StepResult:
+    if result.reason is None:
+        return result
+    numbers = {name: value for name, value in result.reason.items() if name in ("mongo_code", "limit", "index")}
+    return result._replace(reason={"detail": "refused, as others before", **numbers})
+
+
+def _body(stored: bytes) -> bytes:
+    return stored[DOCUMENT_HEADER.size :]
+
+
+def _bounded(data: Any) -> dict[str, Any] | None:
+    """Return the reason of a refusal by an index, without parts that could be long."""
+    if not isinstance(data, dict):
+        return None
+    return {name: value[:200] if isinstance(value, str) else value for name, value in data.items() if name != "key"}
+
+
+UPDATE_HANDLERS: Final[dict[int, Handler[DatabaseSlice]]] = {
+    Op.MODIFY: modify,
+    Op.WRITE_MANY: write_many,
+}

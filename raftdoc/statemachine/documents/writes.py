@@ -1,0 +1,132 @@
+"""Stores and removes documents, with their indexes, counts and revision. `document_batches` has short cuts for many."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from raftdoc.limits import ENTRY_WORK_BYTES_MAX
+from raftdoc.statemachine.changes.log import DELETE, INSERT, REPLACE
+from raftdoc.statemachine.collection import DOCUMENT_FORMAT, DOCUMENT_HEADER, Collection
+from raftdoc.statemachine.database_slice import DatabaseSlice
+from raftdoc.statemachine.documents.results import ItemResult
+from raftdoc.statemachine.documents.validation import check_document
+from raftdoc.statemachine.effort import DOCUMENT
+from raftdoc.statemachine.indexes.maintenance import maintain
+from raftdoc.statemachine.outcome import OK, Outcome
+from raftdoc.statemachine.refusal import LOCKED, Refused, Undecided
+from raftdoc.statemachine.staging import digest_of
+
+TAKEN: Final = "duplicate_key", 0
+
+
+def check_room(target: DatabaseSlice) -> None:
+    """Check that the entry may take the change of one more stored document.
+
+    Every replica holds an entry's changes in memory, again after each start.
+
+    Raises:
+        Undecided: it has changed too much. The router sends the command again.
+    """
+    staged = target.staged
+    if staged.entry_work_bytes >= ENTRY_WORK_BYTES_MAX:
+        raise Undecided(Outcome(LOCKED, time_ms=staged.time_ms))
+
+
+def write_document(
+    target: DatabaseSlice,
+    collection: Collection,
+    id_key: bytes,
+    document: bytes,
+    old: bytes | None,
+    operation: int = REPLACE,
+    decided: int = 0,
+) -> int:
+    """Store a document (normal JSON) in the place of `old`, the stored one. Return its revision.
+
+    If there is an `old`, the change log names this change by `operation`: REPLACE or UPDATE. `decided` is the revision
+    of a write that was decided by an earlier entry: it cannot be refused any more.
+
+    Raises:
+        Refused: the rules of the collection, an index or the sender's rights do not allow it. Nothing was changed.
+    """
+    staged, key = target.staged, collection.prefix + id_key
+    staged.spend(DOCUMENT)
+    staged.work_keys += 1
+    if target.guards is not None:
+        target.guards.check(collection.name, old, document)
+    violations = staged.violations
+    if collection.rules is not None and not decided:
+        check_document(staged, collection.rules, document)
+    if collection.indexes:
+        try:
+            maintain(target, collection, id_key, old, document, is_decided=decided != 0)
+        except Refused:
+            # Only a stored document counts as a violation.
+            staged.violations = violations
+            raise
+    revision = decided or staged.next_revision()
+    value = DOCUMENT_HEADER.pack(revision, staged.time_ms, DOCUMENT_FORMAT) + document
+    if old is not None:
+        collection.remove(key, old)
+    collection.add(key, value)
+    staged.changes[key] = value
+    if target.writer is not None:
+        target.writer.add(
+            staged,
+            INSERT if old is None else operation,
+            collection,
+            id_key,
+            revision,
+            document,
+            old,
+        )
+    return revision
+
+
+def create_plain(target: DatabaseSlice, collection: Collection, items: Sequence[bytes]) -> tuple[ItemResult, ...]:
+    """Create many documents (id key, document, id key, ...) of a plain collection, while no changes are logged.
+
+    It does what `write_document` does for each of them, in half the time. Most bulks are such ones.
+    """
+    staged, changes, prefix = target.staged, target.staged.changes, collection.prefix
+    keys = [prefix + id_key for id_key in items[::2]]
+    staged.spend(DOCUMENT * len(keys))
+    stored = zip(keys, staged.engine.get_many(keys), strict=True)
+    taken = {key for key, value in stored if changes.get(key, value) is not None}
+    revision = first = staged.next_revision(0)
+    results: list[ItemResult] = []
+    digest = byte_count = 0
+    for key, document in zip(keys, items[1::2], strict=True):
+        if key in taken:
+            results.append(TAKEN)
+            continue
+        taken.add(key)
+        changes[key] = value = DOCUMENT_HEADER.pack(revision, staged.time_ms, DOCUMENT_FORMAT) + document
+        digest += digest_of(key, value)
+        byte_count += len(document)
+        results.append((OK, revision))
+        revision += 1
+    count = revision - first
+    staged.next_revision(count)
+    staged.work_keys += count
+    collection.add_many(count, byte_count, digest)
+    return tuple(results)
+
+
+def delete_document(target: DatabaseSlice, collection: Collection, id_key: bytes, old: bytes, decided: int = 0) -> int:
+    """Remove the document `old`. Return the revision of the deletion. `decided`: as in `write_document`."""
+    staged, key = target.staged, collection.prefix + id_key
+    staged.spend(DOCUMENT)
+    staged.work_keys += 1
+    if target.guards is not None:
+        target.guards.check(collection.name, old, None)
+    if collection.indexes:
+        maintain(target, collection, id_key, old, None)
+    collection.remove(key, old)
+    staged.changes[key] = None
+    # A deletion is a change of the document like any other, and uses a revision.
+    revision = decided or staged.next_revision()
+    if target.writer is not None:
+        target.writer.add(staged, DELETE, collection, id_key, revision, None, old)
+    return revision

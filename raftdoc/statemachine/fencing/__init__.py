@@ -1,0 +1,1 @@
+"""Fencing tokens, which keep out the late writes of a restore or an `$out` that has been taken over."""

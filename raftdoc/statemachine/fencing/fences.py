@@ -1,0 +1,48 @@
+"""Keeps the late requests of one attempt at a restore out of the database that another attempt has taken over.
+
+The note in the catalog names the attempt that has the database. Each group learns of it by SET_FENCE, before the
+attempt gets its answer. Every write names its attempt, and apply compares the two: so it does not matter how long the
+write was under way, or what its node knew. For any other attempt, the database is gone.
+
+The writes of `$out` are FENCED too, by another token: see `output_leases`.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgpack
+
+from raftdoc.statemachine.database_slice import DatabaseSlice
+from raftdoc.statemachine.dispatch import Command
+from raftdoc.statemachine.fencing.output_leases import check_epoch
+from raftdoc.statemachine.outcome import OK, Outcome
+
+FENCE_NAME: Final = "fence"
+"""The META record with the fields of the newest SET_FENCE."""
+
+
+def set_fence(target: DatabaseSlice, command: Command) -> Outcome:
+    _, _, _, attempt, time_ms, position = command
+    staged = target.staged
+    _, *since = _fence(target)
+    # This command can be late too. The time comes first, because a recovery can set the index of the catalog back.
+    if [time_ms, position] > since:
+        staged.put_meta(staged.keys.meta(FENCE_NAME), msgpack.packb((attempt, time_ms, position)))
+    return Outcome(OK, time_ms=staged.time_ms)
+
+
+def do_fenced(target: DatabaseSlice, command: Command) -> Outcome:
+    _, level, _, token, inner = command
+    if isinstance(token, tuple):
+        check_epoch(target, *token)
+    elif token != _fence(target)[0]:
+        return Outcome("database_not_found", time_ms=target.staged.time_ms)
+    op, _, *rest = msgpack.unpackb(inner, use_list=False)
+    return target.handlers[op](target, (op, level, *rest))
+
+
+def _fence(target: DatabaseSlice) -> tuple[str | None, int, int]:
+    stored = target.staged.get(target.staged.keys.meta(FENCE_NAME))
+    attempt, time_ms, position = (None, 0, 0) if stored is None else msgpack.unpackb(stored)
+    return attempt, time_ms, position

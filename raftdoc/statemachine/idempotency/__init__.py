@@ -1,0 +1,1 @@
+"""Exactly once: the stored outcomes by idempotency key, and when they are forgotten."""

@@ -1,0 +1,164 @@
+"""Adds many documents to indexes together, or removes them, in a third of the time that they take one by one.
+
+These are short cuts for documents that all fit. They store the same bytes as `index_maintenance`, and count the same
+work. Where something may be refused, they change nothing and return False: `index_maintenance` then decides.
+"""
+
+from __future__ import annotations
+
+from itertools import chain
+from typing import Any, Final, NamedTuple
+
+import orjson
+
+from raftdoc.document.members import decode_members
+from raftdoc.errors import NotIndexable
+from raftdoc.limits import INDEX_SHARE_MAX, INDEX_STEP_BYTES_MAX, INDEX_WORK_MAX
+from raftdoc.query.indexes.columns import ManyEntries, columns_of, entries_of
+from raftdoc.query.indexes.work import DocumentWork
+from raftdoc.statemachine.collection import Collection
+from raftdoc.statemachine.effort import BATCHED_ENTRY, INDEX_ENTRY, INDEX_STEPS_PER_US, PARSED_BYTES_PER_US, elements_in
+from raftdoc.statemachine.indexes.records import EXPONENT, CollectionIndex
+from raftdoc.statemachine.indexes.room import bytes_of_many, has_index_room
+from raftdoc.statemachine.staging import Staged
+
+BATCH_BYTES_MAX: Final = 2 * INDEX_STEP_BYTES_MAX
+"""Of documents that are decoded at one time. Writes can make a step of a build larger after the leader has cut it."""
+
+
+class _Documents(NamedTuple):
+    id_keys: list[bytes]
+    bodies: list[bytes]
+    """Normal JSON."""
+    decoded: list[dict[str, Any]]
+    """They have at least the members that the indexes read."""
+
+
+class _Batch(NamedTuple):
+    """The entries of documents in one index, as they are stored."""
+
+    of: CollectionIndex
+    keys: list[bytes]
+    values: list[bytes]
+    multikey_paths: tuple[bool, ...]
+    room_bytes: int
+    """What they count in `index_room`."""
+
+
+def build_together(staged: Staged, index: CollectionIndex, id_keys: list[bytes], bodies: list[bytes]) -> bool:
+    """Add the documents of a step to an index that is being built."""
+    documents = _decoded(staged, [index], id_keys, bodies)
+    batch = None if documents is None else _batch(staged, index, documents)
+    if batch is None or not _is_free(staged, batch):
+        return False
+    _add(staged, batch)
+    return True
+
+
+def add_together(staged: Staged, collection: Collection, id_keys: list[bytes], bodies: list[bytes]) -> bool:
+    """Add new documents to all indexes of their collection."""
+    batches = _batches(staged, collection, id_keys, bodies)
+    if batches is None or not all(_is_free(staged, batch) for batch in batches):
+        return False
+    for batch in batches:
+        staged.work_keys += len(batch.keys)
+        if _add(staged, batch):
+            collection.is_described_anew = True
+    return True
+
+
+def remove_together(staged: Staged, collection: Collection, id_keys: list[bytes], bodies: list[bytes]) -> bool:
+    """Remove documents, each named once, from all indexes of their collection."""
+    batches = _batches(staged, collection, id_keys, bodies)
+    # The first release may have stored a number with an exponent in another form.
+    if batches is None or any(EXPONENT in b"".join(batch.values) for batch in batches):
+        return False
+    for batch in batches:
+        staged.work_keys += len(batch.keys)
+        staged.index_bytes += batch.room_bytes
+        batch.of.remove_pairs(staged.changes, batch.keys, batch.values)
+    return True
+
+
+def _is_free(staged: Staged, batch: _Batch) -> bool:
+    return not batch.of.definition.unique or staged.are_free(batch.keys)
+
+
+def _add(staged: Staged, batch: _Batch) -> bool:
+    """Store entries. Return whether the index has arrays on a new path."""
+    staged.index_bytes += batch.room_bytes
+    batch.of.add_pairs(staged.changes, batch.keys, batch.values)
+    return batch.of.note_arrays(batch.multikey_paths)
+
+
+def _batches(staged: Staged, collection: Collection, id_keys: list[bytes], bodies: list[bytes]) -> list[_Batch] | None:
+    """Return the entries of documents in all indexes. None: an index is being built, or a limit may be reached."""
+    indexes = [index for index in collection.indexes if index.definition.state != "failed"]
+    if not indexes:
+        return []
+    if any(index.built_to is not None for index in indexes):
+        return None
+    documents = _decoded(staged, indexes, id_keys, bodies)
+    if documents is None:
+        return None
+    # Each index has kept within its share of the steps of a document, so only many shares can be too much.
+    shares_left = INDEX_WORK_MAX // max(INDEX_SHARE_MAX, *map(len, bodies))
+    batches, room_bytes = [], 0
+    for index in indexes:
+        batch = _batch(staged, index, documents)
+        if batch is None:
+            return None
+        room_bytes += batch.room_bytes
+        shares_left -= index.maker.members is None or True in batch.multikey_paths
+        if shares_left < 0 or not has_index_room(staged, room_bytes):
+            return None
+        batches.append(batch)
+    return batches
+
+
+def _decoded(
+    staged: Staged, indexes: list[CollectionIndex], id_keys: list[bytes], bodies: list[bytes]
+) -> _Documents | None:
+    byte_count = sum(map(len, bodies))
+    if byte_count > BATCH_BYTES_MAX:
+        return None
+    staged.spend(byte_count // PARSED_BYTES_PER_US)
+    names: set[str] = set()
+    for index in indexes:
+        if index.maker.members is None:
+            return _Documents(id_keys, bodies, [*map(orjson.loads, bodies)])
+        names |= index.maker.members
+    return _Documents(id_keys, bodies, decode_members(bodies, names))
+
+
+def _batch(staged: Staged, index: CollectionIndex, documents: _Documents) -> _Batch | None:
+    """Return the entries of documents in one index. None: it may refuse one."""
+    columns = columns_of(index.maker, documents.decoded)
+    if columns is None:
+        made = _one_by_one(staged, index, documents)
+    else:
+        staged.spend(len(columns.rows) * (BATCHED_ENTRY + len(columns.values)))
+        made = entries_of(index.definition, columns)
+    if made is None:
+        return None
+    id_keys = [*map(documents.id_keys.__getitem__, made.owners)]
+    keys, values = index.pairs(made.value_keys, id_keys, made.exacts)
+    return _Batch(index, keys, values, made.multikey_paths, bytes_of_many(staged, id_keys, made))
+
+
+def _one_by_one(staged: Staged, index: CollectionIndex, documents: _Documents) -> ManyEntries | None:
+    field_count, bodies = len(index.definition.fields), documents.bodies
+    staged.spend(INDEX_ENTRY * len(bodies) + field_count * elements_in(b"".join(bodies)) // INDEX_STEPS_PER_US)
+    works = map(DocumentWork, map(len, bodies))
+    try:
+        made = [*map(index.maker.entries, documents.decoded, works)]
+    except NotIndexable:
+        return None
+    entries = [each.entries for each in made]
+    paths = {each.multikey_paths for each in made}
+    return ManyEntries(
+        [owner for owner, own in enumerate(entries) for _ in own],
+        [*chain.from_iterable(entries)],
+        [*chain.from_iterable(map(dict.values, entries))],
+        tuple([any(each[field] for each in paths) for field in range(field_count)]),
+    )

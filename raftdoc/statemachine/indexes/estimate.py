@@ -1,0 +1,88 @@
+"""Estimates the number of index entries in a range, if many documents have the same value.
+
+The entries of one value are close together, in the order of ids, and a gap follows them. So an estimate that starts at
+any of them assumes that the whole range is full. This module therefore estimates the number of values, and counts how
+often some of them occur.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from raftdoc.statemachine.indexes.records import CollectionIndex, parse_entry
+from raftdoc.storage.engine import Engine, EngineSnapshot
+from raftdoc.storage.estimate import COUNT_EXACT_MAX, estimated_count
+from raftdoc.storage.keyspace import prefix_stop
+
+PEEK_VALUES: Final = 8
+"""The number of values that are read at one place. If they have more entries than values, values repeat."""
+CUTS_MAX: Final = 2
+KEPT_USES: Final = 32
+KEPT_RANGES_MAX: Final = 256
+KEPT_KEY_BYTES_MAX: Final = 512
+
+
+def estimated_entries(index: CollectionIndex, engine: Engine, start: bytes, stop: bytes) -> int:
+    """Return the number of entries from key `start` to before key `stop`. Small numbers are exact, others estimated."""
+    count = engine.approximate_count(start, stop)
+    if count < COUNT_EXACT_MAX or index.definition.unique:
+        return count
+    with engine.snapshot() as snapshot:
+        # Every look at the range would go over what was deleted in front of its first entry.
+        start = next((key for key, _ in snapshot.scan(start, stop)), start)
+        values = _Values(index, snapshot)
+        first = values.peek(start, stop, False)
+        if len(first) > 1 and _count_to(snapshot, start, first[-1]) >= 2 * len(first):
+            value_count = estimated_count(values.peek, start, stop, peek_keys=PEEK_VALUES, cuts_max=CUTS_MAX)
+            some = {first[0], first[-1], values.peek(start, stop, True)[0]}
+            entry_count = sum([engine.approximate_count(value, prefix_stop(value)) for value in some])
+            return max(COUNT_EXACT_MAX, value_count * entry_count // len(some))
+    return count
+
+
+class _Values:
+    """The different values of an index, as the keys with which all their entries begin."""
+
+    def __init__(self, index: CollectionIndex, snapshot: EngineSnapshot) -> None:
+        self._index = index
+        self._snapshot = snapshot
+
+    def peek(self, start: bytes, stop: bytes, reverse: bool) -> list[bytes]:
+        """See `estimate.Peek`."""
+        found: list[bytes] = []
+        while len(found) < PEEK_VALUES:
+            entry = next(iter(self._snapshot.scan(start, stop, reverse=reverse)), None)
+            if entry is None:
+                break
+            value = self._index.prefix + parse_entry(self._index, *entry).value_key
+            found.append(value)
+            if reverse:
+                stop = value
+            else:
+                start = prefix_stop(value)
+        return found
+
+
+def _count_to(snapshot: EngineSnapshot, start: bytes, stop: bytes) -> int:
+    """Return the number of keys, up to twice PEEK_VALUES."""
+    return sum([1 for _, _ in zip(range(2 * PEEK_VALUES), snapshot.scan(start, stop), strict=False)])
+
+
+class KeptEstimates:
+    """The estimates of large ranges. Each takes as long as a small query, and most queries ask for the same ranges."""
+
+    def __init__(self) -> None:
+        self._kept: dict[tuple[bytes, bytes], tuple[int, int]] = {}
+        """By range: the estimate, and how often it may still be used. Threads may race: that costs only an estimate."""
+
+    def of(self, snapshot: EngineSnapshot, start: bytes, stop: bytes, estimate: Callable[[], int]) -> int:
+        """Return what `estimate` gives for a range, or has given recently if the range is still large."""
+        count, uses_left = self._kept.get((start, stop), (0, 0))
+        if not uses_left or len(snapshot.keys(start, stop, COUNT_EXACT_MAX)) < COUNT_EXACT_MAX:
+            count, uses_left = estimate(), KEPT_USES
+        if len(self._kept) >= KEPT_RANGES_MAX:
+            self._kept.clear()
+        if count >= COUNT_EXACT_MAX and len(start) + len(stop) <= KEPT_KEY_BYTES_MAX:
+            self._kept[start, stop] = count, uses_left - 1
+        return count

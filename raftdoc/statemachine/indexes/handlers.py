@@ -1,0 +1,224 @@
+"""The effect of the commands about indexes.
+
+The log drives a build. CREATE_INDEX creates a record whose watermark is before the first document. Each BUILD_INDEX
+names a range of ids that begins at the watermark. Every replica indexes the documents that are in the range at this
+position of the log, and moves the watermark to the end of the range. Writes maintain the entries below the watermark,
+and leave the rest to the build. The step without an end makes the index ready, at the same entry on every replica. All
+of this is replicated state, so a new leader can continue a build.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import orjson
+
+from raftdoc.document import JsonValue, encode_key
+from raftdoc.document.json_writer import encode_json
+from raftdoc.limits import EXPIRE_BYTES_MAX, INDEXES_MAX
+from raftdoc.query.indexes.definition import IndexDefinition, IndexState, parse_index_definition
+from raftdoc.statemachine.changes.log import CREATE_INDEX, DROP_INDEX
+from raftdoc.statemachine.collection import Collection
+from raftdoc.statemachine.commands import Op
+from raftdoc.statemachine.database_slice import DatabaseSlice
+from raftdoc.statemachine.dispatch import Command, Handler
+from raftdoc.statemachine.documents.writes import delete_document
+from raftdoc.statemachine.indexes.batches import build_together
+from raftdoc.statemachine.indexes.maintenance import DOCUMENT_BODY, add_document, is_indexable
+from raftdoc.statemachine.indexes.records import CollectionIndex, new_index, parse_entry
+from raftdoc.statemachine.indexes.room import has_index_room
+from raftdoc.statemachine.outcome import OK, Outcome
+from raftdoc.statemachine.transactions.locks import locks_in
+from raftdoc.storage.keyspace import prefix_stop
+
+DATE_TAG: Final = b"\x78"
+DATE_TAG_DESCENDING: Final = b"\x87"
+
+
+def create_index(target: DatabaseSlice, command: Command) -> Outcome:
+    _, _, _, name, specification = command
+    time_ms = target.staged.time_ms
+    definition = parse_index_definition(orjson.loads(specification))
+    collection = target.collection(name) or target.create_collection(name)
+    if collection is None:
+        return Outcome("limit_reached", time_ms=time_ms)
+    known = collection.index(definition.name)
+    if known is not None and known.definition.state != "failed":
+        return Outcome(OK if known.definition.is_same_index(definition) else "conflict", time_ms=time_ms)
+    if any(index.definition.is_same_index(definition) for index in collection.indexes if index is not known):
+        return Outcome("conflict", time_ms=time_ms)
+    if known is None and len(collection.indexes) >= INDEXES_MAX:
+        return Outcome("limit_reached", time_ms=time_ms)
+    collection.indexes = [index for index in collection.indexes if index is not known]
+    add_index(target, collection, definition)
+    if target.writer is not None:
+        target.writer.add_schema(target.staged, CREATE_INDEX, collection, specification)
+    return Outcome(OK, created=True, time_ms=time_ms)
+
+
+def add_index(target: DatabaseSlice, collection: Collection, definition: IndexDefinition) -> None:
+    """Add an index that the collection does not have. It is built by later commands, if there are documents."""
+    has_documents = collection.document_count or _prepared_documents(target, collection)
+    state: IndexState = "building" if has_documents else "ready"
+    definition = definition._replace(id=collection.next_index_id, state=state)
+    collection.next_index_id += 1
+    staged = target.staged
+    collection.indexes.append(new_index(staged.keys, collection.id, definition, staged.time_ms))
+    collection.is_described_anew = True
+
+
+def drop_index(target: DatabaseSlice, command: Command) -> Outcome:
+    _, _, _, name, index_name, *condition = command
+    time_ms = target.staged.time_ms
+    collection = target.collection(name)
+    if collection is None:
+        return Outcome("collection_not_found", time_ms=time_ms)
+    index = collection.index(index_name)
+    if index is None or (condition and not _is_meant(index, *condition)):
+        return Outcome("index_not_found", time_ms=time_ms)
+    remove_index(target, collection, index)
+    if target.writer is not None:
+        target.writer.add_schema(target.staged, DROP_INDEX, collection, encode_json({"name": index_name}))
+    return Outcome(OK, time_ms=time_ms)
+
+
+def _is_meant(index: CollectionIndex, condition: tuple[tuple[str, int], ...] | str | None) -> bool:
+    """Return whether an index has the fields that a drop names, or is still failed after the request that it names."""
+    if isinstance(condition, tuple):
+        return index.definition.fields == condition
+    # Home does not know the builds of its parts. But they build an index again only after another request.
+    return index.definition.state == "failed" or index.last_request == condition
+
+
+def remove_index(target: DatabaseSlice, collection: Collection, index: CollectionIndex) -> None:
+    """Remove an index at once. Its entries are removed later."""
+    target.drop_entries(collection, index)
+    collection.indexes = [other for other in collection.indexes if other is not index]
+    collection.is_described_anew = True
+
+
+def build_index(target: DatabaseSlice, command: Command) -> Outcome:
+    _, _, _, name, collection_id, index_id, start, stop = command
+    time_ms = target.staged.time_ms
+    collection = target.collection(name)
+    index = _find(collection, collection_id, index_id)
+    if collection is None or index is None:
+        return Outcome(OK, time_ms=time_ms)
+    # The leader proposes a step again if it has done nothing.
+    is_due = index.built_to == start and has_index_room(target.staged)
+    if is_due and (stop is not None or _may_end(target, collection, index)):
+        _build(target, collection, index, start, stop)
+    return Outcome(OK, data=index.definition.state, time_ms=time_ms)
+
+
+def _may_end(target: DatabaseSlice, collection: Collection, index: CollectionIndex) -> bool:
+    """Return whether no open transaction can make an index fail. A part has no unique index, so keys cannot collide."""
+    return all(is_indexable(target.staged, index, document) for document in _prepared_documents(target, collection))
+
+
+def _prepared_documents(target: DatabaseSlice, collection: Collection) -> list[bytes]:
+    """Return the documents that open transactions store if they commit. No index can refuse them any more."""
+    return [lock.document for _, lock in locks_in(target.staged, collection.name) if lock.document is not None]
+
+
+def _build(
+    target: DatabaseSlice, collection: Collection, index: CollectionIndex, start: bytes, stop: bytes | None
+) -> None:
+    prefix = collection.prefix
+    end = prefix_stop(prefix) if stop is None else prefix + stop
+    collection.is_described_anew = True
+    pairs, length = target.staged.pairs(prefix + start, end), len(prefix)
+    failure = _add_all(target, collection, index, [key[length:] for key, _ in pairs], [value for _, value in pairs])
+    if failure:
+        target.fail_index(collection, index, failure)
+        return
+    if stop is None:
+        for id_key in index.left_out:
+            stored = target.staged.get(prefix + id_key)
+            failure = ""
+            if stored is not None:
+                failure = add_document(target, collection, index, id_key, stored, is_last_look=True)
+            if failure:
+                target.fail_index(collection, index, failure)
+                return
+        index.left_out = ()
+    index.built_to = stop
+    if stop is None:
+        index.definition = index.definition._replace(state="ready")
+
+
+def _add_all(
+    target: DatabaseSlice, collection: Collection, index: CollectionIndex, id_keys: list[bytes], stored: list[bytes]
+) -> str:
+    """Add the documents of a step to an index. Return why one cannot be added, or an empty string."""
+    if build_together(target.staged, index, id_keys, [value[DOCUMENT_BODY:] for value in stored]):
+        index.documents_done += len(stored)
+        return ""
+    for id_key, value in zip(id_keys, stored, strict=True):
+        if failure := add_document(target, collection, index, id_key, value):
+            return failure
+        index.documents_done += 1
+    return ""
+
+
+def expire(
+    target: DatabaseSlice,
+    command: Command,
+    is_held: Callable[[DatabaseSlice, tuple[str, bytes], bytes], bool] | None = None,
+) -> Outcome:
+    """Delete expired documents, except those that `is_held` names."""
+    _, _, _, name, collection_id, index_id, documents_max, *bounds = command
+    staged = target.staged
+    collection = target.collection(name)
+    index = _find(collection, collection_id, index_id)
+    if collection is None or index is None or index.definition.state != "ready":
+        return Outcome(OK, data=0, time_ms=staged.time_ms)
+    deleted = byte_count = 0
+    first, clock_ms = bounds or (b"", staged.time_ms)
+    start, stop = expired_range(index, min(staged.time_ms, clock_ms))
+    start = max(start, index.prefix + first)
+    for key in staged.first_keys(start, stop, documents_max):
+        value = staged.get(key)
+        if value is None:
+            # The document has an array of dates, and another of its entries has just removed it.
+            continue
+        id_key = parse_entry(index, key, value).id_key
+        old = staged.get(collection.prefix + id_key)
+        assert old is not None, (name, index.definition.name, id_key)
+        if is_held is not None and is_held(target, (name, id_key), old):
+            continue
+        delete_document(target, collection, id_key, old)
+        deleted += 1
+        byte_count += len(old)
+        staged.work_bytes += len(old)
+        if byte_count >= EXPIRE_BYTES_MAX or not has_index_room(staged):
+            break
+    return Outcome(OK, data=deleted, time_ms=staged.time_ms)
+
+
+def expired_range(index: CollectionIndex, time_ms: int) -> tuple[bytes, bytes]:
+    """Return the (start, stop) of the entries whose date has expired at time_ms."""
+    definition = index.definition
+    assert definition.expire_after_s is not None, definition
+    ((_, direction),) = definition.fields
+    last: JsonValue = {"$date": {"$numberLong": str(time_ms - definition.expire_after_s * 1000)}}
+    edge = index.prefix + encode_key(last, descending=direction < 0)
+    if direction < 0:
+        return edge, prefix_stop(index.prefix + DATE_TAG_DESCENDING)
+    return index.prefix + DATE_TAG, prefix_stop(edge)
+
+
+def _find(collection: Collection | None, collection_id: int, index_id: int) -> CollectionIndex | None:
+    """Return the index. None: the index was dropped, or its collection was dropped and created again."""
+    if collection is None or collection.id != collection_id:
+        return None
+    return next((index for index in collection.indexes if index.definition.id == index_id), None)
+
+
+INDEX_HANDLERS: Final[dict[int, Handler[DatabaseSlice]]] = {
+    Op.CREATE_INDEX: create_index,
+    Op.DROP_INDEX: drop_index,
+    Op.BUILD_INDEX: build_index,
+    Op.EXPIRE: expire,
+}

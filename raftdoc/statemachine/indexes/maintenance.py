@@ -1,0 +1,312 @@
+"""Keeps the indexes of a collection up to date: every write of a document comes through here.
+
+The entries of a document follow from the document alone. So the old entries are computed from the stored document, and
+only the difference is written. An index whose fields a write leaves alone is skipped.
+
+Everything is checked before anything is changed: a write that a unique index refuses, or that an index cannot take, has
+changed nothing. An index that is still being built refuses no write, because it promises nothing yet. Its build fails
+instead, with the reason. Two documents may have one key until the build ends: the index leaves the second one out, and
+looks at it again then.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import Any, Final
+
+import orjson
+
+from raftdoc.document import decode_key
+from raftdoc.document.json_writer import encode_json, is_same_json
+from raftdoc.document.path import MISSING
+from raftdoc.errors import DuplicateKey, NotIndexable
+from raftdoc.limits import INDEX_SHARE_MAX
+from raftdoc.query.indexes.keys import decode_values
+from raftdoc.query.indexes.work import DocumentWork
+from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection
+from raftdoc.statemachine.database_slice import DatabaseSlice
+from raftdoc.statemachine.effort import INDEX_ENTRY, INDEX_STEPS_PER_US, PARSED_BYTES_PER_US, elements_in
+from raftdoc.statemachine.indexes.records import CollectionIndex, parse_entry
+from raftdoc.statemachine.indexes.room import count_entries
+from raftdoc.statemachine.outcome import Outcome
+from raftdoc.statemachine.refusal import Refused
+from raftdoc.statemachine.staging import Staged
+
+DOCUMENT_BODY: Final = DOCUMENT_HEADER.size
+NO_WORK: Final = DocumentWork(None)
+"""The entries of no document."""
+NO_ENTRIES: Final[dict[bytes, bytes]] = {}
+LEFT_OUT_MAX: Final = 64
+"""With more duplicates, the build of a unique index fails at once."""
+LEAVING_OUT_LEVEL: Final = 2
+
+
+@dataclass(slots=True)
+class _Plan:
+    """The change of one index by a write: entries by value key."""
+
+    index: CollectionIndex
+    removed: dict[bytes, bytes]
+    made: dict[bytes, bytes]
+    multikey_paths: tuple[bool, ...] = ()
+    """Of the new document. Empty: there is none."""
+    is_left_out: bool = False
+    """The index goes without the document until its build ends."""
+
+
+def maintain(
+    target: DatabaseSlice,
+    collection: Collection,
+    id_key: bytes,
+    old: bytes | None,
+    new: bytes | None,
+    *,
+    is_decided: bool = False,
+) -> None:
+    """Replace the entries of the stored value `old` of a document by those of the body `new`.
+
+    A write that an earlier entry has decided is not refused. Each ready index has accepted it, at the vote or at the
+    end of its build, so their steps are not counted again.
+
+    Raises:
+        Refused: another document has the key in a unique index, or an index cannot take the document.
+    """
+    staged = target.staged
+    indexes = [index for index in collection.indexes if index.holds(id_key)]
+    if not indexes:
+        return
+    body = b"" if old is None else old[DOCUMENT_BODY:]
+    element_count = elements_in(body) + elements_in(new or b"")
+    staged.spend((len(body) + len(new or b"")) // PARSED_BYTES_PER_US)
+    # An array is seldom on the path of an index that had none so far. But this document may be the first.
+    step_count_max = element_count and element_count * sum([len(index.definition.fields) for index in indexes])
+    staged.afford(step_count_max // INDEX_STEPS_PER_US)
+    before = None if old is None else orjson.loads(body)
+    after = None if new is None else orjson.loads(new)
+    if new is not None and before is not None and after is not None:
+        indexes = _concerned(indexes, before, after, new)
+    staged.spend(_effort(indexes, element_count, document_count=(old is not None) + (new is not None)))
+    # The old entries have to be removed, however much work that is.
+    removing = NO_WORK if old is None else DocumentWork(None)
+    making = NO_WORK if new is None else DocumentWork(len(new))
+    plans, failures = [], []
+    for index in indexes:
+        is_accepted = is_decided and index.definition.state == "ready"
+        try:
+            plan = _plan(index, before, after, removing, DocumentWork(None) if is_accepted else making)
+            if index.definition.unique:
+                _check_unique(target, id_key, plan)
+        except (NotIndexable, DuplicateKey) as fault:
+            # No index learns of the arrays of a document that is refused.
+            staged.spend(step_count_max // INDEX_STEPS_PER_US)
+            if index.definition.state == "ready" and not is_decided:
+                raise _refused(target, collection, fault) from None
+            if _may_leave_out(target, index, fault):
+                plans.append(replace(_plan(index, before, None, removing, making), is_left_out=True))
+            else:
+                failures.append((index, f"document {shown_id(id_key)}: {fault.detail}"))
+        else:
+            plans.append(plan)
+    for plan in plans:
+        _carry_out(staged, collection, id_key, plan)
+    for index, failure in failures:
+        target.fail_index(collection, index, failure)
+
+
+def _concerned(
+    indexes: list[CollectionIndex], before: dict[str, Any], after: dict[str, Any], new: bytes
+) -> list[CollectionIndex]:
+    """Return the indexes in which the change of a document to `new` may change something, or be refused."""
+    concerned, with_arrays = [], []
+    for index in indexes:
+        members = index.maker.members
+        if members is None or _differ(members, before, after):
+            concerned.append(index)
+        elif True in index.definition.multikey_paths:
+            with_arrays.append(index)
+    if with_arrays and _may_lack_steps(indexes, new):
+        # Safety: their steps count towards the limit of the document, and every replica has to refuse the same writes.
+        return indexes
+    return concerned
+
+
+def _differ(members: frozenset[str], before: dict[str, Any], after: dict[str, Any]) -> bool:
+    for name in members:
+        one, other = before.get(name, MISSING), after.get(name, MISSING)
+        if one is not other and (one != other or (type(one) is not str and not is_same_json(one, other))):
+            return True
+    return False
+
+
+def _may_lack_steps(indexes: list[CollectionIndex], document: bytes) -> bool:
+    """Return whether a document may reach a limit of `DocumentWork`."""
+    field_count = 0
+    for index in indexes:
+        if index.maker.members is None:
+            return True
+        field_count += len(index.definition.fields)
+    if field_count * len(document) <= INDEX_SHARE_MAX:
+        return False
+    # A field takes a step for the document, for each element, and for each empty array.
+    return field_count * (1 + document.count(b",") + document.count(b"[")) > INDEX_SHARE_MAX
+
+
+def _carry_out(staged: Staged, collection: Collection, id_key: bytes, plan: _Plan) -> None:
+    key_count = len(plan.removed) + len(plan.made)
+    staged.work_keys += key_count
+    if key_count > 1:
+        # `_effort` has counted one entry of the old document, and one of the new.
+        staged.spend(INDEX_ENTRY * (key_count - 2))
+        count_entries(staged, id_key, plan.removed)
+        count_entries(staged, id_key, plan.made)
+    plan.index.remove_entries(staged, id_key, plan.removed)
+    plan.index.add_entries(staged.changes, id_key, plan.made)
+    if plan.is_left_out:
+        plan.index.left_out += (id_key,)
+    if (True in plan.multikey_paths and plan.index.note_arrays(plan.multikey_paths)) or plan.is_left_out:
+        collection.is_described_anew = True
+
+
+def _may_leave_out(target: DatabaseSlice, index: CollectionIndex, fault: NotIndexable | DuplicateKey) -> bool:
+    """Return whether an index may go without a document for now."""
+    return (
+        isinstance(fault, DuplicateKey)
+        and index.definition.state == "building"
+        and len(index.left_out) < LEFT_OUT_MAX
+        and target.staged.progress.feature_level >= LEAVING_OUT_LEVEL
+    )
+
+
+def _refused(target: DatabaseSlice, collection: Collection, fault: NotIndexable | DuplicateKey) -> Refused:
+    holder = fault.holder if isinstance(fault, DuplicateKey) else None
+    if _is_hidden(target, collection, holder):
+        fault.detail = f"another document has this key of the unique index {fault.index}"
+    return Refused(_refusal(fault, target.staged.time_ms), holder)
+
+
+def _is_hidden(target: DatabaseSlice, collection: Collection, holder: bytes | None) -> bool:
+    """Return whether the sender of the command must not see the document that has a key."""
+    if holder is None or target.guards is None:
+        return False
+    return target.guards.hides(collection.name, target.staged.get(collection.prefix + holder))
+
+
+def add_document(
+    target: DatabaseSlice,
+    collection: Collection,
+    index: CollectionIndex,
+    id_key: bytes,
+    stored: bytes,
+    *,
+    is_last_look: bool = False,
+) -> str:
+    """Add the entries of a document that is not in the index yet. Return why that is impossible, or an empty string.
+
+    Before the last look, a duplicate may be left out.
+    """
+    body = stored[DOCUMENT_BODY:]
+    target.staged.spend(_effort_at_most(index, body))
+    try:
+        entries, multikey_paths = index.maker.entries(orjson.loads(body), DocumentWork(len(body)))
+        if index.definition.unique:
+            _check_unique(target, id_key, _Plan(index, NO_ENTRIES, entries))
+    except (NotIndexable, DuplicateKey) as fault:
+        if not is_last_look and _may_leave_out(target, index, fault):
+            index.left_out += (id_key,)
+            return ""
+        return f"document {shown_id(id_key)}: {fault.detail}"
+    count_entries(target.staged, id_key, entries)
+    index.add_entries(target.staged.changes, id_key, entries)
+    if index.note_arrays(multikey_paths):
+        collection.is_described_anew = True
+    return ""
+
+
+def is_indexable(staged: Staged, index: CollectionIndex, document: bytes) -> bool:
+    """Return whether a build could make the entries of a document (normal JSON)."""
+    staged.spend(_effort_at_most(index, document))
+    try:
+        index.maker.entries(orjson.loads(document), DocumentWork(len(document)))
+    except NotIndexable:
+        return False
+    return True
+
+
+def _effort(indexes: list[CollectionIndex], element_count: int, *, document_count: int) -> int:
+    """Return the effort of making the entries of documents whose arrays have this many elements: see `effort`."""
+    field_count = 0
+    for index in indexes if element_count else ():
+        if index.maker.members is None or True in index.definition.multikey_paths:
+            field_count += len(index.definition.fields)
+    return INDEX_ENTRY * len(indexes) * document_count + field_count * element_count // INDEX_STEPS_PER_US
+
+
+def _effort_at_most(index: CollectionIndex, document: bytes) -> int:
+    """Return the effort of adding a document to an index, if all its arrays are on the paths."""
+    step_count = len(index.definition.fields) * elements_in(document)
+    return INDEX_ENTRY + len(document) // PARSED_BYTES_PER_US + step_count // INDEX_STEPS_PER_US
+
+
+def shown_id(id_key: bytes) -> str:
+    """Return an id for messages: its JSON."""
+    return encode_json(decode_key(id_key)[0]).decode()
+
+
+def _plan(
+    index: CollectionIndex,
+    before: dict[str, Any] | None,
+    after: dict[str, Any] | None,
+    removing: DocumentWork,
+    making: DocumentWork,
+) -> _Plan:
+    removed = NO_ENTRIES if before is None else index.maker.entries(before, removing).entries
+    if after is None:
+        return _Plan(index, removed, NO_ENTRIES)
+    made, multikey_paths = index.maker.entries(after, making)
+    if removed == made:
+        removed = made = NO_ENTRIES
+    elif removed and (kept := removed.items() & made.items()):
+        removed = {key: exact for key, exact in removed.items() if (key, exact) not in kept}
+        made = {key: exact for key, exact in made.items() if (key, exact) not in kept}
+    return _Plan(index, removed, made, multikey_paths)
+
+
+def _check_unique(target: DatabaseSlice, id_key: bytes, plan: _Plan) -> None:
+    """Check that no other document has a key of this one.
+
+    Raises:
+        DuplicateKey: another document has one.
+    """
+    index = plan.index
+    for value_key, exact in plan.made.items():
+        if value_key in plan.removed:
+            continue
+        key = index.prefix + value_key
+        taken = target.staged.get(key)
+        if taken is not None:
+            other = parse_entry(index, key, taken).id_key
+            assert other != id_key, (index.definition.name, id_key)
+            shown = _shown_key(index, value_key, exact)
+            raise DuplicateKey(
+                f"the key {shown} of the unique index {index.definition.name} belongs to document {shown_id(other)}",
+                index=index.definition.name,
+                key=shown,
+                holder=other,
+            )
+
+
+def _shown_key(index: CollectionIndex, value_key: bytes, exact: bytes) -> str:
+    paths = [path for path, _ in index.definition.fields]
+    values = decode_values(value_key, exact)
+    return encode_json(
+        {path: None if value is MISSING else value for path, value in zip(paths, values, strict=True)}
+    ).decode()
+
+
+def _refusal(fault: NotIndexable | DuplicateKey, time_ms: int) -> Outcome:
+    data: dict[str, Any] = {"index": fault.index, "detail": fault.detail}
+    if isinstance(fault, DuplicateKey):
+        data["key"] = fault.key
+    else:
+        data["mongo_code"] = fault.mongo_code
+    return Outcome(fault.code, data=data, time_ms=time_ms)

@@ -1,0 +1,190 @@
+"""Reading indexes: their builds, the next steps for the driver, and ranges of entries.
+
+    view = IndexView(index)
+    for entry in view.scan(snapshot, start, stop):        # bounds are value keys; see `query.indexes.keys`
+        entry.id_key, decode_values(entry.value_key, entry.exact)
+
+Bounds are bytes in the order of the value keys: a whole value key, or the keys of its first fields. For a range that
+includes its end bound `key`, use `after(key)` as stop: only value keys that begin with key are between the two.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Final, NamedTuple
+
+from raftdoc.query.indexes.definition import IndexDefinition
+from raftdoc.query.reader import IndexEntry
+from raftdoc.statemachine.collection import Collection
+from raftdoc.statemachine.indexes.estimate import estimated_entries
+from raftdoc.statemachine.indexes.handlers import expired_range
+from raftdoc.statemachine.indexes.records import CollectionIndex, parse_entry
+from raftdoc.storage.engine import Engine, EngineSnapshot
+from raftdoc.storage.keyspace import prefix_stop
+
+OUTLOOK_MS: Final = 10_000
+"""The least time that a look goes ahead for documents that will expire, in a collection that nobody writes."""
+OUTLOOK_STEP_MS: Final = 100
+"""The outlooks of collections differ by multiples of this, so that they do not all end at the same look."""
+
+
+class IndexRef(NamedTuple):
+    """An index as commands name it. Another index with the same name has another id."""
+
+    collection: str
+    collection_id: int
+    index_id: int
+
+
+class Build(NamedTuple):
+    """An index that is being built, and the position of its build."""
+
+    ref: IndexRef
+    built_to: bytes
+
+
+class IndexView:
+    """Reads the entries of one index, over a snapshot or the engine itself."""
+
+    __slots__ = ("_index", "definition")
+
+    def __init__(self, index: CollectionIndex) -> None:
+        self._index = index
+        self.definition: IndexDefinition = index.definition
+
+    @property
+    def prefix(self) -> bytes:
+        """Of the keys of its entries."""
+        return self._index.prefix
+
+    @property
+    def entry_count(self) -> int:
+        """The exact number of entries, as of the last apply."""
+        return self._index.entry_count
+
+    def scan(
+        self,
+        reader: Engine | EngineSnapshot,
+        start: bytes = b"",
+        stop: bytes | None = None,
+        *,
+        after: tuple[bytes, bytes] | None = None,
+        reverse: bool = False,
+    ) -> Iterator[IndexEntry]:
+        """Yield the entries with start <= value key < stop, by value key and then id. Without stop, yield all to the
+        end.
+
+        `after` is the (value key, id key) of the entry after which the scan begins, in its direction.
+        """
+        index = self._index
+        first, end = self._range(start, stop)
+        if after is not None:
+            place = index.entry(*after, b"")[0]
+            first, end = (first, min(place, end)) if reverse else (max(place + b"\x00", first), end)
+        pairs = reader.scan(first, end, reverse=reverse)
+        if index.definition.unique:
+            return (parse_entry(index, key, value) for key, value in pairs)
+        # The same as `parse_entry`, but faster: a query may read all entries of a range.
+        length, new = len(index.prefix), tuple.__new__
+        return (
+            new(IndexEntry, (key[length : (split := length + (value[0] << 8 | value[1]))], key[split:], value[2:]))
+            for key, value in pairs
+        )
+
+    def estimate(self, engine: Engine, start: bytes = b"", stop: bytes | None = None) -> int:
+        """Return the number of entries with start <= value key < stop. Small numbers are exact, others estimated."""
+        if not start and stop is None:
+            return self.entry_count
+        first, end = self._range(start, stop)
+        return min(estimated_entries(self._index, engine, first, end), self.entry_count)
+
+    def _range(self, start: bytes, stop: bytes | None) -> tuple[bytes, bytes]:
+        prefix = self._index.prefix
+        return prefix + start, prefix_stop(prefix) if stop is None else prefix + stop
+
+
+def after(key: bytes) -> bytes:
+    """Return the bound after every value key that begins with `key`, and after their ids."""
+    return prefix_stop(key)
+
+
+def builds(collections: Iterable[Collection]) -> list[Build]:
+    """Return the running builds."""
+    return [
+        Build(IndexRef(collection.name, collection.id, index.definition.id), index.built_to)
+        for collection in collections
+        for index in collection.indexes
+        if index.built_to is not None
+    ]
+
+
+def fewer_documents(collection: Collection | None, ref: IndexRef, documents_max: int) -> int:
+    """Return how many documents, at least one, have about documents_max entries in an index that is being built."""
+    for index in collection.indexes if collection is not None and collection.id == ref.collection_id else ():
+        if index.definition.id == ref.index_id and index.entry_count > index.documents_done > 0:
+            return max(1, documents_max * index.documents_done // index.entry_count)
+    return documents_max
+
+
+def next_stop(engine: Engine, prefix: bytes, start: bytes, documents_max: int, bytes_max: int) -> bytes | None:
+    """Return the id key before which the next build step ends. None: there are no more documents than that."""
+    byte_count = 0
+    for position, (key, value) in enumerate(engine.scan(prefix + start, prefix_stop(prefix))):
+        if position and (position >= documents_max or byte_count + len(value) > bytes_max):
+            return key[len(prefix) :]
+        byte_count += len(value)
+    return None
+
+
+def expired(engine: Engine, collections: Iterable[Collection], time_ms: int) -> list[IndexRef]:
+    """Return the time-to-live indexes by which some document has expired at time_ms."""
+    return [
+        IndexRef(collection.name, collection.id, index.definition.id)
+        for collection in collections
+        for index in collection.indexes
+        if index.definition.expire_after_s is not None
+        and index.definition.state == "ready"
+        and any(engine.scan(*expired_range(index, time_ms)))
+    ]
+
+
+class _Outlook(NamedTuple):
+    """Whether a document expires before `stop_ms`, in one state of a collection."""
+
+    collection: Collection
+    stop_ms: int
+    may_expire: bool
+
+
+class ExpiryOutlook:
+    """Remembers in which collections documents expire soon, so that a look does not read the indexes of all."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._known: dict[str, _Outlook] = {}
+
+    def expired(self, collections: Iterable[Collection], time_ms: int) -> list[IndexRef]:
+        """Return the time-to-live indexes by which some document has expired at time_ms."""
+        self._known = {each.name: self._outlook(each, time_ms) for each in collections}
+        return expired(self._engine, [each.collection for each in self._known.values() if each.may_expire], time_ms)
+
+    def _outlook(self, collection: Collection, time_ms: int) -> _Outlook:
+        known = self._known.get(collection.name)
+        # Invariant: apply replaces each collection that it changes with a copy.
+        if known is None or known.collection is not collection:
+            # While clients write, an outlook would not last until the next look.
+            return _Outlook(collection, time_ms, may_expire=True)
+        if time_ms < known.stop_ms:
+            return known
+        stop_ms = time_ms + OUTLOOK_MS + collection.id * OUTLOOK_STEP_MS % OUTLOOK_MS
+        return _Outlook(collection, stop_ms, may_expire=bool(expired(self._engine, [collection], stop_ms)))
+
+
+def next_expired(engine: Engine, collection: Collection | None, ref: IndexRef, time_ms: int, after: bytes) -> bytes:
+    """Return the first entry from `after` on that has expired at time_ms; empty: there is none."""
+    for index in collection.indexes if collection is not None and collection.id == ref.collection_id else ():
+        if index.definition.id == ref.index_id and index.definition.expire_after_s is not None:
+            start, stop = expired_range(index, time_ms)
+            found = next(iter(engine.scan(max(start, index.prefix + after), stop)), None)
+            return b"" if found is None else found[0][len(index.prefix) :]
+    return b""

@@ -1,0 +1,49 @@
+"""Finds a document by all fields of a unique index, without a plan: one look-up gives its id."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from raftdoc.document import JsonValue
+from raftdoc.document.key import INVERTED, ascending_key
+from raftdoc.document.tagged import tag_of
+from raftdoc.statemachine.collection import Collection
+from raftdoc.statemachine.indexes.records import CollectionIndex, parse_entry
+from raftdoc.statemachine.reader import collection_epoch
+from raftdoc.storage.engine import Engine
+
+
+class Lookup(NamedTuple):
+    epoch: int
+    """Of the collection: see `collection_epoch`."""
+    index_name: str
+    id_key: bytes | None
+    """None: no document matches."""
+
+
+def look_up(engine: Engine, collection: Collection, filter: Mapping[str, JsonValue]) -> Lookup | None:
+    """Return which document matches a filter whose tagged scalars are valid; None: that needs a plan."""
+    for index in collection.indexes:
+        definition = index.definition
+        if definition.unique and definition.state == "ready" and definition.partial is None:
+            key = _entry_key(index, filter)
+            if key is not None:
+                value = engine.get(key)
+                id_key = None if value is None else parse_entry(index, key, value).id_key
+                return Lookup(collection_epoch(collection.id, collection.created_ms), definition.name, id_key)
+    return None
+
+
+def _entry_key(index: CollectionIndex, filter: Mapping[str, JsonValue]) -> bytes | None:
+    """Return the key that a document has in an index exactly if it matches the filter; None: there is no such key."""
+    if len(filter) != len(index.definition.fields):
+        return None
+    key = index.prefix
+    for name, direction in index.definition.fields:
+        value = filter.get(name)
+        # A sparse index lacks null, an array matches in two ways, and paths can meet in one array.
+        if value is None or type(value) is list or (type(value) is dict and tag_of(value) is None) or "." in name:
+            return None
+        key += ascending_key(value) if direction > 0 else ascending_key(value).translate(INVERTED)
+    return key

@@ -1,0 +1,412 @@
+"""The effect of commands in the groups of a database with parts: see `service`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Final, TypeAlias
+
+import orjson
+
+from raftdoc.document.json_writer import encode_json
+from raftdoc.errors import OnePartOnly
+from raftdoc.ids import Index
+from raftdoc.query.indexes.definition import parse_index_definition
+from raftdoc.statemachine.changes.handlers import set_changes
+from raftdoc.statemachine.changes.retention import ChangeLog
+from raftdoc.statemachine.collection import Collection
+from raftdoc.statemachine.commands import ChangesAction, Described, Op
+from raftdoc.statemachine.database_slice import DatabaseSlice, documents_name
+from raftdoc.statemachine.dispatch import Command, Handler
+from raftdoc.statemachine.indexes.handlers import add_index, create_index, remove_index
+from raftdoc.statemachine.outcome import OK, Outcome
+from raftdoc.statemachine.refusal import LOCKED, Undecided
+from raftdoc.statemachine.shards.service import (
+    CLAIMED,
+    COLLECTIONS_LOST_MAX,
+    EVERYTHING,
+    LOG_SETTINGS,
+    MOVED,
+    NONE,
+    PLAIN,
+    Distribution,
+    Service,
+    spread_of,
+)
+from raftdoc.statemachine.transactions.checks import CheckKind
+from raftdoc.statemachine.transactions.locks import BUSY
+
+Documents: TypeAlias = Iterable[tuple[str, bytes]]
+"""(collection, id key)."""
+
+
+# Documents ----------------------------------------------------------------------------------------
+
+
+def _one(command: Command) -> Documents:
+    return ((command[3], command[4]),)
+
+
+def _created(command: Command) -> Documents:
+    return [(command[3], key) for key in command[4][::2]]
+
+
+def _modified(command: Command) -> Documents:
+    return ((command[3], command[5][1]),)
+
+
+def _written(command: Command) -> Documents:
+    return [(command[3], step[1]) for step in command[5]]
+
+
+def _of_transaction(command: Command) -> Documents:
+    _, _, _, names, checks, _, writes, *_ = command
+    found = [(names[collection], step[1]) for collection, step in writes]
+    return found + [(names[check[0]], check[2]) for check in checks if check[1] != CheckKind.SINCE]
+
+
+DOCUMENTS_OF: Final[dict[int, Callable[[Command], Documents]]] = {
+    Op.PUT: _one,
+    Op.PUT_IF: _one,
+    Op.CREATE: _one,
+    Op.DELETE: _one,
+    Op.CREATE_MANY: _created,
+    Op.MODIFY: _modified,
+    Op.WRITE_MANY: _written,
+    Op.TRANSACTION: _of_transaction,
+    Op.PREPARE: _of_transaction,
+    Op.DECIDE: _of_transaction,
+}
+
+TRANSACTIONS: Final = (Op.TRANSACTION, Op.PREPARE, Op.DECIDE)
+ABOUT_COLLECTIONS: Final = (Op.CREATE_COLLECTION, Op.SET_COLLECTION, Op.DROP_COLLECTION, Op.DROP_INDEX)
+
+
+def _of_own(handler: Handler[DatabaseSlice], documents_of: Callable[[Command], Documents]) -> Handler[DatabaseSlice]:
+    """Return a handler that refuses documents which this group does not serve."""
+
+    def handle(target: DatabaseSlice, command: Command) -> Outcome:
+        service = target.service
+        assert service is not None, command[0]
+        for name, id_key in documents_of(command):
+            collection = target.collection(name)
+            spread = PLAIN if collection is None else spread_of(collection.options)
+            if not service.has(id_key, spread):
+                raise Undecided(Outcome(MOVED, data=spread, time_ms=target.staged.time_ms))
+            _check_open(target, collection, command)
+        return handler(target, command)
+
+    return handle
+
+
+def _of_own_collections(handler: Handler[DatabaseSlice]) -> Handler[DatabaseSlice]:
+    """Return a handler that refuses checks of queries if their proposer is wrong about where the documents are."""
+
+    def handle(target: DatabaseSlice, command: Command) -> Outcome:
+        service = target.service
+        assert service is not None, command[0]
+        _, _, _, names, checks, *_ = command
+        for number, _, _, _, *near in [check for check in checks if check[1] == CheckKind.SINCE]:
+            collection = target.collection(names[number])
+            spread = PLAIN if collection is None else spread_of(collection.options)
+            if spread != Distribution(near[0] if near else None, is_whole=service.span is None):
+                raise Undecided(Outcome(MOVED, data=spread, time_ms=target.staged.time_ms))
+            _check_open(target, collection, command)
+        return handler(target, command)
+
+    return handle
+
+
+def _check_open(target: DatabaseSlice, collection: Collection | None, command: Command) -> None:
+    """Raises: Undecided: the collection is about to be dropped, or has not reached every part."""
+    assert target.service is not None
+    if collection is not None and target.service.is_closed(collection.name):
+        # A transaction must not wait here with locks in other parts: they close the collection only without them.
+        raise Undecided(Outcome(BUSY if command[0] == Op.PREPARE else LOCKED, time_ms=target.staged.time_ms))
+
+
+def refuse_moved(target: DatabaseSlice, _: Command) -> Outcome:
+    raise Undecided(Outcome(MOVED, data=PLAIN, time_ms=target.staged.time_ms))
+
+
+# Collections, in home -----------------------------------------------------------------------------
+
+
+def _noted(handler: Handler[DatabaseSlice]) -> Handler[DatabaseSlice]:
+    """Return a handler that notes the collection it is about: the parts have to be made alike."""
+
+    def handle(target: DatabaseSlice, command: Command) -> Outcome:
+        outcome = handler(target, command)
+        if outcome.is_ok and (outcome.created or command[0] != Op.CREATE_COLLECTION):
+            _note(target, command[3])
+        return outcome
+
+    return handle
+
+
+def _note(target: DatabaseSlice, name: str, *, is_closed: bool = False) -> None:
+    service = target.service
+    assert service is not None, name
+    unsettled = {**service.unsettled, name: target.staged.index}
+    closed = service.closed | {name} if is_closed else service.closed - {name}
+    target.set_service(service._replace(unsettled=unsettled, closed=closed))
+
+
+def _arriving(create: Handler[DatabaseSlice]) -> Handler[DatabaseSlice]:
+    """Return a handler that keeps a new `near` or `whole` collection closed, until it is settled."""
+
+    def handle(target: DatabaseSlice, command: Command) -> Outcome:
+        _, _, _, name, options = command
+        outcome, service = create(target, command), target.service
+        assert service is not None, name
+        if outcome.created and spread_of(options) != PLAIN:
+            target.set_service(service._replace(arriving=service.arriving | {name}))
+        return outcome
+
+    return handle
+
+
+def _when_free(create: Handler[DatabaseSlice]) -> Handler[DatabaseSlice]:
+    """Return a handler that creates no collection while a part may still have the documents of an earlier one."""
+
+    def handle(target: DatabaseSlice, command: Command) -> Outcome:
+        service, name = target.service, command[3]
+        assert service is not None, name
+        if target.collection(name) is None and name in service.unsettled:
+            raise Undecided(Outcome(LOCKED, time_ms=target.staged.time_ms))
+        return create(target, command)
+
+    return handle
+
+
+def _when_closed(drop: Handler[DatabaseSlice]) -> Handler[DatabaseSlice]:
+    """Return a handler that closes a collection, and drops it when every part has closed it."""
+
+    def handle(target: DatabaseSlice, command: Command) -> Outcome:
+        service, name = target.service, command[3]
+        assert service is not None, name
+        collection = target.collection(name)
+        if collection is None or spread_of(collection.options).is_whole or service.may_drop(name):
+            return drop(target, command)
+        if name not in service.closed:
+            _note(target, name, is_closed=True)
+        raise Undecided(Outcome(MOVED, time_ms=target.staged.time_ms))
+
+    return handle
+
+
+def create_index_on_primary(target: DatabaseSlice, command: Command) -> Outcome:
+    """Create an index. A unique one can only be judged where all documents of the collection are."""
+    collection = target.collection(command[3])
+    is_whole = collection is not None and spread_of(collection.options).is_whole
+    definition = parse_index_definition(orjson.loads(command[4]))
+    if not is_whole and definition.unique:
+        detail = (
+            f"a unique index of {command[3]} cannot be over several parts: it needs a new collection, "
+            'created over HTTP with {"whole": true}, which keeps all its documents in one group'
+        )
+        return Outcome(OnePartOnly.code, data={"detail": detail}, time_ms=target.staged.time_ms)
+    outcome, service = create_index(target, command), target.service
+    assert service is not None, command[3]
+    if outcome.is_ok:
+        target.set_service(service._replace(requested=service.requested | {(command[3], definition.name)}))
+        if not is_whole:
+            return outcome._replace(data=_note_request(target, command[3], definition.name))
+    return outcome
+
+
+def _note_request(target: DatabaseSlice, name: str, index_name: str) -> str:
+    """Return the new `last_request` of an index. A log index alone could come again in the next database."""
+    collection = target.collection(name)
+    assert collection is not None, name
+    index = collection.index(index_name)
+    assert index is not None, index_name
+    index.last_request = f"{target.staged.time_ms}-{target.staged.index}"
+    collection.is_described_anew = True
+    return index.last_request
+
+
+def set_changes_on_primary(target: DatabaseSlice, command: Command) -> Outcome:
+    """Note that the parts need new settings. A reader tells each group itself."""
+    if command[3] != ChangesAction.FOLLOW:
+        _note(target, LOG_SETTINGS)
+    return set_changes(target, command)
+
+
+def refuse_to_rename(target: DatabaseSlice, _: Command) -> Outcome:
+    """Refuse a rename: the parts follow home one after the other, and a reader would find a collection in some only."""
+    detail = "a collection of a database with several parts cannot be renamed: copy its documents with $merge"
+    return Outcome(OnePartOnly.code, data={"detail": detail}, time_ms=target.staged.time_ms)
+
+
+def settle(target: DatabaseSlice, command: Command) -> Outcome:
+    _, _, _, as_of, names = command
+    service = target.service
+    assert service is not None, command
+    left = {name: index for name, index in service.unsettled.items() if index > as_of or name not in names}
+    if len(left) < len(service.unsettled):
+        requested = frozenset([each for each in service.requested if each[0] in left])
+        # Every part has these now, and has to be told that they are open.
+        arrived = service.arriving.difference(left)
+        left |= dict.fromkeys(sorted(arrived), target.staged.index)
+        target.set_service(service._replace(unsettled=left, arriving=service.arriving - arrived, requested=requested))
+    return Outcome(OK, time_ms=target.staged.time_ms)
+
+
+def claim(target: DatabaseSlice, command: Command) -> Outcome:
+    """Do nothing: what counts is that the key of this command is remembered."""
+    return Outcome(OK, data={CLAIMED: command[3]}, time_ms=target.staged.time_ms)
+
+
+def begin_alignment(target: DatabaseSlice, lost_max: int) -> None:
+    """Note that every part has to be made like home: a group has lost at most `lost_max` entries of its log."""
+    service, staged = target.service, target.staged
+    if service is None:
+        return
+    unsettled = {**service.unsettled, EVERYTHING: staged.index}
+    if service.span is None:
+        # Parts may have collections that home does not know any more. Their ids are not given again.
+        target.skip_collection_ids(min(lost_max, COLLECTIONS_LOST_MAX))
+        unsettled |= dict.fromkeys(target.collections(), staged.index)
+        if target.log is not None and target.log.is_kept:
+            unsettled[LOG_SETTINGS] = staged.index
+        if not target.collections():
+            # A home that begins anew has lost all: what parts have is left to those who want to read it.
+            unsettled[EVERYTHING] = Index(0)
+    target.set_service(service._replace(unsettled=unsettled))
+
+
+def _drop_others(target: DatabaseSlice, ids: set[int]) -> None:
+    """Drop all collections but those with these ids."""
+    for _, collection in sorted(target.collections().items()):
+        if collection.id not in ids:
+            target.drop_collection(collection)
+
+
+# Collections, in a part ---------------------------------------------------------------------------
+
+
+def describe(collection: Collection | None, service: Service) -> Described | None:
+    """Return a collection of home in the form in which ALIGN has it."""
+    if collection is None:
+        return None
+    specifications = tuple([encode_json(index.definition.specification()) for index in collection.indexes])
+    is_closed = service.is_closed(collection.name)
+    requested = sorted([index for name, index in service.requested if name == collection.name])
+    return collection.id, collection.created_ms, collection.options, specifications, is_closed, *requested
+
+
+def describe_log(log: ChangeLog | None, service: Service) -> Described:
+    """Return the settings of home's change log in the form in which ALIGN has them: as the fields of SET_CHANGES."""
+    fields = [int(ChangesAction.STOP), None, None]
+    if log is not None and log.is_kept:
+        fields = [int(ChangesAction.KEEP), log.first_old is not None, log.keep_ms]
+    return service.unsettled[LOG_SETTINGS], 0, encode_json(fields), (), False
+
+
+def align(target: DatabaseSlice, command: Command) -> Outcome:
+    _, level, _, as_of, collections, *more = command
+    service, time_ms, epoch = target.service, target.staged.time_ms, more[0] if more else 0
+    assert service is not None, command
+    if (epoch, as_of) < (service.epoch, service.aligned):
+        return Outcome("outdated", time_ms=time_ms)
+    _check_removed(target, [each for each in collections if each[0] != LOG_SETTINGS])
+    unsettled = service.unsettled
+    if collections and collections[0][0] == EVERYTHING:
+        (_, known), *collections = collections
+        unsettled = NONE
+        if known is not None:
+            _drop_others(target, set(orjson.loads(known[2])))
+    if collections and collections[0][0] == LOG_SETTINGS:
+        (_, (decided, _, fields, *_)), *collections = collections
+        # Safety: only once. A repeated STOP would delete the log that a reader has switched on since.
+        if (epoch, decided) > (service.epoch, service.aligned):
+            set_changes(target, (Op.SET_CHANGES, level, None, *orjson.loads(fields)))
+    closed = set(service.closed)
+    for name, described in collections:
+        _align(target, name, described)
+        closed.discard(name)
+        if described is not None and described[4]:
+            closed.add(name)
+    target.set_service(Service(service.span, as_of, unsettled, epoch, frozenset(closed)))
+    if target.writer is not None:
+        target.writer.add_alignment(target.staged, as_of)
+    return Outcome(OK, time_ms=time_ms)
+
+
+def _check_removed(target: DatabaseSlice, collections: Iterable[tuple[str, Described | None]]) -> None:
+    """Make sure that nothing is left of collections that this part makes again under the id that they had.
+
+    Home has them again if it has lost that they were dropped. What removes the old documents would take new ones too.
+
+    Raises:
+        Undecided: something is left.
+    """
+    if not target.dropped:
+        return
+    known = {collection.id for collection in target.collections().values()}
+    made = tuple([documents_name(each[0]) for _, each in collections if each is not None and each[0] not in known])
+    if any(name.startswith(made) for name in target.dropped):
+        raise Undecided(Outcome(LOCKED, time_ms=target.staged.time_ms))
+
+
+def _align(target: DatabaseSlice, name: str, described: Described | None) -> None:
+    collection = target.collection(name)
+    if collection is not None and (described is None or described[0] != collection.id):
+        target.drop_collection(collection)
+        collection = None
+    if described is None:
+        return
+    id_, created_ms, options, specifications, _, *requested = described
+    if collection is None:
+        collection = target.add_collection(name, id_, created_ms, options)
+    elif collection.options != options:
+        collection.set_options(options)
+    _align_indexes(target, collection, specifications, requested)
+
+
+def _align_indexes(
+    target: DatabaseSlice, collection: Collection, specifications: Iterable[bytes], requested: list[str]
+) -> None:
+    """Have exactly these indexes. One whose build has failed is built again only if it is `requested`."""
+    definitions = [parse_index_definition(orjson.loads(specification)) for specification in specifications]
+    missing = {definition.name: definition for definition in definitions}
+    for index in list(collection.indexes):
+        wanted = missing.get(index.definition.name)
+        # Safety: the build may succeed now, and the index would delete documents though nobody has asked for it again.
+        starts_again = index.definition.state == "failed" and index.definition.name in requested
+        if wanted is None or starts_again or not index.definition.is_same_index(wanted):
+            remove_index(target, collection, index)
+        else:
+            del missing[wanted.name]
+    for definition in missing.values():
+        add_index(target, collection, definition)
+
+
+def handlers_on_primary(handlers: dict[int, Handler[DatabaseSlice]]) -> dict[int, Handler[DatabaseSlice]]:
+    """Return what home does, from what the group of a database with one part does."""
+    noted = {op: _noted(handlers[op]) for op in (Op.SET_COLLECTION, Op.DROP_INDEX)}
+    return (
+        _of_own_documents(handlers)
+        | noted
+        | {
+            Op.CREATE_COLLECTION: _arriving(_noted(_when_free(handlers[Op.CREATE_COLLECTION]))),
+            Op.DROP_COLLECTION: _noted(_when_closed(handlers[Op.DROP_COLLECTION])),
+            Op.CREATE_INDEX: _noted(_when_free(create_index_on_primary)),
+            Op.RENAME_COLLECTION: refuse_to_rename,
+            Op.SET_CHANGES: set_changes_on_primary,
+            Op.SETTLE: settle,
+            Op.CLAIM: claim,
+        }
+    )
+
+
+def handlers_of_shard(handlers: dict[int, Handler[DatabaseSlice]]) -> dict[int, Handler[DatabaseSlice]]:
+    """Return what a part does, from what the group of a database with one part does."""
+    decided_on_primary = dict.fromkeys((*ABOUT_COLLECTIONS, Op.CREATE_INDEX), refuse_moved)
+    own = {Op.ALIGN: align, Op.CLAIM: claim, Op.RENAME_COLLECTION: refuse_to_rename}
+    return _of_own_documents(handlers) | decided_on_primary | own
+
+
+def _of_own_documents(handlers: dict[int, Handler[DatabaseSlice]]) -> dict[int, Handler[DatabaseSlice]]:
+    own = handlers | {op: _of_own_collections(handlers[op]) for op in TRANSACTIONS}
+    return own | {op: _of_own(own[op], documents_of) for op, documents_of in DOCUMENTS_OF.items()}

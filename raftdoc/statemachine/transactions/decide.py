@@ -1,0 +1,86 @@
+"""The effect of DECIDE and RESOLVE: the home group decides what becomes of a transaction over several groups.
+
+No process owns a transaction, so none can be lost with its owner. Whoever finds a lock asks the home group. There,
+"no record" only means that the transaction is undecided; when its time is over, or when RESOLVE has said so, it is
+aborted, and DECIDE comes too late.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+
+import msgpack
+
+from raftdoc.statemachine.commands import Op
+from raftdoc.statemachine.database_slice import DatabaseSlice
+from raftdoc.statemachine.dispatch import Command
+from raftdoc.statemachine.outcome import OK, Outcome
+from raftdoc.statemachine.refusal import Undecided
+from raftdoc.statemachine.transactions.handlers import Transaction, begin, do_writes, judge
+from raftdoc.statemachine.transactions.prepare import ABORTED, Numbers, end, first_refusal, is_over, renumbered
+from raftdoc.storage.keyspace import KeyKind
+
+
+def decide(target: DatabaseSlice, command: Command) -> Outcome:
+    *transaction, id, numbers, groups, results, refusal = command
+    staged = target.staged
+    staged.afford(len(results))
+    if refusal is not None:
+        # Another group has refused its part. The key remembers that, unless it remembers a commit.
+        code, data = refusal
+        theirs = Outcome(code, data=data, time_ms=staged.time_ms)
+        return _refuse(target, Transaction(*transaction), id, numbers, theirs)
+    decision = staged.keys.transaction(KeyKind.DECISION, id)
+    if is_over(target, id) or staged.get(decision) is not None:
+        raise Undecided(Outcome(ABORTED, time_ms=staged.time_ms))
+    staged.transaction = id if groups else None
+    try:
+        outcome = target.handlers[Op.TRANSACTION](target, (Op.TRANSACTION, *transaction[1:]))
+    finally:
+        staged.transaction = None
+    if not outcome.is_ok:
+        return renumbered(outcome, numbers)
+    if groups:
+        staged.put_meta(decision, msgpack.packb(groups))
+        staged.progress.decision_count += 1
+    here = iter(outcome.data["results"])
+    merged = tuple([next(here) if result is None else result for result in results])
+    return outcome._replace(data={**outcome.data, "results": merged, "transaction": id})
+
+
+def _refuse(target: DatabaseSlice, fields: Transaction, id: bytes, numbers: Numbers, theirs: Outcome) -> Outcome:
+    """Return the refusal of the other groups, unless a check or an earlier write of home fails. Nothing is written.
+
+    Raises:
+        Undecided: a write is refused, but the transaction was aborted.
+    """
+    runs = begin(target, fields)
+    own = judge(target, fields)
+    position = (theirs.data or {}).get("position")
+    if own is None and position is not None:
+        if is_over(target, id):
+            # Its locks may have gone before the write was tried, so a check or an earlier write may fail by now.
+            raise Undecided(Outcome(ABORTED, time_ms=target.staged.time_ms))
+        earlier = fields.writes[: bisect_left(numbers[1], position)]
+        savepoint = target.savepoint()
+        tried = do_writes(target, fields._replace(writes=earlier), runs)
+        # Safety: the transaction is refused, also if these writes are possible.
+        target.roll_back(savepoint)
+        own = None if tried.is_ok else tried
+    return theirs if own is None else first_refusal([renumbered(own, numbers), theirs])
+
+
+def resolve(target: DatabaseSlice, command: Command) -> Outcome:
+    _, _, _, id = command
+    staged = target.staged
+    if staged.get(staged.keys.transaction(KeyKind.DECISION, id)) is not None:
+        return Outcome(OK, data=True, time_ms=staged.time_ms)
+    ended = staged.get(staged.keys.transaction(KeyKind.ENDED, id))
+    if ended is None and not is_over(target, id):
+        end(target, id, is_committed=False)
+    return Outcome(OK, data=ended is not None and msgpack.unpackb(ended), time_ms=staged.time_ms)
+
+
+def is_decision(data: object) -> bool:
+    """Return whether the data of an outcome are those of a transaction that was committed by DECIDE."""
+    return isinstance(data, dict) and "transaction" in data

@@ -1,0 +1,118 @@
+"""The effect of the command TRANSACTION: it evaluates its checks, then does all of its writes or nothing.
+
+An entry is applied as a whole, so nothing can change between the checks and the writes. Transactions over several
+groups: see `prepare_commands`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
+
+import orjson
+
+from raftdoc.errors import InvalidRequest, TooLarge
+from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.spec_size import SHORT
+from raftdoc.statemachine.changes.since import outdated, query_of
+from raftdoc.statemachine.collection import stored_document
+from raftdoc.statemachine.database_slice import DatabaseSlice
+from raftdoc.statemachine.dispatch import Command
+from raftdoc.statemachine.documents.update_steps import EncodedChange, Step, stored_reason
+from raftdoc.statemachine.documents.updates import Run, do_all
+from raftdoc.statemachine.documents.writes import check_room
+from raftdoc.statemachine.effort import DOCUMENT, PARSED_UPDATE, READ_BYTES_PER_US, effort_of_change, effort_of_parsing
+from raftdoc.statemachine.indexes.room import check_index_room
+from raftdoc.statemachine.outcome import Outcome
+from raftdoc.statemachine.transactions.checks import Check, CheckKind
+from raftdoc.statemachine.transactions.transaction_limits import LARGE_LEVEL, limits_at
+
+CONFLICT: Final = "transaction_conflict"
+
+
+class Transaction(NamedTuple):
+    """The fields of TRANSACTION."""
+
+    op: int
+    level: int
+    request: Any
+    collections: Sequence[str]
+    checks: Sequence[Check]
+    changes: Sequence[EncodedChange]
+    writes: Sequence[tuple[int, Step]]
+    bytes_max: int
+    answer: bytes | None
+    """What the client wants to find with the key, if all was done."""
+    skips_missing: bool = False
+    """See `commands.Part`. A command has this field only if it is true."""
+
+
+def transact(target: DatabaseSlice, command: Command) -> Outcome:
+    fields = Transaction(*command)
+    if target.staged.progress.feature_level >= LARGE_LEVEL:
+        # Short transactions share an entry.
+        check_room(target)
+        check_index_room(target.staged)
+    runs = begin(target, fields)
+    refusal = judge(target, fields)
+    if refusal is not None:
+        return refusal
+    outcome = do_writes(target, fields, runs)
+    if fields.answer is None or not outcome.is_ok:
+        return outcome
+    return outcome._replace(data={**outcome.data, "answer": fields.answer})
+
+
+def begin(target: DatabaseSlice, fields: Transaction) -> list[Run]:
+    """Return a run for each collection. From now on, what is read counts for the limits."""
+    target.staged.afford(DOCUMENT * (len(fields.checks) + len(fields.writes)))
+    return [Run(target, name, fields.changes, bytes_max=fields.bytes_max) for name in fields.collections]
+
+
+def do_writes(target: DatabaseSlice, fields: Transaction, runs: Sequence[Run]) -> Outcome:
+    """Do all writes, or nothing."""
+    steps = [(runs[collection], step) for collection, step in fields.writes]
+    limits = limits_at(target.staged.progress.feature_level)
+    outcome, _ = do_all(target, steps, None, level=fields.level, skips_missing=fields.skips_missing, limits=limits)
+    return outcome
+
+
+def judge(target: DatabaseSlice, fields: Transaction) -> Outcome | None:
+    """Return the refusal that names all failed checks. None: all checks passed."""
+    staged = target.staged
+    failed, queries = set[int](), []
+    bytes_max = limits_at(staged.progress.feature_level).work_bytes
+    stop_bytes = staged.work_bytes + bytes_max
+    for position, (collection, *check) in enumerate(fields.checks):
+        name, (kind, subject, argument, *_) = fields.collections[collection], check
+        try:
+            if kind == CheckKind.SINCE:
+                staged.spend(PARSED_UPDATE + effort_of_parsing(subject))
+                queries.append(query_of(position, name, subject, dict(argument).get(staged.keys.group)))
+            elif not _holds(target, name, check):
+                failed.add(position)
+            if staged.work_bytes > stop_bytes:
+                raise TooLarge("what the checks of a transaction read", limit=bytes_max)
+        except InvalidRequest as error:
+            reason = stored_reason(error, fields.level) | {"pointer": f"/checks/{position}{error.pointer or ''}"}
+            return Outcome(error.code, data=reason, time_ms=staged.time_ms)
+    if queries:
+        failed |= outdated(target, queries)
+    return Outcome(CONFLICT, data={"failed": tuple(sorted(failed))}, time_ms=staged.time_ms) if failed else None
+
+
+def _holds(target: DatabaseSlice, name: str, check: Sequence[Any]) -> bool:
+    kind, id_key, argument = check
+    collection = target.collection(name)
+    stored = None if collection is None else target.staged.get(collection.prefix + id_key)
+    target.staged.spend(DOCUMENT + len(stored or b"") // READ_BYTES_PER_US)
+    if kind == CheckKind.REVISION:
+        return bool((0 if stored is None else stored_document(stored).revision) == argument)
+    assert kind == CheckKind.FILTER, kind
+    if stored is None:
+        return False
+    target.staged.work_bytes += len(stored)
+    target.staged.spend(effort_of_parsing(argument) + effort_of_change((0, b"", None, argument), stored))
+    return parse_filter(orjson.loads(argument), "/filter", limits=SHORT).matches(
+        orjson.loads(stored_document(stored).body)
+    )

@@ -1,0 +1,361 @@
+"""What transactions over several groups have locked here, and how other commands respect it.
+
+A transaction that is prepared in a group waits until its home group has decided. Until then, nobody may change what it
+has checked, or read what it will change: the documents themselves, and for a check of a whole collection every document
+that matches, before or after its change. A command that meets a lock does nothing at all, and is not remembered. Its
+proposer tries again.
+
+    PREPARED    [log time, bytes, [[collection, id key]], [collection], vote, [earlier write]]
+    LOCK        [[transaction], revision, operation, document or nil]      revision 0: the document was only checked
+    CONDITION   [filter (JSON), or nil for every document]
+    DECISION    [group]
+    ENDED       is committed
+
+    earlier write   [revision, operation, collection, id key, document or nil]
+
+The id of a transaction begins with its deadline, so ended ones are forgotten in the order of their keys. Databases
+without open transactions never come here: their commands have other handlers (`database_commands`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+import msgpack
+import orjson
+
+from raftdoc.errors import InvalidRequest
+from raftdoc.query.filters.filter import Filter, parse_filter
+from raftdoc.query.spec_size import SHORT
+from raftdoc.statemachine.changes.filter_index import LEVEL, FilterIndex
+from raftdoc.statemachine.changes.log import REPLACE
+from raftdoc.statemachine.changes.since import matches, parsed
+from raftdoc.statemachine.collection import DOCUMENT_HEADER
+from raftdoc.statemachine.commands import Op
+from raftdoc.statemachine.database_slice import ABOUT_ONE_DOCUMENT, DatabaseSlice
+from raftdoc.statemachine.dispatch import Command, Handler
+from raftdoc.statemachine.documents.updates import Written
+from raftdoc.statemachine.documents.validation import check_document
+from raftdoc.statemachine.effort import BYTES_PER_US, DOCUMENT, ENDLESS, PARSED_UPDATE, effort_of_parsing
+from raftdoc.statemachine.outcome import Outcome
+from raftdoc.statemachine.refusal import LOCKED, Refused, Undecided
+from raftdoc.statemachine.shards.service import EVERYTHING
+from raftdoc.statemachine.staging import Locked, Staged
+from raftdoc.statemachine.transactions.checks import CheckKind
+from raftdoc.statemachine.transactions.handlers import Transaction
+from raftdoc.storage.engine import Engine
+from raftdoc.storage.keyspace import GroupKeys, KeyKind
+
+BUSY: Final = "busy"
+"""The code for a PREPARE that was not tried, because a cut keeps all writes out of the group for a moment, or because a
+collection is closed. Its sender must give up the locks that it has elsewhere: both wait for them."""
+DEADLINE_BYTES: Final = 8
+PATIENCE_MS: Final = 1000
+"""How much longer than others the second attempt at a slow transaction may wait; the next ones 3, 7 and 15 times as
+long."""
+FORGET_EACH_ENTRIES: Final = 16
+"""How many entries of the log pass before ended transactions are looked for again. The search goes over all that were
+deleted since the last compaction."""
+FORGET_AT_ONCE_MAX: Final = 2048
+TESTS_MAX: Final = 1_000_000
+"""Of documents by conditions, for one command. From level 3 on, a command that needs more waits as for a lock."""
+
+Document = tuple[str, bytes]
+"""The collection and the id key."""
+Conditions = FilterIndex[tuple[bytes, Filter | None]]
+"""Filters with their transactions."""
+NO_CONDITIONS: Final = Conditions((), 0)
+
+
+class Lock(NamedTuple):
+    holders: tuple[bytes, ...]
+    """The transaction that will change the document, or those that have only checked it."""
+    revision: int = 0
+    """The revision of the last write of the document; 0: it is not written."""
+    operation: int = REPLACE
+    document: bytes | None = None
+    """The new document as normal JSON. None: it will be deleted."""
+
+
+class Prepared(NamedTuple):
+    """A transaction that waits here for its decision."""
+
+    since_ms: int
+    """The log time of its entry."""
+    byte_count: int
+    """The size of the documents that its writes read or wrote, and of the index entries of their arrays."""
+    documents: tuple[Document, ...]
+    conditions: tuple[str, ...]
+    """The collections about which it has conditions."""
+    vote: Any
+    """The data of its outcome."""
+    earlier: tuple[Written, ...]
+    """Its writes that a later one of the same document overwrites. Only the change log gets them. They are not in the
+    locks, because every reader and writer of a document decodes its lock."""
+
+    @property
+    def locked(self) -> Locked:
+        return Locked(self.since_ms, self.byte_count, self.documents, self.conditions)
+
+
+def decode_prepared(record: bytes) -> Prepared:
+    since_ms, byte_count, documents, conditions, vote, earlier = msgpack.unpackb(record, use_list=False)
+    return Prepared(since_ms, byte_count, documents, conditions, vote, tuple(map(Written._make, earlier)))
+
+
+def load_prepared(engine: Engine, keys: GroupKeys) -> dict[bytes, Locked]:
+    """Return what the prepared transactions have locked, by the transaction."""
+    head = len(keys.prefix(KeyKind.PREPARED))
+    records = engine.scan(*keys.kind_range(KeyKind.PREPARED))
+    return {key[head:]: decode_prepared(record).locked for key, record in records}
+
+
+def deadline_ms(id: bytes) -> int:
+    """Return the log time after which a transaction cannot be prepared or committed any more."""
+    return int.from_bytes(id[:DEADLINE_BYTES], "big")
+
+
+def patience_ms(id: bytes) -> int:
+    """Return how much longer than others a transaction may wait for its decision before somebody has it aborted."""
+    slow_count = id[-1]
+    return PATIENCE_MS * ((1 << slow_count) - 1)
+
+
+def lock_key(keys: GroupKeys, document: Document) -> bytes:
+    return keys.lock_prefix(KeyKind.LOCK, document[0]) + document[1]
+
+
+def lock_of(staged: Staged, document: Document) -> Lock | None:
+    key = lock_key(staged.keys, document)
+    stored = staged.changes[key] if key in staged.changes else staged.engine.get(key)
+    return None if stored is None else Lock(*msgpack.unpackb(stored, use_list=False))
+
+
+def locks_in(staged: Staged, collection: str) -> list[tuple[bytes, Lock]]:
+    """Return all locked documents of a collection, by id key."""
+    staged.afford(DOCUMENT * sum([len(locked.documents) for locked in staged.prepared.values()]))
+    documents = {document for locked in staged.prepared.values() for document in locked.documents}
+    found = []
+    for document in sorted(document for document in documents if document[0] == collection):
+        lock = lock_of(staged, document)
+        assert lock is not None, document
+        found.append((document[1], lock))
+    return found
+
+
+def conditions_in(target: DatabaseSlice, collection: str) -> Conditions:
+    """Return the conditions about a collection, with their transactions."""
+    staged = target.staged
+    if not staged.progress.condition_count:
+        return NO_CONDITIONS
+    known, level = target.conditions.get(collection), staged.progress.feature_level
+    # Safety: replicas cut their slices differently, so what is kept in one must not decide anything.
+    if known is None or known.level != level:
+        prefix, found = staged.keys.lock_prefix(KeyKind.CONDITION, collection), []
+        for id in sorted(id for id, locked in staged.prepared.items() if collection in locked.conditions):
+            filters = staged.get(prefix + id)
+            assert filters is not None, (collection, id)
+            found += [(filter, (id, _filter_of(staged, filter))) for filter in msgpack.unpackb(filters)]
+        known = target.conditions[collection] = FilterIndex(found, level)
+    return known
+
+
+def stored(target: DatabaseSlice, document: Document) -> bytes | None:
+    """Return the stored value of a document."""
+    name, id_key = document
+    collection = target.collection(name)
+    return None if collection is None else target.staged.get(collection.prefix + id_key)
+
+
+def judge_beside_locks(target: DatabaseSlice, fields: Transaction) -> None:
+    """Refuse to judge the checks of a transaction by documents that are about to change.
+
+    Raises:
+        Undecided: one of them does.
+    """
+    staged, queries = target.staged, dict[str, list[tuple[bytes | None, tuple[bytes, Filter | None]]]]()
+    staged.afford(DOCUMENT * len(fields.checks))
+    for number, kind, subject, *_ in fields.checks:
+        name = fields.collections[number]
+        if kind != CheckKind.SINCE:
+            lock = lock_of(staged, (name, subject))
+            if lock is not None and lock.revision:
+                raise _met(target, lock.holders[0])
+            continue
+        # The judge refuses a filter that is not valid, with the reason.
+        with suppress(InvalidRequest):
+            filter = _filter_of(staged, subject)
+            queries.setdefault(name, []).append((subject, (b"", filter)))
+    tests = _Tests(staged)
+    for name, filters in queries.items():
+        conditions = FilterIndex(filters, staged.progress.feature_level)
+        for id_key, lock in locks_in(staged, name):
+            if lock.revision and tests.holder(conditions, stored(target, (name, id_key)), lock.document) is not None:
+                raise _met(target, lock.holders[0])
+
+
+def write_beside_locks(target: DatabaseSlice, documents: Collection[Document], write: Callable[[], Outcome]) -> Outcome:
+    """Write these documents, or nothing.
+
+    Raises:
+        Undecided: one of them is locked, or a condition is about it as it was or as it would be.
+    """
+    target.staged.afford(DOCUMENT * len(documents))
+    for document in documents:
+        lock = lock_of(target.staged, document)
+        if lock is not None:
+            raise _met(target, lock.holders[0])
+    watched = [document for document in documents if conditions_in(target, document[0]).values]
+    if not watched:
+        return write()
+    before = [(document, stored(target, document)) for document in watched]
+    savepoint = target.savepoint()
+    outcome, tests = write(), _Tests(target.staged)
+    for document, old in before:
+        new = stored(target, document)
+        holder = None if new == old else tests.holder(conditions_in(target, document[0]), old, _body(new))
+        if holder is not None:
+            target.roll_back(savepoint)
+            raise _met(target, holder)
+    return outcome
+
+
+def is_held(target: DatabaseSlice, document: Document, old: bytes) -> bool:
+    """Return whether a stored document may not be removed now."""
+    if lock_of(target.staged, document) is not None:
+        return True
+    return _Tests(target.staged).holder(conditions_in(target, document[0]), old, None) is not None
+
+
+def beside_locks(handler: Handler[DatabaseSlice]) -> Handler[DatabaseSlice]:
+    """Return a handler that writes documents as the given one does, and respects locks."""
+
+    def handle(target: DatabaseSlice, command: Command) -> Outcome:
+        if command[0] == Op.TRANSACTION:
+            judge_beside_locks(target, Transaction(*command))
+        return write_beside_locks(target, _documents_of(command), partial(handler, target, command))
+
+    return handle
+
+
+def change_beside_locks(handler: Handler[DatabaseSlice]) -> Handler[DatabaseSlice]:
+    """Return a handler that changes or drops collections, unless that concerns an open transaction.
+
+    A collection is not dropped or renamed while something in it is locked, and gets no rule that a prepared document
+    breaks. A collection that is to be closed takes no more locks even so: else there might always be some.
+    """
+
+    def handle(target: DatabaseSlice, command: Command) -> Outcome:
+        names = _collections_of(command)
+        if EVERYTHING in names:
+            names = [*names, *target.collections()]
+        before = {name: target.collection(name) for name in names}
+        ids = {name: None if collection is None else collection.id for name, collection in before.items()}
+        savepoint, service = target.savepoint(), target.service
+        outcome = handler(target, command)
+        for name in names:
+            holder = _concerned(target, name, ids[name])
+            if holder is not None:
+                closed = frozenset() if target.service is None else target.service.closed
+                target.roll_back(savepoint)
+                target.service = service
+                if service is not None and not closed <= service.closed:
+                    target.set_service(service._replace(closed=service.closed | closed))
+                raise _met(target, holder)
+        return outcome
+
+    return handle
+
+
+def _collections_of(command: Command) -> Sequence[str]:
+    """Return the collections that a command creates, changes or drops."""
+    if command[0] == Op.ALIGN:
+        return [name for name, _ in command[4]]
+    return command[3:5] if command[0] == Op.RENAME_COLLECTION else command[3:4]
+
+
+def _concerned(target: DatabaseSlice, name: str, id_before: int | None) -> bytes | None:
+    """Return a transaction that a change of a collection would concern."""
+    collection, locks = target.collection(name), locks_in(target.staged, name)
+    is_closed = target.service is not None and name in target.service.closed
+    if is_closed or (None if collection is None else collection.id) != id_before:
+        holders = [lock.holders[0] for _, lock in locks] + [holder for holder, _ in conditions_in(target, name).values]
+        return holders[0] if holders else None
+    if collection is None or collection.rules is None:
+        return None
+    violations = target.staged.violations
+    try:
+        for _, lock in locks:
+            if lock.document is not None:
+                check_document(target.staged, collection.rules, lock.document)
+    except Refused:
+        return lock.holders[0]
+    finally:
+        # Those of prepared documents are counted by their transactions.
+        target.staged.violations = violations
+    return None
+
+
+def forget_ended(staged: Staged) -> None:
+    """Forget ended transactions whose time is over, now and then: none of their messages can do anything any more."""
+    if not staged.progress.ended_count or staged.index % FORGET_EACH_ENTRIES:
+        return
+    start = staged.keys.prefix(KeyKind.ENDED)
+    stop = start + staged.time_ms.to_bytes(DEADLINE_BYTES, "big")
+    over = staged.first_keys(start, stop, FORGET_AT_ONCE_MAX)
+    for key in over:
+        staged.put_meta(key, None)
+    staged.progress.ended_count -= len(over)
+
+
+def _documents_of(command: Command) -> Collection[Document]:
+    """Return the documents that a command may write. They are all named in it."""
+    op, _, _, name, *fields = command
+    if op in ABOUT_ONE_DOCUMENT:
+        return ((name, fields[0]),)
+    if op == Op.CREATE_MANY:
+        return dict.fromkeys([(name, id_key) for id_key in fields[0][::2]])
+    if op == Op.MODIFY:
+        return ((name, fields[1][1]),)
+    if op == Op.WRITE_MANY:
+        return dict.fromkeys([(name, step[1]) for step in fields[1]])
+    assert op == Op.TRANSACTION, op
+    return dict.fromkeys([(name[number], step[1]) for number, step in fields[2]])
+
+
+class _Tests:
+    """Counts the tests of one command."""
+
+    def __init__(self, staged: Staged) -> None:
+        self._staged = staged
+        self._left = TESTS_MAX if staged.progress.feature_level >= LEVEL else ENDLESS
+
+    def holder(self, conditions: Conditions, old: bytes | None, new: bytes | None) -> bytes | None:
+        """Return the transaction of a condition that matches the stored value or the new document."""
+        if not conditions.values:
+            return None
+        effort = DOCUMENT + (len(old or b"") + len(new or b"")) // BYTES_PER_US
+        self._staged.spend(effort)
+        documents = parsed(_body(old), new)
+        for holder, filter in conditions.candidates(documents):
+            self._staged.spend(effort)
+            self._left -= 1
+            if self._left < 0 or matches(filter, documents):
+                return holder
+        return None
+
+
+def _body(stored: bytes | None) -> bytes | None:
+    return None if stored is None else stored[DOCUMENT_HEADER.size :]
+
+
+def _filter_of(staged: Staged, condition: bytes | None) -> Filter | None:
+    staged.spend(PARSED_UPDATE + effort_of_parsing(condition))
+    return None if condition is None else parse_filter(orjson.loads(condition), "/filter", limits=SHORT)
+
+
+def _met(target: DatabaseSlice, holder: bytes) -> Undecided:
+    return Undecided(Outcome(LOCKED, data={"transaction": holder}, time_ms=target.staged.time_ms))

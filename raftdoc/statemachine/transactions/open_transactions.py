@@ -1,0 +1,60 @@
+"""The transactions over several groups that are open in one of them, for reads and for those who finish them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final, NamedTuple
+
+import msgpack
+
+from raftdoc.ids import GroupId
+from raftdoc.statemachine.staging import Locked, Progress
+from raftdoc.statemachine.transactions.locks import Lock, deadline_ms, lock_key, patience_ms
+from raftdoc.storage.engine import Engine
+from raftdoc.storage.keyspace import GroupKeys, KeyKind
+
+ALWAYS: Final = 1 << 62
+
+
+class OpenTransactions(NamedTuple):
+    """A view of the applied state. It must not be kept."""
+
+    engine: Engine
+    keys: GroupKeys
+    progress: Progress
+    locked: Mapping[bytes, Locked]
+    """By the transaction."""
+
+    def __bool__(self) -> bool:
+        """Return whether there are any, prepared or committed here."""
+        return bool(self.progress.prepared_count or self.progress.decision_count)
+
+    def prepared(self, before_ms: int = ALWAYS) -> list[bytes]:
+        """Return the transactions that have waited for their decision since before this log time, and longer where they
+        may."""
+        return [id for id, locked in self.locked.items() if locked.since_ms + patience_ms(id) < before_ms]
+
+    def decided(self) -> list[tuple[bytes, tuple[GroupId, ...]]]:
+        """Return the transactions that were committed here, with the groups that may not have finished them."""
+        if not self.progress.decision_count:
+            return []
+        records = self.engine.scan(*self.keys.kind_range(KeyKind.DECISION))
+        start = len(self.keys.prefix(KeyKind.DECISION))
+        return [(key[start:], msgpack.unpackb(value, use_list=False)) for key, value in records]
+
+    def decision(self, id: bytes) -> bool | None:
+        """Return whether a transaction was committed here. None: it may still be."""
+        if self.engine.get(self.keys.transaction(KeyKind.DECISION, id)) is not None:
+            return True
+        ended = self.engine.get(self.keys.transaction(KeyKind.ENDED, id))
+        if ended is not None:
+            return bool(msgpack.unpackb(ended))
+        return False if self.progress.log_time_ms > deadline_ms(id) else None
+
+    def changing(self, collection: str, id_key: bytes) -> tuple[bytes, ...]:
+        """Return the transaction that is about to change a document, if there is one."""
+        if not self.progress.prepared_count:
+            return ()
+        stored = self.engine.get(lock_key(self.keys, (collection, id_key)))
+        lock = None if stored is None else Lock(*msgpack.unpackb(stored, use_list=False))
+        return () if lock is None or not lock.revision else lock.holders

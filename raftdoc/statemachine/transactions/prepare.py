@@ -1,0 +1,265 @@
+"""The effect of PREPARE and FINISH: one group's part of a transaction over several.
+
+PREPARE works out what the writes would do, as TRANSACTION does them, and takes all of it back. What remains are locks
+with the new documents, and the vote: the results of the writes. FINISH makes them visible, or forgets them. A lock
+leaves by nothing else, and never by time.
+
+Of several writes of one document, FINISH stores only the last one. But the change log gets all of them, as it does from
+TRANSACTION: a program may insert a message and delete it again, only to have a feed tell it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Any, Final
+
+import msgpack
+
+from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection
+from raftdoc.statemachine.database_slice import DatabaseSlice
+from raftdoc.statemachine.dispatch import Command
+from raftdoc.statemachine.documents.update_steps import creates_document
+from raftdoc.statemachine.documents.updates import Written
+from raftdoc.statemachine.documents.writes import delete_document, write_document
+from raftdoc.statemachine.outcome import OK, Outcome
+from raftdoc.statemachine.refusal import Undecided
+from raftdoc.statemachine.shards.service import MOVED
+from raftdoc.statemachine.transactions.checks import CheckKind
+from raftdoc.statemachine.transactions.handlers import CONFLICT, Transaction, begin, do_writes, judge
+from raftdoc.statemachine.transactions.locks import (
+    Document,
+    Lock,
+    Prepared,
+    deadline_ms,
+    decode_prepared,
+    judge_beside_locks,
+    lock_key,
+    lock_of,
+    stored,
+    write_beside_locks,
+)
+from raftdoc.storage.keyspace import KeyKind
+
+ABORTED: Final = "aborted"
+"""The code for a transaction that ended without a commit, or whose time is over. It can never be done any more."""
+
+LOCK_EFFORT: Final = 10
+"""Releasing one lock: see `effort`."""
+
+Numbers = tuple[Sequence[int], Sequence[int]]
+"""The positions of the checks and of the writes of one group in the whole request."""
+
+
+def prepare(target: DatabaseSlice, command: Command) -> Outcome:
+    *transaction, id, numbers = command
+    fields, staged = Transaction(*transaction), target.staged
+    known = staged.get(staged.keys.transaction(KeyKind.PREPARED, id))
+    if known is not None:
+        return Outcome(OK, data=decode_prepared(known).vote, time_ms=staged.time_ms)
+    if is_over(target, id):
+        return Outcome(ABORTED, time_ms=staged.time_ms)
+    if staged.progress.prepared_count:
+        judge_beside_locks(target, fields)
+    runs = begin(target, fields)
+    refusal = judge(target, fields) or _refuse_collections(target, fields)
+    if refusal is not None:
+        return renumbered(refusal, numbers)
+    named = dict.fromkeys([(fields.collections[collection], step[1]) for collection, step in fields.writes])
+    # Also while the change log is off: a feed may begin before FINISH.
+    written: list[Written] = []
+    for run in runs:
+        run.written = written
+    savepoint, work_before = target.savepoint(), staged.work_bytes + staged.index_bytes
+    write = partial(do_writes, target, fields, runs)
+    outcome = write_beside_locks(target, named, write) if staged.progress.prepared_count else write()
+    if not outcome.is_ok:
+        return renumbered(outcome, numbers)
+    # The revisions are given out for good. Only the writes are taken back.
+    ordinal = staged.ordinal
+    target.roll_back(savepoint)
+    staged.ordinal = ordinal
+    locks = _checked(fields, id) | dict.fromkeys(named, Lock((id,)))
+    for revision, operation, name, id_key, document in written:
+        locks[name, id_key] = Lock((id,), revision, operation, document)
+    earlier = tuple([one for one in written if one.revision != locks[one.collection, one.id_key].revision])
+    collections = {
+        name: None if (found := target.collection(name)) is None else found.id for name in fields.collections
+    }
+    vote = {**outcome.data, "collections": collections}
+    _hold(target, id, locks, earlier, fields, vote, byte_count=staged.work_bytes + staged.index_bytes - work_before)
+    return outcome._replace(data=vote)
+
+
+def _refuse_collections(target: DatabaseSlice, fields: Transaction) -> Outcome | None:
+    """Return the refusal of writes in a collection that this group cannot answer for alone.
+
+    Raises:
+        Undecided: a collection has to be created first.
+    """
+    for number, step in fields.writes:
+        collection = target.collection(fields.collections[number])
+        if collection is None and creates_document(step):
+            raise Undecided(Outcome(MOVED, time_ms=target.staged.time_ms))
+        if collection is not None and any(index.definition.unique for index in collection.indexes):
+            detail = f"{collection.name} has a unique index, and transactions over groups cannot write it here"
+            return Outcome("conflict", data={"detail": detail}, time_ms=target.staged.time_ms)
+    return None
+
+
+def _checked(fields: Transaction, id: bytes) -> dict[Document, Lock]:
+    """Return the locks for the documents that were checked."""
+    checks = [(fields.collections[number], id_key) for number, kind, id_key, *_ in fields.checks if kind != SINCE]
+    return dict.fromkeys(checks, Lock((id,)))
+
+
+def _hold(
+    target: DatabaseSlice,
+    id: bytes,
+    locks: dict[Document, Lock],
+    earlier: tuple[Written, ...],
+    fields: Transaction,
+    vote: Any,
+    *,
+    byte_count: int,
+) -> None:
+    """Store the locks and conditions of a transaction, its earlier writes, and its vote."""
+    staged = target.staged
+    for document, lock in locks.items():
+        others = None if lock.revision else lock_of(staged, document)
+        shared = lock if others is None else Lock((*others.holders, id))
+        staged.put_meta(lock_key(staged.keys, document), msgpack.packb(shared))
+    conditions: dict[str, list[bytes | None]] = {}
+    for number, kind, filter, *_ in fields.checks:
+        if kind == SINCE:
+            conditions.setdefault(fields.collections[number], []).append(filter)
+    for name, filters in conditions.items():
+        staged.put_meta(staged.keys.lock_prefix(KeyKind.CONDITION, name) + id, msgpack.packb(filters))
+    record = Prepared(staged.time_ms, byte_count, tuple(locks), tuple(conditions), vote, earlier)
+    staged.put_meta(staged.keys.transaction(KeyKind.PREPARED, id), msgpack.packb(record))
+    staged.progress.prepared_count += 1
+    staged.prepared = {**staged.prepared, id: record.locked}
+    staged.progress.condition_count += len(conditions)
+    target.conditions.clear()
+
+
+def finish(target: DatabaseSlice, command: Command) -> Outcome:
+    _, _, _, id, is_committed = command
+    staged = target.staged
+    progress, keys = staged.progress, staged.keys
+    if (locked := staged.prepared.get(id)) is not None:
+        staged.afford(LOCK_EFFORT * len(locked.documents))
+    decision, prepared = keys.transaction(KeyKind.DECISION, id), keys.transaction(KeyKind.PREPARED, id)
+    waiting = staged.get(prepared)
+    if waiting is not None:
+        _release(target, id, decode_prepared(waiting), is_committed=is_committed)
+        staged.put_meta(prepared, None)
+        staged.prepared = {other: locked for other, locked in staged.prepared.items() if other != id}
+        progress.prepared_count -= 1
+        end(target, id, is_committed=is_committed)
+    elif staged.get(decision) is not None:
+        # This is the home group: all others have finished it.
+        staged.put_meta(decision, None)
+        progress.decision_count -= 1
+        end(target, id, is_committed=True)
+    elif not is_committed and not is_over(target, id):
+        # The PREPARE may still be on its way. It must not lock anything any more.
+        end(target, id, is_committed=False)
+    return Outcome(OK, time_ms=staged.time_ms)
+
+
+def _release(target: DatabaseSlice, id: bytes, record: Prepared, *, is_committed: bool) -> None:
+    staged = target.staged
+    staged.transaction = id
+    last = []
+    for document in record.documents:
+        lock = lock_of(staged, document)
+        assert lock is not None, document
+        others = tuple([holder for holder in lock.holders if holder != id])
+        staged.put_meta(lock_key(staged.keys, document), msgpack.packb(Lock(others)) if others else None)
+        if lock.revision:
+            last.append(Written(lock.revision, lock.operation, *document, lock.document))
+    if is_committed:
+        _commit(target, record.earlier, last)
+    for name in record.conditions:
+        staged.put_meta(staged.keys.lock_prefix(KeyKind.CONDITION, name) + id, None)
+    staged.progress.condition_count -= len(record.conditions)
+    staged.transaction = None
+    target.conditions.clear()
+
+
+def _commit(target: DatabaseSlice, earlier: Sequence[Written], last: Sequence[Written]) -> None:
+    """Store the last write of each document, and log all writes in the order in which they were decided.
+
+    Earlier writes pass the indexes by: one that came after the vote must not fail for a document that nobody can read.
+    """
+    old = {(one.collection, one.id_key): stored(target, (one.collection, one.id_key)) for one in last}
+    writer, target.writer = target.writer, None
+    for revision, operation, name, id_key, document in last:
+        collection, before = _collection(target, name), old[name, id_key]
+        if document is not None:
+            write_document(target, collection, id_key, document, before, operation, revision)
+        elif before is not None:
+            delete_document(target, collection, id_key, before, revision)
+    target.writer = writer
+    if writer is None:
+        return
+    for revision, operation, name, id_key, document in sorted([*earlier, *last]):
+        writer.add(target.staged, operation, _collection(target, name), id_key, revision, document, old[name, id_key])
+        # The log takes only the body of a stored value.
+        old[name, id_key] = None if document is None else bytes(DOCUMENT_HEADER.size) + document
+
+
+def _collection(target: DatabaseSlice, name: str) -> Collection:
+    """Return a collection in which something is locked: it cannot be dropped or renamed."""
+    collection = target.collection(name)
+    assert collection is not None, name
+    return collection
+
+
+def end(target: DatabaseSlice, id: bytes, *, is_committed: bool) -> None:
+    """Remember what became of a transaction, until its time is over."""
+    staged = target.staged
+    staged.put_meta(staged.keys.transaction(KeyKind.ENDED, id), msgpack.packb(is_committed))
+    staged.progress.ended_count += 1
+
+
+def is_over(target: DatabaseSlice, id: bytes) -> bool:
+    """Return whether a transaction has ended here, or can only end without a commit."""
+    staged = target.staged
+    return staged.time_ms > deadline_ms(id) or staged.get(staged.keys.transaction(KeyKind.ENDED, id)) is not None
+
+
+def renumbered(refusal: Outcome, numbers: Numbers) -> Outcome:
+    """Return the refusal of one group's part with the positions of the whole request."""
+    checks, writes = numbers
+    data = dict(refusal.data or {})
+    if "failed" in data:
+        data["failed"] = tuple([checks[position] for position in data["failed"]])
+    if "position" in data:
+        data["position"] = writes[data["position"]]
+    elif data.get("pointer", "").startswith(_CHECKS):
+        position, slash, rest = data["pointer"][len(_CHECKS) :].partition("/")
+        data["pointer"] = f"{_CHECKS}{checks[int(position)]}{slash}{rest}"
+    return refusal._replace(data=data)
+
+
+def first_refusal(refusals: Sequence[Outcome]) -> Outcome:
+    """Return the refusal that one group with all documents would give. Positions are those of the whole request."""
+    first = min(refusals, key=_order)
+    if first.code != CONFLICT:
+        return first
+    failed = {position for refusal in refusals if refusal.code == CONFLICT for position in refusal.data["failed"]}
+    return first._replace(data={"failed": tuple(sorted(failed))})
+
+
+def _order(refusal: Outcome) -> tuple[int, int]:
+    """Return the sort key of a refusal: a check that cannot be judged, checks that do not hold, then the writes."""
+    data = refusal.data or {}
+    if "position" not in data and data.get("pointer", "").startswith(_CHECKS):
+        return 0, int(data["pointer"][len(_CHECKS) :].partition("/")[0])
+    return (1, 0) if refusal.code == CONFLICT else (2, data.get("position", -1))
+
+
+SINCE: Final = CheckKind.SINCE
+_CHECKS: Final = "/checks/"

@@ -1,0 +1,66 @@
+"""How large a transaction may be at each level of the cluster."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from raftdoc.errors import TooLarge
+from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, ATOMIC_KEYS_MAX, COMMAND_BYTES_MAX, MIB
+from raftdoc.statemachine.documents.update_steps import ATOMIC_STEPS_MAX
+from raftdoc.statemachine.transactions.checks import CHECKS_MAX
+
+LARGE_LEVEL: Final = 3
+
+
+class TransactionLimits(NamedTuple):
+    write_count: int
+    check_count: int
+    byte_count: int
+    """Of the documents and changes that it brings."""
+    command_bytes: int
+    """Of these with all ids and checks. It has to leave others room in UNCOMMITTED_BYTES_MAX_GROUP."""
+    work_bytes: int
+    """Of the stored documents that its writes read or write in one group. Its checks may read as much."""
+    key_count: int
+    """Of the documents and index entries that it changes in one group."""
+
+    def check_counts(self, check_count: int, write_count: int) -> None:
+        """Check the size of a transaction, whatever the number of its groups: the results of all are in one record.
+
+        Raises:
+            TooLarge: it has too many checks or writes.
+        """
+        if write_count > self.write_count:
+            raise TooLarge("a transaction", limit=self.write_count, unit="writes", came=write_count)
+        if check_count > self.check_count:
+            raise TooLarge("a transaction", limit=self.check_count, unit="checks", came=check_count)
+
+    def has_room(self, check_count: int, write_count: int) -> bool:
+        return write_count <= self.write_count and check_count <= self.check_count
+
+    def check_bytes(self, byte_count: int) -> None:
+        """Raises: TooLarge: the writes of a transaction are too long."""
+        if byte_count > self.byte_count:
+            raise TooLarge("a transaction", limit=self.byte_count, came=byte_count)
+
+
+SMALL: Final = TransactionLimits(
+    write_count=ATOMIC_STEPS_MAX,
+    check_count=CHECKS_MAX,
+    byte_count=ATOMIC_BATCH_BYTES_MAX,
+    command_bytes=COMMAND_BYTES_MAX,
+    work_bytes=2 * ATOMIC_BATCH_BYTES_MAX,
+    key_count=ATOMIC_KEYS_MAX,
+)
+LARGE: Final = TransactionLimits(
+    write_count=100_000,
+    check_count=200_000,
+    byte_count=32 * MIB,
+    command_bytes=40 * MIB,
+    work_bytes=64 * MIB,
+    key_count=500_000,
+)
+
+
+def limits_at(level: int) -> TransactionLimits:
+    return LARGE if level >= LARGE_LEVEL else SMALL
