@@ -19,10 +19,10 @@ from raftdoc.access.rights import Everything, is_written_alike
 from raftdoc.access.staging import EVERYTHING, parse_staged
 from raftdoc.document import JsonValue, encode_json
 from raftdoc.errors import AccessDenied, DuplicateKey, SchemaViolation
-from raftdoc.query.context import Finder
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.filters.named import only_names_id
 from raftdoc.query.spec_size import LONG
+from raftdoc.query.stages.stage import Finder
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.documents.guards import check_size_with_grants, filter_of_grants

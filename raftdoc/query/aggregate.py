@@ -20,7 +20,7 @@ from raftdoc.errors import escaped, shown
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
 from raftdoc.limits import PIPELINE_STAGES_MAX
 from raftdoc.query.context import Context
-from raftdoc.query.expressions.scope import Value, fault
+from raftdoc.query.expressions.scope import Value
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.spec_size import check_spec_size
 from raftdoc.query.stages import fields, group, plain
@@ -34,6 +34,7 @@ from raftdoc.query.stages.sections import run_sections
 from raftdoc.query.stages.sort import SortStage, build_sort
 from raftdoc.query.stages.stage import WRONG_STAGE_FORM, Document, Items, Setting, Stage, StageBuilder, eased, rested
 from raftdoc.query.stages.unwind import build_unwind
+from raftdoc.query.values.literals import fault
 from raftdoc.query.values.type_names import type_name
 
 UNKNOWN_STAGE: Final = 40324

@@ -8,17 +8,14 @@ every replica and every retry computes the same.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
+from typing import Any, Final, Protocol
 
 from raftdoc.document import JsonValue
 from raftdoc.errors import QueryOverBudget
 from raftdoc.errors.mongo_codes import EXCEEDED_MEMORY_LIMIT
 from raftdoc.query.spill import Spill
-
-if TYPE_CHECKING:
-    from raftdoc.query.stages.stage import Runnable
 
 STEPS_MAX: Final = 50_000_000
 """The loop steps (`$map`, `$filter`, `$reduce` and similar) in one request, at most: about ten seconds of a core."""
@@ -41,47 +38,10 @@ class CollectionReader(Protocol):
         """Iterate over a collection in the order of `_id`. A collection that does not exist is empty. None: a pause."""
         ...
 
-    def finder(self, collection: str) -> Finder | None:
-        """Return what finds some documents of a collection. None: it can only be read as a whole."""
-        ...
+    def finder(self, collection: str) -> Any:
+        """Return the `query.stages.stage.Finder` of a collection. None: it can only be read as a whole.
 
-
-class Equality(NamedTuple):
-    """The documents that have one of some values at a path, as a filter for equality finds them."""
-
-    path: tuple[str, ...]
-    values: list[JsonValue]
-
-
-class Finder(Protocol):
-    """Finds documents of one collection by its indexes, for a join. None instead of a document is a pause."""
-
-    @property
-    def values_max(self) -> int:
-        """The number of values that `equal` should be given at a time."""
-        ...
-
-    @property
-    def prefers_whole(self) -> bool:
-        """Whether so much was spent on finding documents that it pays to read the whole collection once."""
-        ...
-
-    def cost_of_run(self, path: tuple[str, ...]) -> int | None:
-        """Return how many documents cost as much as one `run` for values at a path. None: it reads all documents."""
-        ...
-
-    def run(
-        self, pipeline: Runnable, context: Context, equality: Equality | None = None
-    ) -> Iterator[dict[str, JsonValue] | None]:
-        """Return what a pipeline makes of the documents: of all, or of those with an equality."""
-        ...
-
-    def equal(
-        self, equality: Equality, context: Context, pipeline: Runnable | None = None, count_max: int | None = None
-    ) -> Iterator[dict[str, JsonValue] | None]:
-        """Return at least the documents with an equality, in the order of `_id`.
-
-        It may leave out those that the first filter of `pipeline` refuses, and stop after more than `count_max`.
+        The type is not named here: a finder runs pipelines, and pipelines are built on this module.
         """
         ...
 

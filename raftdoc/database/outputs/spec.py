@@ -12,8 +12,7 @@ from raftdoc.errors import InvalidName, InvalidQuery, escaped, shown, unknown_me
 from raftdoc.errors.mongo_codes import BAD_VALUE, INVALID_NAMESPACE
 from raftdoc.query.aggregate import Pipeline, split_writing
 from raftdoc.query.expressions.compile import check_outer
-from raftdoc.query.expressions.expression import parse_expression
-from raftdoc.query.expressions.parsed import Expression
+from raftdoc.query.expressions.expression import Expression, parse_expression
 from raftdoc.query.updates.pipeline import parse_update_pipeline
 from raftdoc.read_sets.dependencies import joined_by
 

@@ -7,13 +7,12 @@ from collections.abc import Hashable, Iterator
 from operator import itemgetter
 from typing import Any
 
-from raftdoc.document.path import MISSING
+from raftdoc.document.path import MISSING, is_object
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
 from raftdoc.query.accumulators.accumulator import Room, Value
 from raftdoc.query.accumulators.in_steps import RUN_VALUES, sorted_in_steps
-from raftdoc.query.expressions.objects import merge_objects
-from raftdoc.query.expressions.scope import fault
 from raftdoc.query.values.extent import size_in_memory
+from raftdoc.query.values.literals import fault
 from raftdoc.query.values.order import checked_sorting_key, identity_key, order_key
 from raftdoc.query.values.type_names import type_name
 
@@ -177,6 +176,17 @@ class Union(AddToSet):
 
     def merge(self, partial: Value) -> None:
         self.add(partial)
+
+
+def merge_objects(objects: list[Value], pointer: str, *, mongo_code: int = 40400) -> Value:
+    """Return one object with the fields of all. For a repeated name, its last value is used at its first position."""
+    merged: dict[str, Value] = {}
+    for value in objects:
+        if is_object(value):
+            merged.update(value)
+        elif value is not None and value is not MISSING:
+            raise fault(f"only objects can be merged, not {type_name(value)}", pointer, mongo_code)
+    return merged
 
 
 class MergeObjects:

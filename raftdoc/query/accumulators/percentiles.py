@@ -9,7 +9,7 @@ from typing import Final
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.query.accumulators.accumulator import Value
 from raftdoc.query.accumulators.in_steps import RUN_VALUES, sorted_in_steps
-from raftdoc.query.expressions.scope import fault
+from raftdoc.query.values.literals import fault
 from raftdoc.query.values.numbers import as_float, finite, is_number
 from raftdoc.query.values.type_names import type_name
 

@@ -14,8 +14,9 @@ from raftdoc.limits import INTEGER_MIN
 from raftdoc.query.expressions.calendar import add_ms, is_date
 from raftdoc.query.expressions.compile import compile_operand
 from raftdoc.query.expressions.operands import binary, commutative, compile_operands, is_nullish, nary, ranged, unary
-from raftdoc.query.expressions.scope import Builder, Code, Frame, Scope, Value, fault, fold
+from raftdoc.query.expressions.scope import Builder, Code, Frame, Scope, Value, fold
 from raftdoc.query.values import numbers
+from raftdoc.query.values.literals import fault
 from raftdoc.query.values.numbers import DECIMAL128, as_float, is_decimal, is_number, is_zero, tagged_decimal
 from raftdoc.query.values.type_names import type_name
 

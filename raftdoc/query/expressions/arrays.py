@@ -12,16 +12,16 @@ from raftdoc.query.expressions.charges import charge_elements, charge_parts
 from raftdoc.query.expressions.operands import binary, check_count, compile_operands, is_nullish, nary, ranged, unary
 from raftdoc.query.expressions.scope import (
     CONTEXT_SLOT,
+    ELEMENTS_PER_STEP,
     FREE_SIZE,
-    SHARDS_PER_STEP,
     Builder,
     Code,
     Frame,
     Scope,
     Value,
-    fault,
     fold,
 )
+from raftdoc.query.values.literals import fault
 from raftdoc.query.values.numbers import as_whole, is_number
 from raftdoc.query.values.order import identity_key
 from raftdoc.query.values.type_names import INT32_MAX, INT32_MIN, type_name
@@ -206,7 +206,7 @@ def _build_range(spec: Value, scope: Scope, pointer: str) -> Code:
     def run(frame: Frame) -> Value:
         numbers = _range([run_operand(frame) for run_operand in runs], pointer)
         if len(numbers) > FREE_SIZE:
-            frame[CONTEXT_SLOT].charge(len(numbers) // SHARDS_PER_STEP, pointer)
+            frame[CONTEXT_SLOT].charge(len(numbers) // ELEMENTS_PER_STEP, pointer)
         return list(numbers)
 
     return fold(run, codes, scope)

@@ -12,7 +12,7 @@ from raftdoc.document.path import MISSING
 from raftdoc.document.tagged import binary_of, decode_base64
 from raftdoc.errors import InvalidQuery, shown
 from raftdoc.errors.mongo_codes import CONVERSION_FAILURE
-from raftdoc.query.expressions.scope import fault
+from raftdoc.query.values.literals import fault
 from raftdoc.query.values.numbers import as_whole, is_number
 from raftdoc.query.values.type_names import type_name
 

@@ -17,7 +17,7 @@ from raftdoc.document.tagged import date_ms_of
 from raftdoc.errors import shown
 from raftdoc.errors.mongo_codes import OVERFLOW
 from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
-from raftdoc.query.expressions.scope import fault
+from raftdoc.query.values.literals import fault
 from raftdoc.query.values.numbers import Number, as_float, finite
 
 MS_PER_SECOND: Final = 1000

@@ -12,9 +12,9 @@ from raftdoc.errors import InvalidDocument, escaped, shown
 from raftdoc.errors.mongo_codes import FAILED_TO_PARSE, UNKNOWN_OPERATOR
 from raftdoc.query.expressions.scope import (
     CONTEXT_SLOT,
+    ELEMENTS_PER_STEP,
     FREE_SIZE,
     ROOT_SLOT,
-    SHARDS_PER_STEP,
     Code,
     Frame,
     Reading,
@@ -22,8 +22,8 @@ from raftdoc.query.expressions.scope import (
     Scope,
     Value,
     constant,
-    fault,
 )
+from raftdoc.query.values.literals import fault
 
 NO_CLUSTER_TIME: Final = 10071200
 
@@ -64,7 +64,7 @@ def _charged(run: Run, pointer: str) -> Run:
         value = run(frame)
         kind = type(value)
         if (kind is list or kind is str or kind is dict) and len(value) > FREE_SIZE:
-            frame[CONTEXT_SLOT].charge(len(value) // SHARDS_PER_STEP, pointer)
+            frame[CONTEXT_SLOT].charge(len(value) // ELEMENTS_PER_STEP, pointer)
         return value
 
     return run_charged
@@ -133,7 +133,7 @@ def _mapped(value: Value, path: tuple[str, ...], frame: Frame) -> Value:
 
 def _mapped_charged(value: Value, path: tuple[str, ...], frame: Frame) -> Value:
     if type(value) is list and len(value) > FREE_SIZE:
-        frame[CONTEXT_SLOT].charge(len(value) // SHARDS_PER_STEP, "")
+        frame[CONTEXT_SLOT].charge(len(value) // ELEMENTS_PER_STEP, "")
     return mapped_value(value, path)
 
 

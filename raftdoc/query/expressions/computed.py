@@ -12,7 +12,7 @@ from raftdoc.errors import QueryOverBudget
 from raftdoc.errors.mongo_codes import EXCEEDED_MEMORY_LIMIT
 from raftdoc.limits import KIB
 from raftdoc.query.context import Budget, Context
-from raftdoc.query.expressions.parsed import Expression
+from raftdoc.query.expressions.expression import Expression
 from raftdoc.query.expressions.scope import Value
 from raftdoc.query.values.extent import size_in_memory
 

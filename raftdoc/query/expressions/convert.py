@@ -21,7 +21,8 @@ from raftdoc.query.expressions.binaries import Form, binary_from_text, binary_nu
 from raftdoc.query.expressions.calendar import fields_of, is_date, tagged_date
 from raftdoc.query.expressions.date_text import parse_date
 from raftdoc.query.expressions.operands import check_count, compile_members, compile_operands, is_nullish, unary
-from raftdoc.query.expressions.scope import Builder, Code, Frame, Scope, Value, fault, fold
+from raftdoc.query.expressions.scope import Builder, Code, Frame, Scope, Value, fold
+from raftdoc.query.values.literals import fault
 from raftdoc.query.values.numbers import as_float, as_whole, double_as_decimal, is_decimal, is_number, tagged_decimal
 from raftdoc.query.values.order import is_true
 from raftdoc.query.values.type_names import INT32_MAX, INT32_MIN, TYPE_NUMBERS, type_name

@@ -21,7 +21,8 @@ from raftdoc.query.expressions.calendar import (
 )
 from raftdoc.query.expressions.dates import ms_of_value, zone_of
 from raftdoc.query.expressions.operands import is_nullish, named
-from raftdoc.query.expressions.scope import Builder, Value, fault
+from raftdoc.query.expressions.scope import Builder, Value
+from raftdoc.query.values.literals import fault
 from raftdoc.query.values.numbers import as_whole, fitted, is_number
 from raftdoc.query.values.type_names import type_name
 

@@ -21,7 +21,7 @@ from raftdoc.query.expressions.calendar import (
     ms_of,
     week_of_year,
 )
-from raftdoc.query.expressions.scope import fault
+from raftdoc.query.values.literals import fault
 
 CUT_FORMAT: Final = 18535
 BAD_FORMAT: Final = 18536

@@ -26,7 +26,8 @@ from raftdoc.query.expressions.calendar import (
 from raftdoc.query.expressions.compile import compile_operand
 from raftdoc.query.expressions.date_text import format_date, parse_by_format, parse_date
 from raftdoc.query.expressions.operands import compile_members, is_nullish, named
-from raftdoc.query.expressions.scope import Builder, Code, Frame, Scope, Value, fault, fold
+from raftdoc.query.expressions.scope import Builder, Code, Frame, Scope, Value, fold
+from raftdoc.query.values.literals import fault
 from raftdoc.query.values.numbers import as_whole, is_number
 from raftdoc.query.values.type_names import type_name
 
@@ -78,7 +79,7 @@ def zone_of(members: Mapping[str, Value], pointer: str, mongo_code: int = 40517)
     return offset_ms_of(zone, f"{pointer}/timezone")
 
 
-def _part(shard_of: Callable[[int], int]) -> Builder:
+def _part(component_of: Callable[[int], int]) -> Builder:
     def build(spec: Value, scope: Scope, pointer: str) -> Code:
         codes = _date_and_zone(spec, scope, pointer)
         runs = [(name, code.run) for name, code in codes.items()]
@@ -88,7 +89,7 @@ def _part(shard_of: Callable[[int], int]) -> Builder:
             if is_nullish(members["date"]):
                 return None
             offset_ms = zone_of(members, pointer, 40533)
-            return None if offset_ms is None else shard_of(ms_of_value(members["date"], pointer) + offset_ms)
+            return None if offset_ms is None else component_of(ms_of_value(members["date"], pointer) + offset_ms)
 
         return fold(run, list(codes.values()), scope)
 
@@ -239,7 +240,7 @@ def _build_to_string(spec: Value, scope: Scope, pointer: str) -> Code:
 
 
 OPERATORS: Final[Mapping[str, Builder]] = {
-    **{name: _part(shard_of) for name, shard_of in _PARTS.items()},
+    **{name: _part(component_of) for name, component_of in _PARTS.items()},
     "$dateToParts": named(
         _to_parts,
         names={"date": 40522, "timezone": None, "iso8601": None},

@@ -12,13 +12,13 @@ Source: the dialect's recorded cases; the numbers of the errors are theirs.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftdoc.document.path import MISSING, Missing
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.compile import compile_operand, is_heavy
-from raftdoc.query.expressions.parsed import Expression
 from raftdoc.query.expressions.scope import (
+    VARIES,
     Code,
     Frame,
     FrameSize,
@@ -33,6 +33,21 @@ from raftdoc.query.values.extent import check_extent
 __all__ = ["MISSING", "Context", "Expression", "Missing", "compile_in", "evaluate", "new_scope", "parse_expression"]
 
 _NO_SLOTS: Final[list[Value]] = []
+
+
+class Expression(NamedTuple):
+    """A parsed expression, as filters, projections and stages keep it."""
+
+    run: Run
+    """For callers that keep frames themselves; see `frame`."""
+    constant: Value
+    """The value, if it is the same for every frame; else VARIES."""
+    slots: list[Value]
+    """The part of a frame for bound variables."""
+
+    @property
+    def is_constant(self) -> bool:
+        return self.constant is not VARIES
 
 
 def new_scope(

@@ -12,8 +12,9 @@ from raftdoc.query.expressions.arrays import int32
 from raftdoc.query.expressions.charges import charge_parts
 from raftdoc.query.expressions.compile import check_bindable, compile_operand
 from raftdoc.query.expressions.operands import check_members, is_nullish
-from raftdoc.query.expressions.scope import CONTEXT_SLOT, Builder, Code, Frame, Scope, Value, fault
+from raftdoc.query.expressions.scope import CONTEXT_SLOT, Builder, Code, Frame, Scope, Value
 from raftdoc.query.values.extent import TOO_LARGE, VALUES_MAX
+from raftdoc.query.values.literals import fault
 from raftdoc.query.values.numbers import as_whole, is_number
 from raftdoc.query.values.order import checked_sorting_key, is_true, sorting_key
 from raftdoc.query.values.type_names import type_name

@@ -18,7 +18,8 @@ from raftdoc.query.expressions.operands import (
     compile_operands,
     unary,
 )
-from raftdoc.query.expressions.scope import CONTEXT_SLOT, Builder, Code, Frame, Scope, Value, constant, fault, fold
+from raftdoc.query.expressions.scope import CONTEXT_SLOT, Builder, Code, Frame, Scope, Value, constant, fold
+from raftdoc.query.values.literals import fault
 from raftdoc.query.values.order import is_true
 from raftdoc.query.values.type_names import type_name
 

@@ -11,7 +11,8 @@ from typing import Final
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
 from raftdoc.query.expressions.arithmetic import numeric
 from raftdoc.query.expressions.operands import binary, is_nullish, nary, unary
-from raftdoc.query.expressions.scope import Builder, Value, fault
+from raftdoc.query.expressions.scope import Builder, Value
+from raftdoc.query.values.literals import fault
 from raftdoc.query.values.numbers import as_float, finite, is_decimal, is_number, not_a_number, tagged_decimal
 from raftdoc.query.values.type_names import type_name
 

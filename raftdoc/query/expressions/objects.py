@@ -7,24 +7,15 @@ from typing import Final
 
 from raftdoc.document.path import MISSING, is_object
 from raftdoc.errors import shown
+from raftdoc.query.accumulators.ends import merge_objects
 from raftdoc.query.expressions.compile import compile_operand
 from raftdoc.query.expressions.operands import check_members, is_nullish, nary
-from raftdoc.query.expressions.scope import CONTEXT_SLOT, Builder, Code, Frame, Scope, Value, fault
+from raftdoc.query.expressions.scope import CONTEXT_SLOT, Builder, Code, Frame, Scope, Value
+from raftdoc.query.values.literals import fault
 from raftdoc.query.values.type_names import type_name
 
 _METADATA: Final = frozenset({"textScore", "indexKey", "geoNearDistance", "geoNearPoint", "randVal", "searchScore"})
 _MANTISSA: Final = 1 << 53
-
-
-def merge_objects(objects: list[Value], pointer: str, *, mongo_code: int = 40400) -> Value:
-    """Return one object with the fields of all. For a repeated name, its last value is used at its first place."""
-    merged: dict[str, Value] = {}
-    for value in objects:
-        if is_object(value):
-            merged.update(value)
-        elif not is_nullish(value):
-            raise fault(f"only objects can be merged, not {type_name(value)}", pointer, mongo_code)
-    return merged
 
 
 def _merge(objects: list[Value], pointer: str) -> Value:

@@ -9,7 +9,8 @@ from raftdoc.document.path import MISSING
 from raftdoc.errors import escaped, shown
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.compile import compile_operand
-from raftdoc.query.expressions.scope import CONTEXT_SLOT, Builder, Code, Frame, Scope, Value, fault, fold
+from raftdoc.query.expressions.scope import CONTEXT_SLOT, Builder, Code, Frame, Scope, Value, fold
+from raftdoc.query.values.literals import fault
 from raftdoc.query.values.type_names import type_name
 
 WRONG_COUNT: Final = 16020

@@ -9,8 +9,9 @@ from typing import Any, Final
 
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.operands import compile_members, is_nullish
-from raftdoc.query.expressions.scope import CONTEXT_SLOT, Builder, Code, Frame, Scope, Value, fault, fold
+from raftdoc.query.expressions.scope import CONTEXT_SLOT, Builder, Code, Frame, Scope, Value, fold
 from raftdoc.query.spec_size import PROGRAM_MAX
+from raftdoc.query.values.literals import fault
 from raftdoc.query.values.pattern_size import pattern_size
 from raftdoc.query.values.regex import PATTERN_BYTES_MAX, Pattern, compile_pattern, is_pattern, pattern_of
 from raftdoc.query.values.type_names import type_name

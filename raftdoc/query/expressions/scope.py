@@ -12,10 +12,11 @@ from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from raftdoc.errors import InvalidQuery, QueryOverBudget
+from raftdoc.errors import QueryOverBudget
 from raftdoc.errors.mongo_codes import OVERFLOW
 from raftdoc.query.context import Budget, Context
 from raftdoc.query.values.extent import check_extent, size_of
+from raftdoc.query.values.literals import fault
 
 Value: TypeAlias = Any
 """A JSON value, or MISSING."""
@@ -31,7 +32,7 @@ FOLD_STEPS_MAX: Final = 20_000
 """The approximate number of loop steps for the constants of one specification when it is parsed: some 10 ms."""
 FREE_SIZE: Final = 32
 """The number of parts of a value that cost nothing."""
-SHARDS_PER_STEP: Final = 16
+ELEMENTS_PER_STEP: Final = 16
 """The approximate number of elements, members or characters of an operand that cost as much as one loop step."""
 
 
@@ -141,11 +142,6 @@ class Scope:
         )
 
 
-def fault(detail: str, pointer: str, mongo_code: int) -> InvalidQuery:
-    """Return the error for a fault at pointer."""
-    return InvalidQuery(detail, pointer=pointer, mongo_code=mongo_code)
-
-
 def constant(value: Value) -> Code:
     """Return the code for a fixed value."""
     return Code(lambda _: value, value)
@@ -169,10 +165,10 @@ def fold(run: Run, operands: Sequence[Code], scope: Scope) -> Code:
 def _worked_out(run: Run, operands: Sequence[Code], context: Context) -> Value:
     """Return the value of an operator for constants. VARIES: that would cost too much."""
     try:
-        context.charge(1 + sum(size_of(operand.constant) for operand in operands) // SHARDS_PER_STEP, "")
+        context.charge(1 + sum(size_of(operand.constant) for operand in operands) // ELEMENTS_PER_STEP, "")
         value = run([{}, context])
         check_extent(value)
-        context.charge(size_of(value) // SHARDS_PER_STEP, "")
+        context.charge(size_of(value) // ELEMENTS_PER_STEP, "")
     except QueryOverBudget:
         return VARIES
     return value

@@ -8,7 +8,8 @@ from typing import Final
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.charges import COMPARED_PER_STEP, charge_parts
 from raftdoc.query.expressions.operands import compile_operands, counted, is_nullish, unary
-from raftdoc.query.expressions.scope import CONTEXT_SLOT, FREE_SIZE, Builder, Code, Frame, Scope, Value, fault, fold
+from raftdoc.query.expressions.scope import CONTEXT_SLOT, FREE_SIZE, Builder, Code, Frame, Scope, Value, fold
+from raftdoc.query.values.literals import fault
 from raftdoc.query.values.order import checked_sorting_key, identity_key, is_true
 from raftdoc.query.values.type_names import type_name
 

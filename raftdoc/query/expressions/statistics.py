@@ -13,7 +13,8 @@ from raftdoc.query.context import Context
 from raftdoc.query.expressions.arrays import end_of
 from raftdoc.query.expressions.charges import charge_elements, charge_parts
 from raftdoc.query.expressions.operands import compile_members, counted
-from raftdoc.query.expressions.scope import CONTEXT_SLOT, Builder, Code, Frame, Scope, Value, fault, fold
+from raftdoc.query.expressions.scope import CONTEXT_SLOT, Builder, Code, Frame, Scope, Value, fold
+from raftdoc.query.values.literals import fault
 from raftdoc.query.values.numbers import as_float, as_whole, finite, is_number
 from raftdoc.query.values.type_names import type_name
 

@@ -13,7 +13,8 @@ from raftdoc.query.expressions.arrays import int32
 from raftdoc.query.expressions.calendar import is_date
 from raftdoc.query.expressions.convert import date_text, number_text
 from raftdoc.query.expressions.operands import binary, is_nullish, named, nary, ranged, unary
-from raftdoc.query.expressions.scope import Builder, Value, fault
+from raftdoc.query.expressions.scope import Builder, Value
+from raftdoc.query.values.literals import fault
 from raftdoc.query.values.numbers import as_float, is_number
 from raftdoc.query.values.type_names import type_name
 

@@ -21,7 +21,8 @@ from raftdoc.query.expressions import (
     statistics,
     strings,
 )
-from raftdoc.query.expressions.scope import Builder, Code, Scope, Value, fault
+from raftdoc.query.expressions.scope import Builder, Code, Scope, Value
+from raftdoc.query.values.literals import fault
 
 
 def _refused(reason: str) -> Builder:

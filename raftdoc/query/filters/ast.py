@@ -14,7 +14,7 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias
 from raftdoc.document.key import ascending_key
 from raftdoc.document.path import Path
 from raftdoc.document.value import RANK_ARRAY, RANK_BINARY, RANK_OBJECT, JsonValue, rank_of, sort_key
-from raftdoc.query.expressions.parsed import Expression
+from raftdoc.query.expressions.expression import Expression
 from raftdoc.query.filters.schema import Schema
 from raftdoc.query.values.branch_index import BRANCHES_MIN, BranchIndex
 from raftdoc.query.values.order import member_key

@@ -13,7 +13,7 @@ from raftdoc.document.path import MISSING, Path, Reached, is_object, values_at
 from raftdoc.document.value import JsonValue
 from raftdoc.limits import FILTER_TESTS_MAX
 from raftdoc.query.context import Context
-from raftdoc.query.expressions.parsed import Expression
+from raftdoc.query.expressions.expression import Expression, evaluate
 from raftdoc.query.filters.allowance import (
     KEY_BYTES_PER_TEST,
     REACHED_TESTS,
@@ -200,8 +200,6 @@ def _bounded_schema(schema: Schema, weight: int, allowance: Allowance) -> Predic
 
 
 def _expression_predicate(expression: Expression, context: Context | None) -> Predicate:
-    from raftdoc.query.expressions.expression import evaluate
-
     def predicate(subject: JsonValue) -> bool:
         # Without a context, each document has its own budget.
         value = evaluate(expression, subject, Context() if context is None else context)

@@ -11,6 +11,7 @@ from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery, shown
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
 from raftdoc.limits import FILTER_DEPTH_MAX
+from raftdoc.query.expressions.expression import parse_expression
 from raftdoc.query.expressions.scope import Reading
 from raftdoc.query.filters.allowance import value_count
 from raftdoc.query.filters.ast import Always, And, ExprMatch, In, Node, Nor, Or, SchemaMatch
@@ -85,9 +86,6 @@ class FilterParser:
     def _expression(self, value: JsonValue, pointer: str, *, is_root: bool) -> Node:
         if not is_root:
             fail("$expr must be at the top level of a filter, not in $elemMatch", pointer)
-        from raftdoc.query.expressions.expression import parse_expression
-        from raftdoc.query.expressions.scope import Reading
-
         if self._reading is None:
             self._reading = Reading()
         expression = parse_expression(value, pointer, variables=self._variables, reading=self._reading)

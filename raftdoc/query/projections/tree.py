@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import Literal, NamedTuple, TypeAlias
 
 from raftdoc.document.path import Path
-from raftdoc.query.expressions.parsed import Expression
+from raftdoc.query.expressions.expression import Expression
 from raftdoc.query.filters.filter import Filter
 
 Mode = Literal["include", "exclude"]

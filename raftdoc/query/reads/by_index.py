@@ -1,4 +1,4 @@
-"""Documents of another collection that a join needs, found by the planner. See `context.Finder`."""
+"""Documents of another collection that a join needs, found by the planner. See `stage.Finder`."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections import Counter
 from typing import Final
 
 from raftdoc.document.path import Path
-from raftdoc.query.context import Context, Equality
+from raftdoc.query.context import Context
 from raftdoc.query.filters.ast import In
 from raftdoc.query.plans.execute import Rows
 from raftdoc.query.plans.orders import ID_PATH, fields_of
@@ -15,7 +15,7 @@ from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.head import EVERYTHING, Head, HeadRun, head_of
 from raftdoc.query.reads.selection import Selection
 from raftdoc.query.stages.join_source import TABLE_BYTES_MAX
-from raftdoc.query.stages.stage import Items, Runnable
+from raftdoc.query.stages.stage import Equality, Items, Runnable
 
 SCAN_SHARE: Final = 16
 """A run counts as a scan if it examines one in this many documents of the collection."""

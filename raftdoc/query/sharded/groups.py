@@ -20,7 +20,7 @@ from raftdoc.document.path import MISSING
 from raftdoc.query.accumulators.accumulator import Accumulator, Room, Value
 from raftdoc.query.accumulators.ends import Extreme, First, Last, Ranked
 from raftdoc.query.context import Context
-from raftdoc.query.expressions.parsed import Expression
+from raftdoc.query.expressions.expression import Expression
 from raftdoc.query.expressions.scope import VARIES, Frame
 from raftdoc.query.sharded.provenance import Passing
 from raftdoc.query.sharded.rows import PAUSE_ROWS, Row

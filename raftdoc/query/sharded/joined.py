@@ -16,7 +16,7 @@ from raftdoc.document.path import MISSING, Path
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery
 from raftdoc.limits import INTEGER_MAX, KIB, MIB
-from raftdoc.query.context import Context, Equality
+from raftdoc.query.context import Context
 from raftdoc.query.expressions.expression import evaluate, parse_expression
 from raftdoc.query.expressions.scope import Reading
 from raftdoc.query.filters.filter import parse_filter
@@ -30,7 +30,7 @@ from raftdoc.query.stages.join_source import TABLE_BYTES_MAX
 from raftdoc.query.stages.join_table import with_any
 from raftdoc.query.stages.joins import Lookup, UnionWith
 from raftdoc.query.stages.plain import Match
-from raftdoc.query.stages.stage import Items, Runnable, Stage, paced
+from raftdoc.query.stages.stage import Equality, Items, Runnable, Stage, paced
 from raftdoc.query.values.extent import encode_result
 from raftdoc.query.values.regex import PATTERN
 
@@ -77,7 +77,7 @@ class Joins:
 
 
 class _InShards:
-    """One collection. See `context.Finder`. What the parts send may be more than was asked for."""
+    """One collection. See `stage.Finder`. What the parts send may be more than was asked for."""
 
     values_max: Final = VALUES_MAX
 

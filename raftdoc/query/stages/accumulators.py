@@ -27,11 +27,11 @@ from raftdoc.query.accumulators.ends import (
 from raftdoc.query.accumulators.percentiles import Percentile, check_method, check_shares
 from raftdoc.query.accumulators.totals import Average, Count, Deviation, Total
 from raftdoc.query.context import Context
-from raftdoc.query.expressions.expression import compile_in, evaluate, new_scope
+from raftdoc.query.expressions.expression import Expression, compile_in, evaluate, new_scope
 from raftdoc.query.expressions.operands import check_members
-from raftdoc.query.expressions.parsed import Expression
-from raftdoc.query.expressions.scope import VARIES, Frame, Reading, Scope, fault
+from raftdoc.query.expressions.scope import VARIES, Frame, Reading, Scope
 from raftdoc.query.sort import parse_sort
+from raftdoc.query.values.literals import fault
 from raftdoc.query.values.numbers import as_whole, is_number
 from raftdoc.query.values.type_names import type_name
 

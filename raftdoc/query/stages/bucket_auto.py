@@ -13,8 +13,8 @@ from raftdoc.document import encode_key
 from raftdoc.document.path import MISSING, is_object
 from raftdoc.errors import escaped, shown
 from raftdoc.query.context import Context
-from raftdoc.query.expressions.parsed import Expression
-from raftdoc.query.expressions.scope import Value, fault
+from raftdoc.query.expressions.expression import Expression
+from raftdoc.query.expressions.scope import Value
 from raftdoc.query.external_sort import ExternalSorter
 from raftdoc.query.stages.accumulators import Field
 from raftdoc.query.stages.folder import Folder
@@ -22,6 +22,7 @@ from raftdoc.query.stages.granularity import Granularity, granularity_of
 from raftdoc.query.stages.group import is_path_or_expression, output_fields
 from raftdoc.query.stages.sort import add_document
 from raftdoc.query.stages.stage import PAUSE_DOCUMENTS, Document, Items, Setting, evaluator, paced
+from raftdoc.query.values.literals import fault
 from raftdoc.query.values.numbers import as_float, as_whole, is_number
 from raftdoc.query.values.type_names import INT32_MAX, INT32_MIN, type_name
 

@@ -14,8 +14,9 @@ from raftdoc.document.path import is_object
 from raftdoc.errors import escaped
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.compile import check_field_name
-from raftdoc.query.expressions.scope import Value, fault
+from raftdoc.query.expressions.scope import Value
 from raftdoc.query.stages.stage import PAUSE_DOCUMENTS, Document, Items, Meter, Runnable, Setting
+from raftdoc.query.values.literals import fault
 from raftdoc.query.values.type_names import type_name
 
 NOT_IN_FACET: Final = 40600

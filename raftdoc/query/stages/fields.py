@@ -10,10 +10,11 @@ from raftdoc.document.path import MISSING, is_object, parse_path
 from raftdoc.errors import escaped, shown
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.computed import Elements, computed
-from raftdoc.query.expressions.parsed import Expression
-from raftdoc.query.expressions.scope import Value, fault
+from raftdoc.query.expressions.expression import Expression
+from raftdoc.query.expressions.scope import Value
 from raftdoc.query.stages.plain import Project, stage_projection
 from raftdoc.query.stages.stage import Document, Items, Setting, StageBuilder, frame_of
+from raftdoc.query.values.literals import fault
 from raftdoc.query.values.type_names import type_name
 
 

@@ -16,7 +16,7 @@ from raftdoc.document import encode_key
 from raftdoc.document.path import MISSING
 from raftdoc.query.accumulators.accumulator import Accumulator
 from raftdoc.query.context import Context
-from raftdoc.query.expressions.parsed import Expression
+from raftdoc.query.expressions.expression import Expression
 from raftdoc.query.expressions.scope import Value
 from raftdoc.query.external_sort import ExternalSorter
 from raftdoc.query.stages.accumulators import SORTING, Field

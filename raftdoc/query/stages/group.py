@@ -17,8 +17,8 @@ from raftdoc.document.path import MISSING, is_object
 from raftdoc.errors import escaped, shown
 from raftdoc.limits import INTEGER_MAX
 from raftdoc.query.context import Context
-from raftdoc.query.expressions.parsed import Expression
-from raftdoc.query.expressions.scope import Value, fault
+from raftdoc.query.expressions.expression import Expression
+from raftdoc.query.expressions.scope import Value
 from raftdoc.query.external_sort import ExternalSorter
 from raftdoc.query.stages.accumulators import Field, parse_field
 from raftdoc.query.stages.folder import Folder
@@ -30,6 +30,7 @@ from raftdoc.query.stages.stage import (
     StageBuilder,
     paced,
 )
+from raftdoc.query.values.literals import fault
 from raftdoc.query.values.numbers import is_number
 from raftdoc.query.values.order import order_key
 from raftdoc.query.values.type_names import type_name

@@ -21,16 +21,15 @@ from typing import Final, NamedTuple
 from raftdoc.document.path import MISSING, Path, elements_at
 from raftdoc.errors import InvalidQuery
 from raftdoc.limits import MIB
-from raftdoc.query.context import Context, Equality, Finder
-from raftdoc.query.expressions.expression import evaluate, parse_expression
+from raftdoc.query.context import Context
+from raftdoc.query.expressions.expression import Expression, evaluate, parse_expression
 from raftdoc.query.expressions.fields_read import fields_read, is_field_path
-from raftdoc.query.expressions.parsed import Expression
 from raftdoc.query.expressions.scope import Value
 from raftdoc.query.filters.ast import ExprMatch
 from raftdoc.query.filters.equalities import is_scalar
 from raftdoc.query.filters.fields import flattened
 from raftdoc.query.stages.join_table import JoinTable, with_any
-from raftdoc.query.stages.stage import PAUSE_DOCUMENTS, Document, Items, Meter, Runnable, paced
+from raftdoc.query.stages.stage import PAUSE_DOCUMENTS, Document, Equality, Finder, Items, Meter, Runnable, paced
 from raftdoc.query.values.extent import size_in_memory
 from raftdoc.query.values.order import identity_key
 

@@ -11,12 +11,13 @@ from raftdoc.errors import escaped, shown
 from raftdoc.errors.mongo_codes import FAILED_TO_PARSE, INVALID_NAMESPACE, TYPE_MISMATCH
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.compile import check_outer
-from raftdoc.query.expressions.parsed import Expression
-from raftdoc.query.expressions.scope import Value, fault
+from raftdoc.query.expressions.expression import Expression
+from raftdoc.query.expressions.scope import Value
 from raftdoc.query.stages.join_source import Join, JoinSource, correlation_of, run_over
 from raftdoc.query.stages.stage import Document, Items, Meter, Runnable, Setting, eased
 from raftdoc.query.stages.unwind import Unwind, with_value
 from raftdoc.query.values.extent import encode_result
+from raftdoc.query.values.literals import fault
 from raftdoc.query.values.type_names import type_name
 
 _REFERENCE_BYTES: Final = 8

@@ -10,15 +10,15 @@ from raftdoc.document.path import MISSING, is_object
 from raftdoc.errors import escaped, shown
 from raftdoc.limits import INTEGER_MAX
 from raftdoc.query.context import Context
-from raftdoc.query.expressions.expression import evaluate
-from raftdoc.query.expressions.parsed import Expression
-from raftdoc.query.expressions.scope import Value, fault
+from raftdoc.query.expressions.expression import Expression, evaluate
+from raftdoc.query.expressions.scope import Value
 from raftdoc.query.external_sort import ExternalSorter
 from raftdoc.query.filters.fields import fields_of_filter
 from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.projections.projection import Projection, parse_projection
 from raftdoc.query.stages.sort import add_document, sorted_documents
 from raftdoc.query.stages.stage import Document, Items, Setting, StageBuilder, paced
+from raftdoc.query.values.literals import fault
 from raftdoc.query.values.numbers import as_float, as_whole, is_number
 from raftdoc.query.values.type_names import type_name
 

@@ -8,10 +8,10 @@ from typing import Final
 
 from raftdoc.document.path import MISSING, is_object
 from raftdoc.query.context import Context
-from raftdoc.query.expressions.expression import compile_in, new_scope
-from raftdoc.query.expressions.parsed import Expression
-from raftdoc.query.expressions.scope import Frame, Value, fault
+from raftdoc.query.expressions.expression import Expression, compile_in, new_scope
+from raftdoc.query.expressions.scope import Frame, Value
 from raftdoc.query.stages.stage import Document, Items, Setting
+from raftdoc.query.values.literals import fault
 
 VERDICTS: Final = {"DESCEND": "descend", "PRUNE": "prune", "KEEP": "keep"}
 

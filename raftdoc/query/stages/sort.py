@@ -9,11 +9,12 @@ import orjson
 
 from raftdoc.document.path import is_object
 from raftdoc.query.context import Context
-from raftdoc.query.expressions.scope import Value, fault
+from raftdoc.query.expressions.scope import Value
 from raftdoc.query.external_sort import ExternalSorter
 from raftdoc.query.sort import Sort, parse_sort
 from raftdoc.query.stages.stage import Document, Items, Setting, eased
 from raftdoc.query.values.extent import encode_result
+from raftdoc.query.values.literals import fault
 from raftdoc.query.values.type_names import type_name
 
 

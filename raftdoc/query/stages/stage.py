@@ -4,17 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace
-from typing import Any, Final, Protocol, TypeAlias
+from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
+from raftdoc.document import JsonValue
 from raftdoc.errors import QueryOverBudget
 from raftdoc.errors.mongo_codes import NO_DISK_USE_ALLOWED
 from raftdoc.limits import PIPELINE_BYTES_MAX, PIPELINE_DEPTH_MAX
 from raftdoc.query.context import BURST_STEPS_MAX, Context
-from raftdoc.query.expressions.expression import compile_in, new_scope
-from raftdoc.query.expressions.parsed import Expression
-from raftdoc.query.expressions.scope import Frame, Reading, Value, fault
+from raftdoc.query.expressions.expression import Expression, compile_in, new_scope
+from raftdoc.query.expressions.scope import Frame, Reading, Value
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.values.extent import encode_result, size_in_memory
+from raftdoc.query.values.literals import fault
 
 Document: TypeAlias = dict[str, Any]
 Items: TypeAlias = Iterator[Document | None]
@@ -67,6 +68,44 @@ class Runnable(Protocol):
 
     def split(self) -> tuple[Runnable, Runnable]:
         """Return its first stage and the others."""
+        ...
+
+
+class Equality(NamedTuple):
+    """The documents that have one of some values at a path, as a filter for equality finds them."""
+
+    path: tuple[str, ...]
+    values: list[JsonValue]
+
+
+class Finder(Protocol):
+    """Finds documents of one collection by its indexes, for a join. None instead of a document is a pause."""
+
+    @property
+    def values_max(self) -> int:
+        """The number of values that `equal` should be given at a time."""
+        ...
+
+    @property
+    def prefers_whole(self) -> bool:
+        """Whether so much was spent on finding documents that it pays to read the whole collection once."""
+        ...
+
+    def cost_of_run(self, path: tuple[str, ...]) -> int | None:
+        """Return how many documents cost as much as one `run` for values at a path. None: it reads all documents."""
+        ...
+
+    def run(self, pipeline: Runnable, context: Context, equality: Equality | None = None) -> Items:
+        """Return what a pipeline makes of the documents: of all, or of those with an equality."""
+        ...
+
+    def equal(
+        self, equality: Equality, context: Context, pipeline: Runnable | None = None, count_max: int | None = None
+    ) -> Items:
+        """Return at least the documents with an equality, in the order of `_id`.
+
+        It may leave out those that the first filter of `pipeline` refuses, and stop after more than `count_max`.
+        """
         ...
 
 

@@ -9,8 +9,9 @@ from typing import Final
 from raftdoc.document.path import MISSING, is_object, parse_path
 from raftdoc.errors import escaped, shown
 from raftdoc.query.context import Context
-from raftdoc.query.expressions.scope import Value, fault
+from raftdoc.query.expressions.scope import Value
 from raftdoc.query.stages.stage import Document, Items, Setting, is_large, paced
+from raftdoc.query.values.literals import fault
 from raftdoc.query.values.type_names import type_name
 
 Path = tuple[str, ...]

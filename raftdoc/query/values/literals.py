@@ -1,4 +1,4 @@
-"""Literal values in a query: checked tagged scalars, numbers that have to be whole, pointers."""
+"""Checks the literal values of a query, and makes the errors that point at them."""
 
 from __future__ import annotations
 
@@ -10,6 +10,11 @@ from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidDocument, InvalidQuery, escaped
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
+
+
+def fault(detail: str, pointer: str, mongo_code: int) -> InvalidQuery:
+    """Return the error for a fault at pointer."""
+    return InvalidQuery(detail, pointer=pointer, mongo_code=mongo_code)
 
 
 def child_pointer(pointer: str, name: str) -> str:

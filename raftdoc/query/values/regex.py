@@ -15,16 +15,14 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, TypeGuard
+from typing import Any, Final, TypeGuard
 
 import re2
 
+from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.query.values.pattern_size import pattern_size, position_count
-
-if TYPE_CHECKING:
-    from raftdoc.document.value import JsonValue
 
 PATTERN: Final = "$regularExpression"
 """The name of a regular expression as a value: `{"$regularExpression": {"pattern": "^a", "options": "i"}}`."""
