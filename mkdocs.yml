@@ -77,9 +77,11 @@ nav:
       - Change streams: reference/mongodb-change-streams.md
       - Query language differences: reference/mongodb-differences.md
   - Internals:
-      - architecture.md
-      - consensus.md
-      - data_layout.md
-      - testing.md
-      - performance.md
-      - contributing.md
+      - internals/architecture.md
+      - internals/consensus.md
+      - internals/storage.md
+      - internals/testing.md
+      - internals/simulator.md
+      - internals/performance.md
+      - internals/benchmarking.md
+      - internals/contributing.md

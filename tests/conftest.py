@@ -134,7 +134,7 @@ def pytest_sessionfinish() -> None:
 
 @pytest.fixture(scope="module")
 def raftdoc_cluster(request: pytest.FixtureRequest) -> Iterator[LocalCluster]:
-    """The one that programs get, but of patient nodes. docs/testing.md says which modules get a single node."""
+    """The fixture that programs get, but with long election timeouts. The mark `one_node` makes it a single node."""
     if has_one_node(request.node):
         with patient_cluster(1) as cluster:
             yield cluster

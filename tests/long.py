@@ -1,4 +1,4 @@
-"""Cases of a test that run only with `--long`. docs/testing.md says which ones may be such."""
+"""Cases of a test that run only with `--long`. docs/internals/testing.md says which ones may be such."""
 
 from __future__ import annotations
 

@@ -7,7 +7,7 @@ of them remembers another directory, it is refused, and stops.
 A directory can also be put back from an old image of its disk. So every node remembers the newest start of each peer,
 too, and lets in only later ones.
 
-Source: "A wiped node must not vote twice" in docs/consensus.md.
+Source: "A wiped node must not vote twice" in docs/internals/consensus.md.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 Leases count on CLOCK_BOOTTIME, which goes on while the machine sleeps and is never set.
 The loop's own time is cached for a whole turn and must never be used for a lease.
 
-Source: breaker L4 of docs/consensus.md.
+Source: breaker L4 of docs/internals/consensus.md.
 """
 
 from __future__ import annotations

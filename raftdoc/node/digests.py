@@ -4,7 +4,7 @@ Every replica takes the digest of its state after the same entries, those whose 
 DIGEST_INTERVAL_ENTRIES, and tells the others. A replica that finds a majority of the group agreeing on other
 bytes than its own is the one that is wrong, and stops, naming what differs.
 
-Source: "State digest" in docs/consensus.md.
+Source: "State digest" in docs/internals/consensus.md.
 """
 
 from __future__ import annotations

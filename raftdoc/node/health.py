@@ -1,6 +1,6 @@
 """Checks at every tick, besides Raft: clocks that disagree, a disk that stalls, a disk that is full.
 
-Source: breakers L4 and L8 and the disk-full rules of docs/consensus.md.
+Source: breakers L4 and L8 and the disk-full rules of docs/internals/consensus.md.
 """
 
 from __future__ import annotations

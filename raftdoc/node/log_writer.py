@@ -11,7 +11,7 @@ LOG_LOOP_WRITE_US_MAX, by the loop or the thread, has the thread do the next one
 it took: a disk that stays slow does not hold the loop again, one with hiccups never for more than that share of its
 time. One write in some hundred is slow on any disk; the pause is no longer than what it is to make up for.
 
-Source: dissertation 10.2.1; the FIFO of persist tasks of docs/consensus.md.
+Source: dissertation 10.2.1; the FIFO of persist tasks of docs/internals/consensus.md.
 """
 
 from __future__ import annotations

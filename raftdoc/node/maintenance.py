@@ -4,7 +4,7 @@ A flush runs in a thread. What was applied when it began is durable when it ends
 truncated there. It is kept for members that lag, as far as the leader knows and tells the others, and for those that
 a snapshot is on its way to. When the log is over its budget, members that lag are left to a snapshot.
 
-Source: persistence rule P8 of docs/consensus.md.
+Source: persistence rule P8 of docs/internals/consensus.md.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ core; whatever does not hold raises InvariantBroken. Checks are incremental: a s
     I6  what was committed stays                  I14  match <= what the follower holds durably in that term
     I7  committed means durable on a quorum       I12  one uncommitted configuration; neighbours share their quorums
 
-Source: dissertation figure 3.2; rules of docs/consensus.md.
+Source: dissertation figure 3.2; rules of docs/internals/consensus.md.
 """
 
 from __future__ import annotations

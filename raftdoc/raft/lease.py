@@ -6,7 +6,7 @@ t_q is the latest send time, by the leader's clock, that a quorum has acknowledg
 A follower promises from when it *received* the frame, which is later. rho bounds how much faster its clock may run.
 While the nodes have different election timeouts, each counts with its own, but with none longer than this node's (L9).
 
-Source: dissertation 6.4.1; the breakers L1-L9 of docs/consensus.md.
+Source: dissertation 6.4.1; the breakers L1-L9 of docs/internals/consensus.md.
 """
 
 from __future__ import annotations

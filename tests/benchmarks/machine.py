@@ -95,7 +95,7 @@ def program(name: str) -> str:
     """
     found = shutil.which(name)
     if found is None:
-        raise ComparisonFailed(f"{name} is not installed, or not in PATH: see docs/performance.md")
+        raise ComparisonFailed(f"{name} is not installed, or not in PATH: see docs/internals/performance.md")
     return found
 
 

@@ -1,4 +1,4 @@
-"""The lease, and one test for each way in which it could outlive its right: breakers L1-L9 of docs/consensus.md."""
+"""The lease, and one test for each way in which it could last too long: rules L1-L9 of docs/internals/consensus.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What leaves before the disk, what after, and what counts only then: rules P1-P11 of docs/consensus.md."""
+"""What leaves before the disk, what after, and what counts only then: rules P1-P11 of docs/internals/consensus.md."""
 
 from __future__ import annotations
 

@@ -4,7 +4,7 @@ A fault is (module, exact old text, new text), applied while fresh copies of the
 has no switches. Text that is not found exactly once fails loudly. Those of the consensus core are the ones that the
 core's own tests plant, by their names.
 
-    python -m tests.simulation.mutants [SEEDS] [NAME ...]      prints the matrix of docs/testing.md
+    python -m tests.simulation.mutants [SEEDS] [NAME ...]      prints which rule finds each fault
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""docs/data_layout.md says what the code does."""
+"""docs/internals/storage.md says what the code does."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from raftdoc.limits import BLOCK_CACHE_BYTES, DISK_RESERVE_BYTES, LOG_BYTES_MAX,
 from raftdoc.storage import data_directory, keyspace, rocksdb
 from raftdoc.storage.log import frames, records, segments
 
-DOCUMENT = (Path(__file__).parents[2] / "docs" / "data_layout.md").read_text()
+DOCUMENT = (Path(__file__).parents[2] / "docs" / "internals" / "storage.md").read_text()
 
 
 def test_every_kind_of_key_is_in_the_document_and_in_the_module() -> None:

@@ -1,8 +1,8 @@
 """Files before and after they are segments, and whether the disk is full.
 
 A *spare* is a file of the size of a segment, filled with zeros. It becomes the next segment, and it is the reserve:
-with a spare, votes can still be written when nothing else can (`Disk full` in docs/consensus.md). A released segment
-becomes a spare again, so the log usually allocates nothing.
+with a spare, votes can still be written when nothing else can (`Disk full` in docs/internals/consensus.md). A released
+segment becomes a spare again, so the log usually allocates nothing.
 
 Two threads may use it at once: the writing thread takes spares, and the releasing thread adds and prepares them.
 """
