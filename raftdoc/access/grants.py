@@ -163,9 +163,9 @@ def _literal_texts(value: object, pointer: str) -> Iterator[tuple[str, str]]:
     """Iterate over the names and texts of a filter that stay as they are, each with its place."""
     if isinstance(value, dict):
         for name, member in value.items():
-            place = f"{pointer}/{escaped(name)}"
-            yield name, place
-            yield from _literal_texts(member, place)
+            member_pointer = f"{pointer}/{escaped(name)}"
+            yield name, member_pointer
+            yield from _literal_texts(member, member_pointer)
     elif isinstance(value, list):
         for position, element in enumerate(value):
             yield from _literal_texts(element, f"{pointer}/{position}")

@@ -50,7 +50,7 @@ class PasswordKeys(NamedTuple):
 
 def shown_keys(keys: PasswordKeys) -> str:
     """Return keys as text, in the form that PostgreSQL has for them."""
-    salt, stored, server = (b64encode(part).decode() for part in (keys.salt, keys.stored_key, keys.server_key))
+    salt, stored, server = (b64encode(field).decode() for field in (keys.salt, keys.stored_key, keys.server_key))
     return f"{MECHANISM}${keys.iterations}:{salt}${stored}:{server}"
 
 
@@ -63,7 +63,7 @@ def parse_keys(text: str) -> PasswordKeys:
     match = _KEYS.fullmatch(text)
     if match is not None and 1 <= int(match[1]) <= ITERATIONS_MAX:
         try:
-            salt, stored_key, server_key = (b64decode(part, validate=True) for part in match.groups()[1:])
+            salt, stored_key, server_key = (b64decode(field, validate=True) for field in match.groups()[1:])
         except NotBase64:
             pass
         else:

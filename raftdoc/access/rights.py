@@ -61,13 +61,13 @@ class Rights:
 
     def permit(self, verb: Verb, database: str = "", collection: str = "") -> Permit:
         """Return what the caller may do with a verb in a collection; for verbs of the cluster, without a place."""
-        place = verb, database, collection
+        key = verb, database, collection
         try:
-            return self._known[place]
+            return self._known[key]
         except KeyError:
             if len(self._known) >= PERMITS_KEPT:
                 self._known.clear()
-            permit = self._known[place] = self._judge(verb, database, granted_as(collection))
+            permit = self._known[key] = self._evaluate(verb, database, granted_as(collection))
             return permit
 
     def may(self, verb: Verb, database: str = "", collection: str = "") -> bool:
@@ -87,10 +87,10 @@ class Rights:
 
     def denied(self, verb: Verb, database: str = "", collection: str = "") -> AccessDenied:
         """Return the error for a caller who may not do something; it says what is missing."""
-        place = f" in {database}.{collection}" if collection else f" in {database}" if database else ""
+        where = f" in {database}.{collection}" if collection else f" in {database}" if database else ""
         if verb in CLUSTER_VERBS:
-            place = " of the cluster"
-        return self.refusal(f"needs the right {verb}{place} for this")
+            where = " of the cluster"
+        return self.refusal(f"needs the right {verb}{where} for this")
 
     def refusal(self, lack: str) -> AccessDenied:
         """Return an error that names the caller before `lack`. A user may have the right that his token lacks."""
@@ -100,13 +100,13 @@ class Rights:
 
     def sees(self, database: str, collection: str | None = None) -> bool:
         """Return whether the caller may know that a database, or a collection in it, exists."""
-        place = database, collection
+        key = database, collection
         try:
-            return self._seen[place]
+            return self._seen[key]
         except KeyError:
             if len(self._seen) >= PERMITS_KEPT:
                 self._seen.clear()
-            is_seen = self._seen[place] = self._sees(database, collection and granted_as(collection))
+            is_seen = self._seen[key] = self._sees(database, collection and granted_as(collection))
             return is_seen
 
     def _candidates(self, database: str, collection: str | None) -> Sequence[Grant]:
@@ -126,7 +126,7 @@ class Rights:
         )
         return is_seen and (self.within is None or self.within.sees(database, collection))
 
-    def _judge(self, verb: Verb, database: str, collection: str) -> Permit:
+    def _evaluate(self, verb: Verb, database: str, collection: str) -> Permit:
         permit = self._own(verb, database, collection)
         if permit is None or self.within is None:
             return permit

@@ -70,14 +70,14 @@ class Accounts:
         directory: Directory,
         router: Router,
         random: Random,
-        spread: Callable[[Index, int], Awaitable[tuple[NodeId, ...]]],
+        propagate: Callable[[Index, int], Awaitable[tuple[NodeId, ...]]],
     ) -> None:
-        """`spread`: see `Status`."""
+        """`propagate`: see `Status`."""
         self._node = node
         self._directory = directory
         self._router = router
         self._random = random
-        self._spread = spread
+        self._propagate = propagate
 
     # Users ------------------------------------------------------------------------------------------
 
@@ -233,7 +233,7 @@ class Accounts:
         with applied():
             # An error would lose a new token or a generated password: nobody can ask for them again.
             here = () if await self._catches_up(request.deadline_ns) else (self._node.node,)
-            others = await self._spread(outcome.entry_index, request.deadline_ns)
+            others = await self._propagate(outcome.entry_index, request.deadline_ns)
             return AccessChange(outcome.created, tuple(sorted(here + others)))
 
     async def _catches_up(self, deadline_ns: int) -> bool:
@@ -277,10 +277,10 @@ def check_filters(grants: Sequence[Grant]) -> None:
     """
     for position, grant in enumerate(grants):
         for verb, filter_ in grant.verbs.items():
-            place = f"/grants/{position}/verbs/{verb}/filter"
-            if filter_ is not None and not is_portable(parse_filter(filter_, place, limits=PORTABLE).checked().root):
+            pointer = f"/grants/{position}/verbs/{verb}/filter"
+            if filter_ is not None and not is_portable(parse_filter(filter_, pointer, limits=PORTABLE).checked().root):
                 detail = "the filter of a grant compares values: it has no $regex, $expr or $jsonSchema"
-                raise InvalidQuery(detail, pointer=place, mongo_code=BAD_VALUE)
+                raise InvalidQuery(detail, pointer=pointer, mongo_code=BAD_VALUE)
 
 
 def _encoded(grants: Sequence[Grant] | None) -> bytes | None:

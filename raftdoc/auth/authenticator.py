@@ -173,12 +173,12 @@ class Authenticator:
         Raises:
             NoLeader: leaders told it, and have not for too long.
         """
-        told_ms = self._catalog_age_ms()
-        if told_ms is not None and told_ms > self._grace_ms:
+        age_ms = self._catalog_age_ms()
+        if age_ms is not None and age_ms > self._grace_ms:
             is_full = self._node.staleness.lack_of_room(self._node.replicas[CATALOG_GROUP]) is not None
             cause = "has a full disk" if is_full else "has lost the others"
             raise NoLeader(f"this node {cause}, and may not know who was locked out since: ask another one")
-        return self._is_recent(told_ms)
+        return self._is_recent(age_ms)
 
     def _admit(self, credential: Credential, address: str) -> Caller | Awaitable[Caller]:
         access = self._current()
@@ -228,9 +228,9 @@ class Authenticator:
         """Return how long ago the leader told this node the state of access; None: it tells nothing by itself."""
         return self._node.staleness.staleness_ms(self._node.replicas[CATALOG_GROUP], self._now_ns())
 
-    def _is_recent(self, told_ms: int | None) -> bool:
-        if told_ms is not None:
-            return told_ms <= self._grace_ms
+    def _is_recent(self, age_ms: int | None) -> bool:
+        if age_ms is not None:
+            return age_ms <= self._grace_ms
         # Leaders without leases never do.
         asked_ns = self._confirmed_ns
         return asked_ns is not None and (self._now_ns() - asked_ns) // NS_PER_MS <= self._grace_ms
@@ -315,7 +315,7 @@ class Authenticator:
         """Return a name, if a user has it. Any other may be a password, typed in the wrong place."""
         return name if name in self._current().users else None
 
-    def judge(self, name: str, keys: PasswordKeys, address: str, *, is_right: bool) -> Caller:
+    def finish_login(self, name: str, keys: PasswordKeys, address: str, *, is_right: bool) -> Caller:
         """Return the user who has given the password of these keys, or count a failure.
 
         Raises:
@@ -351,7 +351,7 @@ class Authenticator:
         user = access.users.get(name)
         keys = (None if user is None else user.password_keys) or self._nobody
         is_right = await finished(self._node.beside.hash(fits, password, keys))
-        caller = self.judge(name, keys, address, is_right=is_right)
+        caller = self.finish_login(name, keys, address, is_right=is_right)
         self._remember(mark, caller, self._now_ns() + PASSWORD_KEPT_MS * NS_PER_MS)
         return caller
 

@@ -103,7 +103,7 @@ def is_narrowed_by(condition: bytes | None, granted: JsonValue) -> bool:
     return encode_json(granted) in map(encode_json, orjson.loads(condition)["$and"])
 
 
-def judged(request: Request, database: str, collection: str, change: EncodedChange) -> EncodedChange:
+def guarded_by_row_filter(request: Request, database: str, collection: str, change: EncodedChange) -> EncodedChange:
     """Return the change of a document that its id names. If it has conditions on what is in the document, it means only
     those that the caller of a request may read, as in `narrowed`.
 
@@ -164,8 +164,8 @@ def permitted(request: Request, database: str, pending: bytes) -> bytes:
     fields = Transaction(*msgpack.unpackb(pending))
     changes = [*fields.changes]
     for number, step in fields.writes:
-        if (place := change_of(step)) is not None:
-            changes[place] = judged(request, database, fields.collections[number], changes[place])
+        if (position := change_of(step)) is not None:
+            changes[position] = guarded_by_row_filter(request, database, fields.collections[number], changes[position])
     return guarded(request, database, msgpack.packb(fields._replace(changes=changes)))
 
 

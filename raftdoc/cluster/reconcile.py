@@ -48,21 +48,21 @@ class Reconciler:
         self._access = catalog.access
         renamed = [record for record in catalog.databases.values() if record.renamed_at]
         self._node.renamed_at = {group: each.renamed_at for each in renamed for group in (each.group, *each.parts)}
-        wanted = catalog.groups
-        for group, record in wanted.items():
+        records = catalog.groups
+        for group, record in records.items():
             if group not in self._node.replicas and self._node.node in record.replicas:
                 self._create(record)
         if self._directory.is_current:
-            for group, record in wanted.items():
+            for group, record in records.items():
                 if group in self._node.replicas and self._node.node not in record.replicas:
                     self._drop(group, NotHosted(group, record.replicas), is_gone=False)
         # Safety: a group at or above next_group is not known to this node's catalog *yet*; only a
         # group that the catalog has already numbered and no longer lists is gone.
         for group in list(self._node.replicas):
-            if group != CATALOG_GROUP and group not in wanted and group < catalog.next_group:
+            if group != CATALOG_GROUP and group not in records and group < catalog.next_group:
                 self._drop(group, self._directory.missing(group), is_gone=True)
         for group in self._factory.left_groups:
-            if group not in wanted and group < catalog.next_group:
+            if group not in records and group < catalog.next_group:
                 self._node.record(log_record(group, tombstone=True))
         self._directory.refresh()
 

@@ -133,15 +133,15 @@ class Releases:
         if level not in LEVELS or level > self.own.level_max or self._store.format >= LEVELS[level].disk_format:
             return
         async with self._lock:
-            wanted = LEVELS[level].disk_format
-            if self._store.format >= wanted:
+            needed = LEVELS[level].disk_format
+            if self._store.format >= needed:
                 return
             try:
-                await asyncio.get_running_loop().run_in_executor(None, self._store.raise_format, wanted)
+                await asyncio.get_running_loop().run_in_executor(None, self._store.raise_format, needed)
             except OSError as error:
                 log.error("the format of the data directory could not be raised reason=%s", error)
             else:
-                log.info("older releases are kept out of the data directory from now on format=%d", wanted)
+                log.info("older releases are kept out of the data directory from now on format=%d", needed)
 
     def _serve(self, peer: NodeId, group: GroupId, call: LevelCall) -> None:
         task = asyncio.get_running_loop().create_task(self._answer(peer, group, call), name="getting ready for a level")

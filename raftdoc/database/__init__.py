@@ -1,23 +1,37 @@
 """The whole cluster as one database: write and read, on any node.
 
-`assembly` puts a node together, and `api` and `gateway` use its `database`.
+`assembly` puts a node together, and `api` and `gateway` use its `Database`. A line imports only the lines below it.
 
-    reads                  read barriers, consistency levels, queries and cursors
-    writes                 documents by their ids
-    updates                documents by a filter
-    indexes                creates, builds and drops indexes
-    transactions           checks and writes together; two-phase commit over shards
-    shards                 operations that need several groups
-    consistent_snapshots   one point in time over all shards
-    changes                change feeds
-    store                  all of that, for what is built on it: `files`, and `outputs` of pipelines
-    catalog                creates, renames and drops databases
+    assembly               builds a whole node, for the server, the simulation and the tests
+    database               `Database`: a store with files, outputs, and the administration of the cluster
+    files                  files of any size (GridFS)
+    outputs                `$out` and `$merge`
+    store                  `Store`: documents, queries, feeds, collections and indexes
+    rpc_handlers           the table that says which code does which RPC
+    components             builds the objects of the folders below
     backups                schedules and restores
-    rpcs                   the operations that one node asks another to do
-    request_status         what became of the request with an idempotency key
+    catalog                creates, renames and drops databases
+    shards                 operations that need several shards
     operations             the progress of long operations
-    dependencies           what the database needs of its process
+    transactions           checks and writes together; two-phase commit over shards
+    consistent_snapshots   one point in time over all shards
+    request_status         what became of the request with an idempotency key
+    changes                change feeds
+    updates                writes documents by a filter
+    indexes                creates, builds and drops indexes
+    writes                 writes documents by their ids; what the primary shard decides
+    reads                  read barriers, consistency levels, queries and cursors
+    rpcs                   the kinds of RPC, and how each is encoded
+    descriptions           values that describe a database, an index or a past request
+    dependencies           the platform that a node runs on, and its settings
 
-Each call has one deadline for everything that it does, on all nodes. Every error says correctly whether a write was
-done.
+A request has one deadline for all that it does, on all nodes. Every error says correctly whether a write was done.
+
+An operation on a collection is one method of `Store`, which hands its command to `CollectionWrites.write`. If it must
+run where the data is, it also needs a `Kind` in `rpcs` and a row in `rpc_handlers`.
+
+Where it is decided:
+
+- what the lookup of a key reports of a request with several steps: `request_status.RequestStatuses.get`
+- whether a node forwards a request by HTTP, which it does only at cluster version 1: `Database.elsewhere`
 """

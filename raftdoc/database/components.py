@@ -37,7 +37,7 @@ from raftdoc.database.transactions.cross_shard import CrossShardTransactions
 from raftdoc.database.transactions.early_checks import EarlyChecks
 from raftdoc.database.transactions.found import FoundChanges
 from raftdoc.database.transactions.intents import Intents
-from raftdoc.database.transactions.keeper import TransactionJanitor
+from raftdoc.database.transactions.janitor import TransactionJanitor
 from raftdoc.database.transactions.transactions import Transactions
 from raftdoc.database.updates.holds import Holds
 from raftdoc.database.updates.reservation import HoldRpcs
@@ -99,7 +99,7 @@ class Components:
         self.authenticator = Authenticator(
             node, directory, router, random, callers, settings.secret, settings.access_grace_ms
         )
-        self.accounts = Accounts(node, directory, router, random, self.status.spread)
+        self.accounts = Accounts(node, directory, router, random, self.status.propagate)
         self.dispatcher = dispatcher = RpcDispatcher(node, directory, router, placements, leaders, random, callers)
         self.primary = PrimaryShard(node, router, placements, dispatcher)
         self.transaction_janitor = TransactionJanitor(node, directory, router, dispatcher, self.background_tasks)

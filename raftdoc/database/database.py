@@ -59,7 +59,7 @@ class Database(Store):
     async def drop_database(self, request: Request, name: str) -> Outcome:
         outcome = await self.components.catalog.drop(request, name)
         # Other nodes would look for the next database of this name in the groups of this one.
-        await self.components.status.spread(outcome.entry_index, request.deadline_ns)
+        await self.components.status.propagate(outcome.entry_index, request.deadline_ns)
         return outcome
 
     async def rename_database(self, request: Request, name: str, to: str) -> tuple[Outcome, DatabaseInfo]:

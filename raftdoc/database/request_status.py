@@ -78,7 +78,7 @@ class RequestStatuses:
         else:
             replica = await self._reads.barrier(request, database)
             machine = database_machine(replica)
-        record = _told(request, database, machine.request_outcome(key))
+        record = _visible(request, database, machine.request_outcome(key))
         if record is None:
             if (uuid7_time_ms(key) or machine.request_horizon_ms + 1) <= machine.request_horizon_ms:
                 raise error_of("key_expired", {})
@@ -121,13 +121,13 @@ class RequestStatuses:
         if match is None or database is None:
             raise NotFound("operation", id)
         machine = database_machine(await self._reads.barrier(request, database))
-        record = _told(request, database, machine.request_outcome(match[2]))
+        record = _visible(request, database, machine.request_outcome(match[2]))
         if record is None or not is_chunk(record.outcome):
             raise NotFound("operation", id)
         return progress_of_change(id, status_of_chunks(record, newest(machine, match[2]) or record))
 
 
-def _told(request: Request, database: str | None, record: RequestRecord | None) -> RequestRecord | None:
+def _visible(request: Request, database: str | None, record: RequestRecord | None) -> RequestRecord | None:
     """Return a record if the caller of a request may know it."""
     caller = request.caller
     if record is None or caller is None or is_of(record.fingerprint, caller):

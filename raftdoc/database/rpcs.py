@@ -114,8 +114,8 @@ def _encode_query(arguments: Sequence[Any]) -> Plain:
 
 def _decode_query(arguments: Sequence[Any]) -> Sequence[Any]:
     collection, value, max_time_ms, *paging = arguments
-    asked = prepare_read(value)
-    return collection, asked.paged(Paging(*paging[0])) if paging else asked, max_time_ms
+    prepared = prepare_read(value)
+    return collection, prepared.paged(Paging(*paging[0])) if paging else prepared, max_time_ms
 
 
 def _encode_shares(arguments: Sequence[Any]) -> Plain:
@@ -124,8 +124,8 @@ def _encode_shares(arguments: Sequence[Any]) -> Plain:
 
 
 def _decode_shares(arguments: Sequence[Any]) -> Sequence[Any]:
-    collection, shared, spread, wanted = arguments
-    return collection, read_shared(shared), Distribution(*spread), wanted
+    collection, shared, distribution, shares = arguments
+    return collection, read_shared(shared), Distribution(*distribution), shares
 
 
 # Kinds --------------------------------------------------------------------------------------------

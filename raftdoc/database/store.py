@@ -75,7 +75,7 @@ class DocumentStore(Protocol):
         """Create or replace a document. `if_match` is a revision; `if_none_match` means: only create it."""
 
     def change_documents(
-        self, request: Request, database: str, collection: str, wanted: UpdateSpec, /
+        self, request: Request, database: str, collection: str, spec: UpdateSpec, /
     ) -> Awaitable[Changed]:
         """Update or delete documents by filter.
 
@@ -354,8 +354,8 @@ class Store:
     ) -> Page:
         return await self._reads.page(request, database, collection, after, limit)
 
-    async def change_documents(self, request: Request, database: str, collection: str, wanted: UpdateSpec) -> Changed:
-        return await self._dispatcher.do(CHANGE, request, database, collection, wanted)
+    async def change_documents(self, request: Request, database: str, collection: str, spec: UpdateSpec) -> Changed:
+        return await self._dispatcher.do(CHANGE, request, database, collection, spec)
 
     async def run_query(
         self, request: Request, database: str, collection: str, work: Work[Found], *, max_time_ms: int | None
@@ -375,15 +375,15 @@ class Store:
         """Return what comes next in a feed, from a node that has the data."""
         known = self.primary_of(database)
         try:
-            told = await self._dispatcher.do(FOLLOW, request, database, scope, since, wait_ms)
+            feed_batch = await self._dispatcher.do(FOLLOW, request, database, scope, since, wait_ms)
         except (DatabaseReplaced, InvalidRequest):
             # The token or the end may be of a database that got the name while this node was away.
             if (
                 await self._placements.record(database, deadline_ns=request.deadline_ns, is_doubted=True)
             ).group == known:
                 raise
-            told = await self._dispatcher.do(FOLLOW, request, database, scope, since, wait_ms)
-        return redacted_batch(request, database, told)
+            feed_batch = await self._dispatcher.do(FOLLOW, request, database, scope, since, wait_ms)
+        return redacted_batch(request, database, feed_batch)
 
     def end_feeds(self) -> None:
         """End the feeds that wait on this node, because it stops."""
@@ -517,8 +517,8 @@ class Store:
 
     async def _describe(self, request: Request, name: str) -> DatabaseInfo:
         info = await self.components.catalog.info(request, name)
-        parts = await self.components.sharded.sizes(request, name, info.parts)
-        return info._replace(parts=parts, changes=await self.components.change_settings.info(request, name))
+        shards = await self.components.sharded.sizes(request, name, info.parts)
+        return info._replace(parts=shards, changes=await self.components.change_settings.info(request, name))
 
     def request_outcome(self, request: Request, database: str | None, key: str) -> Awaitable[RequestStatus]:
         if database is None:

@@ -63,14 +63,14 @@ class RpcDispatcher:
         node: Node,
         directory: Directory,
         router: Router,
-        places: Placements,
+        placements: Placements,
         leaders: Leaders,
         random: Random,
         callers: Callers,
     ) -> None:
         self._directory = directory
         self._router = router
-        self._placements = places
+        self._placements = placements
         self._leaders = leaders
         self._is_up = node.answers
         self._callers = callers
@@ -148,11 +148,11 @@ class RpcDispatcher:
         self, group: GroupId, kind: Kind[Result], request: Request, database: str, *arguments: Any
     ) -> Result:
         """Return the result of an operation in one group of a database with parts. Raises as `do` does."""
-        asked = request.in_shard(group)
+        subrequest = request.in_shard(group)
         try:
-            return await self._do(kind, asked, database, arguments)
+            return await self._do(kind, subrequest, database, arguments)
         finally:
-            request.take_in(asked)
+            request.take_in(subrequest)
 
     async def do_on_primary(self, kind: Kind[Result], request: Request, database: str, *arguments: Any) -> Result:
         """Return the result of an operation in the home group, or in the only group. Raises as `do` does."""
@@ -174,16 +174,16 @@ class RpcDispatcher:
         """
         leader = self._leaders.of(group)
         if leader is not None and leader != self._me and self._is_up(leader):
-            asked = request.in_shard(group)
+            subrequest = request.in_shard(group)
             try:
-                return await self._ask(asked, kind, database, arguments, leader, group)
+                return await self._ask(subrequest, kind, database, arguments, leader, group)
             except RaftdocError as error:
                 if isinstance(error, NotLeader) and error.leader is not None:
                     self._leaders.learn(group, error.leader)
                 if not goes_on(error):
                     raise
             finally:
-                request.take_in(asked)
+                request.take_in(subrequest)
         return await self.do_in(group, kind, request, database, *arguments)
 
     async def do_at(
@@ -195,16 +195,16 @@ class RpcDispatcher:
             NoLeader: it cannot be reached.
             RaftdocError: whatever the operation raises there.
         """
-        asked = request.in_shard(group)
+        subrequest = request.in_shard(group)
         try:
             if node == self._me:
-                result: Result = await self._here[kind.name](asked, database, *arguments)
+                result: Result = await self._here[kind.name](subrequest, database, *arguments)
                 return result
             if not self._is_up(node):
                 raise NoLeader(f"{node} cannot be reached now")
-            return await self._ask(asked, kind, database, arguments, node, group)
+            return await self._ask(subrequest, kind, database, arguments, node, group)
         finally:
-            request.take_in(asked)
+            request.take_in(subrequest)
 
     async def do_in_each(
         self, groups: Iterable[GroupId], kind: Kind[Result], request: Request, database: str, *arguments: Any
@@ -244,14 +244,14 @@ class RpcDispatcher:
                 if request.is_forwarded or replica is not None:
                     result: Result = await self._here[kind.name](request, database, *arguments)
                     return result
-                place = await self._place(request, database, is_doubted=last is not None)
-                if self._me in place.hosts:
-                    await self._router.hosted(place.group, request.deadline_ns)
+                placement = await self._placement(request, database, is_doubted=last is not None)
+                if self._me in placement.hosts:
+                    await self._router.hosted(placement.group, request.deadline_ns)
                     if self._replica(request, database) is not None:
                         continue
-                peer = attempts.choose(place.hosts, self._leaders.of(place.group), self._is_up)
+                peer = attempts.choose(placement.hosts, self._leaders.of(placement.group), self._is_up)
                 if peer is not None:
-                    return await self._ask(request, kind, database, arguments, peer, place.group)
+                    return await self._ask(request, kind, database, arguments, peer, placement.group)
                 last = last or NoLeader("none of the nodes that have this database can be reached")
             except RaftdocError as error:
                 if request.is_forwarded or self._directory.level < CALLS_SINCE or not goes_on(error):
@@ -278,7 +278,7 @@ class RpcDispatcher:
             return self._directory.replica(database)
         return self._directory.replica_of(request.shard)
 
-    async def _place(self, request: Request, database: str, *, is_doubted: bool) -> Placement:
+    async def _placement(self, request: Request, database: str, *, is_doubted: bool) -> Placement:
         """Return where a request is served."""
         record = await self._placements.record(database, deadline_ns=request.deadline_ns, is_doubted=is_doubted)
         if request.shard is None and not record.parts:

@@ -27,9 +27,9 @@ def node_key(time_ms: int, random: Random) -> Idempotency:
 class Fingerprint:
     """The fingerprint of parts, of who sends them, and of a content that may come piece by piece."""
 
-    def __init__(self, parts: Sequence[bytes], caller: Caller | None) -> None:
+    def __init__(self, pieces: Sequence[bytes], caller: Caller | None) -> None:
         # Each part is added with its length, so that different parts never give the same bytes.
-        self._hash = xxhash.xxh3_128(b"".join([b"%d:%b" % (len(part), part) for part in parts]))
+        self._hash = xxhash.xxh3_128(b"".join([b"%d:%b" % (len(piece), piece) for piece in pieces]))
         self._owner = None if caller is None else _owner(caller)
 
     def update(self, piece: bytes) -> None:

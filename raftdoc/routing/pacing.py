@@ -24,9 +24,9 @@ WOKEN_MAX: Final = 64
 
 async def paced(items: Iterable[T]) -> AsyncIterator[T]:
     """Yield the items, with a pause for others now and then."""
-    for place, item in enumerate(items, 1):
+    for position, item in enumerate(items, 1):
         yield item
-        if not place % SLICE_COUNT:
+        if not position % SLICE_COUNT:
             await asyncio.sleep(0)
 
 

@@ -49,7 +49,7 @@ class Placements:
     def __init__(self, directory: Directory, router: Router) -> None:
         self._directory = directory
         self._router = router
-        self._spreads: dict[tuple[GroupId, str], Distribution] = {}
+        self._distributions: dict[tuple[GroupId, str], Distribution] = {}
         """By home group and name: the collections that are not spread in the ordinary way."""
 
     def known(self, database: str, collection: str = "", id: DocumentId = "") -> Placement | None:
@@ -59,7 +59,7 @@ class Placements:
             OnePartOnly: without an id, if several groups have the documents.
         """
         record = self._directory.database(database)
-        return None if record is None else self.of(self._group(record, self._spread(record, collection), id))
+        return None if record is None else self.of(self._group(record, self._distribution(record, collection), id))
 
     def of_document(self, database: str, collection: str, id: DocumentId) -> Placement:
         """Return the place of a document in a database that this node has known.
@@ -67,10 +67,10 @@ class Placements:
         Raises:
             NotFound: the database was dropped since then.
         """
-        place = self.known(database, collection, id)
-        if place is None:
+        placement = self.known(database, collection, id)
+        if placement is None:
             raise NotFound("database", database)
-        return place
+        return placement
 
     async def divide(self, database: str, collection: str, ids: Sequence[DocumentId]) -> dict[GroupId, list[int]]:
         """Return the positions of the documents that each group has. Raises NotFound as `of_document` does."""
@@ -78,10 +78,10 @@ class Placements:
         if record is None:
             raise NotFound("database", database)
         # Safety: both names can get another meaning in a pause, and a retry has to find the same pieces.
-        spread = self._spread(record, collection)
+        distribution = self._distribution(record, collection)
         pieces: dict[GroupId, list[int]] = {}
         async for position, id in paced(enumerate(ids)):
-            pieces.setdefault(self._group(record, spread, id), []).append(position)
+            pieces.setdefault(self._group(record, distribution, id), []).append(position)
         return pieces
 
     def locator(self, database: str, collection: str) -> Callable[[DocumentId], GroupId]:
@@ -92,7 +92,7 @@ class Placements:
         record = self._directory.database(database)
         if record is None:
             raise NotFound("database", database)
-        return partial(self._group, record, self._spread(record, collection))
+        return partial(self._group, record, self._distribution(record, collection))
 
     def replica(self, request: Request, database: str, collection: str, id: DocumentId) -> Replica | None:
         """Return this node's replica of the group that has a document, in a database with parts.
@@ -104,7 +104,7 @@ class Placements:
         record = self._directory.database(database)
         if record is None or not record.parts or (request.bound_to or record).group != record.group:
             return None
-        return self._directory.replica_of(self._group(record, self._spread(record, collection), id))
+        return self._directory.replica_of(self._group(record, self._distribution(record, collection), id))
 
     def all(self, database: str, collection: str) -> tuple[Placement, ...]:
         """Return the places of all documents of a collection, in a database that this node has known.
@@ -115,7 +115,7 @@ class Placements:
         record = self._directory.database(database)
         if record is None:
             raise NotFound("database", database)
-        is_one = not record.parts or self._spread(record, collection).is_whole
+        is_one = not record.parts or self._distribution(record, collection).is_whole
         return tuple(map(self.of, (record.group,) if is_one else record.parts))
 
     def mean_document_bytes(self, database: str, collection: str) -> int:
@@ -131,10 +131,10 @@ class Placements:
                 break
         return byte_count // max(1, count)
 
-    def spread(self, database: str, collection: str) -> Distribution:
+    def distribution(self, database: str, collection: str) -> Distribution:
         """Return how a collection is spread, as this node knows it."""
         record = self._directory.database(database)
-        return PLAIN if record is None else self._spread(record, collection)
+        return PLAIN if record is None else self._distribution(record, collection)
 
     def of(self, group: GroupId) -> Placement:
         """Return the place of a group."""
@@ -242,25 +242,25 @@ class Placements:
         record = self._directory.database(database)
         if record is None:
             return
-        spread = Distribution(moved.near, moved.is_whole)
-        self._spreads.pop((record.group, collection), None)
-        if spread != PLAIN:
-            self._spreads[record.group, collection] = spread
-            if len(self._spreads) > LEARNED_MAX:
-                del self._spreads[next(iter(self._spreads))]
+        distribution = Distribution(moved.near, moved.is_whole)
+        self._distributions.pop((record.group, collection), None)
+        if distribution != PLAIN:
+            self._distributions[record.group, collection] = distribution
+            if len(self._distributions) > LEARNED_MAX:
+                del self._distributions[next(iter(self._distributions))]
 
-    def _group(self, record: DatabaseRecord, spread: Distribution, id: DocumentId) -> GroupId:
-        if not record.parts or spread.is_whole:
+    def _group(self, record: DatabaseRecord, distribution: Distribution, id: DocumentId) -> GroupId:
+        if not record.parts or distribution.is_whole:
             return record.group
         if id == "":
             raise OnePartOnly(f"{record.name} has {len(record.parts)} parts, and this does not work over several yet")
-        return record.parts[shard_of(hash_of(id_key(id), spread.near), len(record.parts))]
+        return record.parts[shard_of(hash_of(id_key(id), distribution.near), len(record.parts))]
 
-    def _spread(self, record: DatabaseRecord, collection: str) -> Distribution:
-        return self._spreads.get((record.group, collection), PLAIN) if self._spreads else PLAIN
+    def _distribution(self, record: DatabaseRecord, collection: str) -> Distribution:
+        return self._distributions.get((record.group, collection), PLAIN) if self._distributions else PLAIN
 
 
-def numbered(places: Sequence[Placement], spread: Distribution) -> Shards:
+def numbered(placements: Sequence[Placement], distribution: Distribution) -> Shards:
     """Return the places of a collection as queries know them."""
-    count = len(places)
-    return Shards(count, lambda id_key: shard_of(hash_of(id_key, spread.near), count))
+    count = len(placements)
+    return Shards(count, lambda id_key: shard_of(hash_of(id_key, distribution.near), count))

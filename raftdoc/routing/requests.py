@@ -51,9 +51,9 @@ class ConsistentSnapshot(NamedTuple):
         Raises:
             NoLeader: the cut is of another database, which has got the name since the group was found.
         """
-        for place in self.pinned:
-            if place.group == group:
-                return place.node
+        for each in self.pinned:
+            if each.group == group:
+                return each.node
         raise NoLeader(f"the moment that was taken is not one of group {group}")
 
 
@@ -149,19 +149,19 @@ class Request:
             self, shard=group, group=None, indexes=(), oldest=(), leader=None, staleness_ms=None, violations=None
         )
 
-    def take_in(self, part: Request) -> None:
+    def take_in(self, other: Request) -> None:
         """Take in what one group of several has said of its state."""
         is_first = not self.indexes
-        self.group, self.leader = (part.group, part.leader) if is_first else (None, None)
+        self.group, self.leader = (other.group, other.leader) if is_first else (None, None)
         reached, oldest = dict(self.indexes), dict(self.oldest)
-        for group, index in part.indexes:
+        for group, index in other.indexes:
             reached[group] = max(index, reached.get(group, index))
-        for group, index in part.oldest or part.indexes:
+        for group, index in other.oldest or other.indexes:
             oldest[group] = min(index, oldest.get(group, index))
         self.indexes, self.oldest = tuple(sorted(reached.items())), tuple(sorted(oldest.items()))
-        self.take_in_age(part)
-        if part.violations is not None:
-            self._add_violations(*part.violations)
+        self.take_in_age(other)
+        if other.violations is not None:
+            self._add_violations(*other.violations)
 
     def take_in_entry(self, group: GroupId, outcome: Outcome) -> None:
         """Have the answer's token name the entry by which a group has taken part."""
@@ -170,22 +170,22 @@ class Request:
         seen.group, seen.indexes = group, ((group, Index(index)),)
         self.take_in(seen)
 
-    def take_in_age(self, part: Request) -> None:
+    def take_in_age(self, other: Request) -> None:
         """Take in only how old the state of a group may be."""
-        if part.staleness_ms is not None:
-            self.staleness_ms = max(part.staleness_ms, self.staleness_ms or 0)
+        if other.staleness_ms is not None:
+            self.staleness_ms = max(other.staleness_ms, self.staleness_ms or 0)
 
-    def take_in_all(self, parts: Sequence[Request]) -> None:
+    def take_in_all(self, others: Sequence[Request]) -> None:
         """Do the same for several groups that have been read."""
-        if len(parts) > 1:
-            indexes = tuple([index for part in parts for index in part.indexes])
-            staleness = [part.staleness_ms for part in parts if part.staleness_ms is not None]
+        if len(others) > 1:
+            indexes = tuple([index for other in others for index in other.indexes])
+            staleness = [other.staleness_ms for other in others if other.staleness_ms is not None]
             state = replace(
-                parts[0], indexes=indexes, group=None, leader=None, staleness_ms=max(staleness, default=None)
+                others[0], indexes=indexes, group=None, leader=None, staleness_ms=max(staleness, default=None)
             )
             self.take_in(state)
-        elif parts:
-            self.take_in(parts[0])
+        elif others:
+            self.take_in(others[0])
 
     def note_violations(self, outcome: Outcome) -> None:
         """Take in those of one command of several."""

@@ -359,8 +359,8 @@ class Router:
         replica = self._node.replicas.get(group)
         if replica is not None:
             return replica.machine.applied_index
-        told = [self._node.staleness.applied_index(host, group) for host in self._hosts(group)]
-        return max(filter(None, told), default=Index(0))
+        applied_indexes = [self._node.staleness.applied_index(host, group) for host in self._hosts(group)]
+        return max(filter(None, applied_indexes), default=Index(0))
 
     def _hosts(self, group: GroupId) -> tuple[NodeId, ...]:
         record = self._directory.group_record(group)

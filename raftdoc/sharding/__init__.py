@@ -1,16 +1,30 @@
-"""Where replicas belong: a view of the cluster in, placements out. Pure: the same view gives the same answer.
+"""Where replicas belong: a view of the cluster in, placements out. Pure: the same view gives the same result.
+
+    view          the input: nodes, groups and their loads
+    placement     chooses the nodes of a new group, and the replicas that have to move
+    balance       rates how much a move evens out the load
+    rebalancing   plans the moves of replicas and leaderships for a rebalancing pass
+    steps         the next change of a Raft group's members on the way to its new placement
+    quorums       which groups would lose their majority
 
 The caller's duties:
 
-1. `View` is put together from the catalog and from what is known of the nodes; it may be old. A placement that
-   came of an old view is safe all the same, because the catalog decides about it again when it is applied.
+1. Build the `View` from the catalog and from what is known of the nodes; it may be old. A placement that came from an
+   old view is still safe, because the catalog checks it again when it is applied.
 2. Ask again after every change: a plan names what is to be moved next, never the way there.
 
     for move in plan(view):
-        catalog.write(move)         # how a group gets from here to there is the business of the conductor
+        catalog.write(move)         # the replica scheduler then takes the group there
 
-`next_step` is the way: what is to be asked of the group's leader next, from how the group is now. None of it carries
-anything out.
+`next_step` says what to ask of the group's leader next, from the present state of the group. Nothing here acts.
+
+Where it is decided:
+
+- which nodes get a new database: `placement.choose_all`
+- which nodes vote in the catalog: `placement.catalog_voters`
+- when a replica moves, and where to: `placement.plan`
+- when a learner becomes a voter: `steps.next_step`
+- which node gets a leadership: `steps.next_step` for a move, `rebalancing.leaderships` for balance
 """
 
 from raftdoc.sharding.placement import awaited, catalog_voters, choose, choose_all, first_leader, plan, target

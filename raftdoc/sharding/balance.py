@@ -33,14 +33,14 @@ Shares: TypeAlias = tuple[int, ...]
 """By measure. The first is the number of replicas, or of leaderships."""
 
 
-class Judged(NamedTuple):
+class Rating(NamedTuple):
     gain: int
     """By how much the sum of squares falls; 0: nothing is to be moved."""
     measure: int
     """The one that asks for it."""
 
 
-NOT_BETTER: Final = Judged(0, 0)
+NOT_BETTER: Final = Rating(0, 0)
 
 
 class Balance:
@@ -81,9 +81,9 @@ class Balance:
         weights = self.weights
         return lambda group: any(0 < weight < limit for weight, limit in zip(weights[group], most, strict=True))
 
-    def judge(self, group: GroupId, old: NodeId, new: NodeId) -> Judged:
+    def rate(self, group: GroupId, old: NodeId, new: NodeId) -> Rating:
         """Return whether it is better if the new node has the group in place of the old one."""
-        gain = best = asked = 0
+        gain = best = best_measure = 0
         rows = zip(self.weights[group], self.held[old], self.held[new], strict=True)
         for measure, (weight, has, would) in enumerate(rows):
             if would + weight > self.worst:
@@ -91,9 +91,9 @@ class Balance:
                 return NOT_BETTER
             falls = 2 * weight * (has - would - weight)
             gain += falls
-            if falls > best and self._is_asked(measure, weight, has, would):
-                best, asked = falls, measure
-        return Judged(gain, asked) if best and gain > 0 else NOT_BETTER
+            if falls > best and self._is_needed(measure, weight, has, would):
+                best, best_measure = falls, measure
+        return Rating(gain, best_measure) if best and gain > 0 else NOT_BETTER
 
     def is_even(self, measure: int, has: int, would: int) -> bool:
         """Return whether a measure asks for no move from a node to another one, whatever the group."""
@@ -101,15 +101,15 @@ class Balance:
             return has <= would
         return has - would <= MARGIN or (has < UNIT + NOTABLE and would > UNIT - NOTABLE)
 
-    def _is_asked(self, measure: int, weight: int, has: int, would: int) -> bool:
+    def _is_needed(self, measure: int, weight: int, has: int, would: int) -> bool:
         return not self.is_even(measure, has, would) and (measure == 0 or weight + MARGIN <= has - would)
 
 
 def of_replicas(view: View) -> Balance:
     """Return the balance of all replicas: their number, their bytes, and the processor time that each of them takes."""
     members = [node.id for node in view.members()]
-    places = [[node for node in group.replicas if node in view.nodes] for group in view.groups]
-    counts = [len(nodes) for nodes in places]
+    hosts = [[node for node in group.replicas if node in view.nodes] for group in view.groups]
+    counts = [len(nodes) for nodes in hosts]
     bytes_mean = _mean([g.load.bytes * count for g, count in zip(view.groups, counts, strict=True)], members)
     work_mean = _mean([g.load.applying * count for g, count in zip(view.groups, counts, strict=True)], members)
     one = UNIT * len(members) // max(sum(counts), 1)
@@ -121,7 +121,7 @@ def of_replicas(view: View) -> Balance:
         )
         for group in view.groups
     }
-    return Balance(weights, _held(view.nodes, zip([weights[g.group] for g in view.groups], places, strict=True), 3))
+    return Balance(weights, _held(view.nodes, zip([weights[g.group] for g in view.groups], hosts, strict=True), 3))
 
 
 def of_leaderships(view: View, leaders: Mapping[GroupId, NodeId]) -> Balance:
@@ -145,8 +145,8 @@ def _held(
     nodes: Iterable[NodeId], rows: Iterable[tuple[Shares, Iterable[NodeId]]], measures: int
 ) -> dict[NodeId, Shares]:
     held = {node: [0] * measures for node in nodes}
-    for shares, places in rows:
-        for node in places:
+    for shares, hosts in rows:
+        for node in hosts:
             if node in held:
                 has = held[node]
                 for measure, share in enumerate(shares):

@@ -60,10 +60,10 @@ def target(view: View, group: GroupView, loads: Mapping[NodeId, int]) -> tuple[N
     The same as now where nothing has to change, or where there is no node to go to.
     """
     kept = [node for node in group.replicas if _may_stay(view, group, node)]
-    wanted = _fill(view, kept, group.replica_count, loads, group.load, group.replicas)
-    if not wanted:
+    desired = _fill(view, kept, group.replica_count, loads, group.load, group.replicas)
+    if not desired:
         return tuple(sorted(group.replicas))
-    return tuple(sorted(_with_waiting(view, wanted, group.settled, group.replica_count)))
+    return tuple(sorted(_with_waiting(view, desired, group.settled, group.replica_count)))
 
 
 def awaited(view: View, node: NodeId) -> list[NodeId]:
@@ -71,8 +71,8 @@ def awaited(view: View, node: NodeId) -> list[NodeId]:
     loads = view.loads()
     found: set[NodeId] = set()
     for group in view.groups:
-        if node in group.replicas and node in (wanted := target(view, group, loads)):
-            found.update(_absent(view, wanted))
+        if node in group.replicas and node in (desired := target(view, group, loads)):
+            found.update(_absent(view, desired))
     return sorted(found)
 
 
@@ -83,10 +83,10 @@ def plan(view: View) -> list[Move]:
     for group in sorted(view.groups, key=lambda group: group.group):
         if _is_in_place(view, group):
             continue
-        wanted = target(view, group, loads)
-        if wanted != tuple(sorted(group.replicas)):
-            moves.append(Move(group.group, wanted))
-            _shift(loads, group.replicas, wanted)
+        desired = target(view, group, loads)
+        if desired != tuple(sorted(group.replicas)):
+            moves.append(Move(group.group, desired))
+            _shift(loads, group.replicas, desired)
     if moves:
         return moves
     better = _better(view, loads)
@@ -105,10 +105,10 @@ def catalog_voters(view: View, current: Collection[NodeId]) -> tuple[NodeId, ...
     kept = [node.id for node in members if node.id in current]
     kept.sort(key=lambda id_: (not view.nodes[id_].is_alive, view.nodes[id_].is_full, id_))
     no_loads = dict.fromkeys(view.nodes, 0)
-    wanted = _fill(view, kept[:count], count, no_loads)
+    desired = _fill(view, kept[:count], count, no_loads)
     # The vote of a leaving node waits for no restart. If it leads, its successor would begin that wait again.
     staying = [node.id for node in view.nodes.values() if node.id in current and node.state != "leaving"]
-    voters = _with_waiting(view, wanted, staying, count) if wanted else list(current)
+    voters = _with_waiting(view, desired, staying, count) if desired else list(current)
     if len(voters) == FAULT_TOLERANT_MIN - 1:
         # Only the catalog can send a replica elsewhere if its new node dies, and two voters survive no failure.
         hosts = {node for group in view.groups for node in group.settled}
@@ -234,7 +234,7 @@ def _best(view: View, balance: Balance, groups: Iterable[GroupView], old: NodeVi
         if may_help(group.group)
         and new.id not in group.replicas
         and new.id not in group.left
-        and (gain := balance.judge(group.group, old.id, new.id).gain)
+        and (gain := balance.rate(group.group, old.id, new.id).gain)
         and _fits(view, group, old, new)
     ]
     return min(fitting)[-1] if fitting else None

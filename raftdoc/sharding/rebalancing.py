@@ -59,10 +59,10 @@ def leaderships(view: View) -> list[Relocation]:
     groups = {group.group: group for group in view.groups if group.leader in members and not group.is_moving}
     leaders = {id: group.leader for id, group in groups.items() if group.leader is not None}
     balance = of_leaderships(view, leaders)
-    asked: dict[GroupId, int] = {}
+    measures: dict[GroupId, int] = {}
     free = [groups[id] for id in sorted(groups) if not groups[id].is_chosen]
     # Ends: every hand-over makes the sum of the squares smaller.
-    while sum([_hand_over(group, leaders, balance, may_lead, asked) for group in free]):
+    while sum([_hand_over(group, leaders, balance, may_lead, measures) for group in free]):
         pass
     changed = [groups[id] for id in sorted(groups) if leaders[id] != groups[id].leader]
     led, work = Counter([each.leader for each in view.groups]), _work(view) if changed else {}
@@ -70,7 +70,7 @@ def leaderships(view: View) -> list[Relocation]:
     for group in changed:
         leader, target = group.leader, leaders[group.group]
         why = f"{leader} leads {led[leader]} groups, {target} leads {led[target]}"
-        if asked[group.group] != 0:
+        if measures[group.group] != 0:
             shares = [f"{node} takes {shown_share(work[node])}" for node in (leader, target) if node is not None]
             why = f"nodes are to be equally busy: {', '.join(shares)}"
         steps.append(Relocation(group.group, "leadership", leader, target, why))
@@ -82,19 +82,20 @@ def _hand_over(
     leaders: dict[GroupId, NodeId],
     balance: Balance,
     may_lead: Collection[NodeId],
-    asked: dict[GroupId, int],
+    measures: dict[GroupId, int],
 ) -> bool:
-    """Have another replica lead if that is more even; return whether it is. `asked` gets the measure that is uneven."""
+    """Have another replica lead if that is more even; return whether it is. `measures` gets the measure that is
+    uneven."""
     leader = leaders[group.group]
-    judged = [
-        (balance.judge(group.group, leader, node), node)
+    rated = [
+        (balance.rate(group.group, leader, node), node)
         for node in group.replicas
         if node != leader and node in may_lead and balance.filter(leader, node)(group.group)
     ]
-    best, heir = min(judged, key=lambda row: (-row[0].gain, row[1]), default=(NOT_BETTER, leader))
+    best, heir = min(rated, key=lambda row: (-row[0].gain, row[1]), default=(NOT_BETTER, leader))
     if not best.gain:
         return False
-    asked[group.group] = best.measure
+    measures[group.group] = best.measure
     balance.move(group.group, leader, heir)
     leaders[group.group] = heir
     return True
@@ -138,7 +139,7 @@ def _reason(view: View, group: GroupView, move: Move) -> str:
     if len(hosts[1]) > len(hosts[0]):
         return "its replicas share a host"
     (old,), (new,) = set(group.replicas) - set(move.replicas), set(move.replicas) - set(group.replicas)
-    measure = of_replicas(view).judge(group.group, old, new).measure
+    measure = of_replicas(view).rate(group.group, old, new).measure
     if measure == 0:
         loads = view.loads()
         return f"nodes are to have equally many replicas: {old} has {loads[old]}, {new} has {loads[new]}"

@@ -68,25 +68,25 @@ Step: TypeAlias = Wait | Change | HandOver | Done | GiveUp
 
 def next_step(
     group: GroupState,
-    wanted: Collection[NodeId],
+    desired: Collection[NodeId],
     followers: Collection[NodeId] = (),
     *,
     living: Collection[NodeId],
     unfit: Collection[NodeId] = (),
 ) -> Step:
-    """Return what is next. `wanted` shall vote and nobody else; `followers` shall get the log without a vote.
+    """Return what is next. `desired` shall vote and nobody else; `followers` shall get the log without a vote.
 
     `living` are the nodes that may be handed leadership, and of which new sets of voters need a majority. The
     `unfit` ones would hand leadership back.
     """
     if not group.is_settled:
         return Wait("the last change of its members is not done yet")
-    wanted_voters, wanted_learners = frozenset(wanted), frozenset(followers) - frozenset(wanted)
-    assert wanted_voters, "a group needs voters"
-    if group.voters == wanted_voters and group.learners == wanted_learners:
+    desired_voters, desired_learners = frozenset(desired), frozenset(followers) - frozenset(desired)
+    assert desired_voters, "a group needs voters"
+    if group.voters == desired_voters and group.learners == desired_learners:
         return Done()
-    new = wanted_voters - group.voters
-    learners = (new | wanted_learners) - group.voters
+    new = desired_voters - group.voters
+    learners = (new | desired_learners) - group.voters
     if group.learners != learners:
         return _change(group.voters, learners)
     for node in sorted(new):
@@ -99,18 +99,18 @@ def next_step(
     if lost:
         # It may have died since it caught up, and the node that would leave for it has a copy.
         return Wait(f"{', '.join(lost)} is not connected")
-    if not _has_majority(wanted_voters, living):
+    if not _has_majority(desired_voters, living):
         # Safety: such a change could be begun and never be committed, and nothing else after it.
         return Wait("most of the new voters are not connected")
-    staying = wanted_voters & group.voters & frozenset(living)
+    staying = desired_voters & group.voters & frozenset(living)
     heirs = [node for node in staying.difference(unfit) if group.fitness.get(node) != CATCHING_UP]
-    if group.leader in wanted_voters or (staying and not heirs):
+    if group.leader in desired_voters or (staying and not heirs):
         # A leader that loses its vote by this steps down when the change is committed.
-        return _change(wanted_voters, wanted_learners)
+        return _change(desired_voters, desired_learners)
     if heirs:
         return HandOver(max(heirs, key=lambda node: (group.matches.get(node, 0), node)))
     # None of the nodes that stay can lead yet: first they vote beside the nodes that leave.
-    return _change(group.voters | wanted_voters, wanted_learners)
+    return _change(group.voters | desired_voters, desired_learners)
 
 
 def _has_majority(voters: frozenset[NodeId], living: Collection[NodeId]) -> bool:

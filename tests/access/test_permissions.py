@@ -110,7 +110,7 @@ def test_a_change_gets_the_filter_of_a_grant_only_once() -> None:
     request = request_with(grant("shop", "orders", read=MINE, write=MINE))
     guard = permissions.narrowed(request, "shop", "orders", {"open": 1}, reveals=False)
     change = update_steps.change(ChangeKind.UPDATE, {"$set": {"seen": 1}}, guard=guard)
-    assert permissions.judged(request, "shop", "orders", change) == change
+    assert permissions.guarded_by_row_filter(request, "shop", "orders", change) == change
 
 
 def test_a_command_that_writes_no_document_gets_no_filter() -> None:

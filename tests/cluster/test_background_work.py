@@ -19,7 +19,7 @@ from raftdoc.database.catalog.janitor import Janitor
 from raftdoc.database.files import garbage_collector as file_keeper
 from raftdoc.database.files.layout import UPKEEP
 from raftdoc.database.indexes import driver
-from raftdoc.database.transactions import keeper as transaction_keeper
+from raftdoc.database.transactions import janitor as transaction_janitor
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
 from raftdoc.levels import LEVEL_MAX, LEVEL_MIN
 from raftdoc.node.node import Node
@@ -111,7 +111,7 @@ async def test_expiry_waits_for_a_catalog_that_does_not_know_the_level_of_the_da
         (DatabaseMachine, "index_builds", "shop"),
         (DatabaseMachine, "next_stop", "shop"),
         (file_keeper.ChunkCollector, "tidy", "shop"),
-        (transaction_keeper, "settle", "shop"),
+        (transaction_janitor, "settle", "shop"),
         (Janitor, "_finish_databases", None),
         (ReplicaScheduler, "_conduct_catalog", None),
     ],
@@ -122,7 +122,7 @@ async def test_work_that_meets_a_bug_is_shown_and_tried_again(
     def stumble(*_: object, **__: object) -> None:
         raise KeyError(name)
 
-    for module in (driver, file_keeper, janitor, transaction_keeper):
+    for module in (driver, file_keeper, janitor, transaction_janitor):
         monkeypatch.setattr(module, "ROUND_INTERVAL_S", 0.005)
     monkeypatch.setattr(replica_scheduler, "IDLE_INTERVAL_S", 0.005)
     monkeypatch.setattr("raftdoc.statemachine.transactions.open_transactions.OpenTransactions.__bool__", lambda _: True)

@@ -181,7 +181,7 @@ async def indexes_of(world: World) -> list[dict[str, Any]]:
 def test_what_a_request_reads_for_joins_is_part_of_its_costs() -> None:
     request = Request(deadline_ns=0, work=Budget(costs=Counters(documents_examined=7), joined_count=420_000))
     doing = InFlightRequest("aggregate_documents", "127.0.0.1", "shop", "orders", 1, request)
-    assert doing.told(NodeId("n1"), 0)["docs_examined"] == 420_007
+    assert doing.describe(NodeId("n1"), 0)["docs_examined"] == 420_007
     # Also in the answer to the node that has sent the request on.
     assert _costs_of(request) == (420_007, 0, None)
 

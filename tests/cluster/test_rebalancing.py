@@ -97,9 +97,9 @@ async def test_no_leadership_is_evened_out_while_a_node_hangs(monkeypatch: pytes
         for id in world.ids:
             monkeypatch.setattr(world.node(id).staleness, "silent", lambda id=id: set(world.ids) - {id})
         rounds: list[int] = []
-        look = replica_scheduler.ReplicaScheduler._look_for_life
+        look = replica_scheduler.ReplicaScheduler._note_live_nodes
         monkeypatch.setattr(
-            replica_scheduler.ReplicaScheduler, "_look_for_life", lambda self: rounds.append(len(looks)) or look(self)
+            replica_scheduler.ReplicaScheduler, "_note_live_nodes", lambda self: rounds.append(len(looks)) or look(self)
         )
         await world.until("there were some rounds", lambda: len(rounds) > 2)
         assert len(set(rounds)) == 1

@@ -57,7 +57,7 @@ FAULTS = (
         "a lock is released by time",
         Piece(
             SETTLER,
-            "    decision = await ask(home, commands.resolve(id), deadline_ns)\n",
+            "    decision = await ask(primary, commands.resolve(id), deadline_ns)\n",
             "    decision = await ask(group, commands.finish(id, is_committed=False), deadline_ns)\n",
         ),
     ),

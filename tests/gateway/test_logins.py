@@ -96,7 +96,7 @@ async def test_logins_that_began_together_are_slowed_as_well(world: World) -> No
     def guess() -> None:
         for _ in range(100):
             with suppress(LoginRequired):
-                gate.judge("ada", keys, "192.0.2.1", is_right=False)
+                gate.finish_login("ada", keys, "192.0.2.1", is_right=False)
 
     with pytest.raises(LoginSlowed):
         guess()

@@ -15,7 +15,7 @@ def by_ada(world: World) -> Request:
     database, request = world.database("n1"), world.request()
     if not database.access.is_open:
         keys = database.access.keys_of("ada", "")
-        request.caller = database.access.judge("ada", keys, "", is_right=True)
+        request.caller = database.access.finish_login("ada", keys, "", is_right=True)
     return request
 
 

@@ -284,7 +284,7 @@ NODES = (
     Fault(
         "collections said to be dropped before every part has done it",
         "raftdoc.database.writes.writes",
-        "                await self._home.settle(record, request.deadline_ns)\n",
+        "                await self._primary.settle(record, request.deadline_ns)\n",
         "                pass\n",
         test=OVER_PARTS,
     ),

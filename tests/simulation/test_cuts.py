@@ -31,17 +31,17 @@ SEEDS_OF_A_FAULT: Final = range(40)
 FIRST_SEEDS: Final = {"home keeps its state after the parts": 2, "a cut passes over locks": 6}
 """These found their faults when this was written, and seed 0 found the others."""
 
-PIN_HOME: Final = "await ask(home, rpcs.PIN, asked, database, *terms)"
-PIN_PARTS: Final = "await fan_out(ask(group, rpcs.PIN, asked, database, *terms) for group in groups[1:])"
+PIN_HOME: Final = "await ask(primary, rpcs.PIN, subrequest, database, *terms)"
+PIN_PARTS: Final = "await fan_out(ask(group, rpcs.PIN, subrequest, database, *terms) for group in groups[1:])"
 FAULTS: Final = (
     Fault(
         "groups are held one after the other",
         CUTS,
-        "            asked = await self._hold(request, database, groups, name, hold_ms, hold_ms)\n",
+        "            subrequest = await self._hold(request, database, groups, name, hold_ms, hold_ms)\n",
         "            found = []\n"
         "            for group in groups:\n"
-        "                asked = await self._hold(request, database, (group,), name, hold_ms, hold_ms)\n"
-        "                found.append(await ask(group, rpcs.PIN, asked, database, *terms))\n"
+        "                subrequest = await self._hold(request, database, (group,), name, hold_ms, hold_ms)\n"
+        "                found.append(await ask(group, rpcs.PIN, subrequest, database, *terms))\n"
         "            is_taken = True\n"
         "            return tuple(found)\n",
     ),

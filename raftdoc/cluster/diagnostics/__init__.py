@@ -1,14 +1,16 @@
-"""What nodes tell about themselves, and what of it somebody should know.
+"""What nodes report about themselves, and what an operator should know of it.
 
-nodes      asks every node of the cluster, through the one that was asked
-report     how one node is
-findings   what is wrong in the cluster, in words, and what helps: pure
-health     finds out what the rules of findings look at
-activity   the requests that the nodes are working on
-slow       the requests that took long
-indexes    all indexes, with their sizes and their use
+    diagnostics   puts the rest together for `api` and the server; the table of topics
+    nodes         asks every node of the cluster about a topic, by RPC
+    report        the state of one node
+    health        collects the reports that `findings` examines
+    findings      what is wrong in the cluster, in words, and what helps: pure
+    activity      the requests that the nodes are working on
+    slow          the slow log
+    indexes       all indexes, with their sizes and their use, added up over shards
+    index_uses    counts how often queries use each index
 
-`diagnostics` puts them together for `api` and the server.
+Where it is decided:
 
-`index_uses` counts how often queries use each index.
+- what the slow log keeps, and which values it hides: `slow.SlowLog.note`, `slow.hidden`
 """

@@ -34,7 +34,7 @@ class InFlightRequest(NamedTuple):
     request: Request
     """Who sends it, and what it costs."""
 
-    def told(self, node: NodeId, started_ms: int) -> dict[str, Any]:
+    def describe(self, node: NodeId, started_ms: int) -> dict[str, Any]:
         """Return what is told of it: see `shown_to`. The costs are null where it reads nothing here, or nothing yet."""
         caller, work = self.request.caller, self.request.work
         costs = None if work is None else work.costs
@@ -53,24 +53,32 @@ class InFlightRequest(NamedTuple):
         }
 
 
-def sees(caller: Caller | None, told: dict[str, Any]) -> bool:
+def sees(caller: Caller | None, description: dict[str, Any]) -> bool:
     """Return whether somebody may know where a request is done."""
-    return caller is None or told["database"] is None or caller.rights.sees(told["database"], told["collection"])
+    return (
+        caller is None
+        or description["database"] is None
+        or caller.rights.sees(description["database"], description["collection"])
+    )
 
 
-def shown_to(caller: Caller | None, told: dict[str, Any]) -> dict[str, Any]:
+def shown_to(caller: Caller | None, description: dict[str, Any]) -> dict[str, Any]:
     """Return what is told of a request, without names that the one who asks may not know, and without costs that would
     tell him of documents that he must not see."""
-    if not sees(caller, told):
-        return {**told, "database": None, "collection": None}
-    return {**told, "docs_examined": None, "keys_examined": None} if reads_some(caller, told) else told
+    if not sees(caller, description):
+        return {**description, "database": None, "collection": None}
+    return (
+        {**description, "docs_examined": None, "keys_examined": None}
+        if reads_some(caller, description)
+        else description
+    )
 
 
-def reads_some(caller: Caller | None, told: dict[str, Any]) -> bool:
+def reads_some(caller: Caller | None, description: dict[str, Any]) -> bool:
     """Return whether somebody may read only some documents of the collection of a request."""
-    if caller is None or told["database"] is None:
+    if caller is None or description["database"] is None:
         return False
-    return isinstance(caller.rights.permit(Verb.READ, told["database"], told["collection"] or ""), dict)
+    return isinstance(caller.rights.permit(Verb.READ, description["database"], description["collection"] or ""), dict)
 
 
 class RequestSource(Protocol):
@@ -108,15 +116,15 @@ class Activity:
         """
         node, _, name = id.rpartition("-")
         try:
-            told = await self._nodes.ask(request, CANCEL, int(name, 16), only=node)
+            replies = await self._nodes.ask(request, CANCEL, int(name, 16), only=node)
         except (ValueError, NotFound):
             raise NotFound("request", id) from None
-        if told.unreachable:
+        if replies.unreachable:
             error = NoLeader(f"node {node} does not answer")
             # Perhaps only its answer is lost.
             error.outcome = "unknown"
             raise error
-        if not told.answers[NodeId(node)]:
+        if not replies.answers[NodeId(node)]:
             raise NotFound("request", id)
 
     def requests_here(self, request: Request) -> list[dict[str, Any]]:
@@ -125,8 +133,8 @@ class Activity:
         shown = []
         for doing, can_cancel in under_way[:SHOWN_MAX]:
             age_ms = (now_ns - doing.started_ns) // NS_PER_MS
-            told = shown_to(request.caller, doing.told(self._node, wall_ms - age_ms))
-            shown.append({**told, "age_ms": age_ms, "can_cancel": can_cancel})
+            description = shown_to(request.caller, doing.describe(self._node, wall_ms - age_ms))
+            shown.append({**description, "age_ms": age_ms, "can_cancel": can_cancel})
         return shown
 
     def cancel_here(self, _request: Request, started_ns: int) -> bool:

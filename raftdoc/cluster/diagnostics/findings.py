@@ -37,7 +37,7 @@ DISK_SHARE_MIN: Final = 0.1
 FSYNC_MS_MIN: Final = 50
 LOOP_LAG_MS_MIN: Final = 50
 CERTIFICATE_DAYS_MIN: Final = 7
-HOME_BYTES_MIN: Final = 16 * KIB
+PRIMARY_BYTES_MIN: Final = 16 * KIB
 """Less in a home group is only a small table beside parts that are still empty."""
 BACKUP_LATE_MS: Final = 10 * 60 * 1000
 """Backups may be so much older than their schedule says."""
@@ -215,24 +215,28 @@ def _keys_fill(cluster: Cluster) -> Iterator[Finding]:
 def _not_spread(cluster: Cluster) -> Iterator[Finding]:
     """A copy or a restore into parts keeps each collection with a unique index in the home group."""
     sizes = {group: size for report in cluster.reports.values() for group, size in report.document_bytes}
-    parts = defaultdict[str | None, list[GroupId]](list)
+    shards = defaultdict[str | None, list[GroupId]](list)
     for group in cluster.groups:
         if group.part is not None:
-            parts[group.database].append(group.id)
-    for home in cluster.groups:
-        if home.part is not None or home.database not in parts or not sizes.keys() >= {home.id, *parts[home.database]}:
+            shards[group.database].append(group.id)
+    for primary in cluster.groups:
+        if (
+            primary.part is not None
+            or primary.database not in shards
+            or not sizes.keys() >= {primary.id, *shards[primary.database]}
+        ):
             continue
-        home_bytes, spread_bytes = sizes[home.id], sum([sizes[part] for part in parts[home.database]])
-        if home_bytes > max(spread_bytes, HOME_BYTES_MIN):
+        primary_bytes, sharded_bytes = sizes[primary.id], sum([sizes[shard] for shard in shards[primary.database]])
+        if primary_bytes > max(sharded_bytes, PRIMARY_BYTES_MIN):
             yield Finding(
                 "notice",
                 "not_spread",
-                f"{home.name} has {len(parts[home.database])} parts, but "
-                f"{home_bytes / (home_bytes + spread_bytes):.0%} of its data is in one group.",
+                f"{primary.name} has {len(shards[primary.database])} parts, but "
+                f"{primary_bytes / (primary_bytes + sharded_bytes):.0%} of its data is in one group.",
                 "A collection that is whole is not spread, and one with a unique index has to be whole. To spread it, "
                 "make the unique value its _id.",
-                group=home.id,
-                database=home.database,
+                group=primary.id,
+                database=primary.database,
             )
 
 

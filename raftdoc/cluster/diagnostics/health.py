@@ -58,18 +58,20 @@ class ClusterHealth:
 
     async def look(self, request: Request) -> HealthInfo:
         """Ask every node, and return what is wrong."""
-        told = await self._nodes.ask(request, REPORT)
-        reports = {node: read_report(answer) for node, answer in told.answers.items()}
-        faults = {node: fault for node in told.unreachable if (fault := self.fault(node)) is not None}
-        return HealthInfo(findings(replace(self._cluster(request, reports), faults=faults)), reports, told.unreachable)
+        replies = await self._nodes.ask(request, REPORT)
+        reports = {node: read_report(answer) for node, answer in replies.answers.items()}
+        faults = {node: fault for node in replies.unreachable if (fault := self.fault(node)) is not None}
+        return HealthInfo(
+            findings(replace(self._cluster(request, reports), faults=faults)), reports, replies.unreachable
+        )
 
     def _cluster(self, request: Request, reports: dict[NodeId, Report]) -> Cluster:
         directory, caller = self._directory, request.caller
         names = {
-            group: (record.name, part or None)
+            group: (record.name, shard or None)
             for record in directory.catalog.databases.values()
             if caller is None or caller.rights.sees(record.name)
-            for part, group in enumerate((record.group, *record.parts))
+            for shard, group in enumerate((record.group, *record.parts))
         }
         groups = {
             group: Group(group, record.replicas, *names.get(group, (None, None)))

@@ -37,11 +37,11 @@ class IndexOverview:
 
     async def list(self, request: Request, database: str | None) -> tuple[list[Row], tuple[NodeId, ...]]:
         """Return the indexes of one database or of all, and the nodes that did not answer."""
-        told = await self._nodes.ask(request, INDEXES, database)
+        replies = await self._nodes.ask(request, INDEXES, database)
         # While a group has no leader, or two nodes take themselves for it, several tell of it.
-        states = sorted((state for answer in told.answers.values() for state in answer["groups"]), key=itemgetter(1))
+        states = sorted((state for answer in replies.answers.values() for state in answer["groups"]), key=itemgetter(1))
         # A node that lacks a drop, as with a full disk, still tells of that database. The newest catalog decides.
-        catalogs = (answer["catalog"] for answer in told.answers.values())
+        catalogs = (answer["catalog"] for answer in replies.answers.values())
         existing = set(max(catalogs, key=itemgetter(0), default=(0, ()))[1])
         newest = {group: rows for group, _, rows in states if group in existing}
         found: dict[tuple[str, str, str], Row] = {}
@@ -53,24 +53,24 @@ class IndexOverview:
                 known["entry_count"] += row["entry_count"]
                 known["bytes"] += row["bytes"]
                 known["of"] += row["of"]
-        since_ms = max((answer["since_ms"] for answer in told.answers.values()), default=0)
+        since_ms = max((answer["since_ms"] for answer in replies.answers.values()), default=0)
         owners = {(*of, row["name"]): row for row in found.values() for of in map(tuple, row.pop("of"))}
         for row in found.values():
             row |= {"use_count": 0, "last_used_ms": None, "since_ms": since_ms}
             if not reads_all(request, row["database"], row["collection"]):
                 # The size of a partial index tells of values.
                 row |= {"entry_count": None, "bytes": None}
-        for *name, count, last_ms in (use for answer in told.answers.values() for use in answer["uses"]):
+        for *name, count, last_ms in (use for answer in replies.answers.values() for use in answer["uses"]):
             used = owners.get(tuple(name))
             if used is not None:
                 used["use_count"] += count
                 used["last_used_ms"] = max(last_ms, used["last_used_ms"] or 0)
-        return [found[name] for name in sorted(found)], told.unreachable
+        return [found[name] for name in sorted(found)], replies.unreachable
 
     async def indexes_here(self, request: Request, database: str | None) -> dict[str, Any]:
         """Return the indexes in the groups that this node leads, or that have no leader as far as it knows, and the
         uses that it has counted."""
-        told: list[tuple[GroupId, Index, list[Row]]] = []
+        rows_by_group: list[tuple[GroupId, Index, list[Row]]] = []
         groups: set[GroupId] = set()
         catalog_index = self._directory.catalog.applied_index
         for record in self._directory.catalog.databases.values():
@@ -88,10 +88,10 @@ class IndexOverview:
                 applied_index = machine.applied_index
                 with closing(machine.reader()) as reader:
                     weighing = self._node.beside.query(_weighed, reader, record.name, group, request.caller)
-                    told.append((group, applied_index, await finished(weighing)))
+                    rows_by_group.append((group, applied_index, await finished(weighing)))
         uses = [(*name, *use) for name, use in self.uses.known.items() if name[0] in groups]
         return {
-            "groups": told,
+            "groups": rows_by_group,
             "uses": uses,
             "since_ms": self.uses.since_ms,
             "catalog": (catalog_index, sorted(groups)),

@@ -65,8 +65,8 @@ class Nodes:
     async def ask_each(self, request: Request, nodes: Collection[NodeId], topic: str, *arguments: Any) -> NodeReplies:
         """Do the same for these nodes."""
         deadline_ns = min(request.deadline_ns, self._clock.now_ns() + WAIT_MS * NS_PER_MS)
-        asked = replace(request, deadline_ns=deadline_ns)
-        calls = [self._ask_one(node, asked, topic, arguments) for node in nodes]
+        subrequest = replace(request, deadline_ns=deadline_ns)
+        calls = [self._ask_one(node, subrequest, topic, arguments) for node in nodes]
         answers, unreachable = {}, []
         for node, answer in zip(nodes, await asyncio.gather(*calls, return_exceptions=True), strict=True):
             if isinstance(answer, NOT_NOW):

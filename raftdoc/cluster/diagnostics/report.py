@@ -112,10 +112,10 @@ def report(
     }
 
 
-def read_report(told: Mapping[str, Any]) -> Report:
+def read_report(reply: Mapping[str, Any]) -> Report:
     """Return the report of a node, which may be of another release."""
     known = {field.name for field in fields(Report)}
-    members: dict[str, Any] = {name: value for name, value in told.items() if name in known}
+    members: dict[str, Any] = {name: value for name, value in reply.items() if name in known}
     return Report(**members)
 
 

@@ -42,8 +42,8 @@ STRUCTURE_OF_STAGES: Final = frozenset({"$sort", "$limit", "$skip"})
 class Slow(NamedTuple):
     """A request that took long."""
 
-    told: dict[str, Any]
-    """See `InFlightRequest.told`."""
+    description: dict[str, Any]
+    """See `InFlightRequest.describe`."""
     took_ns: int
     status: int
     request_id: str
@@ -77,10 +77,10 @@ class SlowLog:
         """Keep a request that is done, and log it without the values of users."""
         if query is not None and len(encode_json(query)) > QUERY_BYTES_MAX:
             query = None
-        told = doing.told(self._node, self._clock.wall_ms() - took_ns // NS_PER_MS)
+        description = doing.describe(self._node, self._clock.wall_ms() - took_ns // NS_PER_MS)
         work = doing.request.work
         plan = None if work is None or work.costs is None else work.costs.plan
-        slow = Slow(told, took_ns, status, request_id, query, None if plan is None else plan.describe())
+        slow = Slow(description, took_ns, status, request_id, query, None if plan is None else plan.describe())
         self._kept.append(slow)
         form = encode_json(hidden(query)).decode()
         if self._gate.opens((doing.operation, doing.database, doing.collection), form, self._clock.now_ns()):
@@ -92,10 +92,10 @@ class SlowLog:
                 doing.collection,
                 took_ns / NS_PER_MS,
                 status,
-                told["user"],
+                description["user"],
                 request_id,
-                told["docs_examined"],
-                told["keys_examined"],
+                description["docs_examined"],
+                description["keys_examined"],
                 encode_json(hidden_plan(slow.plan)).decode(),
                 form,
             )
@@ -110,10 +110,10 @@ class SlowLog:
         Raises:
             NoLeader: not even this one could.
         """
-        told = await self._nodes.ask(request, SET, after_ms)
-        if not told.answers:
+        replies = await self._nodes.ask(request, SET, after_ms)
+        if not replies.answers:
             raise NoLeader("no node has answered")
-        return told
+        return replies
 
     def set_here(self, _request: Request, after_ms: int) -> None:
         self.begin(after_ms)
@@ -123,15 +123,15 @@ class SlowLog:
 
 
 def _shown(slow: Slow, caller: Caller | None) -> dict[str, Any]:
-    told, query, plan = slow.told, slow.query, slow.plan
-    if not sees(caller, told):
+    description, query, plan = slow.description, slow.query, slow.plan
+    if not sees(caller, description):
         query = plan = None
     elif caller is not None:
-        permit = caller.rights.permit(Verb.READ, told["database"], told["collection"] or "")
+        permit = caller.rights.permit(Verb.READ, description["database"], description["collection"] or "")
         if not isinstance(permit, Everything):
-            query, plan = hidden(query), None if reads_some(caller, told) else hidden_plan(plan)
+            query, plan = hidden(query), None if reads_some(caller, description) else hidden_plan(plan)
     return {
-        **shown_to(caller, told),
+        **shown_to(caller, description),
         "took_ms": round(slow.took_ns / NS_PER_MS, 1),
         "status": slow.status,
         "request_id": slow.request_id,
@@ -158,9 +158,9 @@ def _form_of_stage(stage: Any) -> Any:
 
 def _form(value: Any) -> Any:
     if isinstance(value, dict):
-        return {name: _form(part) for name, part in value.items()}
+        return {name: _form(item) for name, item in value.items()}
     if isinstance(value, list):
-        forms = [_form(part) for part in value]
+        forms = [_form(item) for item in value]
         return [HIDDEN] if forms and all(form == HIDDEN for form in forms) else forms
     return HIDDEN
 

@@ -118,7 +118,7 @@ class ReplicaScheduler:
         states = dict(zip([record.group for record in moving], await self._look(moving), strict=True))
         known = {group: state.voters for group, state in states.items() if state is not None}
         # Only now: the wait for silent hosts can outlast a sign of life, and then every node would count as dead.
-        self._look_for_life()
+        self._note_live_nodes()
         view = self._views.view(settled=known, is_alive=self._is_alive, left=self._left(), chosen=self._chosen())
         view = view._replace(nodes={id: self._with_past(node) for id, node in view.nodes.items()})
         await self._conduct_catalog(view)
@@ -330,7 +330,7 @@ class ReplicaScheduler:
 
     # What is alive ----------------------------------------------------------------------------------
 
-    def _look_for_life(self) -> None:
+    def _note_live_nodes(self) -> None:
         """Note which nodes answer. Nodes that this conductor has not checked yet count as alive."""
         now_ns = self._node.clock.now_ns()
         for node in self._directory.nodes():

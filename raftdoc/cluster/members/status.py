@@ -139,11 +139,11 @@ class Status:
         if core.leader != me and self._node.has_lost(core.leader):
             return f"this node does not reach {core.leader}, the leader of group {group}"
         # A node that needs a snapshot cannot learn from the log how far its leader is.
-        told = core.commit_index if core.leader == me else self._node.staleness.applied_index(core.leader, group)
-        if told is None or core.commit_index == 0:
+        reported = core.commit_index if core.leader == me else self._node.staleness.applied_index(core.leader, group)
+        if reported is None or core.commit_index == 0:
             return f"group {group} has not learned from its leader how far it is"
-        lag = max(told, core.commit_index) - replica.machine.applied_index
-        is_behind = lag > READY_LAG_ENTRIES_MAX or core.has_no_room_for(told)
+        lag = max(reported, core.commit_index) - replica.machine.applied_index
+        is_behind = lag > READY_LAG_ENTRIES_MAX or core.has_no_room_for(reported)
         return f"group {group} has {lag} entries to apply" if is_behind else ""
 
     def urls_of(self, record: DatabaseRecord | None) -> tuple[str, ...]:
@@ -161,7 +161,7 @@ class Status:
         """Return whether a node is this one, or a peer that answers: one that hangs is connected, too."""
         return node == self._node.node or self._node.answers(node)
 
-    async def spread(self, index: Index, deadline_ns: int) -> tuple[NodeId, ...]:
+    async def propagate(self, index: Index, deadline_ns: int) -> tuple[NodeId, ...]:
         """Wait until all nodes that can be reached know what this one knows of the catalog. Return the others."""
         index = max(index, self._directory.catalog.applied_index)
         return await self.wait_for(lambda: self.behind(index), deadline_ns)
@@ -191,11 +191,11 @@ class Status:
         database = None if replica.group == CATALOG_GROUP else self._directory.database_of(replica.group)
         members = core.configuration.members()
         replicas = tuple(self._replica(replica, member) for member in sorted(members))
-        part = self._part_of(replica.group)
+        shard = self._shard_number(replica.group)
         size = replica.machine.document_bytes if isinstance(replica.machine, DatabaseMachine) else None
         load = self._node.loads.of(replica.group)
         return GroupStatus(
-            replica.group, database, core.leader, core.term, core.commit_index, replicas, part, size, load
+            replica.group, database, core.leader, core.term, core.commit_index, replicas, shard, size, load
         )
 
     def _group_elsewhere(self, record: GroupRecord) -> GroupStatus:
@@ -210,10 +210,10 @@ class Status:
         database = self._directory.database_of(record.group)
         load = self._node.loads.of(record.group)
         size = None if load is None else load.bytes
-        part = self._part_of(record.group)
-        return GroupStatus(record.group, database, leader, Term(0), Index(0), replicas, part, size, load)
+        shard = self._shard_number(record.group)
+        return GroupStatus(record.group, database, leader, Term(0), Index(0), replicas, shard, size, load)
 
-    def _part_of(self, group: GroupId) -> int | None:
+    def _shard_number(self, group: GroupId) -> int | None:
         """Return the number of the part that a group serves, from 1 on."""
         owner = self._directory.owner_of(group)
         return owner.parts.index(group) + 1 if owner is not None and group in owner.parts else None

@@ -50,37 +50,37 @@ class Status(NamedTuple):
     """Whether a node with a key has had the schedule. From then on, no node writes its backups without one."""
 
 
-def check_place(place: str, folder: PurePath | None) -> None:
+def check_place(destination: str, folder: PurePath | None) -> None:
     """Refuse a place that the nodes must not write to. `folder` is the one for backups, if there is one.
 
     Raises:
         InvalidRequest: says which places there are.
     """
-    if len(place) > PLACE_CHARS_MAX or not place.isprintable():
+    if len(destination) > PLACE_CHARS_MAX or not destination.isprintable():
         raise InvalidRequest(f"to must have at most {PLACE_CHARS_MAX} printable characters", pointer="/to")
-    if "://" in place:
-        _check_url(place)
+    if "://" in destination:
+        _check_url(destination)
         return
-    path = PurePosixPath(place)
+    path = PurePosixPath(destination)
     if not path.is_absolute() or ".." in path.parts:
         raise InvalidRequest(
             f"to must be the URL of an object store, such as s3://bucket/backups, or the whole path of a folder, not "
-            f"{place[:100]!r}",
+            f"{destination[:100]!r}",
             pointer="/to",
         )
-    if not is_allowed(place, folder):
+    if not is_allowed(destination, folder):
         allowed = "to allow one, set backup_folder on each node" if folder is None else f"it must lie in {folder}"
-        raise InvalidRequest(f"nodes may not write backups to {place[:100]}: {allowed}", pointer="/to")
+        raise InvalidRequest(f"nodes may not write backups to {destination[:100]}: {allowed}", pointer="/to")
 
 
-def is_allowed(place: str, folder: PurePath | None) -> bool:
+def is_allowed(destination: str, folder: PurePath | None) -> bool:
     """Return whether a node with this folder for backups, or with none, may write to a valid place."""
-    return "://" in place or (folder is not None and PurePosixPath(place).is_relative_to(folder))
+    return "://" in destination or (folder is not None and PurePosixPath(destination).is_relative_to(folder))
 
 
-def _check_url(place: str) -> None:
+def _check_url(destination: str) -> None:
     try:
-        url = urlsplit(place)
+        url = urlsplit(destination)
         has_more = bool(url.username or url.password or url.query or url.fragment)
     except ValueError:
         raise InvalidRequest("to is not a URL", pointer="/to") from None
@@ -91,9 +91,9 @@ def _check_url(place: str) -> None:
             "backup_credentials",
             pointer="/to",
         )
-    if place.partition("://")[0] not in STORES or not url.netloc:
+    if destination.partition("://")[0] not in STORES or not url.netloc:
         raise InvalidRequest(f"to must be {PLACES}", pointer="/to")
-    if fault := fault_of_url(place):
+    if fault := fault_of_url(destination):
         raise InvalidRequest(fault, pointer="/to")
 
 

@@ -24,16 +24,16 @@ class Restores:
     def __init__(
         self,
         catalog: Catalog,
-        places: Placements,
+        placements: Placements,
         dispatcher: RpcDispatcher,
-        cuts: SnapshotCoordinator,
+        snapshots: SnapshotCoordinator,
         writes: Writes,
         queries: Queries,
     ) -> None:
         self._catalog = catalog
-        self._placements = places
+        self._placements = placements
         self._dispatcher = dispatcher
-        self._cuts = cuts
+        self._snapshots = snapshots
         self._writes = writes
         self._queries = queries
 
@@ -57,10 +57,10 @@ class Restores:
                 # One entry can hold the notes of two attempts.
                 position = revision(Index(noted.entry_index), noted.data)
                 request.attempt = None
-                await self._tell_groups(request, database, commands.set_fence(attempt, noted.time_ms, position))
+                await self._write_to_groups(request, database, commands.set_fence(attempt, noted.time_ms, position))
                 request.attempt = attempt
             if above is not None:
-                await self._tell_groups(request, database, commands.begin_restore(above))
+                await self._write_to_groups(request, database, commands.begin_restore(above))
         except RaftdocError as error:
             is_noted = noted is not None or error.outcome == "applied"
             if is_noted and (takes_over or above is not None):
@@ -77,21 +77,21 @@ class Restores:
         if request.attempt is None or attempt_of(record.options.get(RESTORING)) in (request.attempt, attempt):
             raise Conflict(f"{database} has collections: a restore can only begin in an empty database")
 
-    async def _tell_groups(self, request: Request, database: str, command: bytes) -> None:
+    async def _write_to_groups(self, request: Request, database: str, command: bytes) -> None:
         record = await self._placements.record(database, deadline_ns=request.deadline_ns)
         for group in (record.group, *record.parts):
-            asked = request.in_shard(group) if record.parts else request
-            await self._writes.write(asked, database, command)
+            subrequest = request.in_shard(group) if record.parts else request
+            await self._writes.write(subrequest, database, command)
 
     async def checksums_here(self, request: Request, database: str) -> dict[str, str]:
         if request.snapshot is None:
             return await self._queries.checksums(request, database)
         assert request.shard is not None, database
-        with self._cuts.pins.reading(request, request.shard) as reader, closing(reader.checksums()) as steps:
+        with self._snapshots.pins.reading(request, request.shard) as reader, closing(reader.checksums()) as steps:
             return await self._queries.finish(steps, Budget(), request.deadline_ns)
 
     async def checksums_over_shards(self, request: Request, database: str) -> dict[str, str]:
         """Return the checksums of all parts together: with the consistency `snapshot`, as of one moment."""
-        found = await self._cuts.read_each(rpcs.CHECKSUMS, request, database)
+        found = await self._snapshots.read_each(rpcs.CHECKSUMS, request, database)
         names = dict.fromkeys([name for each in found for name in each])
         return {name: added([each[name] for each in found if name in each]) for name in names}

@@ -41,11 +41,11 @@ class BackupSchedules:
         return found
 
     async def set(
-        self, request: Request, database: str, place: str, settings: dict[str, Any]
+        self, request: Request, database: str, destination: str, settings: dict[str, Any]
     ) -> tuple[bool, BackupSchedule]:
         """Have a database backed up; return whether it had no schedule before, and the schedule."""
         # If its outcome is unknown, the command is sent again. Without the key, it would undo a change in between.
-        command = commands.set_backup(database, place, settings, idempotency=self._router.own_key(CATALOG_GROUP))
+        command = commands.set_backup(database, destination, settings, idempotency=self._router.own_key(CATALOG_GROUP))
         created = await self._write(request, database, command, is_repeatable=True)
         with applied():
             return created, await self.get(request, database)

@@ -48,7 +48,7 @@ class Catalog:
         options.
 
         Raises:
-            UnknownOption: `options` has another member than `parts`.
+            UnknownOption: `options` has another member than `shards`.
             InvalidRequest: the number of parts is not possible.
             Conflict: it is being dropped.
             LimitReached: the cluster has as many databases as it may, or a node would have too many groups.
@@ -57,14 +57,14 @@ class Catalog:
         shard_count = options.get("parts", 1)
         assert isinstance(shard_count, int), shard_count
         await self._router.catalog_barrier(request)
-        (replicas, leader), *parts = await self._placements(name, shard_count, request.deadline_ns)
+        (replicas, leader), *shards = await self._placements(name, shard_count, request.deadline_ns)
         command = commands.create_database(
             name,
             options,
             replicas=replicas,
             preferred_leader=leader,
             replica_count=self._replica_count,
-            parts=parts,
+            parts=shards,
             node_groups_max=self._node_groups_max,
             idempotency=request.idempotency,
         )
@@ -116,8 +116,8 @@ class Catalog:
     async def finish_opening(self, record: DatabaseRecord, deadline_ns: int) -> None:
         """Tell the groups of a database with parts what they serve, then open it. Safe to repeat."""
         groups = [(record.group, None), *zip(record.parts, spans(len(record.parts)), strict=True)]
-        told = [self._router.write(group, commands.serve(span), deadline_ns, has_key=True) for group, span in groups]
-        outcomes = await fan_out(told)
+        writes = [self._router.write(group, commands.serve(span), deadline_ns, has_key=True) for group, span in groups]
+        outcomes = await fan_out(writes)
         for outcome in outcomes:
             result_of(outcome, {"database": record.name})
         command = commands.open_database(record.name, record.group)
@@ -168,7 +168,7 @@ class Catalog:
             if self._node.node in record.replicas:
                 await self._router.hosted(record.group, deadline_ns)
             await self._router.write(record.group, command, deadline_ns, has_key=True)
-            await fan_out(self._router.write(part, command, deadline_ns, has_key=True) for part in record.parts)
+            await fan_out(self._router.write(shard, command, deadline_ns, has_key=True) for shard in record.parts)
         except (NotFound, OutcomeUnknown):
             await self._router.read_barrier(CATALOG_GROUP, deadline_ns)
             if self._directory.group_record(record.group) is None:
@@ -209,13 +209,13 @@ class Catalog:
     def _info(self, record: DatabaseRecord) -> DatabaseInfo:
         placement, options = record.placement, record.options
         groups, loads = self._directory.catalog.groups, self._node.loads
-        parts = tuple(
+        shards = tuple(
             [
-                ShardInfo(part, groups[part].placement, self._leaders.shown(part), load=loads.of(part))
-                for part in record.parts
+                ShardInfo(shard, groups[shard].placement, self._leaders.shown(shard), load=loads.of(shard))
+                for shard in record.parts
             ]
         )
-        return DatabaseInfo(record.name, record.group, record.created_ms, options, placement, parts)
+        return DatabaseInfo(record.name, record.group, record.created_ms, options, placement, shards)
 
     def _record(self, name: str) -> DatabaseRecord:
         record = self._directory.database(name)
@@ -254,7 +254,9 @@ def checked_options(options: dict[str, Any]) -> dict[str, Any]:
     for name in options:
         if name != "parts":
             raise unknown_member(name, ("parts",))
-    parts = options.get("parts", 1)
-    if type(parts) is not int or not 1 <= parts <= SHARDS_MAX:
-        raise InvalidRequest(f"parts must be a number from 1 to {SHARDS_MAX}, not {shown(parts)}", pointer="/parts")
-    return {} if parts == 1 else {"parts": parts}
+    shard_count = options.get("parts", 1)
+    if type(shard_count) is not int or not 1 <= shard_count <= SHARDS_MAX:
+        raise InvalidRequest(
+            f"parts must be a number from 1 to {SHARDS_MAX}, not {shown(shard_count)}", pointer="/parts"
+        )
+    return {} if shard_count == 1 else {"parts": shard_count}

@@ -50,7 +50,7 @@ class Janitor:
         directory: Directory,
         router: Router,
         catalog: Catalog,
-        home: PrimaryShard,
+        primary: PrimaryShard,
         platform: Platform,
         settings: NodeSettings,
         releases: Releases,
@@ -61,7 +61,7 @@ class Janitor:
         self._directory = directory
         self._router = router
         self._catalog = catalog
-        self._home = home
+        self._primary = primary
         self._me = settings.me
         self._cluster_id = settings.cluster_id
         self._reconcile = reconcile
@@ -191,11 +191,11 @@ class Janitor:
         owner = self._directory.owner_of(replica.group)
         if owner is None:
             return
-        await self._home.settle(owner, self._deadline_ns())
+        await self._primary.settle(owner, self._deadline_ns())
         if owner.group != replica.group and machine.unsettled():
             # This part has lost the end of its log, and home does not know what it has lost with that.
             await self._router.write(owner.group, commands.begin_epoch(0), self._deadline_ns(), has_key=True)
-            await self._home.settle(owner, self._deadline_ns())
+            await self._primary.settle(owner, self._deadline_ns())
 
     async def _open_collections(self) -> None:
         """Open the collections whose drop was begun by a node that is lost."""

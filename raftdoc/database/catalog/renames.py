@@ -30,10 +30,10 @@ from raftdoc.statemachine.outcome import Outcome
 
 class Renames:
     def __init__(
-        self, directory: Directory, places: Placements, dispatcher: RpcDispatcher, catalog: Catalog, status: Status
+        self, directory: Directory, placements: Placements, dispatcher: RpcDispatcher, catalog: Catalog, status: Status
     ) -> None:
         self._directory = directory
-        self._placements = places
+        self._placements = placements
         self._dispatcher = dispatcher
         self._catalog = catalog
         self._status = status
@@ -61,7 +61,7 @@ class Renames:
         if is_served:
             with applied():
                 await self._retire(name, to, deadline_ns)
-        await self._status.spread(outcome.entry_index, deadline_ns)
+        await self._status.propagate(outcome.entry_index, deadline_ns)
         return outcome, info
 
     async def _retire(self, name: str, to: str, deadline_ns: int) -> None:

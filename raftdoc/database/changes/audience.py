@@ -51,7 +51,7 @@ class Interest(Generic[Waiter]):
     def hear(self, change: Change, parsed: Parsed) -> bool:
         """Take a change if the feeds tell of it; return whether they do."""
         try:
-            operation = self.scope.tell(change, parsed)
+            operation = self.scope.operation_of(change, parsed)
         except QueryOverBudget:
             # Each feed finds that by itself, and says it to its reader.
             self.byte_count = BATCH_BYTES
@@ -68,15 +68,15 @@ class Interest(Generic[Waiter]):
 class _Listeners:
     """Interests in one collection, or in all."""
 
-    __slots__ = ("asked", "by_path")
+    __slots__ = ("by_path", "unindexed")
 
     def __init__(self) -> None:
-        self.asked: Names = {}
+        self.unindexed: Names = {}
         self.by_path: dict[str, tuple[IndexKeyMaker, dict[bytes, Names]]] = {}
 
     def names(self, path: str | None, value: bytes) -> Names:
         """Return where an interest in a value at a path belongs."""
-        return self.asked if path is None else self.by_path[path][1].setdefault(value, {})
+        return self.unindexed if path is None else self.by_path[path][1].setdefault(value, {})
 
     def discard(self, interest: Interest[Any]) -> None:
         path, value = interest.path, interest.value
@@ -89,7 +89,7 @@ class _Listeners:
 
     def of(self, change: Change, parsed: Parsed) -> Iterator[Interest[Any]]:
         """Yield those that a change may mean something to."""
-        yield from self.asked.values()
+        yield from self.unindexed.values()
         if not self.by_path:
             return
         if change.old is None and change.operation != "insert":
@@ -157,7 +157,7 @@ class Audience(Generic[Waiter]):
         del self._interests[interest.scope.name]
         listeners = self._listeners[interest.scope.collection]
         listeners.discard(interest)
-        if not listeners.asked and not listeners.by_path:
+        if not listeners.unindexed and not listeners.by_path:
             del self._listeners[interest.scope.collection]
 
     def interests(self) -> list[Interest[Waiter]]:

@@ -35,7 +35,7 @@ LOOKED_AT_BYTES_MAX: Final = 16 * 1024 * 1024
 """The same for their bytes. A feed that cannot read one batch before its deadline never gets further."""
 AT_ONCE_MAX: Final = 64
 """Those that are gone over on the loop; then a thread goes on."""
-PART_BYTES_MIN: Final = 16 * 1024
+SHARD_BYTES_MIN: Final = 16 * 1024
 """Of a batch of one part: all parts together have one batch, or this for each."""
 SNAPSHOTS_AT_ONCE: Final = 2
 """How many groups tell their documents at the same time: a token names the last document of each of them."""
@@ -145,7 +145,9 @@ class Changes(Protocol):
 class Documents(Protocol):
     """The documents as of the same moment."""
 
-    def after(self, place: tuple[str, bytes], collection: str | None) -> Iterator[tuple[str, bytes, StoredDocument]]:
+    def after(
+        self, start_key: tuple[str, bytes], collection: str | None
+    ) -> Iterator[tuple[str, bytes, StoredDocument]]:
         """Yield (collection, id key, document) behind a place, in this order; of one collection, or of all."""
         ...
 
@@ -241,7 +243,7 @@ class _Writer:
         self._byte_count = 0
         self._event_bytes = EVENT_BYTES + POSITION_BYTES * scope.subject.shard_count
         sharing = min(scope.subject.shard_count, SNAPSHOTS_AT_ONCE) if has_documents else scope.subject.shard_count
-        self._bytes_max = min(BATCH_BYTES, max(PART_BYTES_MIN, BATCH_BYTES // max(sharing, 1)))
+        self._bytes_max = min(BATCH_BYTES, max(SHARD_BYTES_MIN, BATCH_BYTES // max(sharing, 1)))
         self._looked_at = 0
         self._read_bytes = 0
         """Also of what the feed leaves out."""
@@ -270,7 +272,7 @@ class _Writer:
         scope = self._scope
         if not scope.hears(change):
             return
-        operation = scope.tell(change)
+        operation = scope.operation_of(change)
         is_to_come = watermark is not None and (change.collection, change.id_key) > watermark
         if operation is not None and (not is_to_come or operation in ABOVE_WATERMARK):
             self._add(event_of(change, operation, scope, watermark))

@@ -70,16 +70,18 @@ def _is_limited(request: Request, database: str, scope: Scope) -> bool:
     return scope.filter is not None and filter_of(request, Verb.READ, database, scope.collection or "") is not None
 
 
-def redacted_batch(request: Request, database: str, told: FeedBatch) -> FeedBatch:
+def redacted_batch(request: Request, database: str, feed_batch: FeedBatch) -> FeedBatch:
     """Return what the caller of a request may know of the names of collections that were renamed."""
-    if request.caller is None or not any(event.to for event in told.batch.events):
-        return told
+    if request.caller is None or not any(event.to for event in feed_batch.batch.events):
+        return feed_batch
 
     def shown(name: str) -> str:
         return name if sees(request, database, name) else ""
 
-    events = [event._replace(collection=shown(event.collection), to=shown(event.to)) for event in told.batch.events]
-    return told._replace(batch=told.batch._replace(events=tuple(events)))
+    events = [
+        event._replace(collection=shown(event.collection), to=shown(event.to)) for event in feed_batch.batch.events
+    ]
+    return feed_batch._replace(batch=feed_batch.batch._replace(events=tuple(events)))
 
 
 def _ended(scope: Scope, reached: Reached | Joint) -> Batch:
@@ -224,9 +226,9 @@ class Feeds:
             reached = self._dated(replica, reached)
             left_ns = until_ns - self._now_ns()
             if left_ns > 0 and reached.watermark is None and tail.is_before(reached.position) and not self._is_ending:
-                told = await tail.wait(scope, reached.position, left_ns / NS_PER_S)
-                if told is not None:
-                    return Batch(told.events, self._dated(replica, told.reached))
+                feed_batch = await tail.wait(scope, reached.position, left_ns / NS_PER_S)
+                if feed_batch is not None:
+                    return Batch(feed_batch.events, self._dated(replica, feed_batch.reached))
             # A large write sends all feeds here at once, and a feed over parts comes for each part.
             await self._throttle.wait()
             batch = await self._read(replica, scope, reached, deadline_ns)

@@ -30,14 +30,14 @@ class _Group:
 
     __slots__ = ("aligned", "end", "events", "place")
 
-    def __init__(self, place: int | None, told: FeedBatch) -> None:
-        self.place = place
-        self.events = deque(told.batch.events)
-        self.end = told.batch.reached
-        self.aligned = told.aligned
+    def __init__(self, first_hash: int | None, feed_batch: FeedBatch) -> None:
+        self.place = first_hash
+        self.events = deque(feed_batch.batch.events)
+        self.end = feed_batch.batch.reached
+        self.aligned = feed_batch.aligned
 
     @property
-    def told_before(self) -> int:
+    def reported_before(self) -> int:
         """The position before which nothing is left to tell."""
         return self.events[0].reached.position - 1 if self.events else self.end.position
 
@@ -64,13 +64,13 @@ class Joined(NamedTuple):
     """Something was told by a group, and waits for another one."""
 
 
-def join(places: Sequence[int | None], starts: Sequence[Reached], told: Sequence[FeedBatch]) -> Joined:
+def join(first_hashes: Sequence[int | None], starts: Sequence[Reached], feed_batches: Sequence[FeedBatch]) -> Joined:
     """Return what comes next in the feed over home and all parts, in this order; `starts` is how far it was.
 
-    `told` is what each group has behind that.
+    `feed_batches` is what each group has behind that.
     """
-    groups = list(map(_Group, places, told))
-    home, *parts = groups
+    groups = list(map(_Group, first_hashes, feed_batches))
+    primary, *shards = groups
     reached = list(starts)
     events: list[Event] = []
     ready: list[tuple[int, int]] = []
@@ -87,7 +87,7 @@ def join(places: Sequence[int | None], starts: Sequence[Reached], told: Sequence
         if not group.events:
             assert isinstance(group.end, Reached)
             reached[number] = group.end
-        elif group.events[0].operation == ("drop" if group is home else ALIGN):
+        elif group.events[0].operation == ("drop" if group is primary else ALIGN):
             held.add(number)
         else:
             heappush(ready, (group.events[0].time_ms, number))
@@ -95,9 +95,9 @@ def join(places: Sequence[int | None], starts: Sequence[Reached], told: Sequence
     def is_free(number: int) -> bool:
         event = groups[number].events[0]
         if number:
-            return home.told_before >= end_of(Index(event.revision))
+            return primary.reported_before >= end_of(Index(event.revision))
         index = Index(event.reached.position >> REVISION_ORDINAL_BITS)
-        return all(part.follows(index) for part in parts)
+        return all(shard.follows(index) for shard in shards)
 
     for number in range(len(groups)):
         look_at(number)
@@ -114,7 +114,7 @@ def join(places: Sequence[int | None], starts: Sequence[Reached], told: Sequence
         reached[number] = event.reached
         now = joint(number)
         # Home alone tells of a drop, and the last group that is through with its documents says `ready`.
-        is_for_primary = event.operation == "drop" and groups[number] is not home
+        is_for_primary = event.operation == "drop" and groups[number] is not primary
         if event.operation != ALIGN and not is_for_primary and (event.operation != "ready" or now.watermark is None):
             events.append(event._replace(reached=now))
         look_at(number)

@@ -16,10 +16,10 @@ from raftdoc.routing.rpc.encoding import (
 )
 
 
-def _decode_told(value: Plain) -> FeedBatch:
+def _decode_batch(value: Plain) -> FeedBatch:
     epoch, (events, reached), aligned, _, ends = value
-    told = [Event(operation, Reached(*its_reached), *rest) for operation, its_reached, *rest in events]
-    return FeedBatch(epoch, Batch(tuple(told), Reached(*reached)), Index(aligned), ends=tuple(ends))
+    decoded = [Event(operation, Reached(*its_reached), *rest) for operation, its_reached, *rest in events]
+    return FeedBatch(epoch, Batch(tuple(decoded), Reached(*reached)), Index(aligned), ends=tuple(ends))
 
 
 def _encode_feed(arguments: Sequence[Any]) -> Plain:
@@ -36,5 +36,5 @@ def _decode_feed(arguments: Sequence[Any]) -> Sequence[Any]:
 
 
 FOLLOW: Final[Kind[FeedBatch]] = Kind(
-    "follow", unchanged, _decode_told, encode_arguments=_encode_feed, decode_arguments=_decode_feed, is_patient=True
+    "follow", unchanged, _decode_batch, encode_arguments=_encode_feed, decode_arguments=_decode_feed, is_patient=True
 )

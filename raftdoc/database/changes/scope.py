@@ -66,11 +66,11 @@ class Scope:
         self.collection = subject.collection
         self.filter: Filter | None = None
         if subject.filter is not None:
-            asked = parse_filter(subject.filter, "/filter", limits=SHORT).checked()
-            if not is_portable(asked.root):
+            parsed_filter = parse_filter(subject.filter, "/filter", limits=SHORT).checked()
+            if not is_portable(parsed_filter.root):
                 detail = "the filter of a feed compares values: it has no $regex, $expr or $jsonSchema"
                 raise InvalidQuery(detail, pointer="/filter", mongo_code=BAD_VALUE)
-            self.filter = None if asked.is_everything else asked
+            self.filter = None if parsed_filter.is_everything else parsed_filter
         self.needs_old = subject.with_old or self.filter is not None
         """Whether the change log has to keep what documents were before."""
         text = encode_json([subject.collection, subject.filter if self.filter else None, *[True] * subject.with_old])
@@ -113,7 +113,7 @@ class Scope:
         """
         return self.filter is None or self.filter.judge(parse(document))[0]
 
-    def tell(self, change: Change, parse: Parse = orjson.loads) -> str | None:
+    def operation_of(self, change: Change, parse: Parse = orjson.loads) -> str | None:
         """Return what the feed calls a change of one of its collections. None: the feed does not tell it.
 
         Raises:

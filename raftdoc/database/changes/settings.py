@@ -31,30 +31,30 @@ class ChangeSettings:
     def __init__(
         self,
         directory: Directory,
-        places: Placements,
+        placements: Placements,
         dispatcher: RpcDispatcher,
         reads: Reads,
         writes: Writes,
-        home: PrimaryShard,
+        primary: PrimaryShard,
     ) -> None:
         self._directory = directory
-        self._placements = places
+        self._placements = placements
         self._dispatcher = dispatcher
         self._reads = reads
         self._writes = writes
-        self._home = home
+        self._primary = primary
 
     async def info(self, request: Request, database: str) -> ChangesInfo | None:
         """Return the settings as they are; None: the group of the database does not answer now."""
         if self._directory.level < CALLS_SINCE:
             return ChangesInfo(is_on=False)
         # What the answer says of the state that it is of is the catalog's.
-        asked = replace(request, deadline_ns=min(request.deadline_ns, self._reads.now_ns() + PATIENCE_NS))
+        subrequest = replace(request, deadline_ns=min(request.deadline_ns, self._reads.now_ns() + PATIENCE_NS))
         try:
-            info = await self._dispatcher.do(CHANGES, asked, database)
+            info = await self._dispatcher.do(CHANGES, subrequest, database)
         except NOT_NOW:
             return None
-        request.take_in_age(asked)
+        request.take_in_age(subrequest)
         return info
 
     async def info_here(self, request: Request, database: str) -> ChangesInfo:
@@ -89,7 +89,7 @@ class ChangeSettings:
         outcome = await self._writes.write(on_primary, database, command)
         request.take_in(on_primary)
         try:
-            await self._home.settle(record, request.deadline_ns)
+            await self._primary.settle(record, request.deadline_ns)
         except RaftdocError as error:
             # Not `applied`: the caller would rely on changes that a part does not keep yet.
             error.outcome = "unknown"

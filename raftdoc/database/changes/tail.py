@@ -82,7 +82,7 @@ class Recent:
         events = []
         for change, parsed in self._changes:
             if change.position > start and scope.hears(change):
-                operation = scope.tell(change, parsed)
+                operation = scope.operation_of(change, parsed)
                 if operation is not None:
                     events.append(event_of(change, operation, scope))
         return tuple(events)
@@ -98,7 +98,7 @@ class Tail:
         self.replica = replica
         self.position = 0
         """Up to which changes were read, or are being read."""
-        self._told = 0
+        self._delivered = 0
         """Up to which all who wait were told."""
         self._recent = Recent()
         self._audience: Audience[Waiter] = Audience()
@@ -108,7 +108,7 @@ class Tail:
         self._going: list[Waiter] = []
         self._alarms: dict[int, dict[Waiter, None]] = {}
         """By the number of the moment at which they ring."""
-        self._asked: tuple[NodeId | None, int] = None, 0
+        self._notified: tuple[NodeId | None, int] = None, 0
         """Which leader was asked to tell of its commits at once, and until when that is good."""
         self._task: asyncio.Task[None] | None = None
         self._changed_ms: dict[int, int] = {}
@@ -139,7 +139,7 @@ class Tail:
             RaftdocError: the replica is no longer here, or the node stops.
         """
         if self._task is None:
-            self.position = self._told = start
+            self.position = self._delivered = start
             self._recent.clear(start)
             self._task = self._loop.create_task(self._follow())
             self._task.add_done_callback(self._ended)
@@ -184,7 +184,7 @@ class Tail:
 
     def _expire(self, waiter: Waiter) -> None:
         if not waiter.future.done():
-            waiter.future.set_result(Batch((), Reached(max(waiter.start, self._told))))
+            waiter.future.set_result(Batch((), Reached(max(waiter.start, self._delivered))))
 
     def _leave(self, waiter: Waiter) -> None:
         waiters = self._alarms.get(waiter.alarm)
@@ -215,10 +215,10 @@ class Tail:
     def _ask_for_commits(self) -> None:
         """Have the leader tell this node of its commits at once: else that takes until its next heartbeat."""
         leader, now_ns = self.replica.core.leader, self._node.clock.now_ns()
-        asked, until_ns = self._asked
-        if leader in (None, self._node.node) or (leader == asked and now_ns + PATIENCE_NS < until_ns):
+        notified, until_ns = self._notified
+        if leader in (None, self._node.node) or (leader == notified and now_ns + PATIENCE_NS < until_ns):
             return
-        self._asked = leader, now_ns + AWAITED_MS * NS_PER_MS
+        self._notified = leader, now_ns + AWAITED_MS * NS_PER_MS
         self._node.send(leader, self.replica.group, CommitsAwaited(AWAITED_MS))
 
     def _ended(self, task: asyncio.Task[None]) -> None:
@@ -261,7 +261,7 @@ class Tail:
             self._wake(self._audience.interests(), None)
         else:
             self._wake(found, Reached(end), after)
-        self._told = end
+        self._delivered = end
         self._settle()
 
     def _wake(self, interests: list[Interest[Waiter]], reached: Reached | None, after: int = 0) -> None:

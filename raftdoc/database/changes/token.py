@@ -23,7 +23,7 @@ from raftdoc.errors import AccessDenied, DatabaseReplaced, InvalidCursor
 from raftdoc.ids import GroupId
 
 FORM: Final = 1
-FIRST_PLACE: Final = 0
+FIRST_HASH: Final = 0
 EPOCH_BYTES: Final = 8
 ROW_FILTER_BYTES: Final = 8
 NOTHING_LOST: Final = bytes(EPOCH_BYTES)
@@ -99,24 +99,24 @@ def encode_token(incarnation: bytes, scope: bytes, reached: Reached | Joint) -> 
     if reached.watermark is None:
         scope = b""
     if isinstance(reached, Joint):
-        ranges = b"".join(map(_range, _places(len(reached.groups)), reached.groups))
+        ranges = b"".join(map(_range, _first_hashes(len(reached.groups)), reached.groups))
         count = len(reached.groups)
     else:
-        ranges, count = _range(FIRST_PLACE, reached), 1
+        ranges, count = _range(FIRST_HASH, reached), 1
     array = bytes((0x90 | count,)) if count < 16 else b"\xdc%b" % count.to_bytes(2, "big")
     head: bytes = msgpack.packb((FORM, incarnation, scope, ()))
     return head[:-1] + array + ranges
 
 
 @lru_cache(maxsize=1024)
-def _range(place: int | None, reached: Reached) -> bytes:
+def _range(first_hash: int | None, reached: Reached) -> bytes:
     """Return what a token says of one range. Of many parts, from event to event only one moves."""
-    encoded: bytes = msgpack.packb((place, *reached))
+    encoded: bytes = msgpack.packb((first_hash, *reached))
     return encoded
 
 
 @cache
-def _places(group_count: int) -> tuple[int | None, ...]:
+def _first_hashes(group_count: int) -> tuple[int | None, ...]:
     """Return the first place of each group: of home, then of the parts."""
     return None, *[span.lo for span in spans(group_count - 1)]
 
@@ -145,7 +145,7 @@ def is_in_epoch(joint: bytes, number: int, epoch: bytes) -> bool:
 
 def decode_token(token: bytes, incarnation: bytes, scope: bytes) -> Reached:
     """Return how far the feed of a token was, in a database of one group. Raises as `decode_joint` does."""
-    epoch, (reached,) = _decode(token, incarnation, scope, (FIRST_PLACE,))
+    epoch, (reached,) = _decode(token, incarnation, scope, (FIRST_HASH,))
     if epoch != incarnation:
         raise DatabaseReplaced(REPLACED)
     return reached
@@ -160,11 +160,11 @@ def decode_joint(token: bytes, incarnation: bytes, scope: bytes, shard_count: in
         InvalidCursor: it is of another feed, or of a form that this release does not know.
         DatabaseReplaced: it is of an earlier database of this name, which was dropped or restored since.
     """
-    return _decode(token, incarnation, scope, _places(shard_count + 1))
+    return _decode(token, incarnation, scope, _first_hashes(shard_count + 1))
 
 
 def _decode(
-    token: bytes, incarnation: bytes, scope: bytes, places: Sequence[int | None]
+    token: bytes, incarnation: bytes, scope: bytes, first_hashes: Sequence[int | None]
 ) -> tuple[bytes, tuple[Reached, ...]]:
     try:
         form, its_incarnation, its_scope, ranges = msgpack.unpackb(token, use_list=False)
@@ -174,7 +174,7 @@ def _decode(
         is_known = False
     if not is_known:
         raise InvalidCursor("the token is of a form that this release does not know", pointer="/since")
-    if not its_incarnation.startswith(incarnation) or [first for first, *_ in ranges] != [*places]:
+    if not its_incarnation.startswith(incarnation) or [first for first, *_ in ranges] != [*first_hashes]:
         raise DatabaseReplaced(REPLACED)
     if its_scope != scope and any(each.watermark is not None for each in reached):
         detail = (

@@ -51,11 +51,11 @@ class _Unsettled(Exception):
 class _Waiter:
     """A request that waits for a cut."""
 
-    __slots__ = ("cut", "deadline_ns")
+    __slots__ = ("deadline_ns", "snapshot")
 
     def __init__(self, deadline_ns: int) -> None:
         self.deadline_ns = deadline_ns
-        self.cut: ConsistentSnapshot | None = None
+        self.snapshot: ConsistentSnapshot | None = None
 
 
 class _Line:
@@ -74,11 +74,13 @@ class _Line:
 
 
 class SnapshotCoordinator:
-    def __init__(self, node: Node, router: Router, places: Placements, dispatcher: RpcDispatcher, begin: Begin) -> None:
+    def __init__(
+        self, node: Node, router: Router, placements: Placements, dispatcher: RpcDispatcher, begin: Begin
+    ) -> None:
         self._node = node
         self._now_ns = node.clock.now_ns
         self._router = router
-        self._placements = places
+        self._placements = placements
         self._dispatcher = dispatcher
         self._begin = begin
         self._lines: dict[GroupId, _Line] = {}
@@ -115,24 +117,24 @@ class SnapshotCoordinator:
         """
         attempt = 0
         while True:
-            cut = await self.take(request, database)
-            asked = replace(request, snapshot=cut)
+            snapshot = await self.take(request, database)
+            subrequest = replace(request, snapshot=snapshot)
             try:
-                found = await act(asked)
+                found = await act(subrequest)
             except _Unsettled:
                 reason = Unavailable(f"the parts of {database} do not have the same collections yet")
                 await self._router.back_off(attempt, request.deadline_ns, reason)
             except RaftdocError as error:
                 if not goes_on(error):
-                    request.take_in(asked)
+                    request.take_in(subrequest)
                     raise
                 # What was read is not in the answer, so this must not name it.
                 await self._router.back_off(attempt, request.deadline_ns, error)
             else:
-                request.take_in(asked)
+                request.take_in(subrequest)
                 return found
             finally:
-                self.let_go(request, database, cut)
+                self.let_go(request, database, snapshot)
             attempt += 1
 
     async def read_each(self, kind: Kind[Result], request: Request, database: str, *arguments: Any) -> list[Result]:
@@ -145,12 +147,12 @@ class SnapshotCoordinator:
             record = await self._placements.record(database, deadline_ns=request.deadline_ns)
             return await self._dispatcher.do_in_each((record.group, *record.parts), kind, request, database, *arguments)
 
-        async def act(asked: Request) -> list[Result]:
-            assert asked.snapshot is not None, database
-            await self.check_settled(asked, database)
-            places = asked.snapshot.pinned
+        async def act(subrequest: Request) -> list[Result]:
+            assert subrequest.snapshot is not None, database
+            await self.check_settled(subrequest, database)
+            pinned = subrequest.snapshot.pinned
             return await fan_out(
-                self._dispatcher.do_at(each.node, each.group, kind, asked, database, *arguments) for each in places
+                self._dispatcher.do_at(each.node, each.group, kind, subrequest, database, *arguments) for each in pinned
             )
 
         return await self.read(request, database, act)
@@ -161,30 +163,30 @@ class SnapshotCoordinator:
         If one has not, this ends the act, and `read` does it again with another cut.
         """
         assert request.snapshot is not None, database
-        home = request.snapshot.pinned[0]
+        primary = request.snapshot.pinned[0]
         # A copy of the request: the answer does not depend on the documents of home.
-        if not await self._dispatcher.do_at(home.node, home.group, rpcs.IS_SETTLED, replace(request), database):
+        if not await self._dispatcher.do_at(primary.node, primary.group, rpcs.IS_SETTLED, replace(request), database):
             raise _Unsettled
 
-    def let_go(self, request: Request, database: str, cut: ConsistentSnapshot) -> None:
+    def let_go(self, request: Request, database: str, snapshot: ConsistentSnapshot) -> None:
         """Have all nodes forget what they keep for a request."""
-        places = {place.node: place for place in cut.pinned}
-        self._begin(self._let_go(request, database, places.values(), cut.pin.snapshot, cut.pin.ticket))
+        pinned = {each.node: each for each in snapshot.pinned}
+        self._begin(self._let_go(request, database, pinned.values(), snapshot.pin.snapshot, snapshot.pin.ticket))
 
     # The node that leads home -----------------------------------------------------------------------
 
     async def take_here(self, request: Request, database: str) -> ConsistentSnapshot:
-        home = request.shard
-        assert home is not None, database
-        line, waiter = self._lines.setdefault(home, _Line()), _Waiter(request.deadline_ns)
+        primary = request.shard
+        assert primary is not None, database
+        line, waiter = self._lines.setdefault(primary, _Line()), _Waiter(request.deadline_ns)
         line.waiting.append(waiter)
         try:
             async with asyncio.timeout(max(0, request.deadline_ns - self._now_ns()) / NS_PER_S):
-                while waiter.cut is None:
+                while waiter.snapshot is None:
                     if line.trying is not None and not line.trying.done():
                         await asyncio.wait([line.trying])
                         continue
-                    own = line.trying = asyncio.create_task(self._try_for_all(request, database, home, line))
+                    own = line.trying = asyncio.create_task(self._try_for_all(request, database, primary, line))
                     await asyncio.wait([own])
                     if (error := own.result()) is not None:
                         raise error
@@ -196,70 +198,70 @@ class SnapshotCoordinator:
                 line.waiting.remove(waiter)
             if not line.waiting and line.trying is not None:
                 line.trying.cancel()
-        assert waiter.cut is not None
-        return waiter.cut
+        assert waiter.snapshot is not None
+        return waiter.snapshot
 
-    async def _try_for_all(self, request: Request, database: str, home: GroupId, line: _Line) -> RaftdocError | None:
+    async def _try_for_all(self, request: Request, database: str, primary: GroupId, line: _Line) -> RaftdocError | None:
         """Do a try in the name of a request, also beyond the end of this request. Return the error that it gets.
 
         After an outage, the first request in the line is always about to expire. If each try ended with it, steady
         readers would never get a cut again.
         """
-        asked = replace(request, deadline_ns=request.deadline_ns + TRY_MS_MAX * NS_PER_MS, cancellation=None)
+        subrequest = replace(request, deadline_ns=request.deadline_ns + TRY_MS_MAX * NS_PER_MS, cancellation=None)
         try:
-            await self._try(asked, database, home, line)
+            await self._try(subrequest, database, primary, line)
         except RaftdocError as error:
             return error
         return None
 
-    async def _try(self, request: Request, database: str, home: GroupId, line: _Line) -> None:
+    async def _try(self, request: Request, database: str, primary: GroupId, line: _Line) -> None:
         """Take a cut for all who wait now, unless something is in the way."""
         await asyncio.sleep(max(0, line.free_ns - self._now_ns()) / NS_PER_S)
         record = await self._placements.record(database, deadline_ns=request.deadline_ns)
-        if record.group != home:
+        if record.group != primary:
             # Safety: a cut with the parts of the other one would be of no database.
             raise Unavailable(f"another database is called {database} now", retry_after_ms=100)
         # Safety: who comes later may have seen what the cut does not have.
         sharing = line.waiting[:SHARED_MAX]
         keep_ms = (max(waiter.deadline_ns for waiter in sharing) - self._now_ns()) // NS_PER_MS
-        name = self._name(home)
+        name = self._name(primary)
         try:
             hold_ms = doubled(HOLD_MS, line.failed_count, bound=HOLD_MS_MAX)
-            groups = home, *record.parts
+            groups = primary, *record.parts
             if line.failed_count:
                 # Writes do not wait for a part that has no leader.
                 await self._hold(request, database, groups, name, 0, hold_ms)
-            places = await self._cut(request, database, groups, name, len(sharing), keep_ms, hold_ms)
+            pinned = await self._pin_all(request, database, groups, name, len(sharing), keep_ms, hold_ms)
         except (Unavailable, DeadlineExceeded) as error:
             log.debug("no cut database=%s reason=%s", database, error)
             line.failed_count += 1
             line.reason = error.detail
-            if isinstance(error, NotLeader) and error.group == home:
+            if isinstance(error, NotLeader) and error.group == primary:
                 raise
         else:
             line.failed_count = 0
             self.taken_count += 1
             for ticket, waiter in enumerate(sharing):
-                waiter.cut = ConsistentSnapshot(Pin(name, ticket), places)
+                waiter.snapshot = ConsistentSnapshot(Pin(name, ticket), pinned)
             # Some may have given up meanwhile, so the others stand elsewhere now.
-            line.waiting = [waiter for waiter in line.waiting if waiter.cut is None]
+            line.waiting = [waiter for waiter in line.waiting if waiter.snapshot is None]
         finally:
             pause_s = doubled(PAUSE_S, line.failed_count, bound=PAUSE_S_MAX)
             line.free_ns = self._now_ns() + int(pause_s * NS_PER_S)
 
-    def _name(self, home: GroupId) -> str:
+    def _name(self, primary: GroupId) -> str:
         """Return a name that no other cut has.
 
         Raises:
             NotLeader: another node leads home.
         """
-        replica = self._node.replicas.get(home)
+        replica = self._node.replicas.get(primary)
         if replica is None or not replica.is_leader:
-            raise NotLeader(home, None if replica is None else replica.core.leader)
+            raise NotLeader(primary, None if replica is None else replica.core.leader)
         self._count += 1
-        return f"{home}.{replica.core.term}.{self._count}"
+        return f"{primary}.{replica.core.term}.{self._count}"
 
-    async def _cut(
+    async def _pin_all(
         self,
         request: Request,
         database: str,
@@ -270,13 +272,13 @@ class SnapshotCoordinator:
         hold_ms: int,
     ) -> tuple[Pinned, ...]:
         """Go through the steps of a cut. See the package for their order."""
-        ask, home = self._dispatcher.do_at_leader, groups[0]
+        ask, primary = self._dispatcher.do_at_leader, groups[0]
         terms = name, ticket_count, keep_ms
         is_taken = False
         try:
-            asked = await self._hold(request, database, groups, name, hold_ms, hold_ms)
-            on_primary = await ask(home, rpcs.PIN, asked, database, *terms)
-            in_shards = await fan_out(ask(group, rpcs.PIN, asked, database, *terms) for group in groups[1:])
+            subrequest = await self._hold(request, database, groups, name, hold_ms, hold_ms)
+            on_primary = await ask(primary, rpcs.PIN, subrequest, database, *terms)
+            in_shards = await fan_out(ask(group, rpcs.PIN, subrequest, database, *terms) for group in groups[1:])
             is_taken = True
             return on_primary, *in_shards
         finally:
@@ -287,21 +289,21 @@ class SnapshotCoordinator:
         self, request: Request, database: str, groups: Sequence[GroupId], name: str, hold_ms: int, wait_ms: int
     ) -> Request:
         """Have all groups hold their writes; return the request with the time that is left for it."""
-        asked = replace(request, deadline_ns=min(request.deadline_ns, self._now_ns() + wait_ms * NS_PER_MS))
+        subrequest = replace(request, deadline_ns=min(request.deadline_ns, self._now_ns() + wait_ms * NS_PER_MS))
         ask = self._dispatcher.do_at_leader
-        await fan_out(ask(group, rpcs.HOLD, asked, database, name, hold_ms) for group in groups)
-        return asked
+        await fan_out(ask(group, rpcs.HOLD, subrequest, database, name, hold_ms) for group in groups)
+        return subrequest
 
     async def _release(self, request: Request, database: str, groups: Iterable[GroupId], name: str) -> None:
         """End the holds of a cut that was given up. What is kept for it goes by itself."""
-        asked = replace(request, deadline_ns=self._now_ns() + LET_GO_MS * NS_PER_MS)
-        calls_ = [self._dispatcher.do_at_leader(group, rpcs.LET_GO, asked, database, name, None) for group in groups]
-        check_answers(await asyncio.gather(*calls_, return_exceptions=True))
+        subrequest = replace(request, deadline_ns=self._now_ns() + LET_GO_MS * NS_PER_MS)
+        sent = [self._dispatcher.do_at_leader(group, rpcs.LET_GO, subrequest, database, name, None) for group in groups]
+        check_answers(await asyncio.gather(*sent, return_exceptions=True))
 
-    async def _let_go(self, request: Request, database: str, places: Iterable[Pinned], name: str, ticket: int) -> None:
-        asked = replace(request, deadline_ns=self._now_ns() + LET_GO_MS * NS_PER_MS)
-        calls_ = [
-            self._dispatcher.do_at(place.node, place.group, rpcs.LET_GO, asked, database, name, ticket)
-            for place in places
+    async def _let_go(self, request: Request, database: str, pinned: Iterable[Pinned], name: str, ticket: int) -> None:
+        subrequest = replace(request, deadline_ns=self._now_ns() + LET_GO_MS * NS_PER_MS)
+        sent = [
+            self._dispatcher.do_at(each.node, each.group, rpcs.LET_GO, subrequest, database, name, ticket)
+            for each in pinned
         ]
-        check_answers(await asyncio.gather(*calls_, return_exceptions=True))
+        check_answers(await asyncio.gather(*sent, return_exceptions=True))

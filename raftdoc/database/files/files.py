@@ -113,10 +113,10 @@ class Files:
 
 def _end_of(prefix: str) -> str | None:
     """Return the first text behind all that begin with a prefix; None: there is no such text."""
-    for place in reversed(range(len(prefix))):
-        code = ord(prefix[place]) + 1
+    for position in reversed(range(len(prefix))):
+        code = ord(prefix[position]) + 1
         if code in SURROGATES:
             code = SURROGATES.stop
         if code < CODES:
-            return prefix[:place] + chr(code)
+            return prefix[:position] + chr(code)
     return None

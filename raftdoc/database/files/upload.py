@@ -67,7 +67,7 @@ class Uploads:
     def __init__(self, store: Store, turns: FileVersions) -> None:
         self._store = store
         self._turns = turns
-        self._gate = asyncio.Semaphore(FILE_CHUNKS_SENT_MAX)
+        self._slots = asyncio.Semaphore(FILE_CHUNKS_SENT_MAX)
         self._starts: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
         """By database: one without a leader must not hold up the short files of another."""
         self._small_starts: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
@@ -103,7 +103,7 @@ class Uploads:
             raise OverBudget(f"this node takes {FILE_UPLOADS_MAX} uploads at a time")
         self._count += 1
         starts = self._starts.setdefault(database, asyncio.Semaphore(FILE_STARTS_MAX))
-        upload = _Upload(self._store, self._turns, self._gate, starts, request, database)
+        upload = _Upload(self._store, self._turns, self._slots, starts, request, database)
         is_done = False
         try:
             if condition is not None:
@@ -150,14 +150,14 @@ class _Upload:
         self,
         store: Store,
         turns: FileVersions,
-        gate: asyncio.Semaphore,
+        slots: asyncio.Semaphore,
         starts: asyncio.Semaphore,
         request: Request,
         database: str,
     ) -> None:
         self._store = store
         self._turns = turns
-        self._gate = gate
+        self._slots = slots
         self._starts = starts
         self._request = request
         self._database = database
@@ -277,7 +277,7 @@ class _Upload:
             await self._note(FILE_KEPT_MS)
         # A file of a few chunks ends first. A longer one queues with those that start, or it would keep them out.
         # While the gate has room, it keeps nobody out, and a wait for each chunk would outlast its client.
-        async with self._starts if self._count > SENT_MAX and self._gate.locked() else nullcontext():
+        async with self._starts if self._count > SENT_MAX and self._slots.locked() else nullcontext():
             await self._send(self._count - 1, data)
 
     async def _note(self, after_ms: int) -> None:
@@ -304,9 +304,9 @@ class _Upload:
     async def _send(self, n: int, data: bytes) -> None:
         if len(self._sent) >= SENT_MAX:
             await self._sent.popleft()
-        await self._gate.acquire()
+        await self._slots.acquire()
         task = asyncio.ensure_future(self._store_chunk(n, data))
-        task.add_done_callback(lambda _: self._gate.release())
+        task.add_done_callback(lambda _: self._slots.release())
         self._sent.append(task)
 
     async def _store_chunk(self, n: int, data: bytes) -> None:

@@ -259,15 +259,17 @@ class FileVersions:
             return key._replace(key=attempt_key(key.key, number + 1)), None
         # A transaction that does nothing: it is answered as the one that had the key, or refused. If the key has just
         # expired, it takes the place of that one.
-        asked, kept = (
+        subrequest, kept = (
             replace(self.step(request), idempotency=key._replace(key=request_status.key)),
             request_status.outcome.data["answer"],
         )
-        told = await self._store.commit_transaction(asked, database, [], [], bytes_max=DOCUMENT_BYTES_MAX, answer=kept)
-        request.take_in(asked)
+        result = await self._store.commit_transaction(
+            subrequest, database, [], [], bytes_max=DOCUMENT_BYTES_MAX, answer=kept
+        )
+        request.take_in(subrequest)
         answer = orjson.loads(kept)
         file = None if answer["file"] is None else file_of(answer["file"])
-        return None, Written(file, answer["is_new"], True, told.time_ms)
+        return None, Written(file, answer["is_new"], True, result.time_ms)
 
     async def _attempt(
         self,
@@ -310,10 +312,10 @@ class FileVersions:
             b"null" if file is None else file.document(),
         )
         # Safety: the key does not count as fresh, so home decides. A part does not know what other attempts did.
-        asked = replace(self.step(request), idempotency=key)
+        subrequest = replace(self.step(request), idempotency=key)
         try:
             done = await self._store.commit_transaction(
-                asked, database, [], writes, bytes_max=DOCUMENT_BYTES_MAX, answer=answer if key else None
+                subrequest, database, [], writes, bytes_max=DOCUMENT_BYTES_MAX, answer=answer if key else None
             )
         except (PreconditionFailed, NotFound, Conflict) as error:
             if isinstance(error, NotFound) and error.what == "database":
@@ -324,7 +326,7 @@ class FileVersions:
             raise _Overtaken(error) from None
         # The commit is later than the look at the versions.
         request.indexes = request.oldest = ()
-        request.take_in(asked)
+        request.take_in(subrequest)
         if done.replayed and key is not None:
             # The commit was sent again after a lost answer, or the same request was here at the same time.
             with applied():
@@ -431,10 +433,10 @@ class FileVersions:
         if collection not in OWN_INDEXES:
             return
         index: dict[str, object] = {"fields": OWN_INDEXES[collection]}
-        wanted = {**index, "unique": True} if collection == CHUNKS else index
+        specification = {**index, "unique": True} if collection == CHUNKS else index
         with suppress(Conflict):
             try:
-                await self._store.create_index(self.step(request), database, collection, wanted)
+                await self._store.create_index(self.step(request), database, collection, specification)
             except OnePartOnly:
                 await self._store.create_index(self.step(request), database, collection, index)
 

@@ -1,1 +1,11 @@
-"""Indexes: created, dropped, and built while clients write."""
+"""Secondary indexes: created, dropped, and built while clients write.
+
+    indexes      create, list, drop, and the progress of a build
+    driver       background work of a leader: proposes the steps of builds, and deletes expired documents (TTL)
+    build_pace   how fast a build may go beside the writes of clients: pure
+    readiness    whether an index is ready in all shards
+
+Where it is decided:
+
+- when expired documents are deleted: `driver.IndexDriver._expired`, `_expire`
+"""

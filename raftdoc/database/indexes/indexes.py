@@ -108,8 +108,8 @@ class Indexes:
             if collection.id == int(match[2]) and sees(request, database, collection.name):
                 for info in machine.index_infos(collection.name):
                     if info.definition.id == int(match[3]):
-                        told = _permitted(request, database, collection.name, info)
-                        return progress_of(id, database, collection, told)
+                        permitted = _permitted(request, database, collection.name, info)
+                        return progress_of(id, database, collection, permitted)
         raise NotFound("operation", id)
 
 
@@ -141,8 +141,8 @@ def created_index(statuses: Iterable[IndexStatus], definition: IndexDefinition) 
 
 def _permitted(request: Request, database: str, collection: str, info: IndexInfo) -> IndexInfo:
     """Return what the caller of a request may know of an index: a failure names a document, and values in it."""
-    is_told = not info.failure or reads_all(request, database, collection)
-    return info if is_told else info._replace(failure=HIDDEN_FAILURE)
+    is_shown = not info.failure or reads_all(request, database, collection)
+    return info if is_shown else info._replace(failure=HIDDEN_FAILURE)
 
 
 def _status(group: GroupId, collection: CollectionInfo, info: IndexInfo) -> IndexStatus:

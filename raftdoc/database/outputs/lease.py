@@ -113,8 +113,8 @@ class OutputLease:
         while True:
             await self._take_from(record)
             command = commands.raise_epoch(collection, self._epoch)
-            told = await fan_out(self._send(part, command, deadline_ns) for part in record.parts)
-            highest = max([outcome.data["epoch"] for outcome in told], default=self._epoch)
+            outcomes = await fan_out(self._send(shard, command, deadline_ns) for shard in record.parts)
+            highest = max([outcome.data["epoch"] for outcome in outcomes], default=self._epoch)
             if highest == self._epoch:
                 # This node may have heard of a rename only while it waited.
                 named = await self._placements.record(self._database, deadline_ns=deadline_ns)

@@ -50,7 +50,7 @@ NOT_UNIQUE: Final = 51183
 class Made(NamedTuple):
     """A document that the pipeline has returned."""
 
-    place: bytes
+    sort_key: bytes
     """All attempts write the documents in this order."""
     id: DocumentId
     text: bytes
@@ -181,10 +181,10 @@ class Merging:
         # Safety: one read finds the inserted document or the counterpart. Between two reads, that could come and go.
         read = parse_find({"filter": {"$and": [self._filter(refused), *self._row_filter]}, "projection": {"_id": 1}})
         pending = encode_transaction([], tried, bytes_max=self._bytes_max, answer=TRIAL)
-        output, asked = self._output, PreparedRead.of(replace(read, pending=pending), find_work)
+        output, query = self._output, PreparedRead.of(replace(read, pending=pending), find_work)
         try:
             page = await self._store.run_query(
-                self._request.step(), output.database, output.collection, asked, max_time_ms=None
+                self._request.step(), output.database, output.collection, query, max_time_ms=None
             )
         except (DuplicateKey, PreconditionFailed, NotFound):
             # An earlier write of the step is refused by now, or the collection is gone.

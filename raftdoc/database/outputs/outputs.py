@@ -154,7 +154,7 @@ class Outputs:
                 error.detail += f"; at least {progress.written} writes were already done"
                 if output.is_fed_back:
                     error.detail += f", and the pipeline reads {output.collection}: it cannot be continued"
-                elif output.name == "$out" and progress.place != ALL:
+                elif output.name == "$out" and progress.sort_key != ALL:
                     error.detail += ": if you send the request again, it begins again, and needs time for all writes"
                 elif request.idempotency is not None and error.code != "database_not_found":
                     error.detail += ": send the same request with the same key, and it continues from there"
@@ -177,7 +177,7 @@ class Outputs:
         staging = Staging(self._store, progress, output, bytes_max)
         made = None if output.reads_under_lease else await make()
         await progress.find()
-        if progress.place != ALL:
+        if progress.sort_key != ALL:
             try:
                 async with progress.alone():
                     if made is None:
@@ -196,25 +196,25 @@ class Outputs:
         await progress.find()
         await merging.check_index()
         count = count_max = MERGED_AT_ONCE
-        while some := await made.after(progress.place, count, MERGED_BYTES_AT_ONCE):
+        while some := await made.after(progress.sort_key, count, MERGED_BYTES_AT_ONCE):
             try:
                 step, writes = await merging.step(_step(some))
             except (DuplicateKey, InvalidRequest):
                 # Safety: the stage may have met what another attempt has just written for these documents.
                 await progress.find()
-                if progress.place < some[0].place:
+                if progress.sort_key < some[0].sort_key:
                     raise
                 continue
             if not writes:
-                await progress.pass_to(step[-1].place)
+                await progress.pass_to(step[-1].sort_key)
                 continue
             try:
-                await progress.commit(writes, ALL if step[-1].place == made.last_place else step[-1].place)
+                await progress.commit(writes, ALL if step[-1].sort_key == made.last_sort_key else step[-1].sort_key)
             except TooLarge:
                 # The documents that are there count too, and so do the entries of indexes.
                 # Safety: not every refusal uses up its key, and other attempts look no further than a free one.
                 await progress.find_again()
-                if progress.place < some[0].place:
+                if progress.sort_key < some[0].sort_key:
                     if len(step) == 1:
                         raise
                     count = count_max = len(step) // 2
@@ -236,7 +236,7 @@ async def _made_under_lease(progress: Progress, staging: Staging, make: Make) ->
     except (InvalidRequest, NotFound, DuplicateKey, UnfinishedOutput, AccessDenied):
         # The writes of another attempt may be the cause.
         await progress.find()
-        if progress.place != ALL:
+        if progress.sort_key != ALL:
             raise
         return None
     await progress.find()
@@ -253,7 +253,7 @@ def _way_to_finish(progress: Progress, output: Output) -> str:
     # The write of the last document may be lost, or still on its way.
     staged = parse_staged(progress.saved)
     assert staged is not None, progress.saved
-    if progress.place or not progress.has_key:
+    if progress.sort_key or not progress.has_key:
         otherwise = f"If it exists with fewer, this request has not changed {output.collection} so far"
     else:
         # Another attempt may have saved its own result first, and changed the target.
@@ -273,7 +273,7 @@ def _step(made: Sequence[Made]) -> Sequence[Made]:
     byte_count = 0
     for position, each in enumerate(made):
         byte_count += len(each.text)
-        if each.place[ROUND] != made[0].place[ROUND] or (position and byte_count > MERGED_BYTES_AT_ONCE):
+        if each.sort_key[ROUND] != made[0].sort_key[ROUND] or (position and byte_count > MERGED_BYTES_AT_ONCE):
             return made[:position]
     return made
 

@@ -53,7 +53,7 @@ class Progress:
         """When this attempt began, or last noted a place without writes."""
         self._number = 0
         """Of the newest step that has a key."""
-        self.place = b""
+        self.sort_key = b""
         """All documents up to this place are done."""
         self.written = 0
         """How many writes to the target are done."""
@@ -76,7 +76,7 @@ class Progress:
     @property
     def may_go_on(self) -> bool:
         """Whether there is more to do, and all steps since `begin` were those of this attempt."""
-        return self.place != ALL and not self._is_overtaken
+        return self.sort_key != ALL and not self._is_overtaken
 
     @property
     def lease(self) -> OutputLease:
@@ -102,7 +102,7 @@ class Progress:
                 raise
             # Another attempt may have done the last step in time, or may still do it under a new lease.
             await self.find()
-            if self.place != ALL:
+            if self.sort_key != ALL:
                 if not self.written:
                     # After writes, the caller sets this outcome, and tells whether a retry is safe.
                     error.outcome = "unknown"
@@ -122,14 +122,14 @@ class Progress:
 
         An attempt that was overtaken waits while the other one does steps. Else both might begin again and again.
         """
-        while self.has_begun and self._is_overtaken and self.place != ALL:
+        while self.has_begun and self._is_overtaken and self.sort_key != ALL:
             self._is_overtaken = False
             left_s = (self._request.deadline_ns - self._store.now_ns()) / NS_PER_S
             await asyncio.sleep(min(left_s, doubled(WAIT_S_MIN, self._wait_count, bound=WAIT_S_MAX)))
             self._wait_count += 1
             await self.find()
         self.has_begun, self._is_overtaken = True, False
-        return self.place != ALL
+        return self.sort_key != ALL
 
     def step(self) -> Request:
         """Return the request of one step."""
@@ -145,9 +145,9 @@ class Progress:
     @contextmanager
     def writing(self) -> Iterator[Request]:
         """Yield the request of a step that writes without a key. The answer tells the state after it."""
-        asked = self.step()
-        yield asked
-        self._request.take_in(asked)
+        subrequest = self.step()
+        yield subrequest
+        self._request.take_in(subrequest)
 
     async def earlier(self) -> Written | None:
         """Return what an earlier request with the same key has done; None: not all of it.
@@ -189,23 +189,23 @@ class Progress:
             if answer.get("announces"):
                 self.announced.append(answer["announces"])
                 continue
-            self.place, self.written, attempt = bytes.fromhex(answer["place"]), answer["written"], answer["attempt"]
+            self.sort_key, self.written, attempt = bytes.fromhex(answer["place"]), answer["written"], answer["attempt"]
             self.saved = answer.get("saved")
             self._is_overtaken |= attempt != self._attempt
-        if self._output.is_fed_back and attempt != self._attempt and self.place != ALL:
+        if self._output.is_fed_back and attempt != self._attempt and self.sort_key != ALL:
             # The client sends it again. If the other attempt still goes on, it gets the answer of that in the end.
             raise OutcomeUnknown(
                 f"another attempt has written a part of {self._output.collection}, from which the pipeline reads: it "
                 "cannot be done again"
             )
 
-    async def note(self, place: bytes) -> None:
+    async def note(self, sort_key: bytes) -> None:
         """Note how far this is, for another attempt that comes meanwhile or later."""
         is_noted = not self.has_key
-        while not is_noted and self.place != ALL:
-            is_noted = await self.commit([], place)
+        while not is_noted and self.sort_key != ALL:
+            is_noted = await self.commit([], sort_key)
 
-    async def pass_to(self, place: bytes) -> None:
+    async def pass_to(self, sort_key: bytes) -> None:
         """Go past documents that need no write. Note that whenever half of the remaining time has passed.
 
         Else each retry would read them again, and might never get further.
@@ -215,18 +215,18 @@ class Progress:
         # A note would forbid the retry of a pipeline that reads its target.
         if is_due and self.has_key and not self._output.is_fed_back:
             self._noted_ns = now_ns
-            await self.commit([], place)
+            await self.commit([], sort_key)
         else:
-            self.place = place
+            self.sort_key = sort_key
 
     async def announce(self, staging: str) -> None:
         """Tell other attempts that a staging collection belongs to this request. That step overtakes none of them."""
         is_noted = not self.has_key
         try:
-            while not is_noted and self.place != ALL:
-                is_noted = await self.commit([], self.place, announces=staging)
+            while not is_noted and self.sort_key != ALL:
+                is_noted = await self.commit([], self.sort_key, announces=staging)
         except RaftdocError as error:
-            if not self.place:
+            if not self.sort_key:
                 error.outcome = "not_applied"
             raise
 
@@ -234,31 +234,33 @@ class Progress:
         """Write the last document of a staging collection, and note in the same step that the target may change."""
         is_noted = False
         try:
-            while not is_noted and self.place != ALL:
+            while not is_noted and self.sort_key != ALL:
                 is_noted = await self.commit([last], BEGUN)
         except RaftdocError as error:
-            if error.outcome == "unknown" and not self.place:
+            if error.outcome == "unknown" and not self.sort_key:
                 # If this fails too, the outcome stays unknown, and the staging collection is kept.
                 with suppress(RaftdocError):
                     await self.find_again()
                     # Safety: the step may still be on its way. It does nothing once another step has its key.
-                    while not self.place and not await self.commit([], self.place, announces=last.collection):
+                    while not self.sort_key and not await self.commit([], self.sort_key, announces=last.collection):
                         pass
-                    error.outcome = "unknown" if self.place else "not_applied"
+                    error.outcome = "unknown" if self.sort_key else "not_applied"
             raise
 
     async def end(self, writes: Sequence[TransactionWrite] = ()) -> None:
         """Do the last writes, and note that all is done, unless this attempt is overtaken."""
         if not writes and not self.has_key:
-            self.place = ALL
+            self.sort_key = ALL
         # The key of the step may be answered as that of an earlier step, which has not written these.
         while self.may_go_on:
             await self.commit(writes, ALL)
 
-    async def commit(self, writes: Sequence[TransactionWrite], place: bytes, *, announces: str | None = None) -> bool:
+    async def commit(
+        self, writes: Sequence[TransactionWrite], sort_key: bytes, *, announces: str | None = None
+    ) -> bool:
         """Do the writes for all documents up to a place.
 
-        Return False if the key of the step was used before: then `place` says how far all attempts have come.
+        Return False if the key of the step was used before: then `sort_key` says how far all attempts have come.
 
         Raises:
             Cancelled: this is not wanted any more.
@@ -270,10 +272,10 @@ class Progress:
         self._number += 1
         written = self.written + sum(write.collection == self._output.collection for write in writes)
         # Even if the client has made the key for this one request: another attempt may write in other parts.
-        asked = replace(self.step(), idempotency=key)
+        subrequest = replace(self.step(), idempotency=key)
         answer = encode_json(
             {
-                "place": place.hex(),
+                "place": sort_key.hex(),
                 "written": written,
                 "attempt": self._attempt,
                 "saved": self.saved,
@@ -282,7 +284,7 @@ class Progress:
         )
         try:
             done = await self._store.commit_transaction(
-                asked, self._output.database, [], writes, bytes_max=self._bytes_max, answer=answer if key else None
+                subrequest, self._output.database, [], writes, bytes_max=self._bytes_max, answer=answer if key else None
             )
         except RaftdocError as error:
             if not error.replayed:
@@ -293,9 +295,9 @@ class Progress:
             # It may be the refusal of other writes.
             await self.find_again()
             return False
-        self._request.take_in(asked)
+        self._request.take_in(subrequest)
         if not done.replayed:
-            self.place, self.written = place, written
+            self.sort_key, self.written = sort_key, written
             return True
         try:
             # The step was sent again after a lost answer, or the same request was here at the same time.
@@ -342,11 +344,11 @@ class Progress:
 
     async def _commit_nothing(self, key: Idempotency, answer: bytes | None = None) -> Written:
         """Use a key for a transaction without writes: it is answered as the one that had the key, or refused."""
-        asked = replace(self.step(), idempotency=key)
+        subrequest = replace(self.step(), idempotency=key)
         done = await self._store.commit_transaction(
-            asked, self._output.database, [], [], bytes_max=self._bytes_max, answer=answer
+            subrequest, self._output.database, [], [], bytes_max=self._bytes_max, answer=answer
         )
-        self._request.take_in(asked)
+        self._request.take_in(subrequest)
         return Written(done.replayed, done.time_ms)
 
     def _key(self, number: int) -> Idempotency | None:

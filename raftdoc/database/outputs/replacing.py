@@ -97,8 +97,8 @@ class Replacing:
 
     async def _create(self) -> bool:
         """Create the collection. Return False if another client has created it meanwhile, with other options."""
-        with self._progress.writing() as asked:
-            return await ensure_collection(self._store, asked, self._output.database, self._output.collection, {})
+        with self._progress.writing() as subrequest:
+            return await ensure_collection(self._store, subrequest, self._output.database, self._output.collection, {})
 
     async def _replace_slowly(
         self, made: MadeDocuments, gone: list[BulkItem], again: list[BulkItem], unique: UniqueValues
@@ -111,13 +111,13 @@ class Replacing:
             Conflict: the collection was dropped or renamed on the way.
         """
         taken, collection_id = list[BulkItem](), await self._collection_id()
-        place = b""
+        sort_key = b""
         if collection_id is None:
             # The first document creates the collection.
-            for first in await made.after(place, 1):
-                taken, place = await self._steps([first.put()], DuplicateKey.code), first.place
+            for first in await made.after(sort_key, 1):
+                taken, sort_key = await self._steps([first.put()], DuplicateKey.code), first.sort_key
             collection_id = await self._collection_id()
-        async for batch in made.batches(place):
+        async for batch in made.batches(sort_key):
             taken += await self._steps([each.put() async for each in paced(batch)], DuplicateKey.code)
             if self._progress.has_key and not self._progress.may_go_on:
                 break
@@ -276,9 +276,9 @@ class Replacing:
         for start in range(0, len(items), BULK_COUNT):
             some = items[start : start + BULK_COUNT]
             await self._progress.keep_lease()
-            with self._progress.writing() as asked:
+            with self._progress.writing() as subrequest:
                 bulk = await self._store.write_bulk(
-                    asked,
+                    subrequest,
                     self._output.database,
                     self._output.collection,
                     some,

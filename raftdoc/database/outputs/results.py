@@ -54,7 +54,7 @@ class MadeDocuments:
         """For each mark, which is a place: the number of documents up to it."""
         self._count = 0
         self.byte_count = 0
-        self.last_place = b""
+        self.last_sort_key = b""
 
     def __len__(self) -> int:
         return self._count
@@ -97,18 +97,20 @@ class MadeDocuments:
         """
         await self._finish(_then_true(self._sort()), self._budget)
 
-    async def after(self, place: bytes, count: int, bytes_max: int = BATCH_BYTES) -> list[Made]:
+    async def after(self, sort_key: bytes, count: int, bytes_max: int = BATCH_BYTES) -> list[Made]:
         """Return the documents behind a place: `count` of them, or fewer if they exceed `bytes_max`."""
-        if place >= self.last_place:
+        if sort_key >= self.last_sort_key:
             return []
-        return await self._finish(self._read(place, count, bytes_max), Budget(on_loop=not self._spool.file.is_on_disk))
+        return await self._finish(
+            self._read(sort_key, count, bytes_max), Budget(on_loop=not self._spool.file.is_on_disk)
+        )
 
-    def batches(self, place: bytes = b"") -> AsyncIterator[list[Made]]:
+    def batches(self, sort_key: bytes = b"") -> AsyncIterator[list[Made]]:
         """Return all documents behind a place. The caller may stop early, and has nothing to close."""
-        return _Batches(self, place)
+        return _Batches(self, sort_key)
 
     def _sort(self) -> Iterator[None]:
-        by_place = ExternalSorter(None, self._output.pointer, Context(budget=self._budget))
+        by_sort_key = ExternalSorter(None, self._output.pointer, Context(budget=self._budget))
         last_key, number = b"", 0
         for entry in self._by_key.rows():
             if entry is None:
@@ -116,20 +118,20 @@ class MadeDocuments:
                 continue
             key, row = entry
             last_key, number = key, number + 1 if key == last_key else 0
-            if by_place.add(self._place(key, number, row[0]), row, len(row[1])):
-                yield from by_place.settle()
+            if by_sort_key.add(self._sort_key(key, number, row[0]), row, len(row[1])):
+                yield from by_sort_key.settle()
         del self._by_key
-        for entry in by_place.rows():
+        for entry in by_sort_key.rows():
             if entry is None:
                 yield None
                 continue
-            self.last_place, row = entry
-            if self._spool.add((self.last_place, *row), len(row[1])):
-                self._marks.append(self.last_place)
+            self.last_sort_key, row = entry
+            if self._spool.add((self.last_sort_key, *row), len(row[1])):
+                self._marks.append(self.last_sort_key)
                 self._positions.append(len(self._spool))
         self._spool.flush()
 
-    def _place(self, key: bytes, number: int, id: DocumentId) -> bytes:
+    def _sort_key(self, key: bytes, number: int, id: DocumentId) -> bytes:
         """Return the place of a document that follows `number` others with its key."""
         if key.startswith(_FIRST):
             # Documents without an id are alike, but find no common counterpart.
@@ -139,13 +141,13 @@ class MadeDocuments:
             raise DuplicateKey(detail, key=encode_json({"_id": id}).decode())
         return _FIRST + number.to_bytes(4, "big") + _digest(key)
 
-    def _read(self, place: bytes, count: int, bytes_left: int) -> Steps[list[Made]]:
+    def _read(self, sort_key: bytes, count: int, bytes_left: int) -> Steps[list[Made]]:
         found: list[Made] = []
-        for number, block in enumerate(self._spool.blocks(self._positions[bisect_right(self._marks, place) - 1])):
+        for number, block in enumerate(self._spool.blocks(self._positions[bisect_right(self._marks, sort_key) - 1])):
             if number:
                 yield None
             for row in block:
-                if row[0] > place:
+                if row[0] > sort_key:
                     found.append(Made(*row))
                     bytes_left -= len(found[-1].text)
                     if len(found) >= count or bytes_left < 0:
@@ -163,15 +165,15 @@ class MadeDocuments:
 class _Batches(AsyncIterator[list[Made]]):
     """No generator: one that a refused or cancelled write leaves behind keeps its batch until a task closes it."""
 
-    def __init__(self, made: MadeDocuments, place: bytes) -> None:
+    def __init__(self, made: MadeDocuments, sort_key: bytes) -> None:
         self._made = made
-        self._place = place
+        self._sort_key = sort_key
 
     async def __anext__(self) -> list[Made]:
-        batch = await self._made.after(self._place, BATCH_COUNT)
+        batch = await self._made.after(self._sort_key, BATCH_COUNT)
         if not batch:
             raise StopAsyncIteration
-        self._place = batch[-1].place
+        self._sort_key = batch[-1].sort_key
         return batch
 
 

@@ -113,7 +113,7 @@ class Staging:
             # No pipeline could read it back.
             raise TooLarge("the result, with the ids that its documents get,", limit=LIST_BYTES_MAX)
         await self._progress.announce(name)
-        if self._progress.place == ALL:
+        if self._progress.sort_key == ALL:
             return
         self._own = name
         # Safety: a user can finish from a whole result. So it must not be whole while a retry would run the pipeline.
@@ -121,7 +121,7 @@ class Staging:
         with not_applied():
             async for batch in made.batches():
                 items = [each.put() async for each in paced(batch)]
-                if self._progress.has_key and batch[-1].place == made.last_place:
+                if self._progress.has_key and batch[-1].sort_key == made.last_sort_key:
                     last = items.pop()
                 if items:
                     await self._write(name, items)
@@ -175,7 +175,7 @@ class Staging:
             await self._progress.note_saved(TransactionWrite(name, last))
             return
         await self._progress.note(BEGUN)
-        if self._progress.place != ALL:
+        if self._progress.sort_key != ALL:
             await self._write(name, [last])
 
     async def _write(self, name: str, items: Sequence[BulkItem]) -> None:

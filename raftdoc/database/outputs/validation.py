@@ -30,7 +30,7 @@ async def check_schema(
         left = iter(batch)
         while await asyncio.to_thread(_check_slice, rules, left, now_ns):
             await progress.keep_lease()
-        if batch[-1].place != made.last_place:
+        if batch[-1].sort_key != made.last_sort_key:
             await progress.keep_lease()
 
 

@@ -1,1 +1,17 @@
-"""Reads: read barriers and consistency levels (`documents`), queries, cursors and kept results."""
+"""Reads on this node's replicas.
+
+    documents        read barriers and consistency levels; documents by their ids
+    queries          runs a query in slices, on the event loop or in a thread
+    results          keeps a computed result until its reader has all pages
+    cursors          encrypts and opens the cursors that clients get
+    memory_breaker   ends large queries when the process runs out of memory
+
+Where it is decided:
+
+- whether this node may answer a read from its own state: `documents.Reads.get` and `get_by_unique` for one document,
+  `barrier` for the rest
+- what the reads of a session wait for: `documents.Reads._state`
+- whether the state of this node is too old for a `stale` read: `documents.Reads._check_staleness`
+- where a cancelled query stops: `queries.Queries.finish`
+- how long a node keeps a result: `results.Results.make_room`, `_note_read`
+"""

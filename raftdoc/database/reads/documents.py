@@ -48,7 +48,7 @@ class View(Protocol):
 T = TypeVar("T", bound=View)
 
 PINS_MAX: Final = 8
-JUDGED_AT_ONCE_BYTES_MAX: Final = 256 * KIB
+FILTERED_INLINE_BYTES_MAX: Final = 256 * KIB
 """Of documents that the loop judges for grants in one turn, for all requests together: some milliseconds."""
 
 
@@ -64,16 +64,16 @@ class Reads:
         node: Node,
         directory: Directory,
         router: Router,
-        places: Placements,
+        placements: Placements,
         dispatcher: RpcDispatcher,
         see_committed: SeeCommitted,
     ) -> None:
         self._node = node
         self._directory = directory
         self._router = router
-        self._placements = places
+        self._placements = placements
         self._turn = asyncio.Lock()
-        self._judged_bytes = 0
+        self._filtered_bytes = 0
         self._see_committed = see_committed
         self._now_ns = self.now_ns = node.clock.now_ns
         self.wall_ms = node.time_ms
@@ -169,20 +169,20 @@ class Reads:
     async def matches(self, row_filter: Filter, document: StoredDocument) -> bool:
         """Return whether the filter of a grant shows a document. A thread judges a large one, or one of many."""
 
-        def judge() -> bool:
+        def match() -> bool:
             return row_filter.matches(orjson.loads(document.body))
 
-        if len(document.body) <= min(LARGE_DOCUMENT_BYTES, JUDGED_AT_ONCE_BYTES_MAX - self._judged_bytes):
-            if not self._judged_bytes:
-                asyncio.get_running_loop().call_soon(self._forget_judged)
-            self._judged_bytes += len(document.body)
-            return judge()
+        if len(document.body) <= min(LARGE_DOCUMENT_BYTES, FILTERED_INLINE_BYTES_MAX - self._filtered_bytes):
+            if not self._filtered_bytes:
+                asyncio.get_running_loop().call_soon(self._reset_filtered_bytes)
+            self._filtered_bytes += len(document.body)
+            return match()
         # One batch can bring hundreds. A query waits behind one of them at most.
         async with self._turn:
-            return await self._node.beside.query(judge)
+            return await self._node.beside.query(match)
 
-    def _forget_judged(self) -> None:
-        self._judged_bytes = 0
+    def _reset_filtered_bytes(self) -> None:
+        self._filtered_bytes = 0
 
     def near(self, request: Request, database: str, collection: str, id: DocumentId) -> Request:
         """Return a request as it is put to the part that has a document, if this node has a replica of that part."""
@@ -349,8 +349,8 @@ class Reads:
         record = await self._placements.record(database, deadline_ns=request.deadline_ns, is_doubted=True)
         request.check_bound(database, record.group)
         # Safety: this refuses a database with parts, whose home group lacks most documents.
-        place = await self._placements.find(database, deadline_ns=request.deadline_ns)
-        return await self._router.hosted(place.group, request.deadline_ns)
+        placement = await self._placements.find(database, deadline_ns=request.deadline_ns)
+        return await self._router.hosted(placement.group, request.deadline_ns)
 
     def check_here(self, replica: Replica) -> None:
         """Make sure that a replica can still be read after a wait.

@@ -77,11 +77,11 @@ class Queries:
         work: Work[Answer],
         *,
         max_time_ms: int | None,
-        asked: JsonValue = None,
+        body: JsonValue = None,
     ) -> Answer:
         """Return what the work answers over a collection as it is now.
 
-        `asked` is what the work was made of, where the work does not say it itself: it tells whether it is brief.
+        `body` is what the work was made of, where the work does not say it itself: it tells whether it is brief.
         Cancelling ends the work at its next pause. One snapshot is pinned while it runs. If the answer has a `Rest`,
         the caller has to keep or close its file.
 
@@ -110,7 +110,7 @@ class Queries:
         try:
             context.reader = reader if caller is None else PermittedDocuments(reader, request, database)
             request.work = context.budget
-            context.budget.on_loop = is_brief(work.value.body if isinstance(work, PreparedRead) else asked)
+            context.budget.on_loop = is_brief(work.value.body if isinstance(work, PreparedRead) else body)
             context.budget.can_hold_much = isinstance(work, PreparedRead) and can_hold_much(
                 work.value.kind, work.value.body
             )
@@ -296,8 +296,8 @@ def _is_failed_trial(pending: bytes, outcome: Outcome) -> bool:
 
 def refused_write(error: RaftdocError) -> int | None:
     """Return the position of the pending write that an error refuses; None: the error is about something else."""
-    place = (error.pointer or "").removeprefix("/pending/").partition("/")[0]
-    return int(place) if place.isdecimal() else None
+    position = (error.pointer or "").removeprefix("/pending/").partition("/")[0]
+    return int(position) if position.isdecimal() else None
 
 
 def _refusal_of_pending(pending: bytes, outcome: Outcome, numbers: Sequence[int] | None) -> RaftdocError:

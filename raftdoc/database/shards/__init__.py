@@ -1,8 +1,19 @@
-"""Databases with parts: what needs more than one of their groups.
+"""Operations of a sharded database that need more than one of its groups. The option `parts` is the number of shards.
 
-operations   which groups do an operation, and what their results make together
-primary      what the home group decides: collections, and what callers' own keys belong to
-queries      each part does its share, and the answers are merged       pending   writes that a read is to see
-bulks        each group gets its documents                              updates   an update of many documents
-feeds        what all parts tell, joined                                sizes     how large documents are, about
+    operations   which groups do an operation, and how their results are combined
+    queries      scatter and gather: each shard runs its share of a query, and the results are merged
+    pending      divides the uncommitted writes that a read is to see among the shards
+    bulks        sends each shard its documents
+    updates      combines the results of an update of many documents
+    feeds        merges the change feeds of all shards
+    sizes        estimates the size of documents
+
+What the primary shard decides is in `database.writes.primary_shard`, because every write may need it.
+
+Where it is decided:
+
+- how the sizes of shards are added up, and which state an index shows: `operations._together`, `_built`
+- which documents the shards send for a `$lookup`: `queries.ShardedQueries._supply`
+- whether a bulk needs transactions: `bulks.ShardedBulks._do`
+- how much one request does at once: `sizes`; for feeds, `feeds.ShardedFeeds._wait_for_turn`
 """

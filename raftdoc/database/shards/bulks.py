@@ -41,10 +41,10 @@ class ShardedBulks:
     """The bulks of all databases: those of one part go on to `Bulk` and `BulkWrites` as they are."""
 
     def __init__(
-        self, places: Placements, home: PrimaryShard, bulk: Bulk, bulk_writes: BulkWrites, joined: JoinedBulks
+        self, placements: Placements, primary: PrimaryShard, bulk: Bulk, bulk_writes: BulkWrites, joined: JoinedBulks
     ) -> None:
-        self._placements = places
-        self._home = home
+        self._placements = placements
+        self._primary = primary
         self._bulk = bulk
         self._bulk_writes = bulk_writes
         self._joined = joined
@@ -56,12 +56,12 @@ class ShardedBulks:
         if not await self._placements.has_shards(database, request.deadline_ns):
             return await self._bulk.create(request, database, collection, items, atomic=atomic)
 
-        async def create(asked: Request, positions: Sequence[int]) -> list[Outcome]:
+        async def create(subrequest: Request, positions: Sequence[int]) -> list[Outcome]:
             piece = [items[position] for position in positions]
-            return await self._bulk.create(asked, database, collection, piece, atomic=atomic)
+            return await self._bulk.create(subrequest, database, collection, piece, atomic=atomic)
 
         ids = [id for id, _ in items]
-        await self._home.prepare_bulk(request, database, collection, ids, creates=True)
+        await self._primary.prepare_bulk(request, database, collection, ids, creates=True)
         try:
             answers = await self._do(
                 request, database, collection, ids, create, Mode.ATOMIC if atomic else Mode.UNORDERED
@@ -94,13 +94,15 @@ class ShardedBulks:
         if not await self._placements.has_shards(database, request.deadline_ns):
             return await self._bulk_writes.write(request, database, collection, items, mode=mode, bytes_max=bytes_max)
 
-        async def write(asked: Request, positions: Sequence[int]) -> BulkResult:
+        async def write(subrequest: Request, positions: Sequence[int]) -> BulkResult:
             piece = [items[position] for position in positions]
-            return await self._bulk_writes.write(asked, database, collection, piece, mode=mode, bytes_max=bytes_max)
+            return await self._bulk_writes.write(
+                subrequest, database, collection, piece, mode=mode, bytes_max=bytes_max
+            )
 
         creates = any(creates_document(item.step) for item in items)
         ids = [item.id for item in items]
-        await self._home.prepare_bulk(request, database, collection, ids, creates=creates)
+        await self._primary.prepare_bulk(request, database, collection, ids, creates=creates)
         try:
             answers = await self._do(request, database, collection, ids, write, mode)
         except _Divided:
@@ -135,50 +137,52 @@ class ShardedBulks:
             RaftdocError: what stopped every group.
         """
 
-        async def act_settled(part: Request, positions: Sequence[int]) -> T:
+        async def act_settled(subrequest: Request, positions: Sequence[int]) -> T:
             try:
-                return await act(part, positions)
+                return await act(subrequest, positions)
             except Moved as moved:
                 if moved.is_missing or moved.is_whole or moved.near is not None or moved.outcome == "unknown":
                     raise
                 record = await self._placements.record(database, deadline_ns=request.deadline_ns)
-                if part.shard not in record.parts:
+                if subrequest.shard not in record.parts:
                     raise
             # A part that still lacks a `near` collection takes it for an ordinary one, and would mislead this node.
             with not_applied():
-                await self._home.settle(record, request.deadline_ns)
-            return await act(part, positions)
+                await self._primary.settle(record, request.deadline_ns)
+            return await act(subrequest, positions)
 
-        async def do(part: Request, positions: Sequence[int]) -> T:
+        async def do(subrequest: Request, positions: Sequence[int]) -> T:
             try:
-                return await act_settled(part, positions)
+                return await act_settled(subrequest, positions)
             except Moved as moved:
                 if not moved.is_missing:
                     raise
                 # The other parts may have the collection, and have done their share.
-                again = partial(act, part, positions)
-                return await self._home.follow(request, database, collection, again, moved, ids=ids)
+                again = partial(act, subrequest, positions)
+                return await self._primary.follow(request, database, collection, again, moved, ids=ids)
 
         async def in_groups() -> list[tuple[Sequence[int], T | RaftdocError]]:
-            spread = self._placements.spread(database, collection)
+            distribution = self._placements.distribution(database, collection)
             pieces = await self._placements.divide(database, collection, ids)
             if mode != Mode.UNORDERED and len(pieces) > 1:
                 # Perhaps only since the last attempt: the collection may have been made anew.
                 raise _Divided
             whole = Whole(len(pieces), len(ids), is_ordered=False) if len(pieces) > 1 else None
             claiming = request
-            if len(ids) > 1 and mode != Mode.ATOMIC and not spread.is_whole:
+            if len(ids) > 1 and mode != Mode.ATOMIC and not distribution.is_whole:
                 # Safety: only apply knows whether one command is enough.
                 claiming = replace(request, is_key_fresh=False)
-            await self._home.claim(claiming, database, collection, whole, spread)
-            asked = [request.in_shard(group) for group in pieces]
-            acts = [do(part, positions) for part, positions in zip(asked, pieces.values(), strict=True)]
+            await self._primary.claim(claiming, database, collection, whole, distribution)
+            subrequests = [request.in_shard(group) for group in pieces]
+            acts = [
+                do(subrequest, positions) for subrequest, positions in zip(subrequests, pieces.values(), strict=True)
+            ]
             answers = await asyncio.gather(*acts, return_exceptions=True)
-            for part in asked:
-                request.take_in(part)
+            for subrequest in subrequests:
+                request.take_in(subrequest)
             return list(zip(pieces.values(), _settled(answers), strict=True))
 
-        return await self._home.follow(request, database, collection, in_groups, ids=ids)
+        return await self._primary.follow(request, database, collection, in_groups, ids=ids)
 
 
 def _settled(answers: Sequence[T | BaseException]) -> list[T | RaftdocError]:

@@ -49,16 +49,16 @@ QUESTIONS_AT_ONCE_MAX: Final = 256
 class ShardedFeeds:
     def __init__(
         self,
-        places: Placements,
+        placements: Placements,
         dispatcher: RpcDispatcher,
-        home: PrimaryShard,
-        cuts: SnapshotCoordinator,
+        primary: PrimaryShard,
+        snapshots: SnapshotCoordinator,
         now_ns: Callable[[], int],
     ) -> None:
-        self._placements = places
+        self._placements = placements
         self._dispatcher = dispatcher
-        self._home = home
-        self._cuts = cuts
+        self._primary = primary
+        self._snapshots = snapshots
         self._now_ns = now_ns
         self._turns: dict[int, asyncio.Semaphore] = {}
         """By the number of groups that a feed asks."""
@@ -72,7 +72,10 @@ class ShardedFeeds:
         until_ns = min(self._now_ns() + wait_ms * NS_PER_MS, request.deadline_ns)
         record = await self._placements.record(database, deadline_ns=request.deadline_ns)
         _check_end(scope, (record.group, *record.parts))
-        groups, of_part = (record.group, *record.parts), Scope(scope.subject._replace(shard_count=len(record.parts)))
+        groups, shard_scope = (
+            (record.group, *record.parts),
+            Scope(scope.subject._replace(shard_count=len(record.parts))),
+        )
         first: Sequence[FeedBatch] | None = None
         epoch: bytes | None = None
         if isinstance(since, bytes):
@@ -80,34 +83,40 @@ class ShardedFeeds:
                 since, epoch_of(record.group, record.created_ms), scope.name, len(record.parts)
             )
         elif since == "start":
-            first = await self._ask(request, database, of_part, groups, [since] * len(groups))
+            first = await self._ask(request, database, shard_scope, groups, [since] * len(groups))
             reached = tuple(map(_start_of, first))
         else:
-            reached = await self._begin(request, database, of_part, groups, has_documents=since == "documents")
-        places = None, *[span.lo for span in spans(len(record.parts))]
+            reached = await self._begin(request, database, shard_scope, groups, has_documents=since == "documents")
+        first_hashes = None, *[span.lo for span in spans(len(record.parts))]
         while True:
             needs_all = epoch is None or bool(scope.subject.until)
-            told = first or await self._ask(request, database, of_part, groups, reached, needs_all=needs_all)
-            missing = tuple([group for each in told for group in each.missing])
+            feed_batches = first or await self._ask(
+                request, database, shard_scope, groups, reached, needs_all=needs_all
+            )
+            missing = tuple([group for each in feed_batches for group in each.missing])
             if epoch is None:
-                epoch = joint_epoch_of(record.group, record.created_ms, [each.epoch for each in told])
-            elif others := [number for number, each in enumerate(told) if not is_in_epoch(epoch, number, each.epoch)]:
+                epoch = joint_epoch_of(record.group, record.created_ms, [each.epoch for each in feed_batches])
+            elif others := [
+                number for number, each in enumerate(feed_batches) if not is_in_epoch(epoch, number, each.epoch)
+            ]:
                 # A replica may be behind, and not know yet that the end of its log was lost.
                 doubted = [groups[number] for number in others]
-                now = await self._ask(request, database, of_part, doubted, ["now"] * len(doubted))
+                now = await self._ask(request, database, shard_scope, doubted, ["now"] * len(doubted))
                 if not all(is_in_epoch(epoch, number, each.epoch) for number, each in zip(others, now, strict=True)):
                     raise DatabaseReplaced(REPLACED)
-            joined = join(places, reached, told)
+            joined = join(first_hashes, reached, feed_batches)
             if scope.subject.until and not joined.is_waiting and _has_ended(scope, groups, joined.reached):
                 events, last = joined.batch
                 return FeedBatch(epoch, Batch((*events, Event("end", last)), last))
             left_ns = until_ns - self._now_ns()
             if joined.batch.events or left_ns <= 0:
-                return FeedBatch(epoch, joined.batch, missing=missing, ends=tuple([each.ends[0] for each in told]))
+                return FeedBatch(
+                    epoch, joined.batch, missing=missing, ends=tuple([each.ends[0] for each in feed_batches])
+                )
             reached, first = joined.reached, None
             heard: dict[int, FeedBatch] = {}
             if not missing and not joined.is_waiting:
-                heard = await self._wait(request, database, of_part, groups, reached, left_ns // NS_PER_MS)
+                heard = await self._wait(request, database, shard_scope, groups, reached, left_ns // NS_PER_MS)
                 reached = _passed_over(reached, heard, epoch)
             if not any(each.batch.events for each in heard.values()):
                 await asyncio.sleep(min(MISSING_PAUSE_S if missing else PAUSE_S, left_ns / NS_PER_S))
@@ -126,14 +135,14 @@ class ShardedFeeds:
 
         async def settled(as_of: Request) -> tuple[Reached, ...] | None:
             assert as_of.snapshot is not None
-            home = as_of.snapshot.pinned[0]
-            if not await self._dispatcher.do_at(home.node, home.group, rpcs.IS_SETTLED, as_of, database):
+            primary = as_of.snapshot.pinned[0]
+            if not await self._dispatcher.do_at(primary.node, primary.group, rpcs.IS_SETTLED, as_of, database):
                 return None
-            return tuple([Reached(end_of(Index(place.index)), watermark) for place in as_of.snapshot.pinned])
+            return tuple([Reached(end_of(Index(each.index)), watermark) for each in as_of.snapshot.pinned])
 
-        while (reached := await self._cuts.read(request, database, settled)) is None:
+        while (reached := await self._snapshots.read(request, database, settled)) is None:
             record = await self._placements.record(database, deadline_ns=request.deadline_ns)
-            await self._home.settle(record, request.deadline_ns)
+            await self._primary.settle(record, request.deadline_ns)
             # That may have switched the log of a part off.
             await self._ask(request, database, scope, groups, ["now"] * len(groups))
         return reached
@@ -141,7 +150,7 @@ class ShardedFeeds:
     async def is_settled_here(self, request: Request, database: str) -> bool:
         """Return whether every part has the collections of home, which is the request's group, as of a cut."""
         assert request.shard is not None, database
-        with self._cuts.pins.reading(request, request.shard) as reader:
+        with self._snapshots.pins.reading(request, request.shard) as reader:
             return reader.is_settled
 
     # What comes next --------------------------------------------------------------------------------
@@ -177,15 +186,15 @@ class ShardedFeeds:
                 return FeedBatch(b"", Batch((), each), missing=(group,))
 
         try:
-            told = await fan_out(map(ask, groups, scopes, since))
+            feed_batches = await fan_out(map(ask, groups, scopes, since))
         except OverBudget:
             # Batches that are too long together would be so each time. Nodes take any one alone.
             refusals.clear()
-            told = [await work for work in map(ask, groups, scopes, since)]
+            feed_batches = [await work for work in map(ask, groups, scopes, since)]
         if len(refusals) == len(groups):
             # It is this node that hears of nobody: another one may know more.
             raise refusals[0]
-        return told
+        return feed_batches
 
     async def _wait_for_turn(self, group_count: int) -> None:
         """Let only a few feeds go on in each turn of the loop.
@@ -222,15 +231,15 @@ class ShardedFeeds:
             left = set(waiting)
             while left:
                 done, left = await asyncio.wait(left, return_when=asyncio.FIRST_COMPLETED)
-                if request.asks_once and any(isinstance(told.exception(), ELSEWHERE) for told in done):
+                if request.asks_once and any(isinstance(task.exception(), ELSEWHERE) for task in done):
                     break
-                heard |= {waiting[told]: told.result() for told in done}
-                if any(told.result().batch.events for told in done):
+                heard |= {waiting[task]: task.result() for task in done}
+                if any(task.result().batch.events for task in done):
                     break
             return heard
         finally:
-            for told in waiting:
-                told.cancel()
+            for task in waiting:
+                task.cancel()
             await asyncio.gather(*waiting, return_exceptions=True)
 
 
@@ -253,19 +262,19 @@ def _has_ended(scope: Scope, groups: Sequence[GroupId], reached: Sequence[Reache
 def _passed_over(reached: Sequence[Reached], heard: Mapping[int, FeedBatch], epoch: bytes) -> tuple[Reached, ...]:
     """Return how far a feed is behind what the groups have looked at during a wait, and have nothing to tell of."""
     further = list(reached)
-    for number, told in heard.items():
-        if not is_in_epoch(epoch, number, told.epoch):
+    for number, feed_batch in heard.items():
+        if not is_in_epoch(epoch, number, feed_batch.epoch):
             continue
-        if not told.batch.events:
-            assert isinstance(told.batch.reached, Reached)
-            further[number] = told.batch.reached
+        if not feed_batch.batch.events:
+            assert isinstance(feed_batch.batch.reached, Reached)
+            further[number] = feed_batch.batch.reached
         elif reached[number].watermark is None:
-            further[number] = _start_of(told)
+            further[number] = _start_of(feed_batch)
     return tuple(further)
 
 
-def _start_of(told: FeedBatch) -> Reached:
+def _start_of(feed_batches: FeedBatch) -> Reached:
     """Return where a group's feed has begun, from what it has told first."""
-    batch: Batch = told.batch
+    batch: Batch = feed_batches.batch
     start = batch.events[0].reached.position - 1 if batch.events else batch.reached.position
     return Reached(start)

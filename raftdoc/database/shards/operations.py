@@ -49,17 +49,17 @@ class ShardedOperations:
 
     def __init__(
         self,
-        places: Placements,
+        placements: Placements,
         dispatcher: RpcDispatcher,
-        home: PrimaryShard,
-        cuts: SnapshotCoordinator,
+        primary: PrimaryShard,
+        snapshots: SnapshotCoordinator,
         reads: Reads,
         now_ns: Callable[[], int],
     ) -> None:
-        self._placements = places
+        self._placements = placements
         self._dispatcher = dispatcher
-        self._home = home
-        self._cuts = cuts
+        self._primary = primary
+        self._snapshots = snapshots
         self._reads = reads
         self._now_ns = now_ns
 
@@ -68,41 +68,43 @@ class ShardedOperations:
     async def get(self, request: Request, database: str, collection: str, id: DocumentId) -> StoredDocument | None:
         return await self._in_group_of(id, rpcs.GET, request, database, collection, id)
 
-    async def change(self, request: Request, database: str, collection: str, wanted: UpdateSpec) -> Changed:
+    async def change(self, request: Request, database: str, collection: str, spec: UpdateSpec) -> Changed:
         """Change documents in the one group that has them; many, in all groups that have some.
 
         Raises:
             OnePartOnly: several groups may have the one document, or are to change all documents or none.
         """
-        id = named_id(wanted.filter)
+        id = named_id(spec.filter)
         if id is not None:
-            return await self._in_group_of(id, CHANGE, request, database, collection, wanted)
-        if wanted.multi and not wanted.atomic and not wanted.upsert:
-            return await self._home.follow(
+            return await self._in_group_of(id, CHANGE, request, database, collection, spec)
+        if spec.multi and not spec.atomic and not spec.upsert:
+            return await self._primary.follow(
                 request,
                 database,
                 collection,
-                lambda: self._change_many(request, database, collection, wanted),
+                lambda: self._change_many(request, database, collection, spec),
             )
-        return await self._change_on_primary(request, database, collection, wanted)
+        return await self._change_on_primary(request, database, collection, spec)
 
-    async def _change_many(self, request: Request, database: str, collection: str, wanted: UpdateSpec) -> Changed:
+    async def _change_many(self, request: Request, database: str, collection: str, spec: UpdateSpec) -> Changed:
         """Have every part change its own documents. With a key, each of them remembers how far it came."""
         deadline_ns = request.deadline_ns
         groups = self._groups_of(database, collection)
         if len(groups) == 1:
             try:
-                return await self._dispatcher.do_in(groups[0], CHANGE, request, database, collection, wanted)
+                return await self._dispatcher.do_in(groups[0], CHANGE, request, database, collection, spec)
             except KeyExpired:
                 # The collection may not be whole. Home does not say `moved` if it has claimed the key for the parts.
-                await self._home.learn(request, database, collection, creates=False)
+                await self._primary.learn(request, database, collection, creates=False)
                 groups = self._groups_of(database, collection)
                 if len(groups) == 1:
                     raise
-        await self._home.claim(request, database, collection, Whole(len(groups), 0, is_ordered=False), must_exist=True)
+        await self._primary.claim(
+            request, database, collection, Whole(len(groups), 0, is_ordered=False), must_exist=True
+        )
         # Safety: after the change, the name may be gone. That error would say that nothing was done.
         record = await self._placements.record(database, deadline_ns=deadline_ns)
-        share = replace(wanted, is_share=True)
+        share = replace(spec, is_share=True)
         request.now_ms = self._reads.wall_ms()
 
         async def change(group: GroupId) -> Changed:
@@ -112,11 +114,11 @@ class ShardedOperations:
             except (Moved, NotFound) as refusal:
                 if refusal.changed_before:
                     raise
-                info = await self._home.learn(request, database, collection, creates=False)
+                info = await self._primary.learn(request, database, collection, creates=False)
                 if info is None or groups != self._groups_of(database, collection):
                     raise
             # Only this part does not have the collection as home has it yet. The others may have done their share.
-            await self._home.settle(record, deadline_ns)
+            await self._primary.settle(record, deadline_ns)
             return await act()
 
         changed = together_changed(
@@ -127,7 +129,7 @@ class ShardedOperations:
         return changed
 
     def _groups_of(self, database: str, collection: str) -> list[GroupId]:
-        return [place.group for place in self._placements.all(database, collection)]
+        return [placement.group for placement in self._placements.all(database, collection)]
 
     async def _in_group_of(
         self, id: DocumentId, kind: Kind[T], request: Request, database: str, collection: str, *arguments: Any
@@ -135,22 +137,22 @@ class ShardedOperations:
         """Do an operation in the group that has a document."""
 
         async def act() -> T:
-            place = await self._placements.find(database, collection, id, deadline_ns=request.deadline_ns)
-            return await self._dispatcher.do_in(place.group, kind, request, database, collection, *arguments)
+            placement = await self._placements.find(database, collection, id, deadline_ns=request.deadline_ns)
+            return await self._dispatcher.do_in(placement.group, kind, request, database, collection, *arguments)
 
         if kind.is_write:
-            return await self._home.write(request, database, collection, id, act)
-        return await self._home.follow(request, database, collection, act)
+            return await self._primary.write(request, database, collection, id, act)
+        return await self._primary.follow(request, database, collection, act)
 
-    async def _change_on_primary(self, request: Request, database: str, collection: str, wanted: UpdateSpec) -> Changed:
+    async def _change_on_primary(self, request: Request, database: str, collection: str, spec: UpdateSpec) -> Changed:
         """Change documents of a collection that has to be whole."""
-        home, _ = await self._groups(request, database)
+        primary, _ = await self._groups(request, database)
         try:
-            return await self._dispatcher.do_in(home, CHANGE, request, database, collection, wanted)
+            return await self._dispatcher.do_in(primary, CHANGE, request, database, collection, spec)
         except Moved as moved:
             self._placements.learn(database, collection, moved)
-            options = " and ".join(["atomic"] * wanted.atomic + ["upsert"] * wanted.upsert)
-            advice = f"leave out {options}, use a transaction, or " if wanted.multi else ""
+            options = " and ".join(["atomic"] * spec.atomic + ["upsert"] * spec.upsert)
+            advice = f"leave out {options}, use a transaction, or " if spec.multi else ""
             raise OnePartOnly(
                 f"the documents of {collection} are in several groups, and this does not work over several yet: "
                 f"{advice}name one document by its _id"
@@ -163,14 +165,14 @@ class ShardedOperations:
 
         With the consistency `snapshot` they are of one moment: the indexes of the answer name it.
         """
-        on_primary, *in_shards = await self._cuts.read_each(rpcs.COLLECTIONS, request, database, only)
+        on_primary, *in_shards = await self._snapshots.read_each(rpcs.COLLECTIONS, request, database, only)
         if request.consistency != "stale" and _has_outdated(on_primary, in_shards):
             # Safety: a caller that sees its drop or its schema here does not send it again.
             record = await self._placements.record(database, deadline_ns=request.deadline_ns)
             # Users need the list to export from a full cluster. If only followers are full, a write just waits.
             now_ns = self._now_ns()
             with suppress(*NOT_NOW):
-                await self._home.settle(record, now_ns + min(PATIENCE_NS, (request.deadline_ns - now_ns) // 2))
+                await self._primary.settle(record, now_ns + min(PATIENCE_NS, (request.deadline_ns - now_ns) // 2))
         found = {info.name: [info] for info in on_primary}
         for infos in in_shards:
             for info in infos:
@@ -182,7 +184,7 @@ class ShardedOperations:
         """Return what one group has of the collections, or of the one that `only` names."""
         if request.snapshot is not None:
             assert request.shard is not None, database
-            with self._cuts.pins.reading(request, request.shard) as reader:
+            with self._snapshots.pins.reading(request, request.shard) as reader:
                 return [info for info in reader.collections() if only in (None, info.name)]
         if only is None:
             return await self._reads.collections(request, database)
@@ -210,7 +212,7 @@ class ShardedOperations:
         record = await self._placements.record(database, deadline_ns=request.deadline_ns)
         outcome, _ = await self._dispatcher.do_in(record.group, kind, request, database, name, options)
         with applied():
-            await self._home.settle(record, request.deadline_ns)
+            await self._primary.settle(record, request.deadline_ns)
             return outcome, await self.collection(request, database, name)
 
     # Indexes --------------------------------------------------------------------------------------
@@ -218,23 +220,23 @@ class ShardedOperations:
     async def indexes(self, request: Request, database: str, collection: str) -> list[IndexStatus]:
         """Return the indexes of a collection. One is ready when it is ready in every group."""
         record = await self._placements.record(database, deadline_ns=request.deadline_ns)
-        home, parts = record.group, record.parts
+        primary, shards = record.group, record.parts
         # This comes first: it waits for a replica of home that lacks the collection.
         info = await self.collection(request, database, collection)
-        on_primary = await self._dispatcher.do_in(home, rpcs.INDEXES, request, database, collection)
+        on_primary = await self._dispatcher.do_in(primary, rpcs.INDEXES, request, database, collection)
         if info.options.get("whole"):
             return on_primary
-        in_shards = await fan_out(self._indexes_in(part, request, database, collection) for part in parts)
+        in_shards = await fan_out(self._indexes_in(shard, request, database, collection) for shard in shards)
         expiring = [each for found in in_shards for each in found if each.info.definition.expire_after_s is not None]
         if request.consistency != "stale" and any(_same(each, on_primary) is None for each in expiring):
             # Safety: a caller that misses an index here does not drop it again, and writes what a part would delete.
-            await self._home.finish_drop(record, request.deadline_ns)
+            await self._primary.finish_drop(record, request.deadline_ns)
         return [_built(status, [_same(status, statuses) for statuses in in_shards]) for status in on_primary]
 
-    async def _indexes_in(self, part: GroupId, request: Request, database: str, collection: str) -> list[IndexStatus]:
+    async def _indexes_in(self, shard: GroupId, request: Request, database: str, collection: str) -> list[IndexStatus]:
         """Return the indexes that a part has: none, if it does not have the collection yet."""
         try:
-            return await self._dispatcher.do_in(part, rpcs.INDEXES, request, database, collection)
+            return await self._dispatcher.do_in(shard, rpcs.INDEXES, request, database, collection)
         except NotFound as error:
             if error.what != "collection":
                 raise
@@ -248,7 +250,7 @@ class ShardedOperations:
             record.group, rpcs.CREATE_INDEX, request, database, collection, specification
         )
         with applied():
-            await self._home.settle(record, request.deadline_ns)
+            await self._primary.settle(record, request.deadline_ns)
             statuses = await self.indexes(request, database, collection)
             return outcome, created_index(statuses, made.info.definition)
 
@@ -259,8 +261,8 @@ class ShardedOperations:
             NotFound: there is no such operation, or not any more.
         """
         kind, group, number = id.split("-", 2)
-        home, _ = await self._groups(request, database)
-        if kind != "index" and int(group) == home:
+        primary, _ = await self._groups(request, database)
+        if kind != "index" and int(group) == primary:
             return progress_of_change(id, await self.request(request, database, number))
         if kind != "index":
             return await self._dispatcher.do_in(GroupId(int(group)), rpcs.OPERATION, request, database, id)
@@ -280,11 +282,11 @@ class ShardedOperations:
             KeyExpired: a part remembers what may be its share, and home may have forgotten the whole.
             RaftdocError: a group does not answer, and the others do not show that the whole write was done.
         """
-        home, parts = await self._groups(request, database)
+        primary, shards = await self._groups(request, database)
         missing: RaftdocError = NotFound("request", key)
         silence: RaftdocError | None = None
-        asked = [self._dispatcher.do_in(group, rpcs.REQUEST, request, database, key) for group in (home, *parts)]
-        answers = await asyncio.gather(*asked, return_exceptions=True)
+        lookups = [self._dispatcher.do_in(group, rpcs.REQUEST, request, database, key) for group in (primary, *shards)]
+        answers = await asyncio.gather(*lookups, return_exceptions=True)
         statuses = []
         for answer in answers:
             if isinstance(answer, RequestStatus):
@@ -305,7 +307,7 @@ class ShardedOperations:
         if not isinstance(on_primary, RequestStatus) and found.done is not None:
             # Only home knows whether this is one share of several. It may have answered before the request began.
             try:
-                on_primary = await self._dispatcher.do_in(home, rpcs.REQUEST, request, database, key)
+                on_primary = await self._dispatcher.do_in(primary, rpcs.REQUEST, request, database, key)
             except NotFound as error:
                 if error.what != "request":
                     raise
@@ -317,8 +319,8 @@ class ShardedOperations:
 
     async def changes(self, request: Request, database: str) -> ChangesInfo:
         """Return the settings of the change logs, and the size of all. New settings count when every group has them."""
-        home, parts = await self._groups(request, database)
-        infos = await self._dispatcher.do_in_each((home, *parts), rpcs.CHANGES, request, database)
+        primary, shards = await self._groups(request, database)
+        infos = await self._dispatcher.do_in_each((primary, *shards), rpcs.CHANGES, request, database)
         on_primary = infos[0]
         # Safety: a caller that sees its settings here relies on them, but a part may not have followed yet.
         behind = [
@@ -330,30 +332,32 @@ class ShardedOperations:
         old = shown.old and all(info.old for info in infos if info.always)
         return shown._replace(old=old, byte_count=sum(info.byte_count for info in infos))
 
-    async def sizes(self, request: Request, database: str, parts: Sequence[ShardInfo]) -> tuple[ShardInfo, ...]:
+    async def sizes(self, request: Request, database: str, shards: Sequence[ShardInfo]) -> tuple[ShardInfo, ...]:
         """Return the parts with their sizes, of those that answer now. A `snapshot` needs all of them."""
-        if parts and request.consistency == "snapshot":
-            return await self._sizes_at_cut(replace(request), database, parts)
+        if shards and request.consistency == "snapshot":
+            return await self._sizes_at_snapshot(replace(request), database, shards)
         # What the answer says of the state that it is of is the catalog's.
         reading = replace(request, deadline_ns=min(request.deadline_ns, self._now_ns() + PATIENCE_NS))
-        asked = [self._dispatcher.do_in(part.group, rpcs.COLLECTIONS, reading, database) for part in parts]
+        lookups = [self._dispatcher.do_in(shard.group, rpcs.COLLECTIONS, reading, database) for shard in shards]
         found = []
-        for part, infos in zip(parts, await asyncio.gather(*asked, return_exceptions=True), strict=True):
+        for shard, infos in zip(shards, await asyncio.gather(*lookups, return_exceptions=True), strict=True):
             if isinstance(infos, BaseException):
                 if not isinstance(infos, NOT_NOW):
                     raise infos
-                found.append(part)
+                found.append(shard)
                 continue
-            found.append(_with_sizes(part, infos))
+            found.append(_with_sizes(shard, infos))
         request.take_in_age(reading)
         return tuple(found)
 
-    async def _sizes_at_cut(self, request: Request, database: str, parts: Sequence[ShardInfo]) -> tuple[ShardInfo, ...]:
-        _, *in_shards = await self._cuts.read_each(rpcs.COLLECTIONS, request, database)
-        if parts[0].group not in dict(request.indexes):
+    async def _sizes_at_snapshot(
+        self, request: Request, database: str, shards: Sequence[ShardInfo]
+    ) -> tuple[ShardInfo, ...]:
+        _, *in_shards = await self._snapshots.read_each(rpcs.COLLECTIONS, request, database)
+        if shards[0].group not in dict(request.indexes):
             # The cut is of another database, which has got the name. The description begins again there.
             raise NotFound("database", database)
-        return tuple(map(_with_sizes, parts, in_shards))
+        return tuple(map(_with_sizes, shards, in_shards))
 
     async def _groups(self, request: Request, database: str) -> tuple[GroupId, tuple[GroupId, ...]]:
         """Return the home group of a database, and those of its parts."""
@@ -361,10 +365,10 @@ class ShardedOperations:
         return record.group, record.parts
 
 
-def _with_sizes(part: ShardInfo, infos: Sequence[CollectionInfo]) -> ShardInfo:
+def _with_sizes(shard: ShardInfo, infos: Sequence[CollectionInfo]) -> ShardInfo:
     document_count = sum(info.document_count for info in infos)
     document_bytes = sum(info.document_bytes for info in infos)
-    return part._replace(document_count=document_count, document_bytes=document_bytes)
+    return shard._replace(document_count=document_count, document_bytes=document_bytes)
 
 
 def _has_outdated(on_primary: Sequence[CollectionInfo], in_shards: Sequence[Sequence[CollectionInfo]]) -> bool:
@@ -387,9 +391,9 @@ def _together(infos: Sequence[CollectionInfo]) -> CollectionInfo:
 
 def _same(status: IndexStatus, statuses: Sequence[IndexStatus]) -> IndexStatus | None:
     """Return an index as another group has it. None: that group has none of this name, or a different one."""
-    wanted = status.info.definition
-    named = [other for other in statuses if other.info.definition.name == wanted.name]
-    return next((other for other in named if other.info.definition.is_same_index(wanted)), None)
+    definition = status.info.definition
+    named = [other for other in statuses if other.info.definition.name == definition.name]
+    return next((other for other in named if other.info.definition.is_same_index(definition)), None)
 
 
 def _built(on_primary: IndexStatus, in_shards: Sequence[IndexStatus | None]) -> IndexStatus:

@@ -57,14 +57,14 @@ class PendingWrites:
         writes = [fields.writes[number] for number in numbers]
         used = {step[3] for _, step in writes if step[0] in WITH_CHANGE}
         # The steps name their changes by position, so something has to be in the places of others.
-        changes = [change if place in used else NOTHING for place, change in enumerate(fields.changes)]
+        changes = [change if position in used else NOTHING for position, change in enumerate(fields.changes)]
         return PendingShare(msgpack.packb(fields._replace(changes=changes, writes=writes)), numbers)
 
 
-async def divide_pending(places: Placements, queries: Queries, database: str, pending: bytes) -> PendingWrites:
+async def divide_pending(placements: Placements, queries: Queries, database: str, pending: bytes) -> PendingWrites:
     """Divide the writes of a read by what this node knows of the collections."""
     fields = await queries.aside_if_large(len(pending), _decoded, pending)
-    locators = [places.locator(database, name) for name in fields.collections]
+    locators = [placements.locator(database, name) for name in fields.collections]
     return await queries.aside_if_large(len(pending), PendingWrites, fields, locators)
 
 

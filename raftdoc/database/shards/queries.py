@@ -75,12 +75,12 @@ class _Reading:
     spill: Spill
     """The temporary files of the whole request."""
     pending: PendingWrites | None
-    places: Sequence[Placement]
-    spread: Distribution
+    placements: Sequence[Placement]
+    distribution: Distribution
 
     @property
-    def parts(self) -> Shards:
-        return numbered(self.places, self.spread)
+    def shards(self) -> Shards:
+        return numbered(self.placements, self.distribution)
 
 
 class ShardedQueries:
@@ -88,10 +88,10 @@ class ShardedQueries:
         self,
         directory: Directory,
         router: Router,
-        places: Placements,
+        placements: Placements,
         dispatcher: RpcDispatcher,
-        home: PrimaryShard,
-        cuts: SnapshotCoordinator,
+        primary: PrimaryShard,
+        snapshots: SnapshotCoordinator,
         reads: Reads,
         queries: Queries,
         results: Results,
@@ -99,10 +99,10 @@ class ShardedQueries:
         self._results = results
         self._directory = directory
         self._router = router
-        self._placements = places
+        self._placements = placements
         self._dispatcher = dispatcher
-        self._home = home
-        self._cuts = cuts
+        self._primary = primary
+        self._snapshots = snapshots
         self._reads = reads
         self._queries = queries
 
@@ -121,36 +121,36 @@ class ShardedQueries:
         if value.pending is not None and request.consistency == "snapshot":
             raise OnePartOnly(f"{database} has several parts, and a read with pending writes is not as of one moment")
         started_ns = self._reads.now_ns()
-        asked = request
+        subrequest = request
         if max_time_ms is not None:
-            asked = replace(request, deadline_ns=min(request.deadline_ns, started_ns + max_time_ms * NS_PER_MS))
-        moment = ShareContext({"$date": {"$numberLong": str(request.now_ms or self._reads.wall_ms())}}, started_ns)
+            subrequest = replace(request, deadline_ns=min(request.deadline_ns, started_ns + max_time_ms * NS_PER_MS))
+        context = ShareContext({"$date": {"$numberLong": str(request.now_ms or self._reads.wall_ms())}}, started_ns)
         if work.paging is not None:
             self._results.make_room()
-        shared = share(value.kind, work.query, value.body, moment)
+        shared = share(value.kind, work.query, value.body, context)
         try:
             with self._queries.spilling() as spill:
-                run = partial(self._run, asked, database, collection, shared, work.paging, spill)
+                run = partial(self._run, subrequest, database, collection, shared, work.paging, spill)
                 if value.pending is not None:
-                    answer = await self._run_with_pending(asked, database, collection, run, value.pending)
+                    answer = await self._run_with_pending(subrequest, database, collection, run, value.pending)
                 else:
-                    answer = await self._home.follow(asked, database, collection, run)
+                    answer = await self._primary.follow(subrequest, database, collection, run)
                 if isinstance(answer, FindAnswer) and isinstance(answer.rest, Rest):
                     spill.hand_over(answer.rest.spool.file)
-                    return self._results.keep(asked, answer)
+                    return self._results.keep(subrequest, answer)
                 return answer
         except NotFound as error:
             if error.what == "database":
                 # Safety: the answer is not of the states that were read, and their database may get its name back.
-                asked.indexes = asked.oldest = ()
+                subrequest.indexes = subrequest.oldest = ()
             raise
         except QueryOverBudget as error:
             # The frames would keep the answers of the parts until the collector finds the error.
             clear_frames(error.__traceback__)
             raise
         finally:
-            if asked is not request:
-                request.take_in(asked)
+            if subrequest is not request:
+                request.take_in(subrequest)
 
     async def _run_with_pending(
         self,
@@ -168,7 +168,7 @@ class ShardedQueries:
             except Moved as moved:
                 # It does not say which of the collections is spread in another way.
                 for name in {collection, *writes.collections}:
-                    await self._home.learn(request, database, name, creates=False)
+                    await self._primary.learn(request, database, name, creates=False)
                 if attempt:
                     await self._router.back_off(attempt, request.deadline_ns, moved)
                 attempt += 1
@@ -184,27 +184,30 @@ class ShardedQueries:
         pending: PendingWrites | None = None,
     ) -> Any:
         reading = self._reading(database, collection, shared, spill, pending)
-        plan = split(shared, reading.parts, paging, self._directory.level)
+        plan = split(shared, reading.shards, paging, self._directory.level)
         # Without a join, one part is one moment.
         if request.consistency != "snapshot" or (len(plan.first) < 2 and shared.value.kind != "aggregate"):
             return await self._merged(request, reading, plan)
 
-        async def merged(asked: Request) -> Any:
+        async def merged(subrequest: Request) -> Any:
             # The cut may be of another database, which has got the name since then.
             reading = self._reading(database, collection, shared, spill, pending)
-            return await self._merged(asked, reading, split(shared, reading.parts, paging, self._directory.level))
+            return await self._merged(subrequest, reading, split(shared, reading.shards, paging, self._directory.level))
 
-        return await self._cuts.read(request, database, merged)
+        return await self._snapshots.read(request, database, merged)
 
     def _reading(
         self, database: str, collection: str, shared: Shared, spill: Spill, pending: PendingWrites | None
     ) -> _Reading:
-        places, spread = self._placements.all(database, collection), self._placements.spread(database, collection)
-        return _Reading(database, collection, shared, spill, pending, places, spread)
+        placements, distribution = (
+            self._placements.all(database, collection),
+            self._placements.distribution(database, collection),
+        )
+        return _Reading(database, collection, shared, spill, pending, placements, distribution)
 
     async def _merged(self, request: Request, reading: _Reading, plan: Plan[Any]) -> Any:
         """Ask the parts, more than once if needed, and return their merged answer."""
-        moment = reading.shared.value.moment
+        share_context = reading.shared.value.moment
         terms, answers = plan.first, dict[int, ShareAnswer]()
         try:
             while True:
@@ -216,7 +219,7 @@ class ShardedQueries:
                 budget = _budget(
                     reading.shared, reading.spill, is_on_loop=is_small and is_brief(reading.shared.value.body)
                 )
-                context = Context(now=moment.now, seed=moment.seed, budget=budget)
+                context = Context(now=share_context.now, seed=share_context.seed, budget=budget)
                 with closing(plan.merge(answers, context)) as steps:
                     go_on = partial(self._queries.finish, steps, budget, request.deadline_ns)
                     while isinstance(merged := await go_on(None, request.cancellation), Needed):
@@ -234,7 +237,7 @@ class ShardedQueries:
     def _has_its_name(self, reading: _Reading) -> bool:
         """Return whether the database in which a query began still has the name. Another one may have taken it."""
         record = self._directory.database(reading.database)
-        return record is not None and reading.places[0].group in (record.group, *record.parts)
+        return record is not None and reading.placements[0].group in (record.group, *record.parts)
 
     def _note_unasked(self, request: Request, reading: _Reading, collections: Iterable[str]) -> None:
         """Have the request know a state of each group that may have documents of these collections.
@@ -246,7 +249,9 @@ class ShardedQueries:
             return
         database, known = reading.database, {group for group, _ in request.indexes}
         kept = {each.group: Index(each.index) for each in (() if request.snapshot is None else request.snapshot.pinned)}
-        for group in {place.group for name in collections for place in self._placements.all(database, name)} - known:
+        for group in {
+            placement.group for name in collections for placement in self._placements.all(database, name)
+        } - known:
             index = kept.get(group) or self._router.reached(group)
             if index:
                 state = request.in_shard(group)
@@ -286,11 +291,11 @@ class ShardedQueries:
                 # The road begins the whole query again if another database has the name.
                 raise NotFound("database", database)
             reading = self._reading(database, collection, shared, outer.spill, outer.pending)
-            answers = await self._ask(request, reading, split(shared, reading.parts).first)
+            answers = await self._ask(request, reading, split(shared, reading.shards).first)
             return list(answers.values())
 
         try:
-            return await self._home.follow(request, database, collection, act)
+            return await self._primary.follow(request, database, collection, act)
         except NotFound as error:
             if error.what != "collection":
                 raise
@@ -307,12 +312,12 @@ class ShardedQueries:
             try:
                 return await self._ask_each(request, reading, terms)
             except NotFound as missing:
-                groups = [reading.places[part].group for part in terms]
+                groups = [reading.placements[shard].group for shard in terms]
                 if missing.what != "collection":
                     raise
                 if request.snapshot is not None:
                     # Safety: one part may lack a collection that has documents in the others.
-                    await self._cuts.check_settled(request, reading.database)
+                    await self._snapshots.check_settled(request, reading.database)
                     # A transaction checks later that it is still missing in every part.
                     self._note_unasked(request, reading, [reading.collection])
                     raise
@@ -341,30 +346,30 @@ class ShardedQueries:
     async def _ask_each(
         self, request: Request, reading: _Reading, terms: Mapping[int, Terms]
     ) -> dict[int, ShareAnswer]:
-        places, pending = reading.places, reading.pending
+        placements, pending = reading.placements, reading.pending
         # All nodes do a long request at the same time. For a short one, it takes less to read the replicas here.
         is_shared_out = request.consistency == "linearizable" and self._is_long(reading)
 
-        async def ask(parts: Sequence[int]) -> Sequence[ShareAnswer | None]:
-            groups = [places[part].group for part in parts]
+        async def ask(shards: Sequence[int]) -> Sequence[ShareAnswer | None]:
+            groups = [placements[shard].group for shard in shards]
             writes = [None if pending is None else pending.of(group) for group in groups]
-            wanted = [*zip(groups, parts, map(terms.__getitem__, parts), writes, strict=True)]
+            shares = [*zip(groups, shards, map(terms.__getitem__, shards), writes, strict=True)]
             group = groups[0]
-            arguments = request, reading.database, reading.collection, reading.shared, reading.spread, wanted
+            arguments = request, reading.database, reading.collection, reading.shared, reading.distribution, shares
             if request.snapshot is not None:
                 return await self._dispatcher.do_at(request.snapshot.node_of(group), group, rpcs.SHARES, *arguments)
             do = self._dispatcher.do_at_leader if is_shared_out else self._dispatcher.do_in
             return await do(group, rpcs.SHARES, *arguments)
 
-        batches = self._by_node(places, terms, request.snapshot, is_shared_out=is_shared_out)
+        batches = self._by_node(placements, terms, request.snapshot, is_shared_out=is_shared_out)
         found: dict[int, ShareAnswer | None] = {}
-        for parts, answers in zip(batches, await ask_all(ask, batches), strict=True):
-            found |= zip(parts, answers, strict=True)
+        for shards, answers in zip(batches, await ask_all(ask, batches), strict=True):
+            found |= zip(shards, answers, strict=True)
         # A group that its node did not have is found by the road alone.
-        missed = [[part] for part, answer in found.items() if answer is None]
-        for (part,), (answer,) in zip(missed, await ask_all(ask, missed), strict=True):
-            found[part] = answer
-        return await self._gathered(request, reading.spill, {part: each for part, each in found.items() if each})
+        missed = [[shard] for shard, answer in found.items() if answer is None]
+        for (shard,), (answer,) in zip(missed, await ask_all(ask, missed), strict=True):
+            found[shard] = answer
+        return await self._gathered(request, reading.spill, {shard: each for shard, each in found.items() if each})
 
     async def _gathered(
         self, request: Request, spill: Spill, answers: dict[int, ShareAnswer]
@@ -373,13 +378,13 @@ class ShardedQueries:
         bookmarks = [answer.more for answer in answers.values()]
         bytes_left = spill.after_bytes
         try:
-            for part, answer in answers.items():
+            for shard, answer in answers.items():
                 bytes_left -= sum(map(len, answer.chunks))
                 if isinstance(answer.more, Bookmark) and (rest := self._results.take(answer.more)) is not None:
                     spill.files.append(rest.spool.file)
-                    answers[part] = answer._replace(more=rest)
+                    answers[shard] = answer._replace(more=rest)
                 elif answer.more is not None or (bytes_left < 0 and self._directory.level >= KEPT_SINCE):
-                    answers[part] = await self._fetched(request, spill, answer)
+                    answers[shard] = await self._fetched(request, spill, answer)
         except BaseException:
             for bookmark in bookmarks:
                 self._results.close(bookmark)
@@ -406,7 +411,7 @@ class ShardedQueries:
         """Return whether the parts have much to read. One that is here tells it of all."""
         if not reading.shared.may_read_all:
             return False
-        replicas = [self._directory.replica_of(place.group) for place in reading.places]
+        replicas = [self._directory.replica_of(placement.group) for placement in reading.placements]
         replica = next((replica for replica in replicas if replica is not None), None)
         if replica is None:
             return True
@@ -420,19 +425,24 @@ class ShardedQueries:
             reader.close()
 
     def _by_node(
-        self, places: Sequence[Placement], parts: Iterable[int], cut: ConsistentSnapshot | None, *, is_shared_out: bool
+        self,
+        placements: Sequence[Placement],
+        shards: Iterable[int],
+        snapshot: ConsistentSnapshot | None,
+        *,
+        is_shared_out: bool,
     ) -> list[list[int]]:
         """Return the parts in lists, each for one node: the one that keeps their states of a cut; else the leader, or
         this one if it has a replica."""
         batches: dict[NodeId | GroupId | None, list[int]] = {}
-        for part in parts:
-            group = places[part].group
-            if cut is not None:
-                batches.setdefault(cut.node_of(group), []).append(part)
+        for shard in shards:
+            group = placements[shard].group
+            if snapshot is not None:
+                batches.setdefault(snapshot.node_of(group), []).append(shard)
                 continue
             is_here = self._directory.replica_of(group) is not None and not is_shared_out
             node = None if is_here else self._router.seen(group)[0] or group
-            batches.setdefault(node, []).append(part)
+            batches.setdefault(node, []).append(shard)
         return list(batches.values())
 
     # The nodes that have the parts ----------------------------------------------------------------
@@ -443,21 +453,21 @@ class ShardedQueries:
         database: str,
         collection: str,
         shared: Shared,
-        spread: Distribution,
-        wanted: Sequence[ShareOfShard],
+        distribution: Distribution,
+        shares: Sequence[ShareOfShard],
     ) -> list[ShareAnswer | None]:
         """Return the shares of some groups. None: the group is not here."""
 
-        async def answer(group: GroupId, part: int, terms: Terms, pending: Sequence[Any] | None) -> ShareAnswer | None:
+        async def answer(group: GroupId, shard: int, terms: Terms, pending: Sequence[Any] | None) -> ShareAnswer | None:
             if group != request.shard and self._directory.replica_of(group) is None:
                 return None
             own = Request(request.deadline_ns, request.consistency, request.max_staleness_ms, request.min_index)
             own.shard, own.snapshot, own.barriers = group, request.snapshot, request.barriers
             request.check_bound(database, group)
             if own.snapshot is not None:
-                with self._cuts.pins.reading(own, group) as pinned:
+                with self._snapshots.pins.reading(own, group) as pinned:
                     states.append(own)
-                    return await work(group, pinned, part, terms)
+                    return await work(group, pinned, shard, terms)
             states.append(own)
             if pending is None:
                 reader = await self._reads.pinned(own, database, DatabaseMachine.reader)
@@ -467,15 +477,15 @@ class ShardedQueries:
                 draft = await self._reads.pinned(own, database, DatabaseMachine.draft)
                 reader = await self._queries.with_pending(draft, writes, command, numbers)
             with closing(reader):
-                return await work(group, reader, part, terms)
+                return await work(group, reader, shard, terms)
 
-        async def work(group: GroupId, reader: DatabaseReader, part: int, terms: Terms) -> ShareAnswer:
+        async def work(group: GroupId, reader: DatabaseReader, shard: int, terms: Terms) -> ShareAnswer:
             with self._queries.spilling() as spill:
                 context = Context(budget=_budget(shared, spill, is_on_loop=is_on_loop), gathered=gathered)
-                documents = reader.collection(collection, row_filter, taken_for=spread)
+                documents = reader.collection(collection, row_filter, taken_for=distribution)
                 # One part at a time: together they are no faster, and other requests would wait for a slice of each.
                 async with turn:
-                    with closing(shared.work(part, terms)(documents, context)) as steps:
+                    with closing(shared.work(shard, terms)(documents, context)) as steps:
                         share = await self._queries.finish(
                             steps, context.budget, request.deadline_ns, group, request.cancellation
                         )
@@ -493,10 +503,10 @@ class ShardedQueries:
         kept: list[Bookmark] = []
         states: list[Request] = []
         try:
-            if all(pending is None for *_, pending in wanted) and all(map(self._is_led_here, wanted)):
+            if all(pending is None for *_, pending in shares) and all(map(self._is_led_here, shares)):
                 # Nearly always, there is nothing to wait for.
-                return [await answer(*each) for each in wanted]
-            return await ask_all(lambda each: answer(*each), wanted)
+                return [await answer(*each) for each in shares]
+            return await ask_all(lambda each: answer(*each), shares)
         except BaseException:
             for bookmark in kept:
                 self._results.close(bookmark)
@@ -504,8 +514,8 @@ class ShardedQueries:
         finally:
             request.take_in_all(states)
 
-    def _is_led_here(self, wanted: ShareOfShard) -> bool:
-        replica = self._directory.replica_of(wanted[0])
+    def _is_led_here(self, shares: ShareOfShard) -> bool:
+        replica = self._directory.replica_of(shares[0])
         return replica is not None and replica.is_leader
 
 

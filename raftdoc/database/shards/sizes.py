@@ -17,8 +17,8 @@ WAIT_NS_MAX: Final = NS_PER_S
 
 
 class DocumentSizes:
-    def __init__(self, places: Placements, dispatcher: RpcDispatcher, now_ns: Callable[[], int]) -> None:
-        self._placements = places
+    def __init__(self, placements: Placements, dispatcher: RpcDispatcher, now_ns: Callable[[], int]) -> None:
+        self._placements = placements
         self._dispatcher = dispatcher
         self._now_ns = now_ns
 
@@ -26,12 +26,12 @@ class DocumentSizes:
         """Return the mean size on this node, or else in the part of an id. Return 0 if it is not known."""
         if here := self._placements.mean_document_bytes(database, collection):
             return here
-        asked, now_ns = self._dispatcher.own_step(request), self._now_ns()
-        asked.deadline_ns = now_ns + min(WAIT_NS_MAX, (request.deadline_ns - now_ns) // 2)
-        asked.consistency, asked.asks_once = "stale", True
+        subrequest, now_ns = self._dispatcher.own_step(request), self._now_ns()
+        subrequest.deadline_ns = now_ns + min(WAIT_NS_MAX, (request.deadline_ns - now_ns) // 2)
+        subrequest.consistency, subrequest.asks_once = "stale", True
         try:
             group = self._placements.of_document(database, collection, id).group
-            infos = await self._dispatcher.do_in(group, rpcs.COLLECTIONS, asked, database, collection)
+            infos = await self._dispatcher.do_in(group, rpcs.COLLECTIONS, subrequest, database, collection)
         except (*NOT_NOW, NotFound):
             # Safety: only the write can tell what such an error means for its earlier attempts.
             return 0

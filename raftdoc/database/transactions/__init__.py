@@ -1,13 +1,25 @@
-"""Transactions: checks and writes over several collections of one database, in one request.
+"""Optimistic transactions: checks and writes over several collections of one database, in one request.
 
-    transactions   in one group: one command, one entry
-    cross_shard    finds the group of each check and write
-    coordinator    prepares a transaction in each group, then has the home group decide
-    intent_resolver  ends what a lost coordinator has left        keeper           does that in the background
-    reading        reads beside open transactions               shared_reading   one question for many readers
-    found          updates of one document that a filter finds  bulks            bulks that belong together
-    spec           the checks and writes of a request
-    intents        which open transaction writes a document     early_checks     what the commit would refuse
+A transaction in one group is one entry of its log. Over several shards it is a two-phase commit, and the primary shard
+records the decision. What the commands do at apply is in `statemachine`: `prepare_commands`, `decide_commands`,
+`locks`.
 
-What they do at apply is in `statemachine`: `prepare_commands`, `decide_commands` and `locks`.
+    spec              the checks and writes of a request
+    transactions      commits in one group, or hands over to `cross_shard`
+    cross_shard       finds the shard of each check and write
+    coordinator       two-phase commit: prepares in each shard, then has the primary shard decide
+    intent_resolver   ends the transactions that a lost coordinator has left
+    janitor           runs the intent resolver in the background, and for reads that meet a lock
+    reading           what a read does about prepared transactions
+    shared_reading    one question to the primary shard for many readers
+    found             updates one document that a filter finds in any shard
+    bulks             atomic and ordered bulks over several shards
+    intents           which open transaction of a driver writes a document
+    early_checks      finds out early what the commit would refuse
+
+Where it is decided:
+
+- whether a transaction is one entry, or a two-phase commit: `transactions.Transactions.commit`
+- whether a driver's transaction meets a conflict at its write: `intents`
+- where an ordered bulk over shards stops: `bulks.JoinedBulks._write_chunk`
 """

@@ -77,19 +77,19 @@ class JoinedBulks:
         for position, chunk in enumerate(chunks):
             key, left, number = chunk_key(request.idempotency, position, whole), chunk, 0
             while left:
-                asked = replace(request, idempotency=key, indexes=(), violations=None)
+                subrequest = replace(request, idempotency=key, indexes=(), violations=None)
                 try:
                     request.check_not_cancelled()
-                    send = partial(self._write_chunk, asked, database, collection, left, mode, bytes_max)
+                    send = partial(self._write_chunk, subrequest, database, collection, left, mode, bytes_max)
                     outcome = await earlier.replay_or_send(key, send)
                 except RaftdocError as error:
                     if not results:
                         raise
                     return BulkResult(results + failed_results(error, len(left)), False, time_ms)
-                request.take_in(asked)
-                told = decode_results(outcome.data["results"])
-                done = done_count(told)
-                results += told[:done]
+                request.take_in(subrequest)
+                step_results = decode_results(outcome.data["results"])
+                done = done_count(step_results)
+                results += step_results[:done]
                 is_replayed, time_ms = is_replayed and outcome.replayed, earlier_ms(time_ms, outcome.time_ms)
                 if not mode.goes_on(results[-1].code):
                     return BulkResult(results, is_replayed, time_ms)

@@ -72,10 +72,10 @@ are, until its tries have this size together."""
 class Work(NamedTuple):
     """One request, divided by the groups of its documents."""
 
-    home: GroupId
+    primary: GroupId
     own: Part
     """The home group's part, which may be empty."""
-    parts: Mapping[GroupId, Part]
+    participants: Mapping[GroupId, Part]
     """The parts of the other groups."""
     results: Sequence[Any]
     """The result of each write of the request, encoded, as far as it is known before. None: it is not."""
@@ -91,14 +91,14 @@ class Work(NamedTuple):
 
     @property
     def step_count(self) -> int:
-        return sum(map(step_count, (self.own, *self.parts.values())))
+        return sum(map(step_count, (self.own, *self.participants.values())))
 
     async def encoded(self, encode: Callable[[], bytes]) -> bytes:
         return encode() if self.aside is None or self.step_count <= ON_LOOP_STEPS_MAX else await self.aside(encode)
 
 
-def step_count(part: Part) -> int:
-    return len(part.checks) + len(part.writes)
+def step_count(participant: Part) -> int:
+    return len(participant.checks) + len(participant.writes)
 
 
 class Decided(NamedTuple):
@@ -181,39 +181,39 @@ class Coordinator:
             is_committed = None if refused is None else False
             outcome = await self._decide(id, work, votes, refused, deadline_ns)
             if refused is None and outcome.code in UNSETTLED:
-                if work.parts:
+                if work.participants:
                     self._begin(self._resolve(id, work))
             else:
-                told = outcome.data if isinstance(outcome.data, dict) else {}
-                is_committed = outcome.is_ok and told.get("transaction") == id
+                data = outcome.data if isinstance(outcome.data, dict) else {}
+                is_committed = outcome.is_ok and data.get("transaction") == id
             _check_decided(outcome)
             if not is_committed:
                 # These votes have written nothing, but come after what an earlier attempt may have written.
                 votes = {group: vote._replace(violations=None) for group, vote in votes.items()}
-            return Decided(outcome, {work.home: outcome, **votes})
+            return Decided(outcome, {work.primary: outcome, **votes})
         except _Lost as lost:
             lost.is_unsettled = is_committed is None
             raise
         finally:
-            if is_committed is not None and work.parts:
+            if is_committed is not None and work.participants:
                 self._begin(self._finish(id, work, is_committed=is_committed))
 
     async def _prepare(self, id: bytes, work: Work, deadline_ns: int, *, is_patient: bool) -> dict[GroupId, Outcome]:
         """Return the votes. After one that ends the attempt without a decision, some groups may not be asked."""
-        asked = {
-            group: await work.encoded(partial(commands.prepare, id, part, bytes_max=work.bytes_max))
-            for group, part in sorted(work.parts.items())
+        pending = {
+            group: await work.encoded(partial(commands.prepare, id, participant, bytes_max=work.bytes_max))
+            for group, participant in sorted(work.participants.items())
         }
         votes: dict[GroupId, Outcome] = {}
-        for group in list(asked) if is_patient else ():
-            vote = votes[group] = await self._wait_for(work, group, asked.pop(group), deadline_ns)
+        for group in list(pending) if is_patient else ():
+            vote = votes[group] = await self._wait_for(work, group, pending.pop(group), deadline_ns)
             if vote.code == CONFLICT:
                 # The others only have to confirm that they have their documents: no lock is worth waiting for.
                 break
             if vote.code in BEFORE_WRITES:
                 return votes
-        answers = await fan_out(work.ask(group, command, deadline_ns) for group, command in asked.items())
-        return votes | dict(zip(asked, answers, strict=True))
+        answers = await fan_out(work.ask(group, command, deadline_ns) for group, command in pending.items())
+        return votes | dict(zip(pending, answers, strict=True))
 
     async def _wait_for(self, work: Work, group: GroupId, command: bytes, deadline_ns: int) -> Outcome:
         """Return the vote of a group as soon as no document is locked."""
@@ -246,7 +246,7 @@ class Coordinator:
             return commands.decide(
                 id,
                 work.own,
-                groups=tuple(work.parts),
+                groups=tuple(work.participants),
                 results=merged_results(work, votes) if refused is None else (),
                 refusal=refusal,
                 bytes_max=work.bytes_max,
@@ -256,9 +256,9 @@ class Coordinator:
 
         command = await work.encoded(encode)
         try:
-            return await work.ask(work.home, command, deadline_ns)
+            return await work.ask(work.primary, command, deadline_ns)
         except RaftdocError as error:
-            if refused is None and work.parts and error.outcome == "not_applied":
+            if refused is None and work.participants and error.outcome == "not_applied":
                 # Its sender has lost a right, or its database the name. Others need not wait for the settler.
                 self._begin(self._resolve(id, work))
             raise
@@ -266,8 +266,8 @@ class Coordinator:
     async def _resolve(self, id: bytes, work: Work) -> None:
         """Have home say for good what became of a transaction, and tell all groups."""
         deadline_ns = self._now_ns() + FINISH_TIMEOUT_MS * NS_PER_MS
-        asked = [self._ask(work.home, commands.resolve(id), deadline_ns)]
-        answers = await asyncio.gather(*asked, return_exceptions=True)
+        pending = [self._ask(work.primary, commands.resolve(id), deadline_ns)]
+        answers = await asyncio.gather(*pending, return_exceptions=True)
         check_answers(answers)
         for answer in answers:
             if isinstance(answer, Outcome) and answer.is_ok:
@@ -278,24 +278,26 @@ class Coordinator:
         deadline_ns = self._now_ns() + FINISH_TIMEOUT_MS * NS_PER_MS
         command = commands.finish(id, is_committed=is_committed)
         answers = await asyncio.gather(
-            *[self._ask(group, command, deadline_ns) for group in work.parts], return_exceptions=True
+            *[self._ask(group, command, deadline_ns) for group in work.participants], return_exceptions=True
         )
         check_answers(answers)
         if is_committed and all(isinstance(answer, Outcome) and answer.is_ok for answer in answers):
-            await self._forget(work.home, command)
+            await self._forget(work.primary, command)
 
-    async def _forget(self, home: GroupId, command: bytes) -> None:
+    async def _forget(self, primary: GroupId, command: bytes) -> None:
         """Tell home that all groups have finished a transaction. Nobody waits for that, so several are told together:
         they share an entry of its log."""
-        told = self._ended.get(home)
-        if told is not None:
-            told.append(command)
+        commands_due = self._ended.get(primary)
+        if commands_due is not None:
+            commands_due.append(command)
             return
-        told = self._ended[home] = [command]
+        commands_due = self._ended[primary] = [command]
         await asyncio.sleep(FORGET_AFTER_S)
-        del self._ended[home]
+        del self._ended[primary]
         deadline_ns = self._now_ns() + FINISH_TIMEOUT_MS * NS_PER_MS
-        answers = await asyncio.gather(*[self._ask(home, each, deadline_ns) for each in told], return_exceptions=True)
+        answers = await asyncio.gather(
+            *[self._ask(primary, each, deadline_ns) for each in commands_due], return_exceptions=True
+        )
         check_answers(answers)
 
     async def _rest(self, attempt: int, deadline_ns: int, reason: str) -> None:
@@ -351,8 +353,8 @@ def _check_alike(votes: Iterable[Outcome]) -> None:
 def merged_results(work: Work, votes: Mapping[GroupId, Outcome]) -> Sequence[Any]:
     """Return the results of all writes in the order of the request, and None for those of the home group."""
     results = list(work.results)
-    for group, part in work.parts.items():
-        _, writes = part.numbers
+    for group, participant in work.participants.items():
+        _, writes = participant.numbers
         for position, result in zip(writes, votes[group].data["results"], strict=True):
             results[position] = result
     return results

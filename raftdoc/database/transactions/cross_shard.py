@@ -25,7 +25,7 @@ import orjson
 from raftdoc.auth.permissions import guarded, redacted_outcome
 from raftdoc.database.reads.queries import Queries
 from raftdoc.database.transactions.coordinator import Ask, Coordinator, Decided, Work, step_count
-from raftdoc.database.transactions.keeper import TransactionJanitor
+from raftdoc.database.transactions.janitor import TransactionJanitor
 from raftdoc.database.transactions.spec import ON_LOOP_STEPS_MAX, TransactionCheck, TransactionWrite
 from raftdoc.database.writes.bulk_writes import encode_items
 from raftdoc.database.writes.primary_shard import PrimaryShard
@@ -56,17 +56,17 @@ class CrossShardTransactions:
         self,
         node: Node,
         router: Router,
-        places: Placements,
-        home: PrimaryShard,
-        keeper: TransactionJanitor,
+        placements: Placements,
+        primary: PrimaryShard,
+        janitor: TransactionJanitor,
         queries: Queries,
         random: Random,
     ) -> None:
         self._router = router
-        self._placements = places
-        self._home = home
+        self._placements = placements
+        self._primary = primary
         self._queries = queries
-        self._coordinator = Coordinator(keeper.ask, keeper.begin, node.clock.now_ns, node.time_ms, random)
+        self._coordinator = Coordinator(janitor.ask, janitor.begin, node.clock.now_ns, node.time_ms, random)
 
     async def commit(
         self,
@@ -98,19 +98,21 @@ class CrossShardTransactions:
         attempt = 0
         while True:
             record = await self._placements.record(database, deadline_ns=request.deadline_ns)
-            parts = await self._divide(database, checks, writes if last_refused is None else writes[:-1])
+            participants = await self._divide(database, checks, writes if last_refused is None else writes[:-1])
             if skips_missing:
-                parts = {group: part._replace(skips_missing=True) for group, part in parts.items()}
+                participants = {
+                    group: participant._replace(skips_missing=True) for group, participant in participants.items()
+                }
             results: list[Any] = [None] * len(writes)
             if last_refused is not None:
                 results[-1] = encode_results([last_refused])[0]
             outcome, answers = await self._commit(
-                request, database, record.group, parts, results, bytes_max, answer, undecided
+                request, database, record.group, participants, results, bytes_max, answer, undecided
             )
             if outcome.code != Moved.code:
-                for group, told in answers.items():
-                    request.take_in_entry(group, told)
-                    self._router.note_violations(request, redacted_outcome(request, database, "", told))
+                for group, vote in answers.items():
+                    request.take_in_entry(group, vote)
+                    self._router.note_violations(request, redacted_outcome(request, database, "", vote))
                 refuse_claim(outcome)
                 if outcome.is_ok and not isinstance(outcome.data, dict):
                     # Home did the write as that of one group: the collection was created again since then.
@@ -137,10 +139,10 @@ class CrossShardTransactions:
         key = request.idempotency
         if key is None:
             raise error
-        home = (await self._placements.record(database, deadline_ns=request.deadline_ns)).group
+        primary = (await self._placements.record(database, deadline_ns=request.deadline_ns)).group
         command = commands.refuse(error.code, reason_of(error), idempotency=key)
-        outcome = await self._send(request, database, home, command, request.deadline_ns)
-        request.take_in_entry(home, outcome)
+        outcome = await self._send(request, database, primary, command, request.deadline_ns)
+        request.take_in_entry(primary, outcome)
         if not outcome.replayed and outcome.code == error.code:
             raise error
         refuse_claim(outcome)
@@ -154,7 +156,7 @@ class CrossShardTransactions:
         self,
         request: Request,
         database: str,
-        home: GroupId,
+        primary: GroupId,
         collections: Collection[str],
         group: GroupId,
         refusal: Outcome,
@@ -164,11 +166,11 @@ class CrossShardTransactions:
         Raises:
             KeyExpired: another group has done the transaction.
         """
-        if refusal.replayed and (request.is_key_fresh or group != home):
+        if refusal.replayed and (request.is_key_fresh or group != primary):
             # It may be the refusal of a retry, from a time when a collection was missing.
-            await self._home.refuse_if_done_elsewhere(request, database, group)
+            await self._primary.refuse_if_done_elsewhere(request, database, group)
         else:
-            await self._home.refuse_if_done(request, database, collections, group)
+            await self._primary.refuse_if_done(request, database, collections, group)
 
     async def _send(self, request: Request, database: str, group: GroupId, command: bytes, deadline_ns: int) -> Outcome:
         """Return the outcome of a command in the name of a request's sender. It may be applied twice."""
@@ -179,28 +181,34 @@ class CrossShardTransactions:
         self,
         request: Request,
         database: str,
-        home: GroupId,
-        parts: dict[GroupId, Part],
+        primary: GroupId,
+        participants: dict[GroupId, Part],
         results: Sequence[Any],
         bytes_max: int,
         answer: bytes | None,
         undecided: Collection[str],
     ) -> Decided:
         key, ask = request.idempotency, partial(self._send, request, database)
-        is_alone = len(parts) == 1 and home not in parts and not any(results)
+        is_alone = len(participants) == 1 and primary not in participants and not any(results)
         claiming = None
         if is_alone and (key is None or (request.is_key_fresh and not undecided)):
-            decided = await self._commit_in_shard(request, database, parts, bytes_max, answer)
+            decided = await self._commit_in_shard(request, database, participants, bytes_max, answer)
             if not is_claim(decided.outcome.data):
                 return decided
             # Another attempt has told the part that home decides.
-        elif key is not None and not undecided and (told := list(parts) if is_alone else _could_decide(parts, home)):
+        elif (
+            key is not None
+            and not undecided
+            and (to_claim := list(participants) if is_alone else _could_decide(participants, primary))
+        ):
             # At the same time as the parts are prepared, so that nobody waits longer.
-            claiming = asyncio.ensure_future(self._home.claim_in(told, request, database))
-            ask, undecided = partial(_ask_beside, claiming, home, ask), (KEPT,)
-        own = parts.pop(home, Part())
-        decisive = key or self._router.own_key(home)
-        work = Work(home, own, parts, results, bytes_max, decisive, ask, answer, undecided, self._queries.aside)
+            claiming = asyncio.ensure_future(self._primary.claim_in(to_claim, request, database))
+            ask, undecided = partial(_ask_beside, claiming, primary, ask), (KEPT,)
+        own = participants.pop(primary, Part())
+        decisive = key or self._router.own_key(primary)
+        work = Work(
+            primary, own, participants, results, bytes_max, decisive, ask, answer, undecided, self._queries.aside
+        )
         decided = await self._coordinator.commit(work, request.deadline_ns)
         if key is None:
             # Safety: home may have got the decision twice. Callers would take a replay for the work of another request.
@@ -211,22 +219,27 @@ class CrossShardTransactions:
         return Decided(outcome, {group: outcome})
 
     async def _commit_in_shard(
-        self, request: Request, database: str, parts: Mapping[GroupId, Part], bytes_max: int, answer: bytes | None
+        self,
+        request: Request,
+        database: str,
+        participants: Mapping[GroupId, Part],
+        bytes_max: int,
+        answer: bytes | None,
     ) -> Decided:
         """Do a transaction whose documents are all in one part: it is one command there."""
-        ((group, part),) = parts.items()
+        ((group, participant),) = participants.items()
         key = request.idempotency
         encode = partial(
             commands.transaction,
-            part.checks,
-            part.writes,
-            part.changes,
+            participant.checks,
+            participant.writes,
+            participant.changes,
             bytes_max=bytes_max,
             answer=answer,
-            skips_missing=part.skips_missing,
+            skips_missing=participant.skips_missing,
             idempotency=key,
         )
-        command = await self._queries.aside_if_large(0, encode, is_brief=step_count(part) <= ON_LOOP_STEPS_MAX)
+        command = await self._queries.aside_if_large(0, encode, is_brief=step_count(participant) <= ON_LOOP_STEPS_MAX)
         command = guarded(request, database, command)
         has_key = key is not None
         outcome = await self._router.write(group, command, request.deadline_ns, has_key=has_key, request=request)
@@ -237,9 +250,13 @@ class CrossShardTransactions:
     ) -> dict[GroupId, Part]:
         """Return what each group has to check and to write."""
         # Safety: nothing waits before this, so that all checks and writes go by the places of one moment.
-        places = self._placements
+        placements = self._placements
         layouts = {
-            name: _Layout(places.all(database, name), places.spread(database, name), places.locator(database, name))
+            name: _Layout(
+                placements.all(database, name),
+                placements.distribution(database, name),
+                placements.locator(database, name),
+            )
             for name in {each.collection for each in checks} | {each.collection for each in writes}
         }
         byte_count = sum([len(check[1] or b"") for _, id, check in checks if id is None])
@@ -250,7 +267,7 @@ class CrossShardTransactions:
         self,
         request: Request,
         database: str,
-        home: GroupId,
+        primary: GroupId,
         collections: Collection[str],
         writes: Sequence[TransactionWrite],
     ) -> None:
@@ -260,18 +277,18 @@ class CrossShardTransactions:
             KeyExpired: one of these is missing, and a part has done the transaction before it was dropped.
         """
         created = dict.fromkeys([write.collection for write in writes if creates_document(write.item.step)])
-        await self._home.prepare_transaction(request, database, created, home)
+        await self._primary.prepare_transaction(request, database, created, primary)
         ids: dict[str, list[DocumentId]] = {name: [] for name in collections}
         for write in writes:
             ids[write.collection].append(write.item.id)
-        await self._home.learn_all(request, database, ids, created)
+        await self._primary.learn_all(request, database, ids, created)
 
 
 class _Layout(NamedTuple):
     """Where the documents of a collection are."""
 
-    places: Sequence[Placement]
-    spread: Distribution
+    placements: Sequence[Placement]
+    distribution: Distribution
     group_of: Callable[[DocumentId], GroupId]
 
 
@@ -287,7 +304,8 @@ def _divide(
     for position, (collection, item) in enumerate(writes):
         written.setdefault(layouts[collection].group_of(item.id), []).append(position)
     return {
-        group: _part(checked.get(group, {}), writes, written.get(group, ())) for group in sorted({*checked, *written})
+        group: _participant(checked.get(group, {}), writes, written.get(group, ()))
+        for group in sorted({*checked, *written})
     }
 
 
@@ -298,50 +316,54 @@ def _divide_read(layout: _Layout, check: Check) -> list[tuple[GroupId, Check]]:
     # A group judges only by its own index. With all, the bytes would grow with the square of the parts.
     own = {group: ((group, index),) for group, index in since}
     return [
-        (place.group, placed((kind, condition, own.get(place.group, ())), layout.spread.near))
-        for place in _asked(layout.places, layout.spread, condition, own)
+        (placement.group, placed((kind, condition, own.get(placement.group, ())), layout.distribution.near))
+        for placement in _queried_groups(layout.placements, layout.distribution, condition, own)
     ]
 
 
-def _asked(
-    places: Sequence[Placement], spread: Distribution, condition: bytes | None, token: Container[GroupId]
+def _queried_groups(
+    placements: Sequence[Placement], distribution: Distribution, condition: bytes | None, token: Container[GroupId]
 ) -> Sequence[Placement]:
     """Return the places that a query with this filter has asked: its token names no others."""
-    if condition is None or len(places) < 2:
-        return places
-    parts = numbered(places, spread)
+    if condition is None or len(placements) < 2:
+        return placements
+    shards = numbered(placements, distribution)
     # The filter of a grant stands in front here. It may name ids too, but the query has not gone by them.
-    choices = [*choices_of_shards(parse_filter(orjson.loads(condition), "/filter", limits=SHORT), parts)]
-    asked = next((each for each in choices if all(places[part].group in token for part in each)), choices[0])
-    return [places[part] for part in asked]
+    choices = [*choices_of_shards(parse_filter(orjson.loads(condition), "/filter", limits=SHORT), shards)]
+    queried = next((each for each in choices if all(placements[number].group in token for number in each)), choices[0])
+    return [placements[number] for number in queried]
 
 
-def _could_decide(parts: Mapping[GroupId, Part], home: GroupId) -> list[GroupId]:
+def _could_decide(participants: Mapping[GroupId, Part], primary: GroupId) -> list[GroupId]:
     """Return the parts that could do a transaction alone if its other collections were spread in another way.
 
     These have all its documents of a collection in which it writes. The check of a query does not count: the sender's
     grant narrows its filter, and may leave only one part for another attempt.
     """
     groups: Counter[str] = Counter()
-    for part in parts.values():
-        checked = {name for name, check in part.checks if check[0] != CheckKind.SINCE}
-        groups.update(checked | {name for name, _ in part.writes})
+    for participant in participants.values():
+        checked = {name for name, check in participant.checks if check[0] != CheckKind.SINCE}
+        groups.update(checked | {name for name, _ in participant.writes})
     return [
-        group for group, part in parts.items() if group != home and any(groups[name] == 1 for name, _ in part.writes)
+        group
+        for group, participant in participants.items()
+        if group != primary and any(groups[name] == 1 for name, _ in participant.writes)
     ]
 
 
 async def _ask_beside(
-    claiming: Awaitable[object], home: GroupId, ask: Ask, group: GroupId, command: bytes, deadline_ns: int
+    claiming: Awaitable[object], primary: GroupId, ask: Ask, group: GroupId, command: bytes, deadline_ns: int
 ) -> Outcome:
     """Return the vote of a part; KEPT, if some part has decided about the key."""
-    if group == home:
+    if group == primary:
         return await ask(group, command, deadline_ns)
     vote, kept = await asyncio.gather(ask(group, command, deadline_ns), claiming)
     return Outcome(KEPT, time_ms=vote.time_ms) if kept else vote
 
 
-def _part(checks: Mapping[int, tuple[str, Check]], writes: Sequence[TransactionWrite], written: Sequence[int]) -> Part:
+def _participant(
+    checks: Mapping[int, tuple[str, Check]], writes: Sequence[TransactionWrite], written: Sequence[int]
+) -> Part:
     """Return these checks, which are given by their positions, and the writes at the positions `written`."""
     steps, changes = encode_items([writes[position].item for position in written])
     return Part(

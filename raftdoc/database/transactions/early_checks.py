@@ -29,10 +29,10 @@ from raftdoc.statemachine.transactions.checks import CheckKind
 
 class EarlyChecks:
     def __init__(
-        self, directory: Directory, places: Placements, dispatcher: RpcDispatcher, reads: Reads, queries: Queries
+        self, directory: Directory, placements: Placements, dispatcher: RpcDispatcher, reads: Reads, queries: Queries
     ) -> None:
         self._directory = directory
-        self._placements = places
+        self._placements = placements
         self._dispatcher = dispatcher
         self._reads = reads
         self._queries = queries
@@ -74,15 +74,15 @@ class EarlyChecks:
         if len(replicas) > 1 or (replica := replicas.pop()) is None:
             return False
         filter_of(request, Verb.READ, database, collection)
-        command, asked = permitted(request, database, pending), request.in_shard(replica.group)
+        command, subrequest = permitted(request, database, pending), request.in_shard(replica.group)
         try:
-            draft = await self._reads.pinned(asked, database, DatabaseMachine.draft)
+            draft = await self._reads.pinned(subrequest, database, DatabaseMachine.draft)
         except (NotFound, NotHosted):
             return False
         with closing(draft):
             outcome = await self._queries.do_in_draft(draft, command)
         if outcome.is_ok:
-            request.take_in(asked)
+            request.take_in(subrequest)
         return outcome.is_ok
 
     async def are_outdated(
@@ -112,21 +112,21 @@ class EarlyChecks:
         since: Sequence[tuple[TransactionCheck, int]],
     ) -> bool:
         machine = await self._machine_here(request, database, group)
-        asked = []
+        rpcs_sent = []
         for check, after in since:
             if after >= (index if machine is None else machine.applied_index):
                 continue
             if check.check[0] == CheckKind.SINCE:
-                asked.append((check.collection, permitted_check(request, database, check).check[1], after))
+                rpcs_sent.append((check.collection, permitted_check(request, database, check).check[1], after))
             elif machine is None:
-                asked.append((check.collection, encode_json({"_id": check.id}), after))
+                rpcs_sent.append((check.collection, encode_json({"_id": check.id}), after))
             elif _has_other_revision(machine, check):
                 return True
-        if not asked:
+        if not rpcs_sent:
             return False
         own = self._dispatcher.own_request(request.deadline_ns)
         own.barriers = request.barriers
-        return await self._dispatcher.do_in(group, OUTDATED, own, database, asked)
+        return await self._dispatcher.do_in(group, OUTDATED, own, database, rpcs_sent)
 
     async def _machine_here(self, request: Request, database: str, group: GroupId) -> DatabaseMachine | None:
         """Return the state of a group after its barrier. None: this node has no replica."""

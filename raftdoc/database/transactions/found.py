@@ -67,7 +67,7 @@ class FoundChanges:
         self,
         dispatcher: RpcDispatcher,
         router: Router,
-        places: Placements,
+        placements: Placements,
         transactions: CrossShardTransactions,
         updates: Updates,
         reads: Reads,
@@ -77,7 +77,7 @@ class FoundChanges:
         """`change_elsewhere` does all changes that are not of this kind."""
         self._dispatcher = dispatcher
         self._router = router
-        self._placements = places
+        self._placements = placements
         self._transactions = transactions
         self._updates = updates
         self._reads = reads
@@ -85,7 +85,7 @@ class FoundChanges:
         self._change_elsewhere = change_elsewhere
         self._contention = ContentionQueues(reads.now_ns)
 
-    async def change(self, request: Request, database: str, collection: str, wanted: UpdateSpec) -> Changed:
+    async def change(self, request: Request, database: str, collection: str, spec: UpdateSpec) -> Changed:
         """Update, replace or delete the first document that matches, wherever it is.
 
         Raises:
@@ -93,19 +93,19 @@ class FoundChanges:
             AnswerForgotten: an earlier attempt did it, and its large document is not remembered.
         """
         plan: Plan | None = None
-        is_elsewhere = wanted.multi or named_id(wanted.filter) is not None
+        is_elsewhere = spec.multi or named_id(spec.filter) is not None
         attempt = 0
         reservation = self._updates.reservation(request, database, collection)
         async with AsyncExitStack() as turn:
             while True:
                 if is_elsewhere or len(self._placements.all(database, collection)) < 2:
                     try:
-                        return await self._change_elsewhere(request, database, collection, wanted)
+                        return await self._change_elsewhere(request, database, collection, spec)
                     except OnePartOnly:
                         # The collection may have been made anew, and this node has just learned how it is spread now.
                         if is_elsewhere or len(self._placements.all(database, collection)) < 2:
                             raise
-                plan = plan or await self._updates.plan(request, database, collection, wanted)
+                plan = plan or await self._updates.plan(request, database, collection, spec)
                 with self._in_doubt(request, database):
                     if attempt == 1:
                         await turn.enter_async_context(self._contention.turn(database, collection, request.deadline_ns))
@@ -121,8 +121,8 @@ class FoundChanges:
                     finally:
                         reservation.release()
                     if outcome.code not in MISSED:
-                        told = redacted_outcome(request, database, collection, outcome)
-                        return await _changed(self._queries, told, collection, plan)
+                        redacted = redacted_outcome(request, database, collection, outcome)
+                        return await _changed(self._queries, redacted, collection, plan)
                     await self._rest(request, attempt)
                 attempt += 1
 
@@ -147,9 +147,9 @@ class FoundChanges:
                 # Only the refusal of a full node takes the place of a deadline. It may come from a peer, which sends
                 # just its code: so a class of its own would not tell it.
                 raise
-            key, home = request.idempotency, self._placements.primary(database)
-            if error.outcome == "not_applied" and key is not None and home is not None:
-                on_primary = request.in_shard(home.group)
+            key, primary = request.idempotency, self._placements.primary(database)
+            if error.outcome == "not_applied" and key is not None and primary is not None:
+                on_primary = request.in_shard(primary.group)
                 if self._reads.has_outcome_here(on_primary, database, key.key) is not False:
                     error.outcome = "unknown"
             raise
@@ -158,13 +158,13 @@ class FoundChanges:
         self, request: Request, database: str, collection: str, plan: Plan, reservation: Reservation
     ) -> Outcome:
         """Return the outcome for the document that matches now. With a code of MISSED, nothing is decided."""
-        wanted, commit = plan.spec, partial(self._transactions.commit, request, database, [])
-        wanted.check_not_refused()
+        spec, commit = plan.spec, partial(self._transactions.commit, request, database, [])
+        spec.check_not_refused()
         found = await self._find(request, database, collection, plan, reservation)
-        if found is None and not wanted.upsert:
+        if found is None and not spec.upsert:
             if request.idempotency is None:
                 return Outcome(OK, data={"results": ()})
-            return await commit([], bytes_max=wanted.bytes_max, answer=None)
+            return await commit([], bytes_max=spec.bytes_max, answer=None)
         size = plan.change_size + (0 if found is None else found.size)
         step, id, after = await self._queries.aside_if_large(size, plan.replacement, found, is_brief=plan.is_all_brief)
         if found is None:
@@ -178,7 +178,7 @@ class FoundChanges:
             return Outcome(PreconditionFailed.code)
         write = TransactionWrite(collection, BulkItem(id, step, None, len(after)))
         await reservation.admit([step])
-        outcome = await commit([write], bytes_max=wanted.bytes_max, answer=remembered, undecided=MISSED)
+        outcome = await commit([write], bytes_max=spec.bytes_max, answer=remembered, undecided=MISSED)
         if not outcome.is_ok or outcome.replayed:
             return outcome
         return outcome._replace(data={**outcome.data, "answer": answer})
@@ -189,14 +189,14 @@ class FoundChanges:
         """Return the first document that matches, with its revision."""
         query = {"filter": plan.spec.filter, "sort": plan.spec.sort, "limit": 1}
         body = {name: value for name, value in query.items() if value is not None}
-        asked = PreparedRead.of(
+        subrequest = PreparedRead.of(
             await self._queries.aside_if_large(0, parse_find, body, is_brief=plan.is_brief), find_work
         )
         reading = replace(request, idempotency=None)
         attempt = 0
         try:
             while True:
-                answer = await self._dispatcher.do(rpcs.QUERY, reading, database, collection, asked, None)
+                answer = await self._dispatcher.do(rpcs.QUERY, reading, database, collection, subrequest, None)
                 # An earlier attempt may have changed a document in any of these parts.
                 request.take_in(reading)
                 if not answer.documents:
@@ -209,7 +209,7 @@ class FoundChanges:
                 plan.renew(self._reads.wall_ms())
                 if stored is not None:
                     found = await self._queries.aside_if_large(
-                        len(stored.body), _judged, plan, id, stored, queried, is_brief=plan.is_brief
+                        len(stored.body), _still_matching, plan, id, stored, queried, is_brief=plan.is_brief
                     )
                     if found is not None:
                         return found
@@ -248,7 +248,7 @@ def _id_of(document: bytes) -> DocumentId:
     return check_id(orjson.loads(document)["_id"])
 
 
-def _judged(plan: Plan, id: DocumentId, stored: StoredDocument, queried: bytes) -> Found | None:
+def _still_matching(plan: Plan, id: DocumentId, stored: StoredDocument, queried: bytes) -> Found | None:
     """Return a document if it still matches, and keeps its place. `queried` is the version that the query returned."""
     document = orjson.loads(stored.body)
     if not plan.matches(document, was_found=stored.body == queried):

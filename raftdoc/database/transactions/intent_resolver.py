@@ -27,7 +27,7 @@ AT_ONCE_MAX: Final = 64
 
 
 async def settle(
-    ask: Ask, group: GroupId, home: GroupId, left: OpenTransactions, time_ms: int, deadline_ns: int
+    ask: Ask, group: GroupId, primary: GroupId, left: OpenTransactions, time_ms: int, deadline_ns: int
 ) -> None:
     """End the transactions that a group has been waiting for too long. `time_ms` is the time of its next entry.
 
@@ -35,31 +35,31 @@ async def settle(
         RaftdocError: a group does not answer. The locks stay: silence decides nothing.
     """
     old_ms = time_ms - LEFT_AFTER_MS
-    if group == home:
+    if group == primary:
         decided = [(id, groups) for id, groups in left.decided() if deadline_ms(id) - TRANSACTION_MS < old_ms]
-        await _by_turns([partial(_finish, ask, home, id, groups, deadline_ns) for id, groups in decided])
+        await _by_turns([partial(_finish, ask, primary, id, groups, deadline_ns) for id, groups in decided])
     else:
-        await end_prepared(ask, group, home, left.prepared(old_ms), deadline_ns)
+        await end_prepared(ask, group, primary, left.prepared(old_ms), deadline_ns)
 
 
-async def end_prepared(ask: Ask, group: GroupId, home: GroupId, ids: Sequence[bytes], deadline_ns: int) -> None:
+async def end_prepared(ask: Ask, group: GroupId, primary: GroupId, ids: Sequence[bytes], deadline_ns: int) -> None:
     """End these transactions in a part. Home aborts those that it has not decided. Raises as `settle` does."""
-    await _by_turns([partial(_resolve, ask, group, home, id, deadline_ns) for id in ids])
+    await _by_turns([partial(_resolve, ask, group, primary, id, deadline_ns) for id in ids])
 
 
-async def _resolve(ask: Ask, group: GroupId, home: GroupId, id: bytes, deadline_ns: int) -> None:
+async def _resolve(ask: Ask, group: GroupId, primary: GroupId, id: bytes, deadline_ns: int) -> None:
     """Ask the home group what became of a transaction, and do that here."""
-    decision = await ask(home, commands.resolve(id), deadline_ns)
+    decision = await ask(primary, commands.resolve(id), deadline_ns)
     if decision.is_ok:
         await ask(group, commands.finish(id, is_committed=decision.data), deadline_ns)
 
 
-async def _finish(ask: Ask, home: GroupId, id: bytes, groups: Sequence[GroupId], deadline_ns: int) -> None:
+async def _finish(ask: Ask, primary: GroupId, id: bytes, groups: Sequence[GroupId], deadline_ns: int) -> None:
     """Have all groups finish a committed transaction, then forget it."""
     command = commands.finish(id, is_committed=True)
     answers = await _together([ask(group, command, deadline_ns) for group in groups])
     if all(answer.is_ok for answer in answers):
-        await ask(home, command, deadline_ns)
+        await ask(primary, command, deadline_ns)
 
 
 async def _by_turns(work: Sequence[Callable[[], Awaitable[None]]]) -> None:

@@ -61,14 +61,14 @@ class Intents:
         self._owners: OrderedDict[bytes, Owner] = OrderedDict()
         """By the digest of a document's place, the oldest first."""
 
-    async def take(self, writer: Writer, home: GroupId, collection: str, keys: Iterable[bytes], end_ns: int) -> bool:
+    async def take(self, writer: Writer, primary: GroupId, collection: str, keys: Iterable[bytes], end_ns: int) -> bool:
         """Give a transaction the keys of ids or unique values. Return False if another one is known to have one."""
-        leader = self._leaders.of(home)
+        leader = self._leaders.of(primary)
         if leader is None:
             return True
         owner = Owner(self._node.node, writer.session, writer.number)
         self._writers[owner] = writer
-        prefix = f"{home}/{collection}/".encode()
+        prefix = f"{primary}/{collection}/".encode()
         documents = [blake2b(prefix + key, digest_size=12).digest() for key in keys]
         request = self._dispatcher.own_request(min(end_ns, self._node.clock.now_ns() + PATIENCE_MS * NS_PER_MS))
         try:
@@ -79,13 +79,13 @@ class Intents:
     async def take_here(self, request: Request, fields: Sequence[Any], documents: Sequence[bytes]) -> bool:
         owner, ended = Owner(*fields), set[Owner]()
         # Another transaction may take a document while the nodes are asked.
-        while rivals := self._contention(owner, documents) - ended:
-            if any(map(self._is_writing_here, rivals)):
+        while others := self._contention(owner, documents) - ended:
+            if any(map(self._is_writing_here, others)):
                 return False
-            nodes = sorted({rival.node for rival in rivals} - {self._node.node})
-            if nodes and any(await fan_out(self._are_writing(node, rivals, request.deadline_ns) for node in nodes)):
+            nodes = sorted({rival.node for rival in others} - {self._node.node})
+            if nodes and any(await fan_out(self._are_writing(node, others, request.deadline_ns) for node in nodes)):
                 return False
-            ended |= rivals
+            ended |= others
         for document in documents:
             self._owners[document] = owner
             self._owners.move_to_end(document)

@@ -51,14 +51,14 @@ class Transactions:
         reads: Reads,
         queries: Queries,
         writes: Writes,
-        places: Placements,
+        placements: Placements,
         over_groups: CrossShardTransactions,
     ) -> None:
         self._own_step = dispatcher.own_step
         self._reads = reads
         self._queries = queries
         self._writes = writes
-        self._placements = places
+        self._placements = placements
         self._over_groups = over_groups
 
     async def commit(
@@ -173,11 +173,11 @@ def permitted_check(request: Request, database: str, check: TransactionCheck) ->
     kind, *rest = check.check
     if row_filter is None or kind == CheckKind.REVISION:
         return check
-    place = 1 if kind == CheckKind.FILTER else 0
-    asked = rest[place]
-    if is_narrowed_by(asked, row_filter):
+    position = 1 if kind == CheckKind.FILTER else 0
+    condition = rest[position]
+    if is_narrowed_by(condition, row_filter):
         return check
-    rest[place] = encode_json(row_filter if asked is None else {"$and": [row_filter, orjson.loads(asked)]})
+    rest[position] = encode_json(row_filter if condition is None else {"$and": [row_filter, orjson.loads(condition)]})
     return check._replace(check=(kind, *rest))
 
 
@@ -197,11 +197,11 @@ def _sparing_hidden(
     written = set[tuple[str, bytes]]()
     spared = []
     for write in writes:
-        place = write.collection, write.item.step[1]
+        document = write.collection, write.item.step[1]
         # A later write meets what the transaction itself has stored, which may be hidden too.
-        may_be_misled = place not in written and (place in absent or write.collection in queried)
+        may_be_misled = document not in written and (document in absent or write.collection in queried)
         spared.append(_upsert_within_row_filter(request, database, write) if may_be_misled else write)
-        written.add(place)
+        written.add(document)
     return spared
 
 
@@ -240,8 +240,10 @@ def encode_transaction(
     """
     steps, changes = encode_items([write.item for write in writes])
     named = [(write.collection, step) for write, step in zip(writes, steps, strict=True)]
-    judged = [(check.collection, check.check) for check in checks]
-    return commands.transaction(judged, named, changes, bytes_max=bytes_max, answer=answer, idempotency=idempotency)
+    named_checks = [(check.collection, check.check) for check in checks]
+    return commands.transaction(
+        named_checks, named, changes, bytes_max=bytes_max, answer=answer, idempotency=idempotency
+    )
 
 
 def _refusal(

@@ -62,28 +62,30 @@ class LongChanges:
         self._reads = reads
         self._queries = queries
 
-    def modify(self, request: Request, database: str, wanted: Modification) -> Awaitable[Outcome]:
+    def modify(self, request: Request, database: str, modification: Modification) -> Awaitable[Outcome]:
         """Change a document; the awaitable has the outcome, which is ok."""
-        if self._is_long(request, database, wanted):
-            return self._modify_long(request, database, wanted)
-        return self._propose(request, database, wanted)
+        if self._is_long(request, database, modification):
+            return self._modify_long(request, database, modification)
+        return self._propose(request, database, modification)
 
-    def _is_long(self, request: Request, database: str, wanted: Modification) -> bool:
+    def _is_long(self, request: Request, database: str, modification: Modification) -> bool:
         """Estimate by the document as this node has it: a little old, perhaps, and good enough."""
-        if wanted.step[0] != StepKind.UPDATE:
+        if modification.step[0] != StepKind.UPDATE:
             return False
-        reading = self._reads.near(request, database, wanted.collection, wanted.document)
-        stored = self._reads.stored_here(reading, database, wanted.collection, wanted.step[1])
-        return stored is not None and effort_of_change(wanted.changes[wanted.step[3]], stored.body) > LONG_US
+        reading = self._reads.near(request, database, modification.collection, modification.document)
+        stored = self._reads.stored_here(reading, database, modification.collection, modification.step[1])
+        return (
+            stored is not None and effort_of_change(modification.changes[modification.step[3]], stored.body) > LONG_US
+        )
 
-    async def _modify_long(self, request: Request, database: str, wanted: Modification) -> Outcome:
-        reading = self._reads.near(request, database, wanted.collection, wanted.document)
+    async def _modify_long(self, request: Request, database: str, modification: Modification) -> Outcome:
+        reading = self._reads.near(request, database, modification.collection, modification.document)
         for _ in range(ATTEMPTS_MAX):
             await self._reads.barrier(reading, database)
-            stored = self._reads.stored_here(reading, database, wanted.collection, wanted.step[1])
-            if stored is None or wanted.step[2] not in (None, stored.revision):
+            stored = self._reads.stored_here(reading, database, modification.collection, modification.step[1])
+            if stored is None or modification.step[2] not in (None, stored.revision):
                 break
-            result = await self._queries.aside(_result, wanted, stored, self._reads.wall_ms())
+            result = await self._queries.aside(_result, modification, stored, self._reads.wall_ms())
             if result is None:
                 break
             try:
@@ -91,17 +93,19 @@ class LongChanges:
             except (NotFound, PreconditionFailed):
                 # Another write came between, which decides nothing; or this is what a first attempt was answered.
                 continue
-        return await self._propose(request, database, wanted)
+        return await self._propose(request, database, modification)
 
-    def _propose(self, request: Request, database: str, wanted: Modification) -> Awaitable[Outcome]:
-        command = wanted.command(request, self._writes.level)
-        return self._writes.write(request, database, command, collection=wanted.collection, document=wanted.document)
+    def _propose(self, request: Request, database: str, modification: Modification) -> Awaitable[Outcome]:
+        command = modification.command(request, self._writes.level)
+        return self._writes.write(
+            request, database, command, collection=modification.collection, document=modification.document
+        )
 
 
-def _result(wanted: Modification, stored: StoredDocument, now_ms: int) -> Modification | None:
+def _result(modification: Modification, stored: StoredDocument, now_ms: int) -> Modification | None:
     """Return the write of what the change makes of a document; None: it is for apply to say what becomes of it."""
     try:
-        change = Change(wanted.changes[wanted.step[3]], bytes_max=wanted.bytes_max, now_ms=now_ms)
+        change = Change(modification.changes[modification.step[3]], bytes_max=modification.bytes_max, now_ms=now_ms)
         document = orjson.loads(stored.body)
         if not change.matches(document):
             return None
@@ -109,4 +113,6 @@ def _result(wanted: Modification, stored: StoredDocument, now_ms: int) -> Modifi
     except RaftdocError:
         return None
     store = update_steps.replace if change.is_replacement else update_steps.updated
-    return wanted._replace(step=store(wanted.step[1], changed, expected=stored.revision), changes=(), aim=Aim.FOUND)
+    return modification._replace(
+        step=store(modification.step[1], changed, expected=stored.revision), changes=(), aim=Aim.FOUND
+    )

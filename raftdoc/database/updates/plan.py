@@ -112,38 +112,38 @@ class Found(NamedTuple):
 
 
 class Plan:
-    def __init__(self, wanted: UpdateSpec, now_ms: int, seed: int = 0) -> None:
+    def __init__(self, spec: UpdateSpec, now_ms: int, seed: int = 0) -> None:
         """Parse and check the request. `seed` is for `$rand`: requests with the same seed draw the same numbers.
 
         Raises:
             InvalidQuery: the filter, the update, the array filters or the sort is not valid.
         """
-        self.spec = wanted
+        self.spec = spec
         self.context = Context(now=tagged_now(now_ms), seed=seed)
         self._rested_at = self.context.budget.steps_left
         # First, so that an error points into the request.
-        own = None if wanted.own_filter is None else parse_filter(wanted.own_filter, "/filter").checked()
-        self.filter = parse_filter(wanted.filter, "/filter").checked()
+        own = None if spec.own_filter is None else parse_filter(spec.own_filter, "/filter").checked()
+        self.filter = parse_filter(spec.filter, "/filter").checked()
         self._own_filter = own
         self._placing = own or self.filter
         """The filter that gives the positional `$` its element. Grants have no part in that."""
-        self.sort: Sort | None = None if wanted.sort is None else parse_sort(wanted.sort, "/sort")
-        self._projection = None if wanted.projection is None else parse_projection(wanted.projection, "/projection")
+        self.sort: Sort | None = None if spec.sort is None else parse_sort(spec.sort, "/sort")
+        self._projection = None if spec.projection is None else parse_projection(spec.projection, "/projection")
         if self._projection is not None:
             self._projection.check_filter(self.filter)
         self._update: Update | None = None
         self._change_size = 0
-        if not wanted.is_delete:
-            text = encode_json(wanted.update)
-            self._update = parse_encoded_update(wanted.update, text, wanted.array_filters)
+        if not spec.is_delete:
+            text = encode_json(spec.update)
+            self._update = parse_encoded_update(spec.update, text, spec.array_filters)
             self._change_size = len(text)
-            if wanted.multi and self._update.is_replacement:
+            if spec.multi and self._update.is_replacement:
                 detail = (
                     "an update of many documents needs operators or a pipeline: a replacement can only be used for "
                     "one document"
                 )
                 raise InvalidQuery(detail, pointer="/update", mongo_code=FAILED_TO_PARSE)
-        self._has_portable_filter = fits(wanted.filter, PORTABLE) and is_portable(self.filter.root)
+        self._has_portable_filter = fits(spec.filter, PORTABLE) and is_portable(self.filter.root)
         self._upserted: bytes | None = None
 
     @cached_property

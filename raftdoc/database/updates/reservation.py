@@ -71,12 +71,12 @@ class HoldRpcs:
         return None if ticket is None else Reserved(database, group, ticket)
 
     async def admit(self, request: Request, reserved: Reserved, id_key: bytes, revision: int) -> None:
-        await self._tell(ADMIT, reserved, request.deadline_ns, id_key, revision)
+        await self._send(ADMIT, reserved, request.deadline_ns, id_key, revision)
 
     def release(self, reserved: Reserved) -> None:
-        self._begin(self._tell(RELEASE, reserved, self._node.clock.now_ns() + HOLD_NS_MAX))
+        self._begin(self._send(RELEASE, reserved, self._node.clock.now_ns() + HOLD_NS_MAX))
 
-    async def _tell(self, kind: Kind[None], reserved: Reserved, deadline_ns: int, *arguments: Any) -> None:
+    async def _send(self, kind: Kind[None], reserved: Reserved, deadline_ns: int, *arguments: Any) -> None:
         database, group, (node, number) = reserved
         own = self._dispatcher.own_request(min(deadline_ns, self._node.clock.now_ns() + HOLD_NS_MAX))
         with suppress(RaftdocError):

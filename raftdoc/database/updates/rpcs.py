@@ -34,13 +34,13 @@ def _decode_changed(value: Plain) -> Changed:
     return Changed(**value, errors=refused, following=following)
 
 
-def _encode_wanted(arguments: Sequence[Any]) -> Plain:
-    collection, wanted = arguments
-    return collection, _members_of(wanted)
+def _encode_spec(arguments: Sequence[Any]) -> Plain:
+    collection, spec = arguments
+    return collection, _members_of(spec)
 
 
-def _members_of(wanted: UpdateSpec) -> Plain:
-    members = {field.name: getattr(wanted, field.name) for field in fields(wanted)}
+def _members_of(spec: UpdateSpec) -> Plain:
+    members = {field.name: getattr(spec, field.name) for field in fields(spec)}
     # Nodes below level 3 do not know these members.
     following, is_ordered = members.pop("following"), members.pop("is_ordered")
     if following:
@@ -48,13 +48,13 @@ def _members_of(wanted: UpdateSpec) -> Plain:
     return members
 
 
-def _decode_wanted(arguments: Sequence[Any]) -> Sequence[Any]:
+def _decode_spec(arguments: Sequence[Any]) -> Sequence[Any]:
     collection, members = arguments
-    return collection, _wanted_of(members)
+    return collection, _spec_of(members)
 
 
-def _wanted_of(members: Plain) -> UpdateSpec:
-    following = tuple([_wanted_of(each) for each in members.get("following", ())])
+def _spec_of(members: Plain) -> UpdateSpec:
+    following = tuple([_spec_of(each) for each in members.get("following", ())])
     return UpdateSpec(**(members | {"answer": ReturnDocument(members["answer"]), "following": following}))
 
 
@@ -63,8 +63,8 @@ CHANGE: Final[Kind[Changed]] = Kind(
     _encode_changed,
     _decode_changed,
     is_write=True,
-    encode_arguments=_encode_wanted,
-    decode_arguments=_decode_wanted,
+    encode_arguments=_encode_spec,
+    decode_arguments=_decode_spec,
 )
 
 RESERVE: Final[Kind[Ticket | None]] = Kind("reserve", unchanged, unchanged)

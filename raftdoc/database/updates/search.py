@@ -86,16 +86,16 @@ class Search:
         database: str,
         collection: str,
         plan: Plan,
-        placed_by: bytes | None = None,
+        routing_key: bytes | None = None,
     ) -> None:
-        """`placed_by` is the id key by which a node has chosen this group of a database with parts, if it has."""
+        """`routing_key` is the id key by which a node has chosen this group of a database with parts, if it has."""
         self._queries = queries
         self._reads = reads
         self._request = request
         self._database = database
         self._collection = collection
         self._plan = plan
-        self.placed_by = placed_by
+        self.routing_key = routing_key
         self._ids: _Ids | None = None
         self._counters = Counters()
         """Of the query for the ids, and of the scan after it. The slow log shows them."""
@@ -119,13 +119,13 @@ class Search:
         """
         key, queried = await self._query(self._first_work)
         if key is None:
-            if self.placed_by is not None:
+            if self.routing_key is not None:
                 await self._barrier()
             return None
         if before_reading is not None:
             await before_reading(key)
         stored = self._stored(await self._barrier(), [key])
-        for found in await self._judge_all(stored, queried):
+        for found in await self._match_all(stored, queried):
             if stored[0].body == queried or not await self._queries.aside_if_large(
                 found.size + len(queried), self._plan.has_moved_back, found.document, queried
             ):
@@ -135,7 +135,7 @@ class Search:
 
     def _query(self, work: Work[Answer]) -> Awaitable[Answer]:
         return self._queries.run(
-            self._request, self._database, self._collection, work, max_time_ms=None, asked=self._plan.spec.filter
+            self._request, self._database, self._collection, work, max_time_ms=None, body=self._plan.spec.filter
         )
 
     def _first_work(self, reader: DocumentReader, context: Context) -> Generator[_Match | None, None, None]:
@@ -173,7 +173,7 @@ class Search:
             slice_, following = self._slice(replica, keys, after)
             if keys is None:
                 self._counters.documents_examined += len(slice_)
-            for found in await self._judge_all(slice_):
+            for found in await self._match_all(slice_):
                 document_bytes += found.size + growth
                 key_bytes += len(found.key)
                 is_over = document_bytes > bounds.document_bytes or key_bytes > bounds.key_bytes
@@ -218,7 +218,7 @@ class Search:
         replica = await self._barrier()
         self._check_epoch(replica)
         documents, unread = self._first_stored(replica, keys, bytes_max)
-        return await self._judge_all(documents), unread
+        return await self._match_all(documents), unread
 
     async def steps(self, found: Sequence[Found], bytes_max: int) -> list[Step | RaftdocError]:
         """Return the step for each of these documents, or the error that prevents it.
@@ -249,7 +249,7 @@ class Search:
         stored = self._stored(replica, [key])
         indexes = database_machine(replica).indexes(self._collection)
         definition = next((each for each in indexes if each.name == index), None)
-        if not stored or await self._judge_all(stored):
+        if not stored or await self._match_all(stored):
             return False
         return definition is None or await self._queries.aside(self._has_value_of_upsert, definition, stored[0])
 
@@ -328,8 +328,8 @@ class Search:
         replica = await self._reads.barrier(self._request, self._database)
         machine = database_machine(replica)
         machine.collection(self._collection)
-        if self.placed_by is not None:
-            machine.get(self._collection, self.placed_by)
+        if self.routing_key is not None:
+            machine.get(self._collection, self.routing_key)
         return replica
 
     def _slice(
@@ -367,16 +367,16 @@ class Search:
         machine = database_machine(replica)
         return [stored for key in keys if (stored := machine.get(self._collection, key)) is not None]
 
-    async def _judge_all(self, stored: Sequence[StoredDocument], queried: bytes | None = None) -> list[Found]:
+    async def _match_all(self, stored: Sequence[StoredDocument], queried: bytes | None = None) -> list[Found]:
         """Return the documents that match. Checks that may take long run in a thread.
 
         `queried` is the document that a query by the filter has just returned.
         """
         if not self._plan.is_brief or any(len(each.body) > LARGE_DOCUMENT_BYTES for each in stored):
-            return await self._queries.aside(self._judged, stored, queried)
-        return self._judged(stored, queried)
+            return await self._queries.aside(self._matching, stored, queried)
+        return self._matching(stored, queried)
 
-    def _judged(self, stored: Sequence[StoredDocument], queried: bytes | None) -> list[Found]:
+    def _matching(self, stored: Sequence[StoredDocument], queried: bytes | None) -> list[Found]:
         found = []
         for each in stored:
             document = orjson.loads(each.body)

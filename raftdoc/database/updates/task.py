@@ -90,7 +90,7 @@ class UpdateTask:
         writes: Writes,
         long_changes: LongChanges,
         queries: Queries,
-        rivals: ContentionQueues,
+        contention: ContentionQueues,
         reservation: Reservation,
         search: Search,
         request: Request,
@@ -101,7 +101,7 @@ class UpdateTask:
         self._writes = writes
         self._long_changes = long_changes
         self._queries = queries
-        self._contention = rivals
+        self._contention = contention
         self._reservation = reservation
         self._shares: ContentionQueues | None = None
         self._request = request
@@ -229,12 +229,12 @@ class UpdateTask:
         return self._plan.spec.upsert and _is_no_collection(error) and not isinstance(error, Replaced)
 
     async def _modify(self, step: Step, *, aim: Aim) -> Changed:
-        wanted = self._plan.spec
-        document: DocumentId = "" if wanted.named is None else wanted.named
-        if wanted.upsert:
+        spec = self._plan.spec
+        document: DocumentId = "" if spec.named is None else spec.named
+        if spec.upsert:
             document = check_id(decode_key(step[1])[0])
         modification = Modification(
-            self._collection, document, step, self._changes_of([step]), wanted.answer, wanted.bytes_max, aim
+            self._collection, document, step, self._changes_of([step]), spec.answer, spec.bytes_max, aim
         )
         outcome = await self._long_changes.modify(self._request, self._database, modification)
         return await change_of_one(self._queries, outcome, self._plan)
@@ -257,7 +257,7 @@ class UpdateTask:
             NotFound: the collection is missing.
             Moved: another group of a database with parts has to remember that.
         """
-        key = self._search.placed_by or id_key("")
+        key = self._search.routing_key or id_key("")
         try:
             return await self._modify(update_steps.delete(key, expected=NO_REVISION), aim=Aim.FOUND)
         except PreconditionFailed:
@@ -273,9 +273,9 @@ class UpdateTask:
         Raises:
             RaftdocError: `error`, if none has decided. The key remembers it, so a late attempt does nothing.
         """
-        key, placed_by = self._request.idempotency, self._search.placed_by
+        key, routing_key = self._request.idempotency, self._search.routing_key
         assert key is not None
-        about = None if placed_by is None else (self._collection, placed_by)
+        about = None if routing_key is None else (self._collection, routing_key)
         try:
             outcome = await self._write(commands.refuse(error.code, reason, about=about, idempotency=key))
         except RaftdocError as recorded:
@@ -508,8 +508,8 @@ class UpdateTask:
         changed.errors += refused[: max(0, ERRORS_SHOWN_MAX - len(changed.errors))]
 
     def _error_of(self, code: str, reason: dict[str, Any] | None) -> RaftdocError:
-        told = redacted_reason(self._request, self._database, self._collection, code, reason)
-        return error_of(code, {"collection": self._collection}, told)
+        redacted = redacted_reason(self._request, self._database, self._collection, code, reason)
+        return error_of(code, {"collection": self._collection}, redacted)
 
     async def _upsert(self) -> tuple[Resume, list[bytes]]:
         """Insert the upserted document. If a document has its id, that is a refusal, unless the filter matches it."""
@@ -653,8 +653,8 @@ class UpdateTask:
         # A part may only be behind home, which decides for all shares whether the collection is missing.
         is_first = self._number == 0 and not self._plan.spec.is_share
         if key is not None and is_first and _is_no_collection(error) and self._writes.level >= 2:
-            placed_by = self._search.placed_by
-            about = None if placed_by is None else (self._collection, placed_by)
+            routing_key = self._search.routing_key
+            about = None if routing_key is None else (self._collection, routing_key)
             await self._write(commands.refuse(error.code, about=about, idempotency=key))
             return
         is_gone = isinstance(error, NotFound) and error.what == "database"

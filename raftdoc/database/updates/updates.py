@@ -16,7 +16,7 @@ from functools import partial
 from itertools import chain
 from typing import Final
 
-from raftdoc.auth.permissions import judged, narrowed
+from raftdoc.auth.permissions import guarded_by_row_filter, narrowed
 from raftdoc.database.reads.documents import Reads
 from raftdoc.database.reads.queries import Queries
 from raftdoc.database.updates import statement_batch
@@ -55,11 +55,11 @@ class Updates:
         writes: Writes,
         reads: Reads,
         queries: Queries,
-        places: Placements,
+        placements: Placements,
         dispatcher: RpcDispatcher,
     ) -> None:
         self._hold_rpcs = hold_rpcs
-        self._placements = places
+        self._placements = placements
         self._writes = writes
         self._dispatcher = dispatcher
         self._reads = reads
@@ -83,11 +83,11 @@ class Updates:
         """Apply a patch to one document, inside the log. `body` is already checked, and can be applied on every
         replica."""
         step = update_steps.update(id_key(id), expected=commands.expected_revision(if_match))
-        change = judged(request, database, collection, update_steps.change(kind, body))
-        wanted = Modification(collection, id, step, [change], ReturnDocument.NONE, bytes_max, Aim.NAMED)
-        return self._long_changes.modify(request, database, wanted)
+        change = guarded_by_row_filter(request, database, collection, update_steps.change(kind, body))
+        modification = Modification(collection, id, step, [change], ReturnDocument.NONE, bytes_max, Aim.NAMED)
+        return self._long_changes.modify(request, database, modification)
 
-    async def change(self, request: Request, database: str, collection: str, wanted: UpdateSpec) -> Changed:
+    async def change(self, request: Request, database: str, collection: str, spec: UpdateSpec) -> Changed:
         """Update or delete the documents that match a filter, or the first of them.
 
         Raises:
@@ -96,16 +96,16 @@ class Updates:
             NotFound: the database, or the collection where nothing is to be made in it.
             TooLarge: it is to be atomic, and more than one command can do.
         """
-        plan = await self.plan(request, database, collection, wanted)
-        id = None if request.shard is None else named_id(wanted.filter)
-        placed_by = None if id is None else id_key(id)
-        if wanted.following and placed_by is None and self._writes.level >= PREFIX_LEVEL:
+        plan = await self.plan(request, database, collection, spec)
+        id = None if request.shard is None else named_id(spec.filter)
+        routing_key = None if id is None else id_key(id)
+        if spec.following and routing_key is None and self._writes.level >= PREFIX_LEVEL:
             changed = await self._change_together(request, database, collection, plan)
             if changed is not None:
                 return changed
-            wanted = replace(wanted, following=())
+            spec = replace(spec, following=())
         reservation = self.reservation(request, database, collection)
-        search = Search(self._queries, self._reads, request, database, collection, plan, placed_by)
+        search = Search(self._queries, self._reads, request, database, collection, plan, routing_key)
         task = UpdateTask(
             self._writes,
             self._long_changes,
@@ -119,12 +119,12 @@ class Updates:
             plan,
         )
         try:
-            if not wanted.multi:
-                return await task.change_one(partial(self._change_at_leader, request, database, collection, wanted))
-            if wanted.atomic:
+            if not spec.multi:
+                return await task.change_one(partial(self._change_at_leader, request, database, collection, spec))
+            if spec.atomic:
                 return await task.change_atomically()
             # A chunk has at least one document. With a large one from each part at once, nodes would miss heartbeats.
-            is_large = wanted.is_share and self._placements.mean_document_bytes(database, collection) > CHUNK_BYTES
+            is_large = spec.is_share and self._placements.mean_document_bytes(database, collection) > CHUNK_BYTES
             return await task.change_chunks(self._large_shares if is_large else None)
         except DeadlineExceeded as error:
             if task.is_overtaken:
@@ -139,10 +139,10 @@ class Updates:
 
     async def _change_together(self, request: Request, database: str, collection: str, first: Plan) -> Changed | None:
         """Do a statement and some of those that follow it by one command. None: the statement has to be done alone."""
-        now_ms, seed = self._moment(request)
+        now_ms, seed = self._time_and_seed(request)
         following = (
-            Plan(_permitted(request, database, collection, wanted), now_ms, seed + number)
-            for number, wanted in enumerate(first.spec.following, 1)
+            Plan(_permitted(request, database, collection, spec), now_ms, seed + number)
+            for number, spec in enumerate(first.spec.following, 1)
         )
         work = partial(statement_batch.decide, chain([first], following))
         try:
@@ -172,7 +172,7 @@ class Updates:
         return await change_of_one(self._queries, outcome, first)
 
     async def _change_at_leader(
-        self, request: Request, database: str, collection: str, wanted: UpdateSpec
+        self, request: Request, database: str, collection: str, spec: UpdateSpec
     ) -> Changed | None:
         """Have the node that leads do a change of one document; None: it is this one, or cannot be asked.
 
@@ -182,40 +182,40 @@ class Updates:
         leader = replica.core.leader
         if request.is_forwarded or replica.is_leader or leader is None:
             return None
-        if self._writes.level < LONG_LEVEL and _is_long(wanted):
+        if self._writes.level < LONG_LEVEL and _is_long(spec):
             return None
         # The answer must not name the state that was read here: it comes from the leader.
         request.indexes = request.oldest = ()
         try:
-            return await self._dispatcher.do_at(leader, replica.group, CHANGE, request, database, collection, wanted)
+            return await self._dispatcher.do_at(leader, replica.group, CHANGE, request, database, collection, spec)
         except RaftdocError as error:
             if not goes_on(error):
                 raise
             return None
 
-    async def plan(self, request: Request, database: str, collection: str, wanted: UpdateSpec) -> Plan:
+    async def plan(self, request: Request, database: str, collection: str, spec: UpdateSpec) -> Plan:
         """Return the plan for what the caller of a request may change.
 
         Raises:
             InvalidQuery: what is wanted cannot be understood.
         """
-        wanted = _permitted(request, database, collection, wanted)
-        now_ms, seed = self._moment(request)
-        if _is_long(wanted):
-            return await self._queries.aside(Plan, wanted, now_ms, seed)
-        return Plan(wanted, now_ms, seed)
+        spec = _permitted(request, database, collection, spec)
+        now_ms, seed = self._time_and_seed(request)
+        if _is_long(spec):
+            return await self._queries.aside(Plan, spec, now_ms, seed)
+        return Plan(spec, now_ms, seed)
 
-    def _moment(self, request: Request) -> tuple[int, int]:
+    def _time_and_seed(self, request: Request) -> tuple[int, int]:
         """Return the time and the seed for a plan of a request."""
         return request.now_ms or self._reads.wall_ms(), self._reads.now_ns()
 
 
-def _is_long(wanted: UpdateSpec) -> bool:
-    return is_long_request([wanted.filter, wanted.update, wanted.array_filters, wanted.projection], SPEC_PARTS_MAX)
+def _is_long(spec: UpdateSpec) -> bool:
+    return is_long_request([spec.filter, spec.update, spec.array_filters, spec.projection], SPEC_PARTS_MAX)
 
 
-def _permitted(request: Request, database: str, collection: str, wanted: UpdateSpec) -> UpdateSpec:
+def _permitted(request: Request, database: str, collection: str, spec: UpdateSpec) -> UpdateSpec:
     """Return what is wanted, for the documents that the caller of a request may change."""
     if request.caller is None:
-        return wanted
-    return wanted.narrowed_to(narrowed(request, database, collection, wanted.filter, reveals=wanted.reveals))
+        return spec
+    return spec.narrowed_to(narrowed(request, database, collection, spec.filter, reveals=spec.reveals))

@@ -35,10 +35,10 @@ OF_AN_INDEX = frozenset({DuplicateKey.code, NotIndexable.code})
 
 
 class Bulk:
-    def __init__(self, directory: Directory, router: Router, places: Placements) -> None:
+    def __init__(self, directory: Directory, router: Router, placements: Placements) -> None:
         self._directory = directory
         self._router = router
-        self._placements = places
+        self._placements = placements
 
     async def create(
         self, request: Request, database: str, collection: str, items: Items, *, atomic: bool
@@ -92,12 +92,12 @@ class Bulk:
         names = {"database": database, "collection": collection}
 
         chunks = _chunks(items)
-        gate = gate_of(sum([len(document) for _, document in chunk]) for chunk in chunks)
+        slots = slots_for(sum([len(document) for _, document in chunk]) for chunk in chunks)
         whole = whole_of(self._directory.level, len(chunks), len(items), Mode.UNORDERED) if len(chunks) > 1 else None
 
         async def send(position: int, chunk: Items) -> list[Outcome] | RaftdocError:
             key = chunk_key(request.idempotency, position, whole)
-            async with gate:
+            async with slots:
                 try:
                     request.check_not_cancelled()
                     # All tasks begin in one turn of the loop, so each encodes its chunk only behind the gate.
@@ -123,7 +123,7 @@ class Bulk:
         return _join(chunks, results + [task.result() for task in sent])
 
 
-def gate_of(byte_counts: Iterable[int]) -> asyncio.Semaphore:
+def slots_for(byte_counts: Iterable[int]) -> asyncio.Semaphore:
     """Return the gate for chunks of these sizes. It lets so few pass at a time that the largest fit in the budget."""
     sums = accumulate(nlargest(CHUNKS_IN_FLIGHT, byte_counts))
     return asyncio.Semaphore(max(1, sum([byte_count <= BYTES_IN_FLIGHT for byte_count in sums])))
@@ -177,11 +177,11 @@ def check_piece(outcome: Outcome, result_count: int, item_count: int) -> None:
         raise KeyExpired(CLAIMED_EARLIER)
 
 
-def _reason(code: str, told: str | None = None) -> dict[str, str] | None:
+def _reason(code: str, detail: str | None = None) -> dict[str, str] | None:
     """Return the error of one document, if there is more to say than the code."""
-    if told is None:
+    if detail is None:
         return None
-    return {"index" if code in OF_AN_INDEX else "detail": told}
+    return {"index" if code in OF_AN_INDEX else "detail": detail}
 
 
 def _join(chunks: list[Items], results: list[list[Outcome] | RaftdocError]) -> list[Outcome]:

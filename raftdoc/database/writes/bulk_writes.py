@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
-from raftdoc.auth.permissions import judged, may_read_own_writes, redacted_outcome
+from raftdoc.auth.permissions import guarded_by_row_filter, may_read_own_writes, redacted_outcome
 from raftdoc.database.writes.bulk import (
     CHUNK_BYTES,
     check_atomic,
@@ -15,8 +15,8 @@ from raftdoc.database.writes.bulk import (
     chunk_key,
     done_count,
     error_of_all,
-    gate_of,
     rest_key,
+    slots_for,
     whole_of,
 )
 from raftdoc.database.writes.earlier_chunks import EarlierChunks, FindReplay
@@ -70,7 +70,9 @@ def permitted_items(request: Request, database: str, collection: str, items: Seq
     if may_read_own_writes(request, database, collection):
         return items
     return [
-        item if item.change is None else item._replace(change=judged(request, database, collection, item.change))
+        item
+        if item.change is None
+        else item._replace(change=guarded_by_row_filter(request, database, collection, item.change))
         for item in items
     ]
 
@@ -208,10 +210,10 @@ class _Job:
     async def together(self, chunks: list[Sequence[BulkItem]]) -> list[_Sent]:
         sizes = (sum([item.byte_count for item in chunk]) for chunk in chunks)
         # A chunk can take several commands, and another could pass it. Programs expect that their last write stays.
-        gate = asyncio.Lock() if _share_documents(chunks) else gate_of(sizes)
+        slots = asyncio.Lock() if _share_documents(chunks) else slots_for(sizes)
 
-        async def pass_gate(position: int, chunk: Sequence[BulkItem]) -> _Sent:
-            async with gate:
+        async def send_in_turn(position: int, chunk: Sequence[BulkItem]) -> _Sent:
+            async with slots:
                 return await self.attempt(position, chunk, Mode.UNORDERED)
 
         first = []
@@ -220,7 +222,7 @@ class _Job:
             first = [await self.send(0, chunks[0], Mode.UNORDERED)]
         async with asyncio.TaskGroup() as tasks:
             rest = list(enumerate(chunks))[len(first) :]
-            sent = [tasks.create_task(pass_gate(position, chunk)) for position, chunk in rest]
+            sent = [tasks.create_task(send_in_turn(position, chunk)) for position, chunk in rest]
         return first + [task.result() for task in sent]
 
 

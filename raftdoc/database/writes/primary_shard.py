@@ -45,10 +45,10 @@ CREATED_AT_ONCE: Final = 16
 
 
 class PrimaryShard:
-    def __init__(self, node: Node, router: Router, places: Placements, dispatcher: RpcDispatcher) -> None:
+    def __init__(self, node: Node, router: Router, placements: Placements, dispatcher: RpcDispatcher) -> None:
         self._now_ns = node.clock.now_ns
         self._router = router
-        self._placements = places
+        self._placements = placements
         self._dispatcher = dispatcher
         self._turns: WeakValueDictionary[GroupId, asyncio.Lock] = WeakValueDictionary()
 
@@ -148,10 +148,10 @@ class PrimaryShard:
         # Safety: this comes first. The next database of this name must not remember what `learn` finds in this one.
         record = await self._placements.record(database, deadline_ns=request.deadline_ns)
         info = await self.learn(request, database, collection, creates=False)
-        spread = PLAIN if info is None else spread_in(info.options)
-        if divided_by not in (None, spread):
-            raise Moved(spread.near, is_whole=spread.is_whole)
-        if spread.is_whole:
+        distribution = PLAIN if info is None else spread_in(info.options)
+        if divided_by not in (None, distribution):
+            raise Moved(distribution.near, is_whole=distribution.is_whole)
+        if distribution.is_whole:
             # Home does the write itself.
             return
         if not record.parts:
@@ -173,7 +173,7 @@ class PrimaryShard:
         if claimed != collection_id and not has_made_it:
             raise KeyExpired(CLAIMED_EARLIER)
 
-    async def claim_in(self, parts: Sequence[GroupId], request: Request, database: str) -> dict[GroupId, Outcome]:
+    async def claim_in(self, shards: Sequence[GroupId], request: Request, database: str) -> dict[GroupId, Outcome]:
         """Tell parts that home decides about a key. Return the answers of those that have decided about it already.
 
         A part decides alone about a key that was made for one request. But a retry may be divided in another way, or
@@ -187,22 +187,24 @@ class PrimaryShard:
         if PART_MARK in key.key:
             # It is of one step of a request, and home decides about all of them.
             return {}
-        answers = await fan_out(self._claim_in_shard(part, key, request, database) for part in parts)
-        return {part: answer for part, answer in zip(parts, answers, strict=True) if answer is not None}
+        answers = await fan_out(self._claim_in_shard(shard, key, request, database) for shard in shards)
+        return {shard: answer for shard, answer in zip(shards, answers, strict=True) if answer is not None}
 
-    async def _claim_in_shard(self, part: GroupId, key: Idempotency, request: Request, database: str) -> Outcome | None:
+    async def _claim_in_shard(
+        self, shard: GroupId, key: Idempotency, request: Request, database: str
+    ) -> Outcome | None:
         """Return the answer of a part to a request. None: home decides."""
-        outcome = await self._router.write(part, commands.claim(0, key), request.deadline_ns, has_key=True)
+        outcome = await self._router.write(shard, commands.claim(0, key), request.deadline_ns, has_key=True)
         if outcome.code in (KeyExpired.code, KeysFull.code):
             # The part may have done it, or could do another attempt when it has room. Home can only repeat an answer.
             return None if await self._remembered(request, database) else outcome
         if outcome.code == KeyReused.code:
             # If another request has only told the part, it may never reach home. Then the key is still free.
-            other = await self._remembered(request, database, part)
+            other = await self._remembered(request, database, shard)
             return None if other is not None and is_claim(other.outcome.data) else outcome
         return None if is_claim(outcome.data) else outcome
 
-    async def _remembered(self, request: Request, database: str, part: GroupId | None = None) -> RequestStatus | None:
+    async def _remembered(self, request: Request, database: str, shard: GroupId | None = None) -> RequestStatus | None:
         """Return what home, or a part, remembers of the key of a request."""
         key = request.idempotency
         if key is None:
@@ -210,7 +212,9 @@ class PrimaryShard:
         record = await self._placements.record(database, deadline_ns=request.deadline_ns)
         own = self._dispatcher.own_step(request)
         try:
-            return await self._dispatcher.do_in(record.group if part is None else part, REQUEST, own, database, key.key)
+            return await self._dispatcher.do_in(
+                record.group if shard is None else shard, REQUEST, own, database, key.key
+            )
         except KeyExpired:
             return None
         except NotFound as error:
@@ -298,8 +302,8 @@ class PrimaryShard:
                 return True
             record = await self._placements.record(database, deadline_ns=request.deadline_ns)
             groups = {self._placements.of_document(database, collection, id).group for id in ids}
-            others = [part for part in record.parts if {part} != groups]
-            if not any(map(is_done, await fan_out(self._remembered(request, database, part) for part in others))):
+            others = [shard for shard in record.parts if {shard} != groups]
+            if not any(map(is_done, await fan_out(self._remembered(request, database, shard) for shard in others))):
                 return False
             # Another attempt may have created the collection and done the write since home was asked.
             if not _is_of_several_groups(await self._remembered(request, database)):
@@ -308,7 +312,9 @@ class PrimaryShard:
         request.is_key_fresh = False
         return False
 
-    async def prepare_transaction(self, request: Request, database: str, created: Iterable[str], home: GroupId) -> None:
+    async def prepare_transaction(
+        self, request: Request, database: str, created: Iterable[str], primary: GroupId
+    ) -> None:
         """Look for an earlier attempt at a transaction, if one of the collections in `created` is missing.
 
         Safety: if home has committed it, the parts get its key before the collection is created. This retry may break
@@ -317,9 +323,9 @@ class PrimaryShard:
         Raises:
             KeyExpired: a part has done it, under a key that was made for this request alone.
         """
-        if not await self._may_miss_key(request, database, created, home):
+        if not await self._may_miss_key(request, database, created, primary):
             return
-        await self.refuse_if_done_elsewhere(request, database, home)
+        await self.refuse_if_done_elsewhere(request, database, primary)
         on_primary = await self._remembered(request, database)
         if on_primary is not None and is_decision(on_primary.outcome.data):
             record = await self._placements.record(database, deadline_ns=request.deadline_ns)
@@ -454,7 +460,9 @@ class PrimaryShard:
         if not collections:
             return False
         command = commands.align(as_of, collections, epoch)
-        outcomes = await fan_out(self._router.write(part, command, deadline_ns, has_key=True) for part in record.parts)
+        outcomes = await fan_out(
+            self._router.write(shard, command, deadline_ns, has_key=True) for shard in record.parts
+        )
         for outcome in outcomes:
             if outcome.code != "outdated":
                 result_of(outcome, {"database": record.name})

@@ -43,16 +43,16 @@ class Share(NamedTuple):
 
     key: str
     collection: str
-    part: GroupId | None
+    shard: GroupId | None
     """None: the database has no parts."""
     puts: list[KeyedPut]
 
 
 class SharedPuts:
-    def __init__(self, directory: Directory, router: Router, places: Placements, writes: Writes) -> None:
+    def __init__(self, directory: Directory, router: Router, placements: Placements, writes: Writes) -> None:
         self._directory = directory
         self._router = router
-        self._placements = places
+        self._placements = placements
         self._writes = writes
 
     def divide(self, request: Request, database: str, puts: Sequence[KeyedPut]) -> list[Share]:
@@ -66,8 +66,8 @@ class SharedPuts:
             key = shared_key(put.key)
             replica = None if is_one_group else self._placements.replica(request, database, put.collection, put.id)
             if key is not None and (is_one_group or replica is not None):
-                part = None if replica is None else replica.group
-                candidates.setdefault((key, put.collection, part), {}).setdefault(put.key, put)
+                shard = None if replica is None else replica.group
+                candidates.setdefault((key, put.collection, shard), {}).setdefault(put.key, put)
         shares = [Share(*names, _fitting([*by_key.values()])) for names, by_key in candidates.items()]
         return [share for share in shares if len(share.puts) >= PUTS_MIN]
 
@@ -78,7 +78,7 @@ class SharedPuts:
             RaftdocError: it is unknown which puts were done.
         """
         key = Idempotency(share.key, NO_FINGERPRINT, retention_ms)
-        request = replace(request, idempotency=key, shard=share.part)
+        request = replace(request, idempotency=key, shard=share.shard)
         puts = [(put.key, put.fingerprint, id_key(put.id), put.document) for put in share.puts]
         command = commands.put_many(share.collection, puts, key)
         try:

@@ -28,11 +28,11 @@ documents of an atomic bulk. Where names do not say enough: what makes the error
 
 
 class Writes:
-    def __init__(self, directory: Directory, router: Router, places: Placements, home: PrimaryShard) -> None:
+    def __init__(self, directory: Directory, router: Router, placements: Placements, primary: PrimaryShard) -> None:
         self._directory = directory
         self._router = router
-        self._placements = places
-        self._home = home
+        self._placements = placements
+        self._primary = primary
 
     @property
     def level(self) -> int:
@@ -121,8 +121,8 @@ class Writes:
         request.check_bound(names[0], record.group)
         if record.parts:
             return await self._write_in_shards(request, command, names)
-        place = await self._placements.find(*names[:3], deadline_ns=request.deadline_ns)
-        return await self._send(request, place.group, command, names)
+        placement = await self._placements.find(*names[:3], deadline_ns=request.deadline_ns)
+        return await self._send(request, placement.group, command, names)
 
     async def _write_in_shards(
         self, request: Request, command: bytes, names: Names, moved: Moved | NotFound | None = None
@@ -137,23 +137,23 @@ class Writes:
             act = partial(self._send, request, record.group, command, names)
             is_drop = commands.drops_documents(command)
             try:
-                outcome = await (self._home.drop(request, record, collection, act) if is_drop else act())
+                outcome = await (self._primary.drop(request, record, collection, act) if is_drop else act())
             except NotFound as missing:
                 if missing.what == "index":
                     # Safety: a part may not have followed an earlier drop, and still deletes documents by the index.
-                    await self._home.finish_drop(record, request.deadline_ns)
+                    await self._primary.finish_drop(record, request.deadline_ns)
                 raise
             with applied():
-                await self._home.settle(record, request.deadline_ns)
+                await self._primary.settle(record, request.deadline_ns)
             return outcome
         # What is not possible is refused before the key is used.
         self._placements.known(*names[:3])
 
         async def send() -> Outcome:
-            place = await self._placements.find(*names[:3], deadline_ns=request.deadline_ns)
-            return await self._send(request, place.group, command, names)
+            placement = await self._placements.find(*names[:3], deadline_ns=request.deadline_ns)
+            return await self._send(request, placement.group, command, names)
 
-        return await self._home.write(request, database, collection, document, send, moved)
+        return await self._primary.write(request, database, collection, document, send, moved)
 
     def _send(
         self,

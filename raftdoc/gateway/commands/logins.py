@@ -102,7 +102,7 @@ class Logins:
         user, keys = login.exchange.user, login.exchange.keys
         try:
             answer = login.exchange.finish(_payload(command.body))
-            session.caller = self._gate.judge(user, keys, session.address, is_right=answer is not None)
+            session.caller = self._gate.finish_login(user, keys, session.address, is_right=answer is not None)
         except (InvalidRequest, LoginRequired, LoginSlowed) as error:
             raise self._failed(command, error, user) from None
         assert answer is not None

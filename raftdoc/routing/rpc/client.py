@@ -106,9 +106,9 @@ class RpcClient:
         left_ms = left_ns // NS_PER_MS
         timeout_ms = max(1, left_ms - min(WAY_MS_MAX, left_ms // WAY_SHARE))
         self._node.send(peer, group, DatabaseCall(request_id, operation, timeout_ms))
-        is_told = nullcontext() if cancellation is None else cancellation.notifying(partial(self._cancel, request_id))
+        notifying = nullcontext() if cancellation is None else cancellation.notifying(partial(self._cancel, request_id))
         try:
-            with is_told:
+            with notifying:
                 async with asyncio.timeout(left_ns / NS_PER_S):
                     return await waiting.future
         except TimeoutError:

@@ -53,9 +53,9 @@ class Kind(Generic[Result]):
 def with_lists(value: Plain) -> Plain:
     """Return JSON whose arrays came as tuples."""
     if isinstance(value, tuple):
-        return [with_lists(part) for part in value]
+        return [with_lists(item) for item in value]
     if isinstance(value, dict):
-        return {name: with_lists(part) for name, part in value.items()}
+        return {name: with_lists(item) for name, item in value.items()}
     return value
 
 

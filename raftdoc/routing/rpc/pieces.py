@@ -76,8 +76,8 @@ class Outgoing:
             start = answer.next_sequence * ANSWER_PIECE_BYTES
             if start >= len(data):
                 return pieces + self._end(request_id)
-            part = data[start : start + ANSWER_PIECE_BYTES]
-            pieces.append(Piece(request_id, answer.next_sequence, len(data), part))
+            content = data[start : start + ANSWER_PIECE_BYTES]
+            pieces.append(Piece(request_id, answer.next_sequence, len(data), content))
             answer.next_sequence += 1
         return pieces
 

@@ -52,7 +52,7 @@ def test_a_change_finds_all_whom_it_concerns(wanted: list[Any], document: Any, o
     for number, (collection, filter) in enumerate(wanted):
         scope = Scope(Subject(collection, filter))
         audience.add(scope, number)
-        if scope.has("orders") and scope.tell(change) is not None:
+        if scope.has("orders") and scope.operation_of(change) is not None:
             expected.add(number)
     assert {number for interest in audience.hear(change, Parsed()) for number in interest.waiters} == expected
 

@@ -471,7 +471,7 @@ async def test_rights_in_the_collections_are_rights_in_the_files(world: World) -
 
     def by(name: str) -> Request:
         gate, request = world.database("n2").access, world.request()
-        request.caller = gate.judge(name, gate.keys_of(name, ""), "", is_right=True)
+        request.caller = gate.finish_login(name, gate.keys_of(name, ""), "", is_right=True)
         return request
 
     for name, roles, grants in (("eve", (), own), ("bob", ("read@shop",), ())):
@@ -1032,7 +1032,7 @@ async def request_with_grants(world: World, verbs: dict[str, Any]) -> Request:
     for name, roles in (("ada", ("root",)), ("bob", ())):
         change = UserChange(password="correct horse", roles=roles, grants=grants)
         await database.accounts.set_user(request, name, change, must_exist=False)
-        caller = database.access.judge(name, database.access.keys_of(name, ""), "", is_right=True)
+        caller = database.access.finish_login(name, database.access.keys_of(name, ""), "", is_right=True)
         request = replace(world.request(), caller=caller)
     return request
 

@@ -78,7 +78,7 @@ def note_transactions(monkeypatch: pytest.MonkeyPatch, *, lost: int = 0) -> list
     commit, counts = Coordinator.commit, list[int]()
 
     async def noted(self: Coordinator, work: Work, deadline_ns: int) -> Any:
-        counts.append(sum(len(part.writes) for part in work.parts.values()))
+        counts.append(sum(len(part.writes) for part in work.participants.values()))
         decided = await commit(self, work, deadline_ns)
         if len(counts) == lost:
             raise OutcomeUnknown("the link broke")

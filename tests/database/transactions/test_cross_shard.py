@@ -18,7 +18,7 @@ from raftdoc.access.caller import Caller, Identity
 from raftdoc.access.grants import Grant, Verb
 from raftdoc.access.rights import Rights
 from raftdoc.client.generated_ids import uuid7
-from raftdoc.database.transactions import coordinator, keeper
+from raftdoc.database.transactions import coordinator, janitor
 from raftdoc.database.transactions.bulks import JoinedBulks
 from raftdoc.database.transactions.cross_shard import CrossShardTransactions
 from raftdoc.database.transactions.spec import TransactionCheck, TransactionWrite
@@ -828,7 +828,7 @@ async def test_what_a_lost_coordinator_has_left_is_ended_and_until_then_writes_w
 async def test_a_follower_ends_what_is_left_if_its_leader_cannot_ask_the_home_group(
     world: World, monkeypatch: pytest.MonkeyPatch, log_ahead_ms: int
 ) -> None:
-    monkeypatch.setattr(keeper, "FOLLOWER_DELAY_MS", 0)
+    monkeypatch.setattr(janitor, "FOLLOWER_DELAY_MS", 0)
     n1, n2, _ = world.ids
     record = world.processes[n1].directory.catalog.databases["bank"]
     for group, leader in {record.group: n1, **dict.fromkeys(record.parts, n2)}.items():

@@ -207,7 +207,12 @@ async def test_a_read_looks_again_if_home_has_forgotten_a_commit_when_it_answers
     write = "slots", update_steps.insert("s", with_id(b"{}", "s"))
     vote = part.apply(commands.prepare(id, Part([], [write], numbers=([], [0])), bytes_max=MIB))
     decide = commands.decide(
-        id, Part(), groups=(A,), results=vote.data["results"], idempotency=Idempotency("t", bytes(16)), bytes_max=MIB
+        id,
+        Part(),
+        groups=(A,),
+        results=vote.data["results"],
+        idempotency=Idempotency("t", bytes(16)),
+        bytes_max=MIB,
     )
     assert home.apply(decide).is_ok
     ended = []

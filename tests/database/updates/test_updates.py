@@ -201,13 +201,13 @@ async def test_a_retry_neither_searches_nor_sends_all_earlier_chunks_again(
     await fill(world, MANY)
     wanted = {"filter": {"n": {"$mod": [2, 0]}}, "multi": True, **action}
     first = await change(world, key="k", **wanted)
-    judge, slices = Search._judge_all, []
+    judge, slices = Search._match_all, []
 
     def note_slice(search: Search, stored: Any) -> Any:
         slices.append(stored)
         return judge(search, stored)
 
-    monkeypatch.setattr(Search, "_judge_all", note_slice)
+    monkeypatch.setattr(Search, "_match_all", note_slice)
     again = await change(world, on="n2", key="k", **wanted)
     assert (again.modified, again.revision, again.replayed) == (MANY // 2, first.revision, True)
     assert len(slices) == 2

@@ -114,9 +114,9 @@ class TransactionJanitor:
         return await self._reading.see(replica.group, waiting, look, request.deadline_ns)
 
     async def _look(
-        self, replica: Replica, home: GroupId, database: str, waiting: Sequence[bytes], deadline_ns: int
+        self, replica: Replica, primary: GroupId, database: str, waiting: Sequence[bytes], deadline_ns: int
     ) -> Collection[bytes]:
-        question = partial(self._question, deadline_ns, home, database)
+        question = partial(self._question, deadline_ns, primary, database)
         return await see_committed(waiting, question, partial(self._finish, replica, deadline_ns))
 
     async def _settle(self, group: GroupId, machine: DatabaseMachine) -> None:
@@ -151,9 +151,11 @@ class TransactionJanitor:
         self._busy.discard(group)
 
     async def _question(
-        self, deadline_ns: int, home: GroupId, database: str, ids: Sequence[bytes]
+        self, deadline_ns: int, primary: GroupId, database: str, ids: Sequence[bytes]
     ) -> Sequence[bool | None]:
-        return await self._dispatcher.do_in(home, DECISIONS, self._dispatcher.own_request(deadline_ns), database, *ids)
+        return await self._dispatcher.do_in(
+            primary, DECISIONS, self._dispatcher.own_request(deadline_ns), database, *ids
+        )
 
     async def _finish(self, replica: Replica, deadline_ns: int, id: bytes, is_committed: bool) -> None:
         """End a transaction in the group of a replica here, and wait until the replica has applied that."""
