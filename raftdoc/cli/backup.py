@@ -1,4 +1,4 @@
-"""`raftdoc backup`: writes backups to a folder, tells what can be restored, proves it, and restores it."""
+"""`raftdoc backup`: writes, lists, verifies and restores backups."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`raftdoc cert`: a small CA and its certificates, for those who have no other."""
+"""`raftdoc cert`: a small CA and its certificates, for operators without another CA."""
 
 from __future__ import annotations
 

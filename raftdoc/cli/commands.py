@@ -1,4 +1,4 @@
-"""The common parts of all subcommands: argument parser, error messages and tables."""
+"""Helpers for argparse that the subcommands share."""
 
 from __future__ import annotations
 

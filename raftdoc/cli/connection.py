@@ -1,4 +1,4 @@
-"""How a command reaches its cluster: the nodes, and who it is to them."""
+"""How a command reaches its cluster: the URLs, the credentials, and the clients."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def add_url(parser: argparse.ArgumentParser) -> None:
 def add_action(
     parsers: Subparsers, name: str, run: Callable[[argparse.Namespace], int], summary: str, description: str
 ) -> argparse.ArgumentParser:
-    """Add a command that administrates a cluster: it says where that is, and who acts."""
+    """Add a command that administrates a cluster, with the options for the URL, the credentials and the secret."""
     parser = add_command(parsers, name, run, summary=summary, description=description)
     add_connection(parser)
     add_secret(parser)

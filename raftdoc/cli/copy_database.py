@@ -1,4 +1,4 @@
-"""`raftdoc copy`: a database as a new one, on the same cluster or on another, while it is written to."""
+"""`raftdoc copy`: copies a live database to a new one, on the same cluster or on another."""
 
 from __future__ import annotations
 

@@ -68,7 +68,7 @@ raftdoc: a JSON document database that replicates every write with Raft.
 """
 INTERRUPTED = 130
 SHOWING: Final = frozenset({"inspect", "shell", "status", "watch"})
-"""It is no failure if the reader of these leaves early. Other commands may have work or a verdict left."""
+"""It is not a failure if the reader of these leaves early. Other commands may have work or a verdict left."""
 
 
 class _Help(argparse.RawDescriptionHelpFormatter):
@@ -128,7 +128,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         complain(refusal(arguments, error), *outcome_lines(None if isinstance(error, InvalidAnswer) else error.outcome))
         return os.EX_NOPERM if isinstance(error, LoginRequired | AccessDenied) else EXIT_BAD_NEWS
     except BrokenPipeError:
-        # The reader of the output (a pager, head) has closed it. What the command found out is so all the same.
+        # The reader of the output (a pager, head) has closed it. What the command found out still holds.
         give_up_output()
         return code
     except ConnectionError as error:

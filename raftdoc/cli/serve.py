@@ -1,4 +1,4 @@
-"""`raftdoc serve`: run one node, told by flags, environment or a TOML file."""
+"""`raftdoc serve`: runs one node, configured by flags, the environment or a TOML file."""
 
 from __future__ import annotations
 
@@ -73,8 +73,8 @@ def _flags(arguments: argparse.Namespace) -> dict[str, object]:
 
 
 def _serve(settings: Settings) -> int:
-    # Imported only now, so that a wrong setting is reported without loading a whole node. Nothing of it is garbage: to
-    # look for some would take a tenth of the time.
+    # Imported only now, so that a wrong setting is reported without loading a whole node. The imports leave no garbage,
+    # and collecting meanwhile would take a tenth of their time.
     gc.disable()
     from raftdoc.server.server import run as run_node
     from raftdoc.telemetry.log import configure

@@ -1,4 +1,4 @@
-"""`raftdoc files`: the files that lie in a database, beside its documents."""
+"""`raftdoc files`: the files that a database stores beside its documents."""
 
 from __future__ import annotations
 

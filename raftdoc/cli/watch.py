@@ -57,7 +57,7 @@ def run(arguments: argparse.Namespace) -> int:
     from raftdoc.client.errors import InvalidUse, LoginRequired, RaftdocError
 
     def show(change: Change[Any]) -> str:
-        # The feed of a whole database refuses a user who may read only a part.
+        # The feed of a whole database refuses a user who may read only some documents.
         if change.operation == "ready" and arguments.collection is not None:
             tell_hidden(arguments, arguments.collection, "documents", "the snapshot has no others")
         return as_json(change) if arguments.json else as_text(change)
@@ -93,7 +93,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def print_changes(changes: Watch[Any], show: Callable[[Change[Any]], str]) -> None:
-    """Print changes until there is no going on; who ends it learns how to go on later."""
+    """Print changes until the feed fails. After Ctrl-C, print the token with which to resume."""
     printed, is_printing = changes.token, False
     try:
         for change in changes:

@@ -1,4 +1,4 @@
-"""What is sent to change users, roles and tokens, and what comes back."""
+"""The requests that change users, roles and tokens, and their results."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from raftdoc.client.exchange import list_of
 TOKEN_TTL_S: Final = 90 * 24 * 3600.0
 
 Names: TypeAlias = Sequence[str]
-"""Of roles."""
+"""The names of roles."""
 Grants: TypeAlias = Sequence[Mapping[str, Any]]
-"""As the HTTP interface has them: `{"database": "shop", "verbs": ["read"]}`."""
+"""Grants in the form of the HTTP API: `{"database": "shop", "verbs": ["read"]}`."""
 
 
 @dataclass(frozen=True, slots=True)
 class AccessChange:
-    """A change of users, roles or tokens that was made."""
+    """The result of a change to users, roles or tokens."""
 
     created: bool
     """Whether the name is new."""
     pending: tuple[str, ...]
-    """Nodes that did not confirm the change. They may let somebody in as before, for up to five minutes."""
+    """Nodes that did not confirm the change. They may apply the old rights for up to five minutes."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,4 @@
-"""Recognises the answer to a request: a success, a problem, or something that no node has sent."""
+"""Classifies the response to a request: a success, a problem, or something that no node has sent."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ NODE_FIELD: Final = "Raftdoc-Node"
 """Every answer of a node has this header. Without it, the answer comes from a proxy or another server."""
 RETRIED_STATUSES: Final = frozenset({429, 503})
 ABOUT_THE_CALLER: Final = frozenset({401, 403, 429})
-"""What a node answers because of who asks: another node would answer the same."""
+"""The statuses that depend on the caller's identity, so that another node would respond the same."""
 PROBLEM_JSON: Final = "application/problem+json"
 
 
@@ -25,7 +25,7 @@ def check_origin(head: Head, node: NodeState) -> None:
     """Raise an error if the answer does not come from a node of raftdoc.
 
     Raises:
-        InvalidAnswer: whatever it is, what it says about the request is worth nothing.
+        InvalidAnswer: it does not, so it says nothing about the request.
     """
     if head.field(NODE_FIELD) is None:
         kind = head.field("Content-Type") or "nothing"

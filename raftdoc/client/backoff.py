@@ -1,7 +1,7 @@
 """Decides whether to send a request again, and how long to wait before. Pure; the client has no other rules for it.
 
-What certainly did not happen may always be sent again; what may have happened only if it does no harm: a read, or
-a write with an idempotency key. Waits have full jitter, so that clients which failed together do not come back
+A request that certainly had no effect may always be sent again. Any other may be sent again only if that is harmless: a
+read, or a write with an idempotency key. Waits have full jitter, so that clients which failed together do not come back
 together; and retries are a small share of all calls, so that they never double the load of a cluster in trouble.
 """
 
@@ -68,8 +68,8 @@ def may_repeat(error: RaftdocError, *, is_safe: bool, is_alone: bool) -> bool:
 def is_move(error: RaftdocError, *, is_alone: bool) -> bool:
     """Return whether the next attempt only moves the work from a dead node to one that was not asked yet.
 
-    That loads nobody twice, so it needs no share of the retries. Without this, of many calls that a node takes with it
-    when it ends, only the first few would go on.
+    That adds no load, so it does not use the retry budget. Otherwise, when a node dies with many calls in flight, only
+    the first few would be retried.
     """
     return not is_alone and isinstance(error, Unreachable | Lost) and not isinstance(error, TimedOut)
 
@@ -108,6 +108,6 @@ def final_error(
 
 
 def _origin(error: RaftdocError) -> dict[str, Any]:
-    """Return what an error says of where it comes from."""
+    """Return the attributes that say where an error comes from."""
     names = ("status", "problem", "node", "request_id", "idempotency_key")
     return {name: getattr(error, name) for name in names}

@@ -1,10 +1,11 @@
-"""Calls that are made while others are under way share the next request.
+"""Batching: calls that are made while others are in flight share the next request.
 
 A call alone goes out at once, as a request of its own. Once a few requests to a database are under way, further reads
 and writes of single documents wait for the first of them to end, and then go together as the lines of one
 `POST /v1/dbs/{db}/batch`: that costs the client and the nodes a fraction of as many requests. Each call keeps its own
-deadline, idempotency key and outcome; what a lost answer leaves open is asked again, line by line under the same keys.
-The keys of a request's writes to one collection have the same stem, so that the cluster does them with one command.
+deadline, idempotency key and outcome; after a lost response, the undecided calls are sent again, line by line under the
+same keys. The keys of a request's writes to one collection have the same stem, so that the cluster does them with one
+command.
 """
 
 from __future__ import annotations
@@ -28,25 +29,25 @@ from raftdoc.client.options import CallOptions
 from raftdoc.client.retry import REMEMBERED_STATUSES, Retrier
 
 FIRST_LEVEL: Final = 2
-"""Of clusters whose nodes know batches."""
+"""The first cluster version whose nodes accept batches."""
 FRESH_KEYS: Final = ("Idempotency-Scope", "request")
 """Each key was made for the one line that has it."""
 UNDER_WAY_MAX: Final = 2
-"""Requests to a database after which calls share the next one."""
+"""With this many requests in flight to a database, further calls share the next one."""
 WAIT_S_MAX: Final = 0.02
-"""After that, calls that wait go together whatever is under way: a request that takes long holds up no others."""
+"""After this time, waiting calls are sent whatever is in flight, so that a slow request delays no others."""
 LINES_MAX: Final = 256
 BYTES_MAX: Final = 1024 * 1024
-"""Of the arguments in the lines of a request, if there is more than one."""
+"""The limit for the arguments of all lines of a request, if it has more than one."""
 LINE_BYTES_MAX: Final = 64 * 1024
 """A larger document goes alone: to share a request saves it nothing."""
 
 STEM_LINES_MAX: Final = 128
 STEM_BYTES_MAX: Final = 64 * 1024
-"""Of the writes whose keys have one stem: what a node takes for one command."""
+"""The limit for the writes whose keys share a stem: what a node puts into one command."""
 
 WRONG_STATUSES: Final = frozenset({400, 413, 422})
-"""Of a request that the cluster does not take. One wrong line is enough, and then it does none of them."""
+"""The statuses of a request that the cluster rejects as a whole. One wrong line is enough for that."""
 
 LANES_MAX: Final = 1000
 """Calls with more databases and options than that at once share nothing."""
@@ -89,15 +90,15 @@ class _Waiting:
         self.deadline_s = deadline_s
         self.answered = answered
         self.was_unknown = False
-        """Nobody knows what became of an attempt."""
+        """Whether the outcome of an attempt is unknown."""
         self.is_asked_again = False
         """The cluster was asked for the outcome that it remembers."""
 
     def wanted(self) -> bytes:
         """Return the line to send now.
 
-        One that was given up writes nothing any more: its caller may have written something else since. It keeps its
-        place, because answers name the places.
+        An abandoned call must not write any more: its caller may have written something else since. Its line keeps its
+        position, because the response refers to positions.
         """
         return self.line.nothing() if self.answered.done() else self.line.encode(self.key)
 
@@ -214,7 +215,7 @@ class Lane:
         self._end(len(waiting))
 
     async def _send(self, waiting: Sequence[_Waiting]) -> None:
-        """Send calls together, and what is left open again, until each has its answer.
+        """Send calls together, and retry the undecided ones, until each has its response.
 
         One that was given up is not sent again: its caller may have written something else since.
         """
@@ -280,7 +281,7 @@ class Lane:
         return again, delay_s
 
     async def _send_apart(self, waiting: Sequence[_Waiting], refusal: RaftdocError) -> None:
-        """Send calls again of which the cluster has done none, because one is wrong: only that one has to fail."""
+        """Resend calls that the cluster rejected together because one is wrong, so that only that one fails."""
         if len(waiting) > 1:
             middle = len(waiting) // 2
             await asyncio.gather(self._send(waiting[:middle]), self._send(waiting[middle:]))
@@ -324,7 +325,7 @@ class Lane:
             waiting.was_unknown = waiting.was_unknown or (self._is_write and error.outcome == "unknown")
             return pause_s
         if waiting.was_unknown and not is_replayed and not waiting.is_asked_again:
-            # A refusal says nothing of an attempt that was lost sight of, but the cluster remembers what it decided.
+            # A refusal says nothing of an attempt with an unknown outcome, but the cluster remembers what it decided.
             waiting.is_asked_again = True
             if error.status in REMEMBERED_STATUSES and has_time:
                 return pause_s

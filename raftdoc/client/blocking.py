@@ -1,4 +1,4 @@
-"""The client for code without asyncio: every method runs the method of the asynchronous class to its end.
+"""The client for code without asyncio: each method runs the method of the asynchronous class and waits for it.
 
 A `Client` has one thread with an event loop; calls from any number of threads are handed to it. Nothing here knows
 HTTP: `_blocking` turns a coroutine method into a blocking one and keeps its signature.
@@ -52,11 +52,12 @@ class Portal:
 
     def __init__(self) -> None:
         self._threads: dict[int, LoopThread] = {}
-        """By the process. That of a parent is kept and left alone: its loop and its sockets are the parent's."""
+        """By process id. The thread of a parent process is kept untouched: its loop and its sockets are the parent's.
+        """
         self.is_closed = False
 
     def __reduce__(self) -> tuple[type[Portal], tuple[()]]:
-        """Be another one in the process that a copy is sent to."""
+        """Pickle as a new portal, which starts its own thread in the other process."""
         return Portal, ()
 
     def run(self, awaitable: Awaitable[T]) -> T:
@@ -79,9 +80,9 @@ class Portal:
             future.cancel()
 
     def leave(self, end: Awaitable[None]) -> None:
-        """Await the end of a stream that is read no more, or of the client.
+        """Await the end of a stream that is no longer read, or of the client.
 
-        The collector may find them in the thread of the loop, which cannot wait for itself.
+        The garbage collector may finalise them in the thread of the loop, which cannot wait for itself.
         """
         with suppress(InvalidUse):  # the client is closed, and its streams with it
             future = self._begin(end)
@@ -111,7 +112,7 @@ class LoopThread:
 
     def __init__(self) -> None:
         self._lock = threading.RLock()
-        """The collector may end a stream that nobody reads while its thread begins a call, and that is a call too."""
+        """Reentrant: the garbage collector may end an abandoned stream while a call starts, and that is a call too."""
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
         self._has_ended = False
@@ -121,7 +122,7 @@ class LoopThread:
         return threading.current_thread() is self._thread
 
     def begin(self, awaitable: Awaitable[T]) -> Future[T]:
-        """Have the loop await something, and return what becomes of it.
+        """Have the loop await something, and return the future of its result.
 
         Raises:
             InvalidUse: the loop has ended.
@@ -135,7 +136,7 @@ class LoopThread:
                 self._loop = asyncio.new_event_loop()
                 self._thread = threading.Thread(target=_run, args=(self._loop,), name="raftdoc-client", daemon=True)
                 self._thread.start()
-            # Still under the lock: a loop that has been told to end would not come to it, and its caller wait for ever.
+            # Still under the lock: a loop that was told to stop would never run it, and the caller would wait for ever.
             return asyncio.run_coroutine_threadsafe(_awaited(awaitable), self._loop)
 
     def end(self) -> None:
@@ -162,7 +163,7 @@ async def _wind_up(loop: asyncio.AbstractEventLoop) -> None:
     for task in left:
         task.cancel()
     await asyncio.gather(*left, return_exceptions=True)
-    # A stream that nobody reads to its end lets its connection go here.
+    # An abandoned stream releases its connection here.
     await loop.shutdown_asyncgens()
     # A connection is closed one turn after it was told to.
     await asyncio.sleep(0)
@@ -198,7 +199,7 @@ def _blocking(method: Callable[Concatenate[Inner, P], Awaitable[T]]) -> Callable
 def _blocking_upload(
     method: Callable[Concatenate[Inner, P], Awaitable[T]],
 ) -> Callable[Concatenate[Facade[Inner], P], T]:
-    """Do as `_blocking`, but leave the content unread, and put an open file back after a failure."""
+    """Do as `_blocking`, but leave the content unread, and rewind an open file after a failure."""
     act: Callable[..., Awaitable[T]] = method
 
     def upload(self: Facade[Inner], /, name: str, content: Content, **options: object) -> T:
@@ -214,7 +215,7 @@ def _blocking_upload(
 
 
 def _named_as(method: Callable[..., object], call: Callable[..., T]) -> Callable[..., T]:
-    # `help` and editors follow __wrapped__ to the arguments there are; a wrapper's own would be *args and **kwargs.
+    # `help` and editors follow __wrapped__ to the real arguments; those of a wrapper are *args and **kwargs.
     update_wrapper(call, method, assigned=("__name__", "__doc__"), updated=())
     call.__qualname__ = method.__qualname__.removeprefix("Async")
     return call
@@ -256,7 +257,7 @@ class Cursor(PymongoNames, Generic[DocumentT]):
             yield from page
 
     def pages(self) -> Iterator[list[DocumentT]]:
-        """Yield the documents in lists, as they come from the nodes."""
+        """Yield the documents in one list for each response."""
         return _each_page(self._portal, self._inner.pages(), lambda: has_last_page(self._inner))
 
     to_list = _blocking(AsyncCursor[DocumentT].to_list)
@@ -267,7 +268,8 @@ class Cursor(PymongoNames, Generic[DocumentT]):
 def _each_page(
     portal: Portal, pages: AsyncIterator[list[DocumentT]], is_last: Callable[[], bool] = lambda: False
 ) -> Iterator[list[DocumentT]]:
-    """The way into the other thread takes longer than a document does. It is gone once a page, and not for the end."""
+    """Yield the pages. A switch of threads costs more than a document, so there is one per page, and none for the end.
+    """
 
     async def next_page() -> list[DocumentT] | None:
         page = await anext(pages, None)
@@ -282,7 +284,7 @@ def _each_page(
 
 
 class Watch(Generic[DocumentT]):
-    """What changes; see `AsyncWatch`."""
+    """A change feed, for an endless `for`; see `AsyncWatch`."""
 
     def __init__(self, portal: Portal, inner: AsyncWatch[DocumentT]) -> None:
         self._portal = portal
@@ -302,7 +304,7 @@ class Watch(Generic[DocumentT]):
                 self._change_count += 1
                 yield change
         finally:
-            # The stream has no end: who leaves the loop ends it.
+            # The stream never ends by itself, so leaving the loop must end it.
             self._portal.leave(_end(changes))
 
 
@@ -365,7 +367,7 @@ class Collection(PymongoNames, Generic[DocumentT]):
         max_docs_examined: int | None = None,
         require_index: bool = False,
     ) -> Cursor[DocumentT]:
-        """Return a cursor over the documents that match. No I/O before it is read."""
+        """Return a cursor over the matching documents. This sends no request until the cursor is read."""
         found = self._inner.find(
             filter,
             projection,
@@ -380,17 +382,19 @@ class Collection(PymongoNames, Generic[DocumentT]):
         return Cursor(self._portal, found)
 
     def aggregate_pages(self, /, pipeline: Sequence[Mapping[str, Any]], **options: Any) -> Iterator[list[Document]]:
-        """Return the result of a pipeline in pages, for one that is too large for a list. No I/O before it is read."""
+        """Return the result of a pipeline page by page, if it is too large for a list. The first read sends the
+        request.
+        """
         return _each_page(self._portal, self._inner.aggregate_pages(pipeline, **options))
 
     def watch(
         self, filter: Filter | None = None, *, snapshot: bool = False, resume_after: str | None = None
     ) -> Watch[DocumentT]:
-        """Return what changes from its first read on, for a loop that has no end; see `AsyncCollection.watch`."""
+        """Return the changes of the collection, for an endless `for`; see `AsyncCollection.watch`."""
         return Watch(self._portal, self._inner.watch(filter, snapshot=snapshot, resume_after=resume_after))
 
     def rename(self, name: str, *, drop_target: bool = False) -> Collection[DocumentT]:
-        """Give the collection another name, and return it with that; see `AsyncCollection.rename`."""
+        """Rename the collection, and return a handle with the new name; see `AsyncCollection.rename`."""
         return Collection(self._portal, self._portal.run(self._inner.rename(name, drop_target=drop_target)))
 
     get = _blocking(AsyncCollection[DocumentT].get)
@@ -449,7 +453,7 @@ class TransactionCollection:
 
 
 class Transaction:
-    """What the function of `Database.transaction` is given."""
+    """The argument of the function that `Database.transaction` runs. `txn["orders"]` is a collection."""
 
     def __init__(self, portal: Portal, inner: AsyncTransaction) -> None:
         self._portal = portal
@@ -481,7 +485,7 @@ class Database(PymongoNames):
     @overload
     def collection(self, name: str, kind: type[DocumentT]) -> Collection[DocumentT]: ...
     def collection(self, name: str, kind: type[Any] = dict) -> Collection[Any]:
-        """Return a collection. `kind`, a TypedDict, is what the type checker takes its documents to be."""
+        """Return a handle of a collection. `kind`, a TypedDict, is the type of its documents for a type checker."""
         return Collection(self._portal, self._inner.collection(name, kind))
 
     def __getitem__(self, name: str) -> Collection[Document]:
@@ -492,19 +496,19 @@ class Database(PymongoNames):
         return Database(self._portal, self._inner.with_options(**changes))
 
     def create_collection(self, name: str, options: dict[str, Any] | None = None) -> Collection[Document]:
-        """Create a collection with options; without options its first write does that as well."""
+        """Create a collection with options. A collection without options needs no call: the first write creates it."""
         return Collection(self._portal, self._portal.run(self._inner.create_collection(name, options)))
 
     def watch(
         self, filter: Filter | None = None, *, snapshot: bool = False, resume_after: str | None = None
     ) -> Watch[Document]:
-        """Return what changes in all collections; see `AsyncCollection.watch`."""
+        """Return the changes of all collections; see `AsyncCollection.watch`."""
         return Watch(self._portal, self._inner.watch(filter, snapshot=snapshot, resume_after=resume_after))
 
     def download(self, name: str, *, start: int = 0, revision: str | None = None) -> Download:
-        """Return the bytes of a file, from the position `start` on: `for piece in ...`, or `....read()`.
+        """Return the bytes of a file from the offset `start` on. Use `for piece in ...`, or `....read()`.
 
-        With a `revision`, another version of the file is a PreconditionFailed.
+        With a `revision`, reading raises PreconditionFailed if the file has another one.
         """
         return Download(self._portal, self._inner.download(name, start=start, revision=revision))
 
@@ -519,7 +523,7 @@ class Database(PymongoNames):
     delete_file = _blocking(AsyncDatabase.delete_file)
 
     def transaction(self, function: Callable[[Transaction], T]) -> T:
-        """Run a function that reads and writes through a transaction; see `AsyncDatabase.transaction`."""
+        """Run a function as an optimistic transaction, and return its result; see `AsyncDatabase.transaction`."""
         attempts = self._inner.attempts()
         while (transaction := self._portal.run(attempts.begin())) is not None:
             try:
@@ -548,7 +552,10 @@ class Database(PymongoNames):
 
 
 class Client(PymongoNames):
-    """One cluster, from any thread. `close`, or `with`, ends it; see `AsyncClient`."""
+    """A blocking client of one cluster, safe to use from any thread. Close it with `close`, or use `with`.
+
+    It has the methods of `AsyncClient`.
+    """
 
     def __init__(
         self,
@@ -564,7 +571,7 @@ class Client(PymongoNames):
         tls_key: str | PathLike[str] | None = None,
         typed: bool = False,
     ) -> None:
-        """No I/O, and no thread before the first call.
+        """Create a client, without any I/O. Its thread starts with the first call. See `AsyncClient` for the arguments.
 
         Raises:
             InvalidUse: there is no address, or one is not valid; or the credentials are not valid.
@@ -592,14 +599,15 @@ class Client(PymongoNames):
         self.close()
 
     def close(self) -> None:
-        """End all connections and the thread. A second call does nothing."""
-        # The collector may come here when Python ends: then there is no thread any more, and nothing is left to end.
+        """Close all connections, and end the thread. A second call does nothing."""
+        # The garbage collector may call this when Python ends: then there is no thread any more, and nothing is left to
+        # end.
         if not self._portal.is_closed and not sys.is_finalizing():
             self._portal.leave(self._inner.aclose())
             self._portal.close()
 
     def database(self, name: str) -> Database:
-        """Return a database. No I/O: whether there is one shows with the first call."""
+        """Return a handle of a database. This sends no request: the first call notices if the database is missing."""
         return Database(self._portal, self._inner.database(name))
 
     def __getitem__(self, name: str) -> Database:
@@ -610,7 +618,7 @@ class Client(PymongoNames):
         return ClientView(self._portal, self._inner.with_options(**changes))
 
     def create_database(self, name: str, options: dict[str, Any] | None = None) -> Database:
-        """Create a database that is not there, and return it when it accepts writes."""
+        """Create a database if it does not exist, and return it when it accepts writes."""
         return Database(self._portal, self._portal.run(self._inner.create_database(name, options)))
 
     def session(self) -> Session:

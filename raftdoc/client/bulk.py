@@ -1,8 +1,8 @@
-"""A bulk write of any operations: as few requests as their order allows, and one account of them all.
+"""Splits a bulk write into as few requests as the order of its operations allows, and merges their results.
 
 Operations that name their documents go as lines of a bulk, which may hold thousands. The others are requests of their
-own. An ordered bulk ends at a document that is not there, which here is no failure: what follows goes with a second
-request, which does not. Clusters of the first release have no such requests, and get one after the other.
+own. The cluster stops an ordered bulk at a missing document, which is not a failure here. The rest is then sent in a
+second request with `past_missing`. Clusters of release 0.1.0 lack that option, and get one request after the other.
 """
 
 from __future__ import annotations
@@ -62,13 +62,13 @@ class BulkWrite:
         self._read = read
         self._has_own_key = has_own_key
         self._done: dict[int, Done] = {}
-        """By the place of the operation."""
+        """By the position of the operation."""
         self._request_count = 0
         self._goes_past_missing: bool | None = None
         """None: no document was missing yet. False: the cluster does not know how, or did not at the first call."""
         self._last: Answer | None = None
         self._key = key
-        """Of the first request: the keys of the others follow from it."""
+        """The key of the first request. The keys of the others are derived from it."""
         self._has_sent_key = False
         """A client may have switched keys off."""
 
@@ -77,7 +77,7 @@ class BulkWrite:
 
         Raises:
             BulkWriteError: some failed.
-            RaftdocError: what the only request ended in.
+            RaftdocError: the only request failed.
         """
         places = range(len(self._requests))
         if ordered:
@@ -195,7 +195,8 @@ class BulkWrite:
 
 
 def _done(request: Request, result: OperationResult) -> Done:
-    """Return what a line of a bulk did. One whose document is not there meant none, unless it asked for a revision."""
+    """Return the result of a line of a bulk. A missing document means no match, unless the line asked for a revision.
+    """
     if result.error is not None:
         is_missing = result.error.get("code") == MISSING and request.may_miss
         return Done(OperationResult(result.status, result.id) if is_missing else result)

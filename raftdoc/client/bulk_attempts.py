@@ -46,13 +46,13 @@ class BulkAttempts:
         """
         results = results_of(answer, self._line_count)
         lines = map(_Line, results, filter(None, answer.body.splitlines()))
-        # A later attempt may not come as far as an earlier one. Of two lines that say as much, the later one counts.
+        # A later attempt may not come as far as an earlier one. Of two equally certain lines, the later one counts.
         self._lines = [max(filter(None, both), key=_certainty) for both in zip_longest(lines, self._lines)]
         self._drop_untried(len(results))
         self._last = answer
         problems = [result.error for result in results if result.error is not None and is_undecided(result)]
         self._is_in_doubt |= any(problem.get("outcome") != "not_applied" for problem in problems)
-        # At level 1, the cluster remembers `over_budget` for lines that did not fit into their command.
+        # At cluster version 1, the cluster remembers `over_budget` for lines that did not fit into their command.
         is_remembered = is_replay(answer.fields)
         self._is_ended = is_remembered or not problems or not all(map(_is_passing, problems))
         if cancellation := next(filter(_is_cancellation, problems), None):

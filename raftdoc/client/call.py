@@ -1,4 +1,4 @@
-"""One call as it is sent: the parts that stay the same over all its attempts."""
+"""A request as it is sent, with everything that stays the same over its attempts; and its response."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Source(Protocol):
     """A body that may be larger than memory."""
 
     length: int | None
-    """None: nobody knows before its end."""
+    """None: the length is unknown until the end."""
 
     def open(self) -> AsyncIterator[bytes]:
         """Yield the whole body, again for each attempt."""
@@ -51,14 +51,14 @@ class Call(NamedTuple):
     fields: str
     """Header lines that do not change between attempts."""
     is_safe: bool
-    """The request can safely be done twice: it is a read, a write with a key, or names what is to be there then."""
+    """The request can safely be done twice: it is a read, a write with a key, or names the desired state."""
     is_write: bool
     idempotency_key: str | None
     options: CallOptions
     node: str | None = None
     """The node that is asked first, in the place of the leader."""
     packed_body: bytes = b""
-    """The same as zstd, for nodes that take it so; empty: it is sent as it is."""
+    """The body compressed with zstd, for nodes that accept that. Empty: the body is sent as it is."""
     source: Source | None = None
     """Gives the body piece by piece, in the place of `body`."""
     make_body: Callable[[], bytes] | None = None
@@ -119,14 +119,14 @@ def is_replay(fields: Mapping[str, str]) -> bool:
 
 
 class Answer(NamedTuple):
-    """A complete answer that says that the call succeeded."""
+    """A complete response with a status of success."""
 
     status: int
     fields: Mapping[str, str]
     """Header fields; names are looked up without regard to case."""
     body: bytes
     idempotency_key: str | None = None
-    """Under which the write was sent."""
+    """The key under which the write was sent."""
     parsed: dict[str, Any] | None = None
     """The body, if it was read as a part of a larger one."""
     has_lost_attempt: bool = False
@@ -136,7 +136,7 @@ class Answer(NamedTuple):
         """Return the body.
 
         Raises:
-            InvalidAnswer: it is no JSON object.
+            InvalidAnswer: it is not a JSON object.
         """
         if self.parsed is not None:
             return self.parsed
@@ -167,7 +167,7 @@ class Answer(NamedTuple):
         """Return the results of `read` for each element of a member.
 
         Raises:
-            InvalidAnswer: it cannot.
+            InvalidAnswer: `read` fails.
         """
         elements = self.member(name, list)
         try:
@@ -185,7 +185,7 @@ def path_of(*segments: str) -> str:
     """Return a path below /v1, each segment percent-encoded.
 
     Raises:
-        InvalidUse: a segment is no text, or none that UTF-8 can carry.
+        InvalidUse: a segment is not a string, or is not valid Unicode.
     """
     return "/v1/" + "/".join([segment_of(segment) for segment in segments])
 
@@ -194,7 +194,7 @@ def segment_of(text: str) -> str:
     """Return a name as one segment of a path.
 
     Raises:
-        InvalidUse: it is no text, or none that UTF-8 can carry.
+        InvalidUse: it is not a string, or is not valid Unicode.
     """
     try:
         if isinstance(text, str):
@@ -242,7 +242,7 @@ def make_call(
     is_read = is_read or method in SAFE_METHODS
     has_body = bool(body) or make_body is not None or (source is not None and bool(media))
     if source is not None:
-        # That of a file comes from the caller, who may have it from a stranger.
+        # The media type of a file comes from the caller, who may have it from an untrusted source.
         media = _field_value(media, "a content type")
     fields = f"Content-Type: {media}\r\n" if has_body else ""
     if accept is not None:
@@ -296,8 +296,8 @@ def outcome_path(key: str, database: str | None) -> str:
 def key_of_part(key: str, number: int) -> str:
     """Return the key of one of several requests, from 0 on, of a call whose caller chose `key`.
 
-    No caller has such a key for something else: with `order/1`, who chose `order` for one call and `order/1` for
-    another would be told that the second is done.
+    The result must not collide with another key of the caller. If it were `order/1`, a caller that uses `order` for one
+    call and `order/1` for another would learn that the second is already done.
     """
     if not number:
         return key

@@ -18,7 +18,7 @@ from raftdoc.client.pool import Pool
 from raftdoc.http.codings import CODINGS, CodingError, Unpacker
 
 GRACE_S: Final = 0.25
-"""How long the client waits beyond the deadline that it sent: the node's own answer says more than ours."""
+"""How long the client waits beyond the deadline that it sent: the node's own error says more than a local timeout."""
 IN_UPLOAD: Final = ContextVar("in_upload", default=False)
 """Whether the content of an upload makes this call. It must not wait for a connection: uploads may have them all."""
 
@@ -28,7 +28,7 @@ class Overtaken(Lost):
 
 
 class Checkout:
-    """It ends in one of two ways: the whole answer was read, or the connection is closed."""
+    """A connection that one attempt has borrowed. Either the whole response is read, or the connection is closed."""
 
     __slots__ = (
         "_accepts_packed",
@@ -124,12 +124,12 @@ class Checkout:
         try:
             await asyncio.wait((sending, answer), return_when=asyncio.FIRST_COMPLETED)
             if sending.done():
-                # What the source raises is the caller's.
+                # An exception of the source belongs to the caller.
                 sending.result()
             else:
                 self._connection.give_up_body()
         except BaseException:
-            # Nobody waits for an answer to the half of a request.
+            # No response will come for half a request.
             answer.cancel()
             raise
         finally:
@@ -194,12 +194,13 @@ class Checkout:
                 self.drop()
 
     def _unpacker(self, head: Head) -> Unpacker | None:
-        """Return what unpacks an answer; None: it comes as it is, or in a way that nobody asked for."""
+        """Return the decompressor for a response, or None if it is not compressed in a way that the client asked for.
+        """
         coding = head.field("Content-Encoding") if self._accepts_packed else None
         return Unpacker(coding) if coding in CODINGS else None
 
     def _allow(self, silence_s: float | None) -> None:
-        """Let the next piece take so long; None: the deadline holds. Without an end: the reader is busy."""
+        """Set the timeout for the next piece. None: the deadline holds. It is infinite while the reader is busy."""
         if silence_s is None:
             return
         if self._timer is not None:

@@ -1,4 +1,4 @@
-"""The client: where calls go out, and where its life ends.
+"""`AsyncClient`, the entry point of the library: it owns the connections, and sends all requests.
 
 async with AsyncClient(["http://127.0.0.1:8101", "http://127.0.0.1:8102"]) as client:
     orders = client.database("shop").collection("orders")
@@ -46,14 +46,14 @@ from raftdoc.client.values import DatabaseInfo, encode
 
 
 class AsyncClient(PymongoNames):
-    """One cluster, for one event loop. The constructor does no I/O. Close the client with `aclose`, or use `async
-    with`.
+    """A client of one cluster, for one event loop. Close it with `aclose`, or use `async with`.
 
-    A process that is forked may use it too, from an event loop of its own.
+    The client finds the leaders, and retries what is safe to retry. A forked process may use the same client from its
+    own event loop.
     """
 
     _topology: Topology | None = None
-    """It stands here because `__del__` also runs if Python has refused the arguments of `__init__`."""
+    """It is defined here because `__del__` also runs if Python has rejected the arguments of `__init__`."""
 
     def __init__(
         self,
@@ -69,10 +69,11 @@ class AsyncClient(PymongoNames):
         tls_key: str | PathLike[str] | None = None,
         typed: bool = False,
     ) -> None:
-        """`urls` are addresses of some of the nodes; the others are learned from them. `typed`: see `CallOptions`.
+        """Create a client, without any I/O. `urls` name some of the nodes; the client discovers the others.
 
-        A locked cluster needs a user with a password, or a token. `tls_ca` is a file with the CA of the nodes, for
-        addresses that begin with https; `tls_cert` and `tls_key` are the client's own certificate.
+        A cluster with users needs a user with a password, or a token. `tls_ca` is a file with the CA of the nodes, for
+        addresses that begin with https; `tls_cert` and `tls_key` are the client's own certificate. For `typed`, see
+        `CallOptions`.
 
         Raises:
             InvalidUse: there is no address, or one is not valid; or the credentials are not valid.
@@ -95,7 +96,7 @@ class AsyncClient(PymongoNames):
         self._lanes: Lanes | None = None
         self._process = os.getpid()
         self._left_alone: list[object] = []
-        """The objects of the process that this one was forked from: ending them here would break them there."""
+        """The objects of the parent process, after a fork. Closing them here would break them there."""
 
     async def __aenter__(self) -> AsyncClient:
         return self
@@ -122,13 +123,13 @@ class AsyncClient(PymongoNames):
         return f"AsyncClient({[node.url for node in self._nodes]})"
 
     def __reduce__(self) -> tuple[type[AsyncClient], tuple[object, ...]]:
-        """Be a client with connections of its own in the process that a copy is sent to."""
+        """Pickle as a new client, which opens its own connections in the other process."""
         return AsyncClient, ([node.url for node in self._nodes], self._client_options, self._options)
 
     # Databases ------------------------------------------------------------------------------------
 
     def database(self, name: str) -> AsyncDatabase:
-        """Return a database. This sends no request: a missing database is noticed by the first call."""
+        """Return a handle of a database. This sends no request: the first call notices if the database is missing."""
         return AsyncDatabase(self, name, self._options)
 
     def __getitem__(self, name: str) -> AsyncDatabase:
@@ -157,19 +158,19 @@ class AsyncClient(PymongoNames):
         return [info.name for info in await self.databases()]
 
     async def cluster(self) -> dict[str, Any]:
-        """Return members, groups and limits, as one node sees them."""
+        """Return the members, groups and limits of the cluster, as one node sees them."""
         return (await self.call("GET", "/v1/cluster", self._options_of_node())).object()
 
     async def request_outcome(self, key: str, *, database: str | None = None) -> dict[str, Any] | None:
         """Return the outcome of the write with this idempotency key, or None if no such write has been decided yet.
 
-        `state` is done, or unfinished where a part of a large write was done. Without a database it is the creation or
-        deletion of one. For the name of a transaction, it is the outcome of the last run that has been decided.
+        `state` is `done`, or `unfinished` if only some of a large write was done. Leave out the database for the key
+        that created or deleted one. For the key of a transaction, the result describes its last decided run.
         """
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + self._options.timeout_s
         record = await self._record_of(key, database, self._options)
-        # A refusal does not tell whether it was that of a transaction, whose next run has another key.
+        # A refusal does not show whether the key belongs to a transaction, whose next run has another key.
         while database is not None and record is not None and record.get("outcome") == "not_applied":
             key = key_of_run(key, 1)
             options = self._options.changed({"timeout_s": max(0.001, deadline_s - loop.time())})
@@ -187,7 +188,7 @@ class AsyncClient(PymongoNames):
     # Backups --------------------------------------------------------------------------------------
 
     async def backups(self) -> list[dict[str, Any]]:
-        """Return the backups that the cluster writes by itself, and how far they have come."""
+        """Return the scheduled backups, and how far each has come."""
         return (await self.call("GET", "/v1/backups", self._options)).member("backups", list)
 
     async def schedule_backup(
@@ -201,16 +202,16 @@ class AsyncClient(PymongoNames):
         verify: str | None = None,
         drill: str | None = None,
     ) -> dict[str, Any]:
-        """Have the cluster back a database up by itself, to an object store or a folder of its nodes.
+        """Schedule backups of a database. The cluster writes them to an object store, or to a folder of its nodes.
 
-        The others are times such as `keep="30d"`: see docs/operate/backup.md.
+        The other arguments are lengths of time, such as `keep="30d"`: see docs/operate/backup.md.
         """
         periods = {"every": every, "base": base, "keep": keep, "verify": verify, "drill": drill}
         settings = {"to": to, **{name: period for name, period in periods.items() if period is not None}}
         return (await self._change_once("PUT", path_of("dbs", database, "backup"), settings)).object()
 
     async def end_backup(self, database: str) -> bool:
-        """End the backups of a database; return False if there were none. Their files stay."""
+        """Remove the backup schedule of a database; return False if it had none. The files stay."""
         with missing_is_answer("backup_not_found"):
             await self._change_once("DELETE", path_of("dbs", database, "backup"))
             return True
@@ -219,7 +220,7 @@ class AsyncClient(PymongoNames):
     # The cluster ----------------------------------------------------------------------------------
 
     async def transfer_leader(self, group: int, to: str | None = None) -> None:
-        """Begin to hand the leadership of a group over; `cluster` shows the result."""
+        """Start to transfer the leadership of a group; `cluster` shows the result."""
         await self._change("POST", "/v1/cluster/transfer-leader", {"group": group} | ({} if to is None else {"to": to}))
 
     async def members(self) -> list[dict[str, Any]]:
@@ -234,27 +235,27 @@ class AsyncClient(PymongoNames):
         return (await self._change("POST", "/v1/cluster/members", member)).object()
 
     async def remove_member(self, node: str) -> dict[str, Any]:
-        """Begin to remove a node; its replicas move to other nodes first. `operation` shows the progress."""
+        """Start to remove a node; its replicas move to other nodes first. `operation` shows the progress."""
         return (await self._change("DELETE", path_of("cluster", "members", node))).object()
 
     async def drain(self, node: str, *, undo: bool = False) -> dict[str, Any]:
-        """Begin to move the replicas of a node elsewhere; with `undo`, it may have replicas again."""
+        """Start to move the replicas of a node elsewhere; with `undo`, it may have replicas again."""
         return (await self._change("POST", "/v1/cluster/drain", {"node": node, "undo": undo})).object()
 
     async def rebalance(self, *, dry_run: bool = False) -> dict[str, Any]:
-        """Begin to put replicas and leaderships where they belong; with `dry_run`, only return the steps.
+        """Start to rebalance replicas and leaders; with `dry_run`, only return the steps.
 
-        `operation` is the name of the pass, None where nothing was begun.
+        In the result, `operation` names the pass for the method `operation`. It is None if nothing was started.
         """
         return (await self._change("POST", "/v1/cluster/rebalance", {"dry_run": dry_run})).object()
 
     async def finish_upgrade(self) -> dict[str, Any]:
-        """Enable the features of the new release. From then on, nodes of older releases cannot be used any more.
+        """Raise the cluster version, which enables the new features. Nodes of older releases then stop working.
 
-        It may be repeated.
+        It is safe to call this again.
 
         Raises:
-            Conflict: a member is older, or has not been heard from.
+            Conflict: a member runs an older release, or cannot be reached.
         """
         return (await self._change("POST", "/v1/cluster/finish-upgrade")).object()
 
@@ -263,14 +264,13 @@ class AsyncClient(PymongoNames):
         return (await self.call("GET", path_of("operations", name), self._options)).object()
 
     def session(self) -> Session:
-        """Return a session. `collection.with_options(session=...)` always includes earlier reads and writes of the
-        session."""
+        """Return a new session. Reads `with_options(session=...)` see all earlier reads and writes of that session."""
         return Session()
 
     # Users, roles and tokens ----------------------------------------------------------------------
 
     async def whoami(self) -> dict[str, Any]:
-        """Return the user of this client, and what he may do. `locked` is False if the cluster has no users."""
+        """Return the user of this client, and that user's rights. `locked` is False if the cluster has no users."""
         return (await self.call("GET", "/v1/me", self._options_of_node())).object()
 
     async def users(self) -> list[dict[str, Any]]:
@@ -284,10 +284,10 @@ class AsyncClient(PymongoNames):
     ) -> AccessChange:
         """Create a user. The first one locks the cluster, and must have the role `root`.
 
-        If the user exists, he gets these roles and grants instead of his own, and the password if there is one.
+        If the user exists, these roles and grants replace the old ones, and so does the password if one is given.
 
         Raises:
-            Conflict: nobody could administrate the cluster afterwards.
+            Conflict: the cluster would have no administrator afterwards.
             PreconditionFailed: the user exists, and `replace` is False.
         """
         settings = user_settings(password, roles, grants)
@@ -297,55 +297,55 @@ class AsyncClient(PymongoNames):
     async def change_user(
         self, name: str, *, password: str | None = None, roles: Names | None = None, grants: Grants | None = None
     ) -> AccessChange:
-        """Change what is given, and leave the rest as it is. Users may change their own password.
+        """Change the given settings of a user, and leave the others. Users may change their own password.
 
         Raises:
-            Conflict: nobody could administrate the cluster afterwards.
+            Conflict: the cluster would have no administrator afterwards.
         """
         settings = user_settings(password, roles, grants)
         return access_change(await self._change_once("PATCH", path_of("users", name), settings))
 
     async def drop_user(self, name: str) -> AccessChange | None:
-        """Delete a user with his tokens; return None if he did not exist.
+        """Delete a user and the user's tokens; return None if the user did not exist.
 
         Raises:
-            Conflict: he is the last one who may administrate the cluster.
+            Conflict: the user is the last administrator.
         """
         with missing_is_answer("user_not_found"):
             return access_change(await self._change_once("DELETE", path_of("users", name)))
         return None
 
     async def roles(self) -> list[dict[str, Any]]:
-        """Return all roles, with those that come with raftdoc."""
+        """Return all roles, including the built-in ones."""
         return (await self.call("GET", path_of("roles"), self._options)).member("roles", list)
 
     async def role(self, name: str) -> dict[str, Any]:
         return (await self.call("GET", path_of("roles", name), self._options)).object()
 
     async def create_role(self, name: str, grants: Grants) -> AccessChange:
-        """Create a role, or give an existing one these grants instead."""
+        """Create a role, or replace the grants of an existing one."""
         return access_change(await self._change_once("PUT", path_of("roles", name), role_settings(grants)))
 
     async def drop_role(self, name: str) -> AccessChange | None:
         """Delete a role; return None if it did not exist.
 
         Raises:
-            Conflict: a user or a token has it.
+            Conflict: a user or a token still has the role.
         """
         with missing_is_answer("role_not_found"):
             return access_change(await self._change_once("DELETE", path_of("roles", name)))
         return None
 
     async def tokens(self) -> list[dict[str, Any]]:
-        """Return the tokens of this user, and for administrators those of all. The secrets are not kept."""
+        """Return the tokens of this user; administrators get those of all users. The result has no secrets."""
         return (await self.call("GET", path_of("tokens"), self._options)).member("tokens", list)
 
     async def create_token(
         self, name: str, *, user: str | None = None, roles: Names | None = None, ttl_s: float | None = TOKEN_TTL_S
     ) -> NewToken:
-        """Create a token for a program, of this user or another. `token` of the result is shown nowhere else.
+        """Create a token for this user or another. The secret, `token` in the result, cannot be read again later.
 
-        With `roles`, it may do what both these roles and its user allow. Without `ttl_s` it never expires.
+        With `roles`, the token may do only what both these roles and its user allow. Without `ttl_s`, it never expires.
 
         Raises:
             Conflict: there is a token with this name.
@@ -354,7 +354,7 @@ class AsyncClient(PymongoNames):
         return new_token(await self._change_once("PUT", path_of("tokens", name), settings))
 
     async def drop_token(self, name: str) -> AccessChange | None:
-        """Delete a token, so that nobody gets in with it any more; return None if it did not exist."""
+        """Delete a token, so that the cluster no longer accepts it; return None if it did not exist."""
         with missing_is_answer("token_not_found"):
             return access_change(await self._change_once("DELETE", path_of("tokens", name)))
         return None
@@ -373,7 +373,7 @@ class AsyncClient(PymongoNames):
     ) -> Answer:
         """Send any request of the HTTP API and return its answer; see `make_call` for the details.
 
-        `line` says the same as a line of a batch, by which calls that are made at once share a request.
+        `line` is the same request as a line of a batch, so that concurrent calls can share one request.
 
         Raises:
             RaftdocError: see the tree in `errors`.
@@ -391,7 +391,7 @@ class AsyncClient(PymongoNames):
         return await lane.do(line, alone, deadline_s)
 
     def _lane(self, database: str, options: CallOptions, *, is_write: bool) -> Lane | None:
-        """Return the lane for a call of one document; None: it is a request of its own."""
+        """Return the lane for a call about one document, or None if the call needs its own request."""
         assert self._topology is not None
         assert self._lanes is not None
         if self._topology.level < FIRST_LEVEL or (is_write and not self._client_options.idempotency):
@@ -399,7 +399,7 @@ class AsyncClient(PymongoNames):
         return self._lanes.lane(database, options, is_write=is_write)
 
     def _options_of_node(self) -> CallOptions:
-        """Return the options for what a node answers by itself: it refuses the headers that choose a state."""
+        """Return the options for a request that a node serves locally: the node refuses the headers for consistency."""
         return self._options.changed({"consistency": "linearizable", "max_staleness_ms": None, "session": None})
 
     async def _change(
@@ -413,7 +413,7 @@ class AsyncClient(PymongoNames):
     ) -> Answer:
         """Change the cluster itself, not its data: these requests have no key.
 
-        `is_repeatable`: the request names what is to be there afterwards, so it may be sent again after a lost answer.
+        `is_repeatable`: the request names the desired state, so it may be sent again after a lost answer.
         """
         body = b"" if settings is None else encode(dict(settings), typed=self._options.typed)
         details: dict[str, Any] = {"body": body, "key": None, "is_repeatable": is_repeatable, "conditions": conditions}
@@ -429,7 +429,7 @@ class AsyncClient(PymongoNames):
     ) -> Answer:
         """Change access or a schedule of backups. If the answer is lost, the request is not sent again.
 
-        Safety: the first copy may come after the second has succeeded, and undo what the caller has changed since.
+        Safety: the first attempt may arrive after the second has succeeded, and undo what the caller has changed since.
         """
         return await self._change(method, path, settings, is_repeatable=False, conditions=conditions)
 
@@ -447,7 +447,7 @@ class AsyncClient(PymongoNames):
     ) -> AsyncGenerator[bytes, None]:
         """Send a request and yield the body of its answer as it arrives.
 
-        With `silence_s` a body that has begun may last for ever, if each piece comes so soon after the one before.
+        With `silence_s`, the body has no deadline, but each piece must arrive within that time of the previous one.
         """
         deadline_s = asyncio.get_running_loop().time() + options.timeout_s
         retrier = await self._ready(deadline_s)
@@ -457,7 +457,7 @@ class AsyncClient(PymongoNames):
             call, deadline_s, silence_s=silence_s, is_endless=is_endless, on_head=on_head
         ):
             if self._is_closed:
-                # `aclose` leaves a connection to its call, and a stream may keep it for long.
+                # `aclose` does not close a connection that a call uses, and a stream may use one for long.
                 raise InvalidUse("the client is closed")
             # A program that only watches makes no call for months. All nodes that it knows may be replaced meanwhile.
             self._topology.refresh()
@@ -471,7 +471,7 @@ class AsyncClient(PymongoNames):
         return make_call(method, path, options, is_read=not is_write, **details)
 
     async def _ready(self, deadline_s: float) -> Retrier:
-        """Return what sends calls, of this event loop, once the cluster is known."""
+        """Return the sender of calls for this event loop, once the topology is known."""
         if self._is_closed:
             raise InvalidUse("the client is closed")
         loop = asyncio.get_running_loop()

@@ -1,4 +1,4 @@
-"""What a node says of its cluster, read with suspicion: `GET /v1/cluster`. Pure."""
+"""Parses the response to `GET /v1/cluster`, without trusting its form. Pure."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from raftdoc.ids import CATALOG_GROUP
 class ClusterView(NamedTuple):
     cluster_id: str
     members: list[NodeState]
-    """Those with an address that the client can use."""
+    """The members with an address that the client can use."""
     leaders: Mapping[str, str]
-    """The id of the node that leads it, for each database."""
+    """The id of the leader of each database."""
     leaderless: frozenset[str]
     """Databases of which this node knows no leader that it reaches."""
     level: int = 0
-    """Of the cluster, which says what its nodes know; 0: the node does not say."""
+    """The cluster version, which says what features the nodes have; 0: the node does not say."""
     is_catalog_leaderless: bool = False
     """Whether this node knows no leader of the catalog that it reaches."""
     stores: frozenset[str] = frozenset()
@@ -36,7 +36,7 @@ class ClusterView(NamedTuple):
         """Return whether the node knows the leader that a call needs. None: the call is about the cluster itself."""
         if database in self.leaderless:
             return False
-        # The catalog has the databases, the users and the nodes. It also tells of a database that is new to the node.
+        # The catalog has the databases, the users and the nodes. It also knows a database that is new to the node.
         return database in self.leaders or not self.is_catalog_leaderless
 
 

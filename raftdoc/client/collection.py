@@ -1,4 +1,4 @@
-"""One collection, seen by a client: documents by id, and by what is in them."""
+"""`AsyncCollection`: reads and writes documents by id and by filter, and manages indexes and the schema."""
 
 from __future__ import annotations
 
@@ -73,8 +73,11 @@ BULK: Final[dict[str, Any]] = {"media": NDJSON, "accept": NDJSON, "is_bulk": Tru
 
 
 class AsyncCollection(PymongoNames, Generic[DocumentT]):
-    """One collection. Methods with names of pymongo do the same as there; `get`, `put` and `delete` need the id of a
-    document."""
+    """One collection of documents.
+
+    Methods that have the names of pymongo's methods behave like those. `get`, `put`, `patch` and `delete` take the id
+    of a document.
+    """
 
     def __init__(self, caller: Caller, database: str, name: str, options: CallOptions) -> None:
         self._caller = caller
@@ -92,12 +95,12 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         return AsyncCollection(self._caller, self.database, self.name, options)
 
     async def rename(self, name: str, *, drop_target: bool = False) -> AsyncCollection[DocumentT]:
-        """Give the collection another name, and return it with that. It keeps documents, indexes and rules.
+        """Rename the collection, and return a handle with the new name. It keeps its documents, indexes and schema.
 
-        With `drop_target`, a collection that has this name is deleted; else there must be none.
+        With `drop_target`, an existing collection of the new name is deleted.
 
         Raises:
-            Conflict: there is one.
+            Conflict: a collection of the new name exists, and `drop_target` is False.
         """
         body = {"to": name} | ({"drop_target": drop_target} if drop_target else {})
         await self._call("POST", f"{self._path}/rename", is_write=True, body=encode(body))
@@ -139,7 +142,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         """Create or replace a document.
 
         Raises:
-            PreconditionFailed: it is not at `if_revision`, or with `create_only` it exists.
+            PreconditionFailed: its revision is not `if_revision`; or it exists, and `create_only` is True.
         """
         if if_revision is not None and create_only:
             raise InvalidUse("if_revision cannot be used with create_only: a new document has no revision")
@@ -155,7 +158,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         """Delete a document; return False if it did not exist.
 
         Raises:
-            PreconditionFailed: it is not at `if_revision`.
+            PreconditionFailed: its revision is not `if_revision`.
         """
         conditions = if_match(if_revision)
         with missing_is_answer("document_not_found", "collection_not_found"):
@@ -169,7 +172,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         """Create a document; if it has no `_id`, it gets one.
 
         Raises:
-            DuplicateKey: one with this id exists.
+            DuplicateKey: a document with this id, or with the same key in a unique index, exists.
         """
         key = self._key_of(self._options)
         body = self._encode(_with_id(document, DocumentIds(key), 0))
@@ -180,10 +183,10 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         return InsertOneResult(self._read(created["_id"]), answer.checked(created, "etag", str), violation_of(answer))
 
     async def insert_many(self, documents: Iterable[DocumentT], *, atomic: bool = False) -> InsertManyResult:
-        """Create documents, each on its own, or with `atomic` all or none.
+        """Create documents. Each succeeds or fails separately, unless `atomic` makes it all or none.
 
         Raises:
-            BulkWriteError: some were not created; `results` says of each what became of it.
+            BulkWriteError: some were not created; `results` has the result of each.
         """
         documents = list_of(documents, "insert_many takes a list of documents")
         key = self._key_of(self._options)
@@ -214,7 +217,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
 
         Raises:
             NotFound: there is no such document.
-            PreconditionFailed: it is not at `if_revision`.
+            PreconditionFailed: its revision is not `if_revision`.
             Conflict: a `test` of the JSON patch failed.
         """
         media, content = patch_content(patch)
@@ -233,7 +236,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         array_filters: Sequence[Filter] | None = None,
         sort: Sort | None = None,
     ) -> UpdateResult:
-        """Update the first document that matches, by `sort` or by id.
+        """Update the first matching document, in the order of `sort`, or else of the ids.
 
         Raises:
             InvalidUse: the update has no operators; `replace_one` replaces a document.
@@ -251,10 +254,10 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         array_filters: Sequence[Filter] | None = None,
         atomic: bool = False,
     ) -> UpdateResult:
-        """Update all documents that match: each completely or not at all, and with `atomic` all together or none.
+        """Update all matching documents. The update of each is atomic; with `atomic`, so is the update of all.
 
         Raises:
-            BulkWriteError: some documents did not take the update; `problem` says which, and how many did.
+            BulkWriteError: the update failed for some documents; `problem` names them, and counts the others.
             InvalidUse: the update has no operators.
         """
         check_update(update)
@@ -267,7 +270,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         return await self._update({"filter": filter, "update": replacement, "upsert": upsert})
 
     async def delete_one(self, filter: Filter, *, sort: Sort | None = None) -> DeleteResult:
-        """Delete the first document that matches, by `sort` or by id."""
+        """Delete the first matching document, in the order of `sort`, or else of the ids."""
         members = {"filter": chosen_by(filter), "sort": optional_sort(sort)}
         return DeleteResult((await self._write("delete", members)).member("deleted", int))
 
@@ -287,8 +290,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         array_filters: Sequence[Filter] | None = None,
         return_after: bool = False,
     ) -> DocumentT | None:
-        """Update the first document that matches, and return it as it was before, or with `return_after` as it is
-        after.
+        """Update the first matching document, and return its old version, or with `return_after` its new one.
 
         Raises:
             InvalidUse: the update has no operators; `find_one_and_replace` replaces a document.
@@ -308,8 +310,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         upsert: bool = False,
         return_after: bool = False,
     ) -> DocumentT | None:
-        """Replace the first document that matches, and return it as it was before, or with `return_after` as it is
-        after."""
+        """Replace the first matching document, and return its old version, or with `return_after` its new one."""
         check_replacement(replacement, "find_one_and_update")
         members = {"filter": filter, "update": replacement, "upsert": upsert}
         returned = "after" if return_after else "before"
@@ -324,15 +325,18 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
     async def bulk_write(
         self, operations: Iterable[Operation], *, ordered: bool = True, atomic: bool = False
     ) -> BulkWriteResult:
-        """Do many operations: in order up to the first that fails, or all that are possible, or with `atomic` all or
-        none.
+        """Run many write operations.
 
-        Those that name their document, `{"_id": ...}`, go together; any other is a request of its own, and cannot be in
-        an atomic bulk. An update or a deletion that means no document is done, but an atomic bulk fails with it.
+        An ordered bulk stops at the first failure, an unordered one tries all operations, and an `atomic` one does all
+        or none.
+
+        Operations that name their document, `{"_id": ...}`, share a request. Any other needs its own request, and
+        cannot be in an atomic bulk. An update or a deletion that matches no document succeeds, except in an atomic
+        bulk.
 
         Raises:
             BulkWriteError: some failed; `results` has one entry for each that was tried. The same call with the error's
-                `idempotency_key` does nothing twice. `request_outcome` of that key tells only of the first request.
+                `idempotency_key` does nothing twice. `request_outcome` of that key covers only the first request.
         """
         given = [request_of(each) for each in list_of(operations, "bulk_write takes a list of operations")]
         # Safety: all keys and ids follow from this key, so the same call under it does nothing twice.
@@ -351,7 +355,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
             return f"bulk{query}", self._lines({line.kind: line.members} for line in given)
 
         async def send_lines(lines: Sequence[Request], number: int, goes_past_missing: bool) -> Answer:
-            # A deletion can only fail because the document is missing, which is no reason to stop.
+            # A deletion can only fail because the document is missing, which is not a reason to stop.
             is_free = not ordered or (not atomic and all(line.kind == "delete" for line in lines))
             flags = {"ordered": False if is_free else None, "atomic": atomic or None}
             query = query_of({**flags, "past_missing": (goes_past_missing and not is_free) or None})
@@ -385,11 +389,12 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
     ) -> str:
         """Create an index, wait until it is ready, and return its name.
 
-        With `wait=False` it is built in the background: until `index` says that it is ready, it refuses no duplicate
-        and answers no query. `wait_timeout_s` is for the build; the options of the call are for each request.
+        With `wait=False`, the index is built in the background. Until `index` reports it as ready, it rejects no
+        duplicates and serves no queries. `wait_timeout_s` limits the build; the timeout of the call limits each
+        request.
 
         Raises:
-            IndexNotReady: the build found documents that cannot be in it, such as duplicates; or it takes longer.
+            IndexNotReady: the build found documents that the index rejects, such as duplicates; or the wait timed out.
         """
         if wait and not isinstance(wait_timeout_s, int | float):
             raise InvalidUse(f"wait_timeout_s must be a number, not {wait_timeout_s!r:.60}")
@@ -412,7 +417,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         return created
 
     async def indexes(self) -> list[dict[str, Any]]:
-        """Return the indexes: definition, state, size."""
+        """Return the indexes, each with its definition, state and size."""
         return (await self._call("GET", f"{self._path}/indexes")).member("indexes", list)
 
     async def index(self, name: str) -> dict[str, Any]:
@@ -437,17 +442,18 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
     ) -> None:
         """Set a JSON Schema for all documents that are written from now on; None removes the schema.
 
-        With `warn` those that break it are written all the same, and `WriteResult.violation` says what is wrong.
+        With `warn`, documents that violate the schema are still written, and `WriteResult.violation` says what is
+        wrong.
 
         Raises:
-            InvalidRequest: the schema has a keyword that is not judged; says which.
+            InvalidRequest: the schema has a keyword that is not supported; the message names it.
             NotFound: there is no such collection yet.
         """
         changes = {"schema": None} if schema is None else {"schema": as_dict(schema), "on_violation": on_violation}
         await self._call("PATCH", self._path, is_write=True, body=self._encode(changes))
 
     async def violations(self, *, limit: int = 0) -> list[Violation]:
-        """Return the documents that violate the schema, such as older ones. `limit` 0: all of them."""
+        """Return the documents that violate the schema, such as those written before it. A `limit` of 0 means all."""
         check_count("limit", limit)
         found: list[Violation] = []
         cursor: str | None = None
@@ -504,9 +510,9 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
     async def count_documents(
         self, /, filter: Filter | None = None, *, limit: int = 0, skip: int = 0, **options: Any
     ) -> int:
-        """Return how many documents match, after `skip`. It counts up to `limit`; 0: all.
+        """Return the number of matching documents after `skip`, up to `limit`. A `limit` of 0 means no limit.
 
-        `options`: hint, max_time_ms, max_docs_examined, require_index.
+        `options` may be `hint`, `max_time_ms`, `max_docs_examined` and `require_index`.
         """
         check_count("limit", limit)
         check_count("skip", skip)
@@ -516,7 +522,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         bounds = ([{"$skip": skip}] if skip else []) + ([{"$limit": limit}] if limit else [])
         pipeline = [{"$match": chosen}, *bounds, {"$count": "count"}]
         answer = await self._query("aggregate", {"pipeline": pipeline, **options})
-        # A count of nothing is no document.
+        # `$count` returns no document if nothing matches.
         return sum(answer.each("documents", lambda document: int(document["count"])))
 
     async def estimated_document_count(self) -> int:
@@ -524,12 +530,13 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         return (await self._call("GET", self._path)).member("document_count", int)
 
     async def distinct(self, /, field: str, filter: Filter | None = None, **options: Any) -> list[Json]:
-        """Return the different values of a field in the documents that match."""
+        """Return the distinct values of a field in the matching documents."""
         answer = await self._query("distinct", {"field": field, "filter": filter_document(filter), **options})
         return cast("list[Json]", self._read(answer.member("values", list)))
 
     async def aggregate(self, /, pipeline: Sequence[Mapping[str, Any]], **options: Any) -> list[Document]:
-        """Return the result of a pipeline. A last stage `$out` or `$merge` writes it, and the list is empty."""
+        """Run an aggregation pipeline, and return its result. With a last stage `$out` or `$merge`, the list is empty.
+        """
         stages = list_of(pipeline, "a pipeline must be a list of stages")
         body = {"pipeline": stages, **options}
         if stages and isinstance(stages[-1], Mapping) and stages[-1].keys() & WRITING_STAGES:
@@ -550,7 +557,9 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
     def aggregate_pages(
         self, /, pipeline: Sequence[Mapping[str, Any]], **options: Any
     ) -> AsyncIterator[list[Document]]:
-        """Return the result of a pipeline in pages, for one that is too large for a list. No I/O before it is read."""
+        """Return the result of a pipeline page by page, if it is too large for a list. The first read sends the
+        request.
+        """
         body = {"pipeline": list_of(pipeline, "a pipeline must be a list of stages"), **options}
         return pipeline_pages(self._caller, self.database, self._path, self._options, body)
 
@@ -562,11 +571,12 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
     def watch(
         self, filter: Filter | None = None, *, snapshot: bool = False, resume_after: str | None = None
     ) -> AsyncWatch[DocumentT]:
-        """Return what changes from its first read on, to be read with a loop that has no end. No I/O before that.
+        """Return the changes of the collection, for an endless `async for`. The feed starts with its first read.
 
-        It goes on by itself after a failure, on any node, without a gap or a repeat. With a filter only documents that
-        match are told of, and when they begin and cease to. With `snapshot` the documents that there are come first, as
-        inserts, then `ready`. `resume_after` is the `token` of a change; if there is one, `snapshot` has no effect.
+        After a failure the watch resumes on any node, without gaps or duplicates. With a filter, it reports only
+        matching documents, and also when a document starts or stops matching. With `snapshot`, the existing documents
+        come first as inserts, followed by `ready`. `resume_after` takes the `token` of a change; with it, `snapshot`
+        has no effect.
         """
         return AsyncWatch(
             self._caller,
@@ -614,7 +624,8 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
     ) -> Answer:
         """Send a write for which the client of 0.1.0 sent another request. A form is a command and a body.
 
-        A program may repeat a call after an upgrade of its client, and the cluster knows a repetition by its bytes.
+        A program may repeat a call after an upgrade of its client, and the cluster recognises a repetition by its
+        bytes.
         """
         deadline_s = asyncio.get_running_loop().time() + self._options.timeout_s
         try:
@@ -693,7 +704,7 @@ def _as_sent(request: Request, ids: DocumentIds, position: int) -> Request:
 
 
 def _key_of_request(call_key: str, number: int) -> str:
-    """Return the key of a request of a bulk, from 0 on. A UUIDv7 gives others, which a cluster may forget early."""
+    """Return the key of a request of a bulk, from 0 on. A UUIDv7 yields UUIDv7s, which a cluster may forget early."""
     if number == 0:
         return call_key
     return derived_uuid7(call_key, number) or key_of_part(call_key, number)

@@ -1,4 +1,4 @@
-"""One HTTP/1.1 connection: one request at a time, and no way back after a fault.
+"""One HTTP/1.1 connection. It has one request at a time, and is never reused after a fault.
 
 A connection is given back to its pool only when the whole answer has been read. Whatever else ends a call (a
 cancellation, a deadline, a fault of the peer) ends the connection, so that the rest of one answer can never be taken
@@ -20,7 +20,7 @@ from raftdoc.http.responses import AnswerParser
 from raftdoc.tls.progress import end_with_reset, limit_read_ahead, progress_of
 
 BODY_BYTES_WAITING_MAX: Final = 512 * 1024
-"""Of an answer that the caller does not read. After that, the node has to wait."""
+"""How much of a response is buffered while the caller does not read. After that, the node has to wait."""
 
 
 class AnswerFields(Mapping[str, str]):
@@ -109,7 +109,8 @@ class Connection(asyncio.Protocol):
     def abort(self, error: RaftdocError | None = None) -> None:
         """Close the connection now; a call that waits for an answer gets the error."""
         if self._transport is not None and self._waiter is not None:
-            # Safety: a plain close waits behind a long request, so a frozen node would begin that when it goes on.
+            # Safety: a plain close waits behind a long request, so a frozen node would run that request when it wakes
+            # up.
             end_with_reset(self._transport)
         self._fail(error or Lost("the connection was given up"))
         if self._transport is not None:
@@ -122,7 +123,7 @@ class Connection(asyncio.Protocol):
     # What the transport calls -----------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports are that, but no subclass of it.
+        # uvloop's transports have this interface, but are not subclasses of it.
         self._transport = cast("asyncio.Transport", transport)
         here, there = transport.get_extra_info("sockname"), transport.get_extra_info("peername")
         self.is_near = bool(here and there) and stays_here(here[0], there[0])

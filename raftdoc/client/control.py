@@ -25,7 +25,7 @@ from raftdoc.client.trust import Trust, untrusted, warn_of_clear_text
 from raftdoc.tls.failures import CLOSED
 
 CONTROL_TIMEOUT_S = 12.0
-"""Above the default deadline of a node: one that waits for a leader says so only then, and would seem dead."""
+"""Longer than a node's default deadline: a node that waits for a leader responds only then, and would seem dead."""
 AUTHORIZATION = "Authorization"
 READS = ("GET", "HEAD")
 
@@ -43,9 +43,9 @@ class _OwnRedirects(urllib.request.HTTPRedirectHandler):
 
 
 def _opener(tls: ssl.SSLContext | None) -> urllib.request.OpenerDirector:
-    """Return what asks the node itself, whatever `http_proxy` says.
+    """Return an opener that connects to the node itself, whatever `http_proxy` says.
 
-    What a proxy answers tells nothing about a node, and a node that lives would count as gone.
+    The response of a proxy says nothing about a node, and a live node would count as dead.
     """
     return urllib.request.build_opener(
         urllib.request.ProxyHandler({}), _OwnRedirects(), urllib.request.HTTPSHandler(context=tls)
@@ -78,7 +78,7 @@ class NodeUnreachable(ConnectionError):
 
 
 class NodeUntrusted(NodeUnreachable):
-    """Something listens there, but the TLS handshake failed."""
+    """A server listens at the URL, but the TLS handshake failed."""
 
     def __init__(self, url: str, error: ssl.SSLError) -> None:
         ConnectionError.__init__(self, untrusted(url, error).detail)
@@ -86,7 +86,7 @@ class NodeUntrusted(NodeUnreachable):
 
 
 class NodeFailed(NodeUnreachable):
-    """A node answers there, but not what it was asked for."""
+    """A node responded, but with an error."""
 
     def __init__(self, url: str, answer: ControlResponse) -> None:
         is_problem = answer.headers.get("content-type") == PROBLEM_JSON
@@ -313,7 +313,7 @@ def _is_near(url: str) -> bool:
     node = parse_node(url)
     try:
         for family, kind, _, _, address in socket.getaddrinfo(node.host, node.port, type=socket.SOCK_DGRAM):
-            # This sends nothing: the system only chooses the way.
+            # This sends nothing: the system only chooses the route.
             with suppress(OSError), socket.socket(family, kind) as way:
                 way.connect(address)
                 return stays_here(way.getsockname()[0], way.getpeername()[0])
@@ -323,7 +323,7 @@ def _is_near(url: str) -> bool:
 
 
 def leader_url(cluster: dict[str, Any], database: str) -> str | None:
-    """Return the URL of the node that leads the database's home group, from the body of `GET /v1/cluster`."""
+    """Return the URL of the node that leads the database's primary shard, from the body of `GET /v1/cluster`."""
     leader = next(
         (group.get("leader") for group in cluster.get("groups", []) if group.get("database") == database), None
     )
@@ -331,8 +331,9 @@ def leader_url(cluster: dict[str, Any], database: str) -> str | None:
 
 
 def leader_urls(cluster: dict[str, Any], database: str) -> list[str]:
-    """Return the URLs of the nodes that lead the parts of a database, in their order; of its only group, if it has no
-    parts. None are left out: the list is empty if one of them has no leader that is known.
+    """Return the URLs of the leaders of a database's shards in their order, or of its only group if it is not sharded.
+
+    The list is empty if any of these leaders is unknown.
     """
     urls = {member["id"]: str(member["http"]).rstrip("/") for member in cluster.get("members", [])}
     groups = [group for group in cluster.get("groups", []) if group.get("database") == database]

@@ -1,4 +1,4 @@
-"""Copies of arguments that are encoded later than they are given: the caller may change his own meanwhile."""
+"""Copies arguments that are encoded after the call returns or waits: the caller may change the originals meanwhile."""
 
 from __future__ import annotations
 

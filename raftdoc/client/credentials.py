@@ -1,4 +1,4 @@
-"""What tells a cluster who sends a request: one header line, which is sent to its nodes and shown nowhere."""
+"""The credentials of a client: one header line, which is sent to the nodes and never shown."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ class Credentials:
     user: str = ""
     """Empty with a token: the cluster knows whose it is."""
     authorization: str = field(default="", repr=False)
-    """The value of the header; empty: nobody."""
+    """The value of the header; empty without credentials."""
 
     @property
     def fields(self) -> str:

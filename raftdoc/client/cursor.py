@@ -23,14 +23,14 @@ QUICK_SHARE: Final = 0.1
 """The next page may be larger if the last one took less than this share of the call's time."""
 
 Sort: TypeAlias = "str | Sequence[str | tuple[str, int]] | Mapping[str, int]"
-"""A field, or fields with 1 (rising) or -1 (falling)."""
+"""A field, or fields with 1 (ascending) or -1 (descending)."""
 
 
 def check_count(name: str, count: object) -> None:
     """Check an argument that counts documents.
 
     Raises:
-        InvalidUse: it is no whole number, or below 0.
+        InvalidUse: it is not a whole number, or is negative.
     """
     if not isinstance(count, int) or isinstance(count, bool) or count < 0:
         raise InvalidUse(f"{name} must be a whole number, 0 or more, not {count!r:.60}")
@@ -86,10 +86,10 @@ class QueryOptions:
 
 
 class AsyncCursor(PymongoNames, Generic[DocumentT]):
-    """Read a cursor once, with `async for`, `pages`, `to_list` or `first`. Each page can come from any node.
+    """The result of a query. Read it once, with `async for`, `pages`, `to_list` or `first`.
 
-    A page may see the writes before it. So a document can come twice, or be left out, if a field of the sort changes
-    between two pages.
+    Each page is a separate read, from any node, and may see the writes since the previous page. So a document can come
+    twice, or be left out, if one of its sort fields changes between two pages.
     """
 
     def __init__(self, caller: Caller, database: str, path: str, options: CallOptions, query: QueryOptions) -> None:
@@ -105,22 +105,22 @@ class AsyncCursor(PymongoNames, Generic[DocumentT]):
         self.stats: list[Mapping[str, Any]] = []
         """The cost of each page: `docs_examined`, `keys_examined`, `index`, `time_ms`.
 
-        Who may read only some documents of the collection is told nothing but the time.
+        A user with a row filter on the collection gets only the time.
         """
 
     def sort(self, field: Sort, direction: int = 1) -> AsyncCursor[DocumentT]:
-        """Return the cursor with this order."""
+        """Return a cursor with this sort order."""
         return self._with(sort=sort_document(field, direction))
 
     def limit(self, count: int) -> AsyncCursor[DocumentT]:
-        """Return the cursor that ends after this many documents; 0: no limit."""
+        """Return a cursor that ends after this many documents; 0 means no limit."""
         return self._with(limit=count)
 
     def skip(self, count: int) -> AsyncCursor[DocumentT]:
         return self._with(skip=count)
 
     def hint(self, index: str) -> AsyncCursor[DocumentT]:
-        """Return the cursor that uses the index with this name."""
+        """Return a cursor that uses the index with this name."""
         return self._with(hint=index)
 
     async def to_list(self, length: int | None = None) -> list[DocumentT]:
@@ -155,7 +155,7 @@ class AsyncCursor(PymongoNames, Generic[DocumentT]):
                 yield document
 
     async def pages(self) -> AsyncIterator[list[DocumentT]]:
-        """Yield the documents in lists, as they come from the nodes."""
+        """Yield the documents in one list for each response."""
         if self._is_started:
             raise InvalidUse("a cursor can be read only once: call find again")
         self._is_started = True
@@ -186,7 +186,7 @@ class AsyncCursor(PymongoNames, Generic[DocumentT]):
     def _reads_again(self, found: int) -> bool:
         """Return whether the last page read many more entries of an index than it has documents, and quickly.
 
-        Each page reads all of them where they are not in its order: so fewer pages are better.
+        If the index is not in the order of the query, each page reads all its entries, so fewer pages are better.
         """
         stats = self.stats[-1]
         keys_examined: int = stats.get("keys_examined") or 0

@@ -1,4 +1,4 @@
-"""One database, seen by a client."""
+"""`AsyncDatabase`: the collections, transactions, changes and files of one database."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class AsyncDatabase(PymongoNames):
     @overload
     def collection(self, name: str, kind: type[DocumentT]) -> AsyncCollection[DocumentT]: ...
     def collection(self, name: str, kind: type[Any] | None = None) -> AsyncCollection[Any]:
-        """Return a collection. `kind`, a TypedDict, is the type of its documents for a type checker."""
+        """Return a handle of a collection. `kind`, a TypedDict, is the type of its documents for a type checker."""
         return AsyncCollection(self._caller, self.name, name, self._options)
 
     def __getitem__(self, name: str) -> AsyncCollection[Document]:
@@ -46,7 +46,7 @@ class AsyncDatabase(PymongoNames):
         return AsyncDatabase(self._caller, self.name, self._options.changed(changes))
 
     async def create_collection(self, name: str, options: dict[str, Any] | None = None) -> AsyncCollection[Document]:
-        """Create a collection with options. Without options, the first write does the same."""
+        """Create a collection with options. A collection without options needs no call: the first write creates it."""
         await self._caller.call(
             "PUT",
             path_of("dbs", self.name, "collections", name),
@@ -72,7 +72,7 @@ class AsyncDatabase(PymongoNames):
     def watch(
         self, filter: Mapping[str, Any] | None = None, *, snapshot: bool = False, resume_after: str | None = None
     ) -> AsyncWatch[Document]:
-        """Return what changes in all collections; see `AsyncCollection.watch`."""
+        """Return the changes of all collections; see `AsyncCollection.watch`."""
         return AsyncWatch(
             self._caller,
             self.name,
@@ -84,18 +84,18 @@ class AsyncDatabase(PymongoNames):
         )
 
     async def transaction(self, function: Callable[[AsyncTransaction], Awaitable[T]]) -> T:
-        """Run a function that reads and writes through the transaction it is given; return what it returns.
+        """Run a function as an optimistic transaction, and return its result. The function gets an `AsyncTransaction`.
 
-        All its writes are done together when it ends, if what it has read is still so. Else it runs again, until that
-        holds or the time of the call is over: it should do nothing else. An exception that it raises ends all, and
-        nothing is done, if what it has read is still so.
+        When the function returns, all its writes are committed together, unless something that it read has changed. In
+        that case it runs again until the call times out, so it should have no other side effects. If it raises an
+        exception, nothing is written; the exception reaches the caller unless the function's reads were out of date.
 
-        With an `idempotency_key` in the options all is done once, however often the call is repeated: where it was
-        done before, the function does not run, and what it returned then is returned. That must be JSON.
+        With an `idempotency_key` in the options, the transaction commits once, however often the call is repeated. A
+        repeated call does not run the function, and returns the stored result. So the result must be JSON.
 
         Raises:
-            TransactionConflict: no run got through in time.
-            RaftdocError: a write was refused, or what became of all is unknown.
+            TransactionConflict: every run met a conflict, until the timeout.
+            RaftdocError: a write was refused, or the outcome of the commit is unknown.
         """
         attempts = self.attempts()
         while (transaction := await attempts.begin()) is not None:
@@ -112,13 +112,13 @@ class AsyncDatabase(PymongoNames):
         return answer
 
     def attempts(self) -> Attempts:
-        """Return the runs of a transaction, for who calls its function in another way."""
+        """Return the runs of a transaction, for a caller that runs the function itself, as the blocking client does."""
         return Attempts(self._caller, self.name, self._options)
 
     async def commit(
         self, writes: Sequence[Mapping[str, Any]], checks: Sequence[Mapping[str, Any]] = ()
     ) -> list[dict[str, Any]]:
-        """Do writes of several collections if all checks hold; both as `POST /v1/dbs/{db}/txn` takes them.
+        """Commit writes to several collections if all checks hold. Both have the form of `POST /v1/dbs/{db}/txn`.
 
         Raises:
             TransactionConflict: a check does not hold.
@@ -136,11 +136,11 @@ class AsyncDatabase(PymongoNames):
         if_revision: str | None = None,
         create: bool = False,
     ) -> FileInfo:
-        """Store a file, and return what is known of it.
+        """Store a file, and return its description.
 
-        `content` is bytes, a path (`Path("ink.png")`), a file that is open for reading, or pieces. It is sent piece by
-        piece, and again after a failure, if it can be read again; `timeout_s` is the time for each piece. Without a
-        `content_type`, the ending of the name decides.
+        `content` is bytes, a path (`Path("ink.png")`), a file that is open for reading, or an iterable of bytes. It is
+        streamed, and sent again after a failure if it can be read again. `timeout_s` applies to each piece. The default
+        `content_type` follows from the extension of the name.
 
         Raises:
             PreconditionFailed: the file has another revision than `if_revision`; or it exists, and `create` is True.
@@ -157,9 +157,9 @@ class AsyncDatabase(PymongoNames):
         )
 
     def download(self, name: str, *, start: int = 0, revision: str | None = None) -> AsyncDownload:
-        """Return the bytes of a file, from the position `start` on: `async for piece in ...`, or `await ....read()`.
+        """Return the bytes of a file from the offset `start` on. Use `async for piece in ...`, or `await ....read()`.
 
-        With a `revision`, another version of the file is a PreconditionFailed.
+        With a `revision`, reading raises PreconditionFailed if the file has another one.
         """
         return AsyncDownload(self._caller, self.name, self._options, name, start, revision)
 
@@ -170,11 +170,11 @@ class AsyncDatabase(PymongoNames):
                 yield info
 
     def file_pages(self, prefix: str = "") -> AsyncIterator[list[FileInfo]]:
-        """Iterate over lists of files, as they come from the nodes."""
+        """Iterate over the same files as `files`, in one list for each response."""
         return files.files(self._caller, self.name, self._options, prefix)
 
     async def file_info(self, name: str) -> FileInfo | None:
-        """Return what is known of a file; None: there is none."""
+        """Return the description of a file, or None if it does not exist."""
         return await files.one_file(self._caller, self.name, self._options, name)
 
     async def delete_file(self, name: str, *, if_revision: str | None = None) -> bool:
@@ -182,7 +182,7 @@ class AsyncDatabase(PymongoNames):
         return await files.delete(self._caller, self.name, self._options, name, if_revision)
 
     async def keep_changes(self, keep: str | bool = True, *, old: bool | None = None) -> None:
-        """Set how long the database keeps its changes for `watch` and transactions, whether or not anybody reads them.
+        """Set how long the database keeps its changes for `watch` and transactions, even without readers.
 
         `keep` is a time such as `"7d"` or `"12h"`; True keeps the time as it is, False deletes the changes. With `old`,
         each document is also kept as it was before the change.
@@ -212,7 +212,7 @@ def _awaitable(running: Awaitable[T]) -> Awaitable[T]:
 
 
 def collection_info(info: dict[str, Any]) -> CollectionInfo:
-    """Return what a node says of a collection."""
+    """Return the description of a collection in a response."""
     return CollectionInfo(
         info["name"], info["created_ms"], info["document_count"], info["document_bytes"], info.get("options", {})
     )

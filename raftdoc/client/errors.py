@@ -1,16 +1,16 @@
 """Every exception of the client, in one tree.
 
     RaftdocError                        carries code, status, retryable, outcome, problem, node, request_id
-    ├── InvalidUse                      the calling code: a closed client, another event loop, a value JSON has not
+    ├── InvalidUse                      the calling code: a closed client, another event loop, a value that JSON lacks
     ├── Unreachable                     no node could be reached; nothing was sent
-    │   └── Untrusted                   a node's certificate is not to be trusted, or it speaks no TLS
-    ├── InvalidAnswer                   what answered does not speak raftdoc's API: garbage, a proxy, a redirect
-    │   └── Lost · TimedOut             the connection ended, or no answer came in the time of one attempt
+    │   └── Untrusted                   a node's certificate is not trusted, or the node has no TLS
+    ├── InvalidAnswer                   the peer does not speak raftdoc's API: garbage, a proxy, a redirect
+    │   └── Lost · TimedOut             the connection ended, or one attempt timed out
     ├── WrongCluster                    the addresses belong to more than one cluster
     ├── OutcomeUnknown                  the write may or may not have happened: look up `idempotency_key`
     ├── DeadlineExceeded                the call's deadline passed; a write did not happen, unless `outcome` says so
     ├── BulkWriteError                  some operations of many failed: `results` has one entry each
-    ├── IndexNotReady                   an index was created, and does not count: `index` says why
+    ├── IndexNotReady                   an index was created, but is not usable: `index` says why
     └── Refused                         a node answered with a problem
         ├── InvalidRequest              400, 405, 406, 413, 415, 422, ...
         ├── LoginRequired               401: no credentials, or wrong or expired ones
@@ -21,8 +21,8 @@
         ├── PreconditionFailed          412
         └── Unavailable                 429, 503, 507: nothing was done; retries were used up
 
-`outcome` says what became of a write: `applied`, `not_applied` or `unknown`, and is never wrong. An exception is
-pickled with all it carries.
+`outcome` says what became of a write: `applied`, `not_applied` or `unknown`, and is never wrong. Pickling keeps all
+attributes of an exception.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ OUTCOMES: Final = ("applied", "not_applied", "unknown")
 
 
 class RaftdocError(Exception):
-    """The root of the tree."""
+    """The base class of all exceptions of the client."""
 
     code: str = "client_error"
     retryable: bool = False
@@ -45,15 +45,15 @@ class RaftdocError(Exception):
         super().__init__(detail)
         self.detail = detail
         self.status: int | None = None
-        """Of the HTTP answer, if one came."""
+        """The HTTP status, if a response arrived."""
         self.problem: Mapping[str, Any] | None = None
         """The whole problem document, if one came."""
         self.node: str | None = None
         self.request_id: str | None = None
         self.as_of: str | None = None
-        """`Raftdoc-Index` of the answer: the state that said this."""
+        """The `Raftdoc-Index` of the response: the state on which the error is based."""
         self.idempotency_key: str | None = None
-        """Under which the write was sent."""
+        """The key under which the write was sent."""
         self.replayed = False
         """Whether this is the stored answer of an earlier attempt."""
         self.retry_after_s = 0.0
@@ -92,7 +92,7 @@ class Lost(InvalidAnswer):
 
 
 class TimedOut(Lost):
-    """No answer of a read in the time of one attempt."""
+    """One attempt at a read timed out."""
 
     code = "timed_out"
 
@@ -112,9 +112,11 @@ class DeadlineExceeded(RaftdocError):
 
 
 class BulkWriteError(RaftdocError):
-    """`results` has what became of each operation, in order; `write_errors` those that failed, with their position.
+    """Some operations of many failed.
 
-    `outcome` is that of the whole: `applied` as soon as one operation was done.
+    `results` has the result of each operation, in order. `write_errors` has those that failed, with their positions.
+
+    `outcome` describes the whole call: it is `applied` as soon as one operation was done.
     """
 
     code = "bulk_write"
@@ -126,7 +128,7 @@ class BulkWriteError(RaftdocError):
 
 
 class IndexNotReady(RaftdocError):
-    """`index` is what the cluster says of it: its `state` is failed, with a `failure`, or still building."""
+    """An index is not usable. `index` describes it: its `state` is `failed`, with a `failure`, or still `building`."""
 
     code = "index_not_ready"
     outcome = "applied"
@@ -134,7 +136,7 @@ class IndexNotReady(RaftdocError):
 
 
 class Refused(RaftdocError):
-    """A problem that a node answered. `code`, `retryable` and `outcome` are the problem's own."""
+    """A node refused the request. `code`, `retryable` and `outcome` come from its problem document."""
 
     statuses: ClassVar[Sequence[int]] = ()
 
@@ -144,13 +146,13 @@ class InvalidRequest(Refused):
 
 
 class LoginRequired(Refused):
-    """The cluster is locked, and does not accept the credentials, or got none."""
+    """The cluster has users, and the credentials are missing or not valid."""
 
     statuses = (401,)
 
 
 class AccessDenied(Refused):
-    """The cluster knows the user, who may not do this; the message names the missing right."""
+    """The user lacks a right; the message names it."""
 
     statuses = (403,)
 
@@ -160,7 +162,7 @@ class NotFound(Refused):
 
 
 class missing_is_answer:  # noqa: N801  # used as contextlib.suppress is
-    """Ignore a NotFound with one of these codes; the code after the block then gives the answer."""
+    """Suppress a NotFound with one of these codes, so that the code after the block returns the result."""
 
     def __init__(self, *codes: str) -> None:
         self._codes = codes
@@ -189,7 +191,7 @@ class Unavailable(Refused):
 
 
 class TransactionConflict(Conflict):
-    """What a transaction has read is no longer so, and nothing was done; `problem` says which checks did not hold."""
+    """Something that a transaction read has changed, and nothing was written. `problem` names the failed checks."""
 
 
 _BY_CODE: Final[dict[str, type[RaftdocError]]] = {

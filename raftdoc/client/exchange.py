@@ -17,7 +17,7 @@ from raftdoc.http.codings import CODINGS
 Projection: TypeAlias = "Mapping[str, Any] | Sequence[str]"
 """A projection, or the names of the fields to return."""
 Read: TypeAlias = Callable[[Any], Any]
-"""Makes what the caller wants of a value in an answer."""
+"""Converts a value of a response to the form that the caller wants."""
 T = TypeVar("T")
 _CODING_OF_TAG: Final = re.compile(rf'-(?:{"|".join(CODINGS)})"$')
 KEY_REUSED: Final = "key_reused"
@@ -49,7 +49,7 @@ def results_of(
     come further, so what this one has left undecided is `unknown` then.
 
     Raises:
-        InvalidAnswer: it has others.
+        InvalidAnswer: the response has other lines.
     """
     try:
         results = tuple([_result_of(orjson.loads(line), read) for line in answer.body.splitlines() if line])
@@ -88,7 +88,7 @@ def _result_of(line: Mapping[str, Any], read: Read) -> OperationResult:
 def bulk_error(
     detail: str, results: Sequence[OperationResult], answer: Answer | None, *, has_own_key: bool
 ) -> BulkWriteError:
-    """Return the error for a write of many parts of which some failed; `answer` is the last that came.
+    """Return the error for a write of many operations of which some failed; `answer` is the last that came.
 
     `has_own_key`: the caller chose the key, so that the same call again does what is left.
     """
@@ -106,7 +106,7 @@ def bulk_error(
         detail,
         results=tuple(results),
         outcome=outcome,
-        # Once a part is done, or may be, the same call does that part again, if it has another key.
+        # Once an operation is done, or may be, the same call with another key would do it again.
         retryable=(has_own_key or outcome == "not_applied")
         and all(failure.get("retryable") is True for failure in failures),
         **origin,
@@ -114,7 +114,7 @@ def bulk_error(
 
 
 def _outcome_of(failures: Sequence[Mapping[str, Any]], *, is_begun: bool) -> str:
-    """Return the outcome of a write with many parts: it is `not_applied` only if no part had an effect."""
+    """Return the outcome of a write of many operations: it is `not_applied` only if none had an effect."""
     outcomes = {failure.get("outcome") for failure in failures}
     if not outcomes <= {"applied", "not_applied"}:
         return "unknown"
@@ -154,7 +154,7 @@ def projection_document(projection: Projection | None) -> dict[str, Any] | None:
 
 
 def list_of(values: Iterable[T], rule: str) -> list[T]:
-    """Return values that are not the letters of a string or the names of a document.
+    """Return an iterable as a list. A string or a document is refused: it would yield its letters or its names.
 
     Raises:
         InvalidUse: they are not valid; the message states the rule.

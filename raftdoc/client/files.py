@@ -37,7 +37,7 @@ from raftdoc.threads import finished
 
 PIECE_BYTES: Final = 256 * 1024
 ATTEMPTS_MAX: Final = 5
-"""In a row, without any progress."""
+"""The most attempts in a row without progress."""
 PAGE: Final = 1000
 
 
@@ -54,12 +54,14 @@ class Readable(Protocol):
 
 
 def _is_readable(content: object) -> TypeGuard[Readable]:
-    """From Python 3.12 on, `isinstance` misses the methods that a wrapper hands on, as `NamedTemporaryFile` does."""
+    """Return whether this is a `Readable`. From Python 3.12 on, `isinstance` misses the methods that a wrapper such as
+    `NamedTemporaryFile` delegates.
+    """
     return all(callable(getattr(content, name, None)) for name in ("read", "seek", "seekable", "tell"))
 
 
 Content: TypeAlias = "bytes | os.PathLike[str] | Readable | Iterable[bytes] | AsyncIterable[bytes]"
-"""The bytes, the path of a file, an open file, or pieces."""
+"""Bytes, the path of a file, an open file, or an iterable of bytes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,14 +72,14 @@ class FileInfo:
     length: int
     content_type: str
     revision: str
-    """Opaque; a condition of `upload` and `delete_file`."""
+    """An opaque value for the `if_revision` of `upload` and `delete_file`."""
     sha256: str | None
-    """In hexadecimal digits; None: a MongoDB driver has written the file."""
+    """The checksum in hexadecimal digits, or None if a MongoDB driver wrote the file."""
     uploaded_ms: int
 
 
 def file_info(described: dict[str, Any]) -> FileInfo:
-    """Return what a node says of a file."""
+    """Return the description of a file in a response."""
     return FileInfo(
         described["name"],
         described["bytes"],
@@ -92,7 +94,7 @@ def file_path(database: str, name: str) -> str:
     """Return the path of a file, with its slashes.
 
     Raises:
-        InvalidUse: there can be no such file.
+        InvalidUse: the name is not valid.
     """
     if not isinstance(name, str) or any(part in ("", ".", "..") for part in name.split("/")):
         raise InvalidUse(f"the name of a file cannot have a part that is empty, '.' or '..': {name!r:.60}")
@@ -100,10 +102,10 @@ def file_path(database: str, name: str) -> str:
 
 
 class Body:
-    """What is uploaded. What can be read again is sent again after a failure."""
+    """The content of an upload. If it can be read again, it is sent again after a failure."""
 
     def __init__(self, content: Content) -> None:
-        """Look at the content, without reading it.
+        """Inspect the content without reading it.
 
         Raises:
             InvalidUse: it is neither bytes nor a source of them, or it is an open file whose bytes were all read.
@@ -112,13 +114,13 @@ class Body:
         if isinstance(content, bytearray) or (
             isinstance(content, memoryview) and (content.itemsize, content.ndim) != (1, 1)
         ):
-            # An array may grow while it is sent, and the length of such a view is not that of its bytes.
+            # A bytearray may grow while it is sent, and the length of a memoryview need not be its number of bytes.
             content = bytes(content)
         self._content = content
         self._file: FileIO | None = None
-        """That of a path."""
+        """The file that was opened for a path."""
         self._lent: Readable | None = None
-        """That of the caller, if it can be put back."""
+        """The caller's open file, if it can be rewound."""
         self._start = 0
         self._is_read = False
         self._is_rewound = False
@@ -132,9 +134,9 @@ class Body:
             # What is read from a pipe is gone.
             self.is_repeatable = stat.S_ISREG(Path(content).stat().st_mode)
             if self.is_repeatable:
-                # From now on: another file may get the name before all of this one is sent.
+                # Open it now: another file may get the name before all of this one is sent.
                 self._content = self._file = FileIO(os.fspath(content))
-                # Files of the system say 0, whatever is in them.
+                # Files such as those in /proc report a size of 0, whatever they hold.
                 self.length = os.fstat(self._file.fileno()).st_size or None
         elif not isinstance(content, AsyncIterable) and _is_readable(content):
             self.is_repeatable = content.seekable()
@@ -167,7 +169,7 @@ class Body:
             await finished(asyncio.get_running_loop().run_in_executor(None, self.put_back))
 
     def put_back(self) -> None:
-        """Put an open file of the caller back to where it was, and never touch it again. This waits for a read."""
+        """Rewind the caller's open file to where it was, and never touch it again. This waits for a running read."""
         if self._lent is None:
             return
         # A file that is closed or broken must not hide the error of the upload.
@@ -216,10 +218,11 @@ class Body:
             yield from filter(None, map(_bytes_of, cast("Iterable[bytes]", content)))
 
     def _read(self, file: Readable) -> Iterator[bytes]:
-        """Yield as much as the node was told: a log grows meanwhile, and more would be taken for the next request.
+        """Yield exactly the announced length. A log may grow meanwhile, and the node would parse more as the next
+        request.
 
         Raises:
-            InvalidUse: there is less.
+            InvalidUse: the file is shorter.
         """
         left, position = self.length, self._start
         while piece := self._read_at(position, file, PIECE_BYTES if left is None else min(left, PIECE_BYTES)):
@@ -231,7 +234,7 @@ class Body:
             raise InvalidUse(f"the file became shorter during the upload: {left} of {self.length} bytes are missing")
 
     def _read_at(self, position: int, file: Readable, size: int) -> bytes:
-        """Return a piece of a file. An attempt that broke off may still be reading the same one, and move its place."""
+        """Return a piece of a file. A failed attempt may still read the same file, and move its offset."""
         with self._lock:
             if self._is_rewound:
                 raise InvalidUse("the upload has ended")
@@ -244,7 +247,7 @@ class Body:
 
 
 def _bytes_of(piece: bytes) -> bytes:
-    """Return what a piece has now: its owner may fill the same buffer again before it is sent."""
+    """Return a copy of a piece: its owner may fill the same buffer again before it is sent."""
     try:
         return piece if type(piece) is bytes else memoryview(piece).tobytes()
     except TypeError:
@@ -252,7 +255,7 @@ def _bytes_of(piece: bytes) -> bytes:
 
 
 def _next(pieces: Iterator[bytes]) -> bytes:
-    """Return the next piece; none is empty but the one behind the last."""
+    """Return the next piece. Only the end is an empty one."""
     return next(pieces, b"")
 
 
@@ -304,7 +307,7 @@ async def upload(
                     conditions=conditions,
                 )
             except RaftdocError as error:
-                # The time of the call was over when a long upload broke off. Under its key it is done once.
+                # The call's timeout had passed when a long upload failed. Its key makes the retry safe.
                 is_safe = error.idempotency_key is not None
                 if not body.is_repeatable or attempt == ATTEMPTS_MAX - 1 or not _goes_on(error, is_safe=is_safe):
                     has_own_key = options.idempotency_key is not None
@@ -328,7 +331,7 @@ def _read_info(answer: Answer) -> FileInfo:
 class AsyncDownload:
     """The bytes of a file, to be read once with `async for`, or whole with `read`.
 
-    After a failure the download goes on where it was. At its end the checksum is compared.
+    After a failure the download resumes where it stopped. At its end the checksum is compared.
     """
 
     def __init__(
@@ -386,7 +389,7 @@ class AsyncDownload:
                 self._doubt_or_raise(error)
             except RaftdocError as error:
                 if error.status == HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE and self._at > self._start:
-                    # Nobody has said how long the file is, and the answer broke off behind its last byte.
+                    # The length of the file is unknown, and the response broke off after its last byte.
                     break
                 attempt += 1
                 if attempt >= ATTEMPTS_MAX or not _goes_on(error):
@@ -420,13 +423,13 @@ class AsyncDownload:
         )
 
     def _note(self, head: Head) -> None:
-        """Take what an answer says of itself, and the first one of the file."""
-        # A proxy may pass a range over, and send the whole (RFC 9110, 14.2).
+        """Record the headers of a response. Those of the first one describe the file."""
+        # A proxy may ignore a range, and send the whole file (RFC 9110, 14.2).
         begins_at = self._at if head.status == HTTPStatus.PARTIAL_CONTENT else 0
         self._unwanted = self._at - begins_at
         if self._length is not None:
             return
-        # One that compresses makes the tag a weak one, which no request can go on with.
+        # A proxy that compresses makes the ETag weak, and a download cannot resume with a weak one.
         self._tag = (head.field("ETag") or "").removeprefix("W/")
         digest = (head.field("Repr-Digest") or "").removeprefix("sha-256=:").removesuffix(":")
         self._sha256 = base64.b64decode(digest).hex()
@@ -452,7 +455,7 @@ async def files(caller: Caller, database: str, options: CallOptions, prefix: str
 
 
 async def one_file(caller: Caller, database: str, options: CallOptions, name: str) -> FileInfo | None:
-    """Return what is known of a file, or None."""
+    """Return the description of a file, or None if it does not exist."""
     file_path(database, name)
     path = path_of("dbs", database, "files") + query_of({"prefix": name, "limit": 1})
     answer = await caller.call("GET", path, options, database=database)

@@ -1,7 +1,7 @@
-"""Whether a node that keeps its callers waiting is alive, and able to answer them.
+"""Finds out whether a node that keeps its callers waiting is alive, and able to serve them.
 
 A long query, a loaded machine and a slow line look the same to a caller as a process that hangs. A node that says that
-it is ready goes on with what it was asked. One that is cut off from its peers answers too, but knows no leader; then it
+it is ready keeps its requests. One that is cut off from its peers answers too, but knows no leader; then it
 matters whether that is so for the caller's database, or for another one.
 """
 
@@ -20,7 +20,7 @@ from raftdoc.client.pool import Pool
 
 QUESTION_TIMEOUT_S: Final = 2.0
 FRESH_S: Final = 0.2
-"""For how long an answer holds for the next call that waits."""
+"""How long the result of a probe is reused for other calls that wait."""
 
 Health: TypeAlias = ClusterView | bool
 """The leaders that a node knows, if it is not ready. True: it is ready. False: it does not say."""
@@ -33,7 +33,7 @@ class HealthProbe:
         self._loop = loop
         self._questions: dict[Pool, asyncio.Task[Health]] = {}
         self._told: dict[Pool, tuple[float, Health]] = {}
-        """When each node was asked last, and how it was."""
+        """When each node was probed last, and the result."""
 
     async def is_felt(self, pool: Pool, database: str | None, patience_s: float) -> bool:
         """Return whether the node says within this time that it can answer for a database, or has just said so."""
@@ -91,7 +91,7 @@ async def probe(pool: Pool, call: Call) -> Answer:
     """
     loop = asyncio.get_running_loop()
     deadline_s = loop.time() + call.options.timeout_s
-    # The calls that a question is about may hold all the connections that there may be.
+    # The calls that caused the probe may hold all connections of the pool.
     lease = Checkout(pool, await pool.acquire(call.options.timeout_s, is_bounded=False), call)
     head = await lease.ask(deadline_s)
     return Answer(head.status, head.fields, await lease.read(head))

@@ -1,7 +1,7 @@
-"""What happens while an attempt waits for its answer: its node is looked at, and another asked if it shows no life.
+"""Hedged requests: while an attempt waits, its node is probed, and a second node is asked if the first seems dead.
 
-The first attempt goes on all the same. So a slow node, or a slow line, costs nothing but a question, a node that hangs
-costs a moment, and what any node answers in time is the answer.
+The first attempt continues. So a slow node or a slow network costs only a probe, and a hung node costs a short delay.
+The first response that arrives in time counts.
 """
 
 from __future__ import annotations
@@ -15,18 +15,18 @@ from raftdoc.client.errors import RaftdocError, Refused
 PATIENCE_S_MIN: Final = 0.25
 PATIENCE_S_MAX: Final = 1.0
 PATIENCE_SHARE: Final = 0.25
-"""Of a call's time: until its node is looked at, and until the node has to have said that it is ready."""
+"""The share of a call's timeout until its node is probed, and again until the node must have said that it is ready."""
 
 T = TypeVar("T")
 
 
 def patience_s(timeout_s: float) -> float:
-    """Return how long a call of this length waits before it looks at its node, and then for what the node says."""
+    """Return how long a call with this timeout waits before it probes its node, and then for the probe."""
     return min(PATIENCE_S_MAX, max(PATIENCE_S_MIN, timeout_s * PATIENCE_SHARE))
 
 
 class Errand(Protocol[T]):
-    """A call, as its vigil sees it."""
+    """What a `HedgedRequest` needs of a call."""
 
     async def silence(self, lease: Checkout) -> None:
         """Return when the node of an attempt shows no life, and another may be asked."""
@@ -36,11 +36,11 @@ class Errand(Protocol[T]):
         ...
 
     def discard(self, found: T) -> None:
-        """Let go of what another node has answered, and nobody wants any more."""
+        """Release a response of another node that is no longer needed."""
 
 
 class HedgedRequest(Generic[T]):
-    """Over one attempt. `begin` is called when the attempt has to wait; most never do."""
+    """Watches one attempt. `begin` is called when the attempt has to wait; most never do."""
 
     __slots__ = ("_errand", "_is_used", "_task", "has_relief")
 
@@ -70,7 +70,7 @@ class HedgedRequest(Generic[T]):
         """Return what the other node answers.
 
         Raises:
-            RaftdocError: what asking it ended in.
+            RaftdocError: the request to it failed.
         """
         assert self._task is not None
         found = await self._task
@@ -80,7 +80,7 @@ class HedgedRequest(Generic[T]):
     def end(self) -> None:
         """Leave nothing behind: no task, and no connection that has an answer on it.
 
-        Nobody waits for that: a caller who is cancelled while he waits would lose the answer that he has.
+        This does not wait: a caller that is cancelled while it waits would lose the response that it already has.
         """
         if self._task is not None:
             self._task.cancel()

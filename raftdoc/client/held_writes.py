@@ -1,4 +1,4 @@
-"""The writes that a transaction holds back, and which of them a query can depend on.
+"""The writes that a transaction buffers, and which of them a query can depend on.
 
 The client does not know what an update makes of a document. But it knows the fields that the update touches. A written
 document can only match a filter if it is stored with the other fields right, or if a write has brought such a value.
@@ -18,7 +18,7 @@ SETTING: Final = frozenset({"$set", "$setOnInsert"})
 
 
 class HeldWrites:
-    """Of one collection. A document is named by the key of its id, and a write by its position in the transaction."""
+    """The buffered writes to one collection. Documents are named by their id keys, and writes by their positions."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -67,7 +67,9 @@ class HeldWrites:
         return [position for key in {key_of(id) or b"", b""} for position in self._positions.get(key, ())]
 
     def positions(self, keys: Iterable[bytes] | None) -> list[int]:
-        """Return the writes of these documents; None: of all. With them, the collection exists if it does with all."""
+        """Return the positions of the writes to these documents; None: to all. They create the collection if all writes
+        do.
+        """
         chosen = self._positions.keys() if keys is None else {*keys, *self._created[:1], b""}
         return [position for key in chosen for position in self._positions.get(key, ())]
 

@@ -11,17 +11,17 @@ from raftdoc.client.errors import IndexNotReady, NotFound, RaftdocError
 PAUSE_S_MIN: Final = 0.01
 PAUSE_S_MAX: Final = 0.5
 PAUSE_GROWTH: Final = 1.05
-"""So the caller waits about a twentieth longer than the build, at most."""
+"""With this growth, the caller waits at most about a twentieth longer than the build takes."""
 DEFINITION: Final = ("fields", "unique", "sparse", "partial", "expire_after_s")
 
 
 async def wait_until_built(
     index: Mapping[str, Any], look: Callable[[], Awaitable[Mapping[str, Any]]], timeout_s: float
 ) -> None:
-    """Return when an index that was created is ready. `index` is what is known of it, `look` returns what is new.
+    """Wait until a new index is ready. `index` is its last known description, and `look` fetches the current one.
 
     Raises:
-        IndexNotReady: its build failed, or takes longer than `timeout_s`; or somebody dropped it.
+        IndexNotReady: its build failed, or takes longer than `timeout_s`; or it was dropped.
     """
     name, created = index.get("name"), index
     loop = asyncio.get_running_loop()
@@ -45,7 +45,7 @@ async def wait_until_built(
             raise IndexNotReady(f"the index {name} was dropped while it was built", index=index) from None
         except RaftdocError as error:
             if not error.retryable:
-                # The write that this is about was done.
+                # The request that created the index has succeeded.
                 error.outcome = "applied"
                 raise
         if any(index.get(member) != created.get(member) for member in DEFINITION):

@@ -14,31 +14,32 @@ from raftdoc.http.urls import may_hold_secret, parse_url
 from raftdoc.pauses import doubled
 
 BREAK_AFTER: Final = 2
-"""Failures in a row that open the breaker: the node is asked last until it has rested."""
+"""The number of failures in a row that open the circuit breaker: the node is then asked last for a while."""
 REST_S_MIN: Final = 0.5
 REST_S_MAX: Final = 10.0
 LATENCY_WEIGHT: Final = 0.2
-"""Of the newest latency in the running mean."""
+"""The weight of the newest latency in the moving average."""
 
 
 @dataclass(slots=True, eq=False)
 class NodeState:
-    """One address. Changed by the answers that come from it, or do not."""
+    """The state of the node at one address. Its responses and failures update it."""
 
     host: str
     port: int
     is_tls: bool
     prefix: str = ""
-    """Stands before the path of each request."""
+    """Precedes the path of each request."""
     id: str | None = None
-    """As the cluster names it; None until it has been learned."""
+    """The node's id in the cluster; None until it is known."""
     cluster_id: str | None = None
-    """As it has said last."""
+    """The cluster id that the node reported last."""
     is_checked: bool = False
-    """Whether it has said so since it was last out of reach."""
+    """Whether the node has reported its cluster since it was last unreachable."""
     is_absent: bool = False
-    """Whether it has never answered, though it was asked, or the cluster has told of it as not alive. It may hang, or
-    be out of this client's reach, so it is asked last."""
+    """Whether the node has never responded although it was asked, or the cluster reports it as dead. It may hang, or be
+    unreachable from this client, so it is asked last.
+    """
     is_near: bool = False
     """Whether the last connection has stayed on this machine, whatever the name of the node is."""
     takes_packed: bool = True
@@ -47,14 +48,14 @@ class NodeState:
     latency_s: float = 0.0
     """Running mean; 0 before the first answer, so that it is tried."""
     failures: int = field(default=0)
-    """In a row."""
+    """The number of failures in a row."""
     resting_until_s: float = 0.0
     heard_s: float = float("-inf")
     """When it last began an answer, whatever that was."""
 
     @property
     def address(self) -> tuple[str, int, str]:
-        """What tells it from other nodes. Behind a proxy, several may differ only in their prefixes."""
+        """What distinguishes it from other nodes. Behind a proxy, several may differ only in their prefixes."""
         return self.host, self.port, self.prefix
 
     @property
@@ -109,7 +110,7 @@ def parse_node(url: str) -> NodeState:
     """Return the node at `http[s]://host[:port][/prefix]`.
 
     Raises:
-        InvalidUse: it is no such address.
+        InvalidUse: the URL has another form.
     """
     try:
         # Programs may give a URL with a query or a fragment, which mean nothing. With a password, it is refused whole.
@@ -148,7 +149,7 @@ def parse_nodes(urls: Sequence[str]) -> list[NodeState]:
 
 
 class Balancer:
-    """Chooses a node. While others are left, none that this call has tried, and none that failed lately."""
+    """Chooses a node. If it can, it avoids nodes that this call has tried, and nodes that failed recently."""
 
     def __init__(self, balance: Balance, random: Random) -> None:
         self._balance = balance

@@ -1,6 +1,6 @@
 """The operations of `bulk_write`.
 
-One that names its document by `_id` is a line of a bulk; any other is a request of its own.
+An operation that names its document by `_id` becomes a line of a bulk; any other needs its own request.
 """
 
 from __future__ import annotations
@@ -129,7 +129,7 @@ def _names_document(filter: Mapping[str, Any]) -> bool:
     """Return whether a filter has the `_id` of one document.
 
     Raises:
-        InvalidUse: it is no filter.
+        InvalidUse: the value is not a filter.
     """
     _check_filter(filter)
     id = filter.get("_id")
@@ -137,7 +137,7 @@ def _names_document(filter: Mapping[str, Any]) -> bool:
 
 
 def is_conditions(value: object) -> bool:
-    """Return whether a member of a filter has operators, such as `{"$gt": 5}`, or is a pattern, and no value itself."""
+    """Return whether a member of a filter has operators, such as `{"$gt": 5}`, or is a pattern, rather than a value."""
     if isinstance(value, re.Pattern):
         return True
     first = next(iter(value), None) if isinstance(value, Mapping) else None
@@ -155,10 +155,10 @@ def _given(members: Mapping[str, Json], upsert: bool) -> dict[str, Json]:
 
 
 def check_replacement(replacement: Mapping[str, Any], instead: str = "update_one") -> None:
-    """Raise if a document that replaces another has operators in it. `instead` takes them.
+    """Raise if a replacement has update operators. `instead` names the method that takes them.
 
     Raises:
-        InvalidUse: it has, or is no document.
+        InvalidUse: it has operators, or is not a document.
     """
     if not isinstance(replacement, Mapping):
         raise InvalidUse(f"a replacement must be a dict, not {replacement!r:.60}")
@@ -168,12 +168,12 @@ def check_replacement(replacement: Mapping[str, Any], instead: str = "update_one
 
 
 def check_update(update: object, instead: str = "replace_one") -> None:
-    """Raise if an update is a plain document: the API would put it in the place of the old one.
+    """Raise if an update is a plain document: the API would replace the old document with it.
 
-    `instead` is what replaces a document.
+    `instead` names the method that replaces a document.
 
     Raises:
-        InvalidUse: it is one, or neither operators nor a pipeline.
+        InvalidUse: the update is neither operators nor a pipeline.
     """
     if isinstance(update, Mapping):
         plain = next((name for name in update if not (isinstance(name, str) and name.startswith("$"))), None)

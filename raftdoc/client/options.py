@@ -1,4 +1,4 @@
-"""What a caller may set: of the client once, and of calls through `with_options`."""
+"""The options of a client and of its calls, and sessions."""
 
 from __future__ import annotations
 
@@ -18,37 +18,37 @@ Balance = Literal["round_robin", "random", "least_connections", "leader", "neare
 BALANCES: Final[tuple[Balance, ...]] = ("round_robin", "random", "least_connections", "leader", "nearest")
 
 ANSWER_BYTES_MAX: Final = 256 * 1024 * 1024
-"""Of one answer that is read whole; streams are read piece by piece."""
+"""The limit for a response that is read at once; streams are read piece by piece."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClientOptions:
-    """Of a client, for its whole life."""
+    """The options that are fixed when a client is created."""
 
     balance: Balance = "leader"
-    """Which node is asked first. `leader`: the one that led the database's group last; saves a hop."""
+    """Which node is asked first. `leader` is the last known leader of the database, which saves a hop."""
     connections_max: int = 64
-    """Open to each node; a call waits for one within its deadline. Those of watches do not count."""
+    """The most connections to each node. A call waits for a free one until its deadline. Watches do not count."""
     connect_timeout_s: float = 2.0
-    """One attempt to reach a node: then the next one's turn."""
+    """The timeout for connecting to one node. After it, the client tries the next node."""
     discover: bool = True
-    """Learn of further nodes from the cluster; False: only those given are asked."""
+    """Whether to discover the other nodes of the cluster. If False, only the given URLs are used."""
     topology_interval_s: float = 30.0
     """How often the client asks which nodes there are, while it makes calls or reads a watch."""
     idempotency: bool = True
-    """Send a key with every write, so that a retry never does it twice."""
+    """Whether to send an idempotency key with every write, so that a retry does not apply it twice."""
     retry_rate_max: float = 0.1
-    """Retries for each call, over time: an overloaded cluster is not loaded further."""
+    """The retry budget: retries per call, on average. It keeps retries from adding to an overload."""
     tls: ssl.SSLContext | None = None
-    """For `https` addresses; None: what the next three say."""
+    """The TLS context for `https` URLs. If None, it is built from `tls_ca`, `tls_cert` and `tls_key`."""
     tls_ca: str | PathLike[str] | None = None
-    """File with the CAs that are trusted, as PEM; None: those of the system."""
+    """A PEM file with the trusted CAs. If None, the CAs of the system are trusted."""
     tls_cert: str | PathLike[str] | None = None
-    """File with the certificate that the client shows, as PEM."""
+    """A PEM file with the client's certificate."""
     tls_key: str | PathLike[str] | None = None
-    """File with the key of the certificate; None: it is in the file of the certificate."""
+    """A file with the key of that certificate. If None, the key is in `tls_cert`."""
     credentials: Credentials = NOBODY
-    """Of `Client(..., user=..., password=...)` or `token=...`."""
+    """Set by `Client(..., user=..., password=...)` or `Client(..., token=...)`."""
 
     def __post_init__(self) -> None:
         if self.balance not in list(BALANCES):
@@ -70,26 +70,30 @@ class ClientOptions:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CallOptions:
-    """Of calls. A client, a database and a collection each carry one, which `with_options` changes."""
+    """The options of calls. A client, a database and a collection each have them; `with_options` changes them."""
 
     timeout_s: float = 10.0
-    """One deadline for a call, over all its retries and hops."""
+    """The timeout of a call, including all its retries and hops."""
     consistency: Consistency = "linearizable"
-    """Of reads. `snapshot`: in a database with parts, all of an answer is as of one moment."""
+    """The consistency of reads. With `snapshot`, a read of a sharded database sees all shards at one point in time."""
     max_staleness_ms: int | None = None
-    """With `stale`: how old the node's state may be at most."""
+    """With the consistency `stale`: the greatest age that the node's state may have."""
     session: Session | None = None
     idempotency_key: str | None = None
-    """Of the one write that is made with these options, instead of a key made for it: a program that was restarted
-    sends the same write again, and it is done once."""
+    """The key for one write, instead of a generated one. If a restarted program sends the same write with the same key,
+    the write is applied only once.
+    """
 
     typed: bool = False
-    """Read dates, binary data, decimals and UUIDs as datetime, bytes, Decimal and UUID, and send a UUID as what it is.
-    Else they come as the objects that stand for them, `{"$date": ...}`, and a UUID is sent as a string."""
+    """Whether to read dates, binary data, decimals and UUIDs as datetime, bytes, Decimal and UUID.
+
+    If False, they arrive as tagged objects such as `{"$date": ...}`, and a UUID is sent as a string.
+    """
 
     compress: bool | None = None
-    """None: what nodes on other machines answer comes compressed. True: nodes on this machine do that as well, and
-    bodies above 1 KiB are sent so, too: for slow lines. False: nothing is compressed."""
+    """If None, nodes on other machines compress their responses. If True, local nodes do too, and the client compresses
+    bodies above 1 KiB, which helps on slow networks. If False, nothing is compressed.
+    """
 
     def __post_init__(self) -> None:
         if self.compress is not None and not isinstance(self.compress, bool):
@@ -153,10 +157,10 @@ def indexes_of_documents(token: str) -> dict[str, str]:
 
 
 class Session:
-    """Reads that see every write and every read of the same session before them, on any node and at any level.
+    """Guarantees that a read sees all earlier writes and reads of the session, on any node and at any consistency.
 
-    It keeps, for each group, the newest state that one of its answers has shown, and asks for no older one. Calls of
-    one session may run at once: each sees what was answered before it began.
+    For each group, the session remembers the newest state that a response has shown, and accepts no older one. Calls of
+    one session may run concurrently: each sees what had completed before it began.
     """
 
     __slots__ = ("_groups", "_indexes", "_watched")
@@ -164,11 +168,11 @@ class Session:
     def __init__(self) -> None:
         self._indexes: dict[str, int] = {}
         self._groups: dict[str | None, dict[str, None]] = {}
-        """Those that have answered, by the database of the call, in the order of their last answers."""
+        """The groups that have responded, by the database of the call, in the order of their last responses."""
         self._watched: set[str] = set()
 
     def note(self, token: str, database: str | None = None) -> None:
-        """Take the `Raftdoc-Index` of an answer."""
+        """Record the `Raftdoc-Index` of a response."""
         groups = self._groups.setdefault(database, {})
         for part in token.split(","):
             group, _, index = part.partition(":")
@@ -191,8 +195,9 @@ class Session:
         return ",".join(f"{group}:{index}" for group, index in self._indexes.items())
 
     def token_for(self, database: str | None) -> str:
-        """What `Raftdoc-Min-Index` has to be for a call. Where there is no room for all groups, it has those that the
-        call's database was in last, and the catalog."""
+        """Return the `Raftdoc-Min-Index` for a call. If not all groups fit, it has the catalog and the groups that last
+        served the call's database.
+        """
         if len(self._indexes) <= TOKEN_GROUPS_MAX:
             return self.token
         recent = list(self._groups.get(database, ()))[-TOKEN_GROUPS_MAX:]

@@ -18,7 +18,7 @@ from raftdoc.resolver import Resolver
 from raftdoc.tls.failures import CLOSED
 
 IDLE_S_MAX: Final = 30.0
-"""A connection at rest for longer is not used again: the node, or something between, may have forgotten it."""
+"""A connection that was idle for longer is not reused: the node, or a middlebox, may have dropped it."""
 LATE_LOOKUP_S_MAX: Final = 30.0
 """How long the result of a lookup is kept that no dial has waited for."""
 
@@ -35,13 +35,13 @@ class Pool:
         self._resting: deque[Connection] = deque()
         self._open_count = 0
         self._aside: set[Connection] = set()
-        """Those with an answer that has no end. They are not in `_open_count`."""
+        """The connections with an endless response. They are not in `_open_count`."""
         self._waiters: deque[asyncio.Future[Connection | None]] = deque()
-        """Each gets a connection that was given back, or None: the place of one that has ended."""
+        """Each waiter gets a returned connection, or None: permission to open a new one."""
         self._is_closed = False
 
     def take(self) -> Connection | None:
-        """Return a connection at rest, the one used last; None: `open` makes one."""
+        """Return the idle connection that was used last, or None if a new one must be opened."""
         oldest_s = self._loop.time() - IDLE_S_MAX
         while self._resting:
             connection = self._resting.pop()
@@ -54,10 +54,10 @@ class Pool:
         return None
 
     async def acquire(self, timeout_s: float, *, is_bounded: bool = True) -> Connection:
-        """Return a connection: one at rest, a new one, or the next that is given back.
+        """Return a connection: an idle one, a new one, or the next that is given back.
 
-        `is_bounded` is False for a call that others wait for, such as a question about the node itself: it does not
-        wait until they have their answers.
+        `is_bounded` is False for a call that others wait for, such as a health probe: it must not wait for their
+        connections.
 
         Raises:
             Unreachable: the node does not take one, none was given back in time, or the node fell silent.
@@ -111,13 +111,13 @@ class Pool:
             self._free()
 
     def close(self) -> None:
-        """End the connections at rest and those set aside, and the others when they are given back."""
+        """Close the idle connections and those set aside, and the others when they are given back."""
         self._is_closed = True
         self._dialler.close()
         for connection in self._aside:
             connection.abort(InvalidUse("the client is closed"))
         while self._resting:
-            # Over TLS, to close one politely takes an answer of the node, and the loop may end before.
+            # Over TLS, a graceful close needs a reply of the node, and the loop may end before.
             end = self._discard if self._trust is None else self.drop
             end(self._resting.pop())
         self._refuse(InvalidUse("the client is closed"))
@@ -154,7 +154,7 @@ class Pool:
     async def _turn(self) -> Connection | None:
         """Wait for a connection that is given back, and return it; None: there is room for a new one.
 
-        The call that has waited longest gets it. If it were put to those at rest, the call that has just ended could
+        The call that has waited longest gets it. If it became idle, the call that has just ended could
         be followed by the next one of its task, which would take it first, again and again.
         """
         waiter: asyncio.Future[Connection | None] = self._loop.create_future()
@@ -163,7 +163,7 @@ class Pool:
             connection = await waiter
         except asyncio.CancelledError:
             if waiter.done() and not waiter.cancelled() and waiter.exception() is None:
-                # It was its turn, and it does not take it.
+                # The caller was given a connection, but does not take it.
                 if (given := waiter.result()) is None:
                     self._free()
                 else:
@@ -177,12 +177,14 @@ class Pool:
         return None
 
     def _free(self) -> None:
-        """Note that a connection has ended: a call that waits may have its place."""
+        """Note that a connection has ended: a call that waits may open another."""
         if self._open_count > self._options.connections_max or not self._serve(None):
             self._open_count -= 1
 
     def _serve(self, connection: Connection | None) -> bool:
-        """Give a connection, or the place of one, to the call that has waited longest; return whether there is one."""
+        """Give a connection, or permission to open one, to the call that has waited longest; return whether there is
+        one.
+        """
         while self._waiters:
             waiter = self._waiters.popleft()
             if not waiter.done():
@@ -191,7 +193,7 @@ class Pool:
         return False
 
     def _refuse(self, error: RaftdocError) -> None:
-        """Let no call wait any longer."""
+        """Fail all calls that wait."""
         while self._waiters:
             waiter = self._waiters.popleft()
             if not waiter.done():

@@ -1,7 +1,7 @@
 """The client's only retry loop: one call, as many attempts as its deadline and the retry budget allow.
 
 An attempt sends a request on a connection of its own and reads the whole answer. Whatever ends it early ends the
-connection too: see `connection`. One that has to wait is watched over: see `hedged`.
+connection too: see `connection`. An attempt that has to wait is hedged: see `hedging`.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class Cluster(Protocol):
     def leader(self, database: str | None) -> str | None: ...
 
     def note(self, node: NodeState, database: str | None, head: Head) -> None:
-        """Take what an answer says about the cluster."""
+        """Record what a response says about the cluster."""
 
     def suspect(self) -> None:
         """Learn the topology anew soon: a node did not answer."""
@@ -52,13 +52,13 @@ class Cluster(Protocol):
 
 
 ATTEMPT_S_MIN: Final = 0.05
-"""An attempt with less time than this has none to be answered."""
+"""An attempt with less time than this cannot get a response."""
 
 CHOICE_SHARE: Final = 1 / 3
-"""Of the time that a call has left: so much may pass until a node has said that it can answer."""
+"""The share of a call's remaining time that may pass until a node says that it can serve the call."""
 
 REMEMBERED_STATUSES: Final = frozenset({404, 409, 412, 422})
-"""Of refusals that the cluster keeps under the key of a write."""
+"""The statuses of refusals that the cluster stores under the key of a write."""
 
 T = TypeVar("T")
 Begun = tuple[Head, Checkout]
@@ -130,7 +130,7 @@ class Retrier:
             yield piece
 
     def journey(self, call: Call, deadline_s: float) -> Journey[Begun]:
-        """Return a call to be sent, whose answer the caller reads himself."""
+        """Return a call to be sent, whose response the caller reads itself."""
         return Journey(self, call, deadline_s, _begin, _drop)
 
     def choose(self, call: Call, tried: Sequence[NodeState]) -> NodeState:
@@ -216,7 +216,7 @@ def _drop(begun: Begun) -> None:
 def _says_less(error: RaftdocError, before: RaftdocError, had_s: float) -> bool:
     """Return whether an attempt that had these seconds says less than the one before.
 
-    Its time ran out, no more; or it met a node that cannot be trusted, while another one has answered.
+    It only timed out; or it met a node that cannot be trusted, while another one has answered.
     """
     if had_s < ATTEMPT_S_MIN:
         return True
@@ -230,7 +230,7 @@ def _says_less(error: RaftdocError, before: RaftdocError, had_s: float) -> bool:
 
 
 class Journey(Generic[T]):
-    """One call on its way. Its attempts follow each other, and run side by side where a node shows no life."""
+    """One call in flight. Its attempts follow each other, and overlap if a node seems dead."""
 
     __slots__ = (
         "_applied",
@@ -254,7 +254,7 @@ class Journey(Generic[T]):
         finish: Callable[[Begun, Call], Awaitable[T]],
         discard: Callable[[T], None],
     ) -> None:
-        """`finish` makes the result of an answer that has begun; `discard` lets go of one that nobody wants."""
+        """`finish` makes the result of an answer that has begun; `discard` releases one that is not needed."""
         self._retrier = retrier
         self._call = call
         self._deadline_s = deadline_s
@@ -270,7 +270,7 @@ class Journey(Generic[T]):
         self._was_doubled = False
         """Whether two attempts have run side by side."""
         self.was_unknown = False
-        """Whether an attempt at a write was lost sight of."""
+        """Whether an attempt at a write has an unknown outcome."""
 
     @property
     def has_lost_attempt(self) -> bool:
@@ -281,7 +281,7 @@ class Journey(Generic[T]):
         """Return the result of the first attempt that has one.
 
         Raises:
-            RaftdocError: what the last one ended in, or what follows from all of them.
+            RaftdocError: the error of the last attempt, or one that sums up all attempts.
         """
         call, retrier = self._call, self._retrier
         loop, deadline_s = retrier.loop, self._deadline_s
@@ -340,7 +340,7 @@ class Journey(Generic[T]):
             raise
         lease = Checkout(pool, connection, call)
         try:
-            # Nobody reads the source of a long body twice at once.
+            # The source of a long body cannot be read twice at once.
             on_wait = on_wait if call.source is None else None
             head = await lease.ask(deadline_s, patience_s=patience_s(call.options.timeout_s), on_wait=on_wait)
         except Overtaken:
@@ -374,9 +374,9 @@ class Journey(Generic[T]):
             return await self._conclude(error, was_unknown=was_unknown)
 
     async def _conclude(self, error: RaftdocError, *, was_unknown: bool) -> T:
-        """Raise what the caller gets for the error that the last attempt ended in.
+        """Raise the error that the caller gets after the last attempt has failed.
 
-        A refusal says nothing of an earlier attempt that was lost sight of, but the cluster remembers what it has
+        A refusal says nothing of an earlier attempt with an unknown outcome, but the cluster remembers what it has
         decided under a key. So the same request is sent once more: an answer from memory holds for all attempts.
         It goes to the node that has just answered: after a failover, the node that was not asked yet is the dead one.
         """
@@ -410,7 +410,7 @@ class Journey(Generic[T]):
         while True:
             is_well = lease.has_head or await retrier.is_well(node, call, pause_s)
             before, progress = progress, lease.progress()
-            # A large request can fill a slow line, and delay the question. A copy would share that line.
+            # A large request can fill a slow network, and delay the probe. A second request would share that network.
             if not is_well and progress <= before:
                 retrier.note_silence(node)
                 others = [other for other in cluster.nodes() if other not in self._tried]

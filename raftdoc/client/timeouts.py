@@ -1,4 +1,4 @@
-"""A timeout that also works while a cancelled task tidies up."""
+"""A timeout that also works while a cancelled task cleans up."""
 
 from __future__ import annotations
 

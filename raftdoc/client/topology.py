@@ -1,4 +1,4 @@
-"""What the client knows of the cluster: which nodes there are, who leads what; learned from the cluster itself."""
+"""Discovers the topology of the cluster: its nodes, and the leader of each database."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ from raftdoc.client.trust import warn_of_clear_text
 
 PROBE_TIMEOUT_S = 2.0
 STRAGGLER_S = 0.25
-"""How long the first call waits for the other nodes when one has told what the cluster is."""
+"""How long the first call waits for the other nodes when one has described the cluster."""
 SUSPECT_INTERVAL_S = 1.0
 """After a failure the topology is learned anew, at most so often."""
 
 
 class Topology:
-    """The nodes that were given, and those that they tell of."""
+    """The nodes that the caller named, and those that they report."""
 
     def __init__(self, nodes: Sequence[NodeState], options: ClientOptions, loop: asyncio.AbstractEventLoop) -> None:
         """No I/O. `nodes` are those that the caller has named."""
@@ -41,25 +41,26 @@ class Topology:
         self._has_warned = False
         """Whether the log says that others can read the credentials on the way."""
         self._is_guarded = bool(options.credentials) and all(node.is_tls for node in nodes)
-        """Whether the caller trusts credentials to TLS only: what a node advertises must not change that."""
+        """Whether the caller sends credentials only over TLS. The URLs that nodes advertise must not change that."""
         self._given = frozenset(nodes)
         for node in nodes:
             self._add(node)
         self._leaders: dict[str, str] = {}
         self.cluster_id: str | None = None
         self._stores = defaultdict[str, set[str]](set)
-        """Of all members that the cluster has named, under its id: `cluster_id` is settled only later."""
+        """The data directories of all members that a cluster has named, by its id: `cluster_id` is settled only later.
+        """
         self.level = 0
-        """Of the cluster; see `ClusterView`."""
+        """The cluster version; see `ClusterView`."""
         self._learned_s = float("-inf")
         self._due_s = float("-inf")
         self._learning: asyncio.Task[None] | None = None
         self._questions: dict[NodeState, asyncio.Task[RaftdocError | None]] = {}
-        """One to each node at most, for all who want to know."""
+        """The requests for the topology: at most one to each node, shared by all callers."""
         self._told = asyncio.Event()
         self._fault: str | None = None
         self._refusal: LoginRequired | None = None
-        """Of the nodes that were asked first: no other question has to be asked with the same credentials."""
+        """The refusal of the nodes that were asked first. Other requests with the same credentials would get it too."""
 
     def nodes(self) -> Sequence[NodeState]:
         return self._nodes
@@ -71,7 +72,7 @@ class Topology:
         return None if database is None else self._leaders.get(database)
 
     def note(self, node: NodeState, database: str | None, head: Head) -> None:
-        """Take what an answer says: who answered, and who leads."""
+        """Record what a response says: which node sent it, and which node leads."""
         if node.id is None:
             node.id = head.field("Raftdoc-Node")
         leader = head.field("Raftdoc-Leader")
@@ -89,7 +90,7 @@ class Topology:
         return self.cluster_id is None or self._loop.time() >= self._due_s or self._fault is not None
 
     async def ready(self, deadline_s: float) -> None:
-        """Learn the topology. Calls wait for it until nodes have told it once; later ones only start it.
+        """Learn the topology. Calls wait for this until it is known once; later calls only start a refresh.
 
         Raises:
             WrongCluster: the addresses belong to more than one.
@@ -113,8 +114,8 @@ class Topology:
         """Make sure that a node is one of this cluster, before the first request that it gets.
 
         Raises:
-            Unreachable: it does not say; or the cluster told of it, and it has left.
-            LoginRequired, Unavailable: it does not tell this caller.
+            Unreachable: it does not respond; or it was discovered, and has left.
+            LoginRequired, Unavailable: it refuses this caller.
             WrongCluster: it belongs to another cluster.
         """
         # Half of the time is left for another node, should this one hang.
@@ -235,7 +236,9 @@ class Topology:
         return problem_of(answer, node).code == "tls_required"
 
     async def _try_tls(self, node: NodeState, call: Call) -> Answer | None:
-        """Ask a node by HTTPS, and keep to that if it answers. No node may be left that tells its new URL by HTTP."""
+        """Ask a node by HTTPS, and stay with that if it responds. There may be no node left that reports its URL by
+        HTTP.
+        """
         # A pool has no way back, and a proxy without TLS may only have passed the refusal on.
         trial = Pool(NodeState(node.host, node.port, is_tls=True, prefix=node.prefix), self._options, self._loop)
         try:
@@ -248,7 +251,7 @@ class Topology:
         return answer
 
     def _hear(self, node: NodeState, view: ClusterView) -> None:
-        """Take what a node says, unless nodes contradict each other about which cluster this is."""
+        """Accept a node's view, unless nodes contradict each other about which cluster this is."""
         if not node.is_checked:
             # It may have been upgraded while it was away.
             node.takes_packed = True
@@ -275,7 +278,7 @@ class Topology:
             ]
 
     def _forget(self, node: NodeState) -> None:
-        """Note that nobody answers at an address any more: the next one who does may be of another cluster."""
+        """Note that an address no longer responds: the next node there may belong to another cluster."""
         node.is_checked = False
         if self.cluster_id is not None:
             node.cluster_id = None
@@ -288,7 +291,7 @@ class Topology:
         self._fault = f"the addresses belong to different clusters: {', '.join(known)}" if len(known) > 1 else None
 
     def _settle(self) -> None:
-        """Let the calls go on that wait for the topology."""
+        """Release the calls that wait for the topology."""
         if self._fault is None and self.cluster_id is None:
             self.cluster_id = next((node.cluster_id for node in self._nodes if node.cluster_id is not None), None)
         self._told.set()

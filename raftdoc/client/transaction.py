@@ -1,4 +1,4 @@
-"""Transactions: a function reads and writes through one, and all its writes are done together at its end, or none.
+"""Optimistic transactions: a function reads and writes, and all its writes are committed together, or none.
 
     async def buy(txn):
         ink = await txn["stock"].get("ink")
@@ -9,10 +9,10 @@
 
     order_id = await shop.transaction(buy)
 
-Nothing is kept on a server meanwhile. What is read is remembered as checks; writes are held back, and sent with each
-later read that can depend on them, which answers as if they were done. At the end one request has the checks and the
-writes. If a check does not hold, the function runs again. If an answer is lost, the same request is sent again under
-its key, and the function does not run again for that.
+The server keeps no state and no lock meanwhile. The client records each read as a check, and buffers the writes. It
+sends them with each later read that can depend on them, and that read sees them as if they were done. The commit is one
+request with the checks and the writes. If a check does not hold, the function runs again. If an answer is lost, the
+same request is sent again under its key, and the function does not run again for that.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ from raftdoc.read_sets.id_lists import id_lists
 Body = dict[str, Any]
 
 RANGES: Final = frozenset({"$gt", "$gte", "$lt", "$lte", "$ne", "$nin", "$regex", "$options", "$regularExpression"})
-"""A query that has only these operators for `_id` asks all parts, unless it compares with null."""
+"""A query that has only these operators for `_id` asks all shards, unless it compares with null."""
 FEW: Final = 16
 """A read is sent with all writes while there are no more than this."""
 PROBED_MIN: Final = 32
@@ -85,13 +85,13 @@ class Run:
         self.held: dict[str, HeldWrites] = {}
         """The same by collection."""
         self.moment_count = 0
-        """Of how many moments the reads are: two need not be of the same, nor need the parts of a database."""
+        """How many points in time the reads saw. Two reads may see different ones, and so may two shards."""
         self.is_over = False
         """The function has ended, and what it has asked for is sent."""
         self.refusal: RaftdocError | None = None
         """The first error of a read that no check can stand for."""
         self.is_cancelled = False
-        """An administrator has cancelled one of its reads. Another run would send that read again."""
+        """Whether an administrator has cancelled one of its reads. Another run would send that read again."""
 
     @contextmanager
     def in_function(self) -> Iterator[None]:
@@ -106,7 +106,7 @@ class Run:
                 _OUTER_RUNS.reset(token)
 
     def left(self) -> CallOptions:
-        """Return the options for the next call: with the time that is left of the whole.
+        """Return the options for the next call, with the remaining time of the transaction.
 
         Raises:
             DeadlineExceeded: no time is left.
@@ -117,7 +117,7 @@ class Run:
         return self.options.changed({"timeout_s": left_s})
 
     def plain(self, value: object) -> Any:
-        """Return a value as JSON has it: what the caller changes afterwards is no part of it."""
+        """Return a copy of a value in JSON's types, which the caller's later changes do not affect."""
         return orjson.loads(encode(value, typed=self.options.typed))
 
     def check(self, **members: Json) -> None:
@@ -127,26 +127,26 @@ class Run:
     def check_query(self, collection: str, filter: Body, index: str, updated: list[Json]) -> None:
         """Have the commit check a query that has seen held updates of the documents with the ids `updated`.
 
-        Safety: a check judges the stored documents, and the query has judged the updated ones. If another client takes
-        `qty` from 5 to 2, neither matches `qty < 0`, but after a held `$inc` of -3 the result is another one. So every
-        change of these documents counts. The filter must not grow for that, because it may be at its limits.
+        Safety: a check evaluates the stored documents, and the query has evaluated the updated ones. If another client
+        takes `qty` from 5 to 2, neither matches `qty < 0`, but after a held `$inc` of -3 the result is another one. So
+        every change of these documents counts. The filter must not grow for that, because it may be at its limits.
         """
         named = filter.get("_id")
         if not isinstance(named, dict | None):
             updated = [id for id in updated if _may_be_same(id, named)]
         if updated and filter.keys() - {"_id"}:
             if naming := _naming(filter):
-                # The index names only the parts of these ids, so a check of other documents would never hold.
+                # The index names only the shards of these ids, so a check of other documents would never hold.
                 filter = naming
             else:
                 self.check_updated(collection, index, updated)
         self.check(collection=collection, filter=filter, since=index)
 
     def check_updated(self, collection: str, index: str, updated: list[Json]) -> None:
-        """Have the commit check that these documents have not changed since a state that names all their parts."""
+        """Have the commit check that these documents have not changed since a state that names all their shards."""
         first, ids = self._seen.get(collection, (index, {}))
         ids.update({orjson.dumps(id): id for id in updated})
-        # Safety: the answers to the reads of several tasks can overtake each other.
+        # Safety: the responses to the reads of several tasks can arrive out of order.
         self._seen[collection] = _oldest(first, index), ids
 
     def all_checks(self) -> list[Body]:
@@ -159,7 +159,7 @@ class Run:
         return checks
 
     def hold(self, collection: str, operation: Operation) -> None:
-        """Keep a write for the end.
+        """Buffer a write until the commit.
 
         Raises:
             InvalidUse: it does not name its document; or it comes too late, and would be lost.
@@ -196,7 +196,7 @@ def _naming(filter: Body) -> Body:
 
 
 def _may_name(filter: Body) -> bool:
-    """Return whether a filter, which need not be valid, may ask only the parts of some ids."""
+    """Return whether a filter, which need not be valid, may ask only the shards of some ids."""
     parts = filter.get("$and", [])
     is_valid = isinstance(parts, list) and all(isinstance(part, dict) for part in parts)
     return not is_valid or ("_id" in filter and not _is_range(filter["_id"])) or any(map(_may_name, parts))
@@ -207,17 +207,17 @@ def _is_range(condition: Json) -> bool:
 
 
 class Question:
-    """One read of a run, for which it is the Caller: all its pages see the writes that were held back when it began."""
+    """One read of a run, and the `Caller` for it: all its pages see the writes that were buffered when it began."""
 
     def __init__(self, run: Run, *, sees_writes: bool = True, is_checked: bool = True) -> None:
-        """Unless it `is_checked`, the caller remembers by itself what is to be checked."""
+        """If not `is_checked`, the caller records the check itself."""
         self._run = run
         self._pending: Sequence[Body] | None = None if sees_writes else ()
         self._is_checked = is_checked
         self._probed: dict[str, str] = {}
         """By collection, the state by which writes were left out."""
         self._groups: set[str] | None = None
-        """Those that have answered the first page. None: it has no check."""
+        """The groups that served the first page. None: the read has no check."""
         self.keys = run.keys
 
     async def call(
@@ -302,14 +302,15 @@ class Question:
             if is_of_write and not is_final:
                 raise
             if run.is_cancelled or self._has_lost_source(error) or is_of_write:
-                # The query was not done, and not every part was asked: there is nothing to check.
+                # The query was not done, and not every shard was asked: there is nothing to check.
                 run.refusal = run.refusal or error
             elif isinstance(error, NotFound | InvalidRequest) and error.as_of and indexes_of_documents(error.as_of):
-                # The function may take that for an answer: there is nothing, or an expression fails at a document.
+                # The function may use this error as a result: something is missing, or an expression fails at a
+                # document.
                 self._check(path, details, error.as_of)
             raise
         index = answer.fields.get("Raftdoc-Index", "")
-        # Each further group has answered at a moment of its own.
+        # Each further group has responded at another point in time.
         run.moment_count += max(len(indexes_of_documents(index)) - 1, 0)
         self._check(path, details, index)
         return answer
@@ -374,14 +375,14 @@ def _pointers(error: RaftdocError) -> list[str]:
 
 
 class AsyncTransactionCollection:
-    """A collection in a transaction. Reads are awaited; writes are not, because nothing is sent before the end."""
+    """A collection in a transaction. Await its reads, but not its writes: they are buffered until the commit."""
 
     def __init__(self, run: Run, name: str) -> None:
         self._run = run
         self.name = name
 
     async def get(self, id: DocumentId) -> Document | None:
-        """Return a document, None if there is none. The transaction is done only if that is still so."""
+        """Return a document, or None if it does not exist. The transaction commits only if that has not changed."""
         run = self._run
         # Safety: another task may change a dict during the read, and the check must name the same document.
         id = copied(id)
@@ -399,7 +400,7 @@ class AsyncTransactionCollection:
         return None if found is None else found.document
 
     def find(self, filter: Filter | None = None, projection: Any = None, **options: Any) -> AsyncCursor[Document]:
-        """Return a cursor, as outside. All is done only if no document that matches came, went or changed since."""
+        """Return a cursor. The transaction commits only if no matching document was added, removed or changed since."""
         cursor = self._ask().find(filter, projection, **options)
         # Safety: a second `first()` must see the writes since the first one.
         separate_reads(cursor, lambda: Question(self._run))
@@ -416,11 +417,11 @@ class AsyncTransactionCollection:
         return await self._ask().count_documents(filter, **options)
 
     async def distinct(self, /, field: str, filter: Filter | None = None, **options: Any) -> list[Json]:
-        """Return the different values of a field among the documents that match."""
+        """Return the distinct values of a field in the matching documents."""
         return await self._ask().distinct(field, filter, **options)
 
     async def aggregate(self, /, pipeline: Sequence[Mapping[str, Any]], **options: Any) -> list[Document]:
-        """Return what the pipeline makes of the documents."""
+        """Run an aggregation pipeline, and return its result."""
         return await self._ask().aggregate(pipeline, **options)
 
     # Writes ---------------------------------------------------------------------------------------
@@ -458,7 +459,7 @@ class AsyncTransactionCollection:
         self._run.hold(self.name, DeleteOne(filter))
 
     def _ask(self, *, sees_writes: bool = True, is_checked: bool = True) -> AsyncCollection[Document]:
-        """Return the collection for one question; see there."""
+        """Return the collection for one read; see `Question`."""
         question = Question(self._run, sees_writes=sees_writes, is_checked=is_checked)
         return AsyncCollection(question, self._run.database, self.name, self._run.options)
 
@@ -466,7 +467,7 @@ class AsyncTransactionCollection:
 def _may_be_same(one: Json, other: Json) -> bool:
     """Return whether two ids may be of one document.
 
-    A date, a decimal or an object can be written in several ways, so the cluster has to tell.
+    A date, a decimal or an object can be written in several ways, so the cluster has to decide.
     """
     if isinstance(one, dict) or isinstance(other, dict):
         return not isinstance(one, str | bool) and not isinstance(other, str | bool)
@@ -474,7 +475,7 @@ def _may_be_same(one: Json, other: Json) -> bool:
 
 
 class AsyncTransaction:
-    """What the function of `AsyncDatabase.transaction` is given."""
+    """The argument of the function that `AsyncDatabase.transaction` runs. `txn["orders"]` is a collection."""
 
     def __init__(self, run: Run) -> None:
         self.run = run
@@ -487,7 +488,7 @@ class AsyncTransaction:
 
 
 RETURNED: Final = "returned"
-"""What is kept with a caller's key: an object with what the function returned. No other request leaves one."""
+"""The member under which the cluster stores the function's result with a caller's key. No other request has it."""
 CONFLICT_STEPS_MAX: Final = 2
 """How often the wait after a conflict doubles."""
 LAZY: Final = (Coroutine, asyncio.Future, Iterator, AsyncGenerator)
@@ -497,7 +498,7 @@ LAZY: Final = (Coroutine, asyncio.Future, Iterator, AsyncGenerator)
 class Attempts:
     """The runs of one function, under one deadline.
 
-    Under a key of the caller's, each run has a key of its own, made from it. So a run is decided once, even if two
+    If the caller gave a key, each run derives its own key from it. So a run is decided once, even if two
     programs send it. The next run begins only when the one before was refused. A program that starts again with the
     same key does nothing twice.
     """
@@ -517,29 +518,29 @@ class Attempts:
         self._reused: tuple[str, RaftdocError] | None = None
         """The key of the last run that was refused because something else had been done under it, and the refusal."""
         self.answer: Any = None
-        """What the function returned when all was done by an earlier call."""
+        """The function's result, if an earlier call committed the transaction."""
 
     async def begin(self) -> AsyncTransaction | None:
-        """Return the transaction for the next run; None: an earlier call with this key has done all, see `answer`."""
+        """Return the transaction for the next run, or None if an earlier call with this key committed: see `answer`."""
         if self._deadline_s is None:
             self._deadline_s = asyncio.get_running_loop().time() + self._options.timeout_s
         run = Run(self._caller, self._database, self._options, self._deadline_s)
         if self._options.idempotency_key is not None and await self._is_done(run):
             return None
         if self._reused is not None and self._reused[0] == self._key():
-            # Another user did it, so the cluster does not tell what it was. The next run would be refused as well.
+            # Another user did it, so the cluster does not reveal what it was. The next run would be refused as well.
             raise self._reused[1]
         return AsyncTransaction(run)
 
     async def commit(self, transaction: AsyncTransaction, answer: object) -> bool:
-        """Do what a run has asked for; False: what it has read is no longer so, and the next run may begin.
+        """Commit a run. Return False if something that it read has changed, and the next run may begin.
 
         `answer` is what the function has returned.
 
         Raises:
-            TransactionConflict: the same, and there is no time for another run.
-            InvalidUse: the answer is work that has not run; or there is a key to keep it with, and it is no JSON.
-            RaftdocError: a write was refused, or what became of all is unknown.
+            TransactionConflict: something has changed, and there is no time for another run.
+            InvalidUse: the answer is work that has not run; or there is a key to keep it with, and it is not JSON.
+            RaftdocError: a write was refused, or the outcome of the commit is unknown.
         """
         run, is_named = transaction.run, self._options.idempotency_key is not None
         run.is_over = True
@@ -549,7 +550,7 @@ class Attempts:
             if await self.is_overtaken(transaction):
                 return False
             raise run.refusal
-        # Under a key of the caller's, what a run returned without a write is kept as well, if anything was read.
+        # With a caller's key, the result of a run without writes is stored too, if the run read anything.
         if not run.writes and (not run.checks if is_named else run.moment_count < 2):
             return True
         options, kept = run.left(), None
@@ -565,7 +566,7 @@ class Attempts:
             if _is_of_another_database(error):
                 await self._rest(error)
                 return False
-            # After a lost answer, this refusal comes as OutcomeUnknown. The lookup tells what was done under the key.
+            # After a lost answer, this refusal comes as OutcomeUnknown. The lookup shows what was done under the key.
             if (error.problem or {}).get("code") != KEY_REUSED or not is_named:
                 raise
             # Another call with this key was quicker, with another run.
@@ -574,14 +575,16 @@ class Attempts:
         return True
 
     async def is_overtaken(self, transaction: AsyncTransaction) -> bool:
-        """Return whether a run that has raised an exception had read what is no longer so, and the next one may begin.
+        """Return whether a run that raised an exception read data that has changed since, so that the next run may
+        begin.
 
-        Its reads may then fit each other as little as the data ever did. One read alone always fits.
+        Its reads may then be inconsistent with each other, which can explain the exception. A single read is always
+        consistent.
 
         A run is also overtaken if another call with its key was committed meanwhile: it may have met those writes.
 
         Raises:
-            TransactionConflict: it had, and there is no time for another run.
+            TransactionConflict: the run was overtaken, and there is no time for another run.
         """
         run = transaction.run
         run.is_over = True
@@ -597,22 +600,23 @@ class Attempts:
             return True
         except RaftdocError as error:
             if (code := (error.problem or {}).get("code")) == "transaction_conflict":
-                # The answer to an earlier attempt was lost. That one had no writes either, so its outcome is no matter.
+                # The answer to an earlier attempt was lost. That one had no writes either, so its outcome does not
+                # matter.
                 detail = "what the function has read has changed; nothing was done"
                 await self._rest(TransactionConflict(detail, code=code, status=error.status, problem=error.problem))
                 return True
             if _is_of_another_database(error):
                 await self._rest(error)
                 return True
-            # Nobody can say, so the exception stands.
+            # The cluster cannot say, so the exception stands.
             return False
         return False
 
     async def _rest(self, conflict: RaftdocError) -> None:
         """Wait before the next run. Raise the conflict if there is no time for one.
 
-        It means that somebody else got through, not that the cluster is in trouble. A long wait after each one would
-        starve a transaction that others keep overtaking.
+        A conflict means that another transaction committed, not that the cluster is in trouble. A long wait after each
+        one would starve a transaction that others keep overtaking.
         """
         assert self._deadline_s is not None
         delay_s = wait_s(min(self._count, CONFLICT_STEPS_MAX), conflict, self._random)
@@ -637,7 +641,7 @@ class Attempts:
         return {}
 
     async def _is_done(self, run: Run) -> bool:
-        """Find out what became of earlier runs: whether one was done, and else how many were refused.
+        """Return whether an earlier run committed. If not, count the runs that were refused.
 
         Raises:
             InvalidRequest: the key belongs to another request, such as a `put`.
@@ -653,7 +657,7 @@ class Attempts:
         return False
 
     async def _skip_refused(self, run: Run) -> bool:
-        """Count on to the first run that was not refused, and return whether it was done."""
+        """Skip the refused runs, and return whether the first other one committed."""
         while True:
             record = await self._look_up(run, self._run_count)
             if not record:
@@ -674,7 +678,8 @@ class Attempts:
 
 
 def _refuse_nested(caller: Caller, database: str, key: str) -> None:
-    """Safety: the outer transaction would take the commit of the inner one for its own, and drop its writes."""
+    """Refuse a nested transaction. Safety: the outer one would take the inner commit for its own, and drop its writes.
+    """
     for run in _OUTER_RUNS.get():
         if not run.is_over and (run.caller, run.database, run.options.idempotency_key) == (caller, database, key):
             raise InvalidUse(
@@ -684,7 +689,7 @@ def _refuse_nested(caller: Caller, database: str, key: str) -> None:
 
 
 def _refuse_lazy(answer: object) -> None:
-    """Safety: code that runs after the function has returned may hold a part of its writes."""
+    """Refuse a result that runs code later. Safety: that code may make writes, which would miss the commit."""
     members = answer.values() if isinstance(answer, dict) else answer if isinstance(answer, list | tuple) else [answer]
     kinds = {kind for kind in set(map(type, members)) if issubclass(kind, LAZY) and not issubclass(kind, IOBase)}
     if not kinds:
@@ -707,7 +712,7 @@ async def commit(
     *,
     answer: object = None,
 ) -> list[Body]:
-    """Send a transaction as the HTTP API has it, and return what became of each write."""
+    """Send a transaction in the form of the HTTP API, and return the result of each write."""
     members = {"checks": checks, "writes": writes} | ({} if answer is None else {"answer": answer})
     body = encode(members, typed=options.typed)
     path = path_of("dbs", database, "txn")

@@ -30,7 +30,7 @@ class Trust:
         self._files = [Path(file) for file in (options.tls_ca, options.tls_cert, options.tls_key) if file is not None]
         self._context = options.tls
         self._state: list[object] = []
-        """Of the files, when the context was made of them."""
+        """The state of the files when the context was made from them."""
 
     def context(self) -> ssl.SSLContext:
         """Return what a new connection uses.

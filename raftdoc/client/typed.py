@@ -1,4 +1,4 @@
-"""Values that JSON has not: how Python's are sent, and read again where a client asks for that (`typed=True`).
+"""Values that JSON lacks: how Python's values are sent, and how they are read back with `typed=True`.
 
 A datetime, bytes, a Decimal, a UUID and a compiled pattern each stand for an object with one or two members whose names
 begin with `$`. Documents have no other members of such names.
@@ -98,7 +98,7 @@ def stands_for_value(value: object) -> TypeGuard[Enum]:
 
 
 def read_typed(value: Any) -> Any:
-    """Return a value of JSON with datetimes, bytes, Decimals and UUIDs in the place of the objects that mean them.
+    """Return a JSON value whose tagged objects are replaced by datetimes, bytes, Decimals and UUIDs.
 
     What Python cannot hold (a date before the year 1, another kind of binary) stays as it came.
     """

@@ -1,4 +1,4 @@
-"""What calls take and return: documents as JSON, results as frozen values."""
+"""The arguments and results of calls: documents as JSON, and results as frozen values."""
 
 from __future__ import annotations
 
@@ -26,24 +26,24 @@ _OPTIONS = orjson.OPT_PASSTHROUGH_DATETIME | orjson.OPT_PASSTHROUGH_DATACLASS
 
 @dataclass(frozen=True, slots=True)
 class Versioned(Generic[DocumentT]):
-    """A document, and which revision of it this is."""
+    """A document with its revision."""
 
     document: DocumentT
     revision: str
-    """Opaque; a condition of `put` and `delete`."""
+    """An opaque value for the `if_revision` of `put`, `patch` and `delete`."""
 
 
 @dataclass(frozen=True, slots=True)
 class WriteResult:
-    """What a write of one document by its id did."""
+    """The result of a write of one document by its id."""
 
     id: DocumentId
     revision: str
     created: bool
     replayed: bool
-    """Whether this answers an earlier attempt under the same idempotency key."""
+    """Whether this is the stored result of an earlier attempt with the same idempotency key."""
     violation: str | None = None
-    """What the document does wrong, where its collection only warns of that."""
+    """How the document violates the schema, if the schema only warns."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +73,7 @@ class DeleteResult:
 
 @dataclass(frozen=True, slots=True)
 class OperationResult:
-    """What became of one operation of many."""
+    """The result of one operation of many."""
 
     status: int
     id: DocumentId | None = None
@@ -95,7 +95,7 @@ class BulkWriteResult:
 
 @dataclass(frozen=True, slots=True)
 class Violation:
-    """A document that breaks the schema of its collection."""
+    """A document that violates the schema of its collection."""
 
     id: DocumentId
     pointer: str
@@ -121,9 +121,9 @@ class DatabaseInfo:
     created_ms: int
     options: Mapping[str, Any]
     replicas: tuple[str, ...]
-    """The nodes of its `group`. With parts, that is only the home group."""
+    """The nodes of its `group`. In a sharded database, that is only the primary shard."""
     shard_replicas: tuple[tuple[str, ...], ...] = ()
-    """The nodes of each part."""
+    """The nodes of each shard."""
 
 
 def encode(value: object, *, typed: bool = False) -> bytes:
@@ -132,7 +132,7 @@ def encode(value: object, *, typed: bool = False) -> bytes:
     A UUID does so with `typed`; else it becomes a string.
 
     Raises:
-        InvalidUse: it has something that JSON has not; names it.
+        InvalidUse: it contains something that JSON cannot represent; the message names it.
     """
     try:
         if typed:
@@ -187,19 +187,19 @@ def _refuse_no_numbers(value: object) -> None:
 
 
 def encode_document(document: object) -> bytes:
-    """Return a document as JSON. Programs may use it: 0.1.0 has it.
+    """Return a document as JSON. This is public: release 0.1.0 has it.
 
     Raises:
-        InvalidUse: it is no mapping, or has something that JSON has not.
+        InvalidUse: it is not a mapping, or contains something that JSON cannot represent.
     """
     return encode(as_dict(document))
 
 
 def as_dict(document: object) -> dict[str, Any]:
-    """Return a document as a dict: itself, where it is one.
+    """Return a document as a dict, without a copy if it is one.
 
     Raises:
-        InvalidUse: it is no mapping.
+        InvalidUse: it is not a mapping.
     """
     if isinstance(document, dict):
         return document

@@ -1,6 +1,6 @@
-"""What changes in a collection or a database, as it happens, for as long as the caller reads.
+"""Change feeds: the changes of a collection or a database as they happen, for as long as the caller reads.
 
-A stream that ends, for whatever reason, is begun again behind the last change that the caller has seen.
+If a stream ends for any reason, the watch opens a new one after the last change that the caller has seen.
 """
 
 from __future__ import annotations
@@ -29,36 +29,38 @@ log = logging.getLogger("raftdoc.client")
 OUTAGE_S: Final = 30.0
 """A watch that has failed for so long logs a warning. A failover takes far less."""
 SILENCE_S: Final = 15.0
-"""A node tells every 5 s how far a feed is. After this long without a word, the client asks another node."""
+"""A node sends the position of a feed every 5 s. After this long without a line, the client asks another node."""
 TARGET_BYTES_MAX: Final = 8000
-"""Of a URL with a token. Above that, the token is sent as a header: a node or a proxy may refuse the longer URL."""
+"""The limit for a URL with a token. Above it, the token is sent as a header: a node or a proxy may refuse the URL."""
 
 
 @dataclass(frozen=True, slots=True)
 class Change(Generic[DocumentT]):
-    """A change of a document. Or `drop`: the collection is gone; `rename`: it has another name now; `ready`: the
-    documents that were there have come."""
+    """One event of a change feed.
+
+    Most are changes of a document. `drop` and `rename` concern a collection, and `ready` ends the initial snapshot.
+    """
 
     operation: str
     """`insert`, `update`, `replace`, `delete`; with a filter also `enter` and `leave`; `drop`, `rename`, `ready`."""
     token: str
-    """`watch(resume_after=token)` goes on behind this change."""
+    """`watch(resume_after=token)` resumes after this change."""
     collection: str
     """Empty with `ready`."""
     id: DocumentId | None
     document: DocumentT | None
-    """As it is after the change; None: it is deleted."""
+    """The document after the change, or None if it was deleted."""
     revision: str | None
     time_ms: int
     """The leader's time of the write."""
     together: int
-    """How many documents the same write changed in this part, also those that this watch does not show."""
+    """How many documents the same write changed in this shard, including those that this watch does not show."""
     to: str = ""
     """The new name of a collection that was renamed."""
 
 
 class AsyncWatch(Generic[DocumentT]):
-    """Read it once, with `async for`. It has no end: leave the loop."""
+    """A change feed. Read it once, with `async for`. It never ends: leave the loop when you are done."""
 
     def __init__(
         self,
@@ -86,15 +88,17 @@ class AsyncWatch(Generic[DocumentT]):
         self._random = Random()
         self._is_started = False
         self.token = resume_after
-        """Behind what was read last: also where nothing has changed for long. None: nothing has come yet."""
+        """The position after what was read last. It also advances without changes. None: nothing has arrived yet."""
         self._token_before = resume_after
-        """In front of the last change."""
+        """The position before the last change."""
         self._change_count = 0
         self._warning_due_s: float | None = None
         """None: no stream has failed since the last line."""
 
     def token_behind(self, change_count: int) -> str | None:
-        """Return `token` for a reader in another thread. He has got `change_count` changes, and one more may come."""
+        """Return `token` for a reader in another thread, which has got `change_count` changes. One more may be on its
+        way.
+        """
         token = self.token
         return token if self._change_count == change_count else self._token_before
 
@@ -116,14 +120,14 @@ class AsyncWatch(Generic[DocumentT]):
                         continue
                     if self._options.session is not None:
                         self._options.session.note_change(self._database)
-                    # In this order: another thread may look.
+                    # The order matters, because another thread may read these.
                     self._token_before = self.token
                     self._change_count += 1
                     self.token = change.token
                     yield change
             except RaftdocError as error:
-                # Until the first line, a watch fails like any other read. A cut then is like one before the answer:
-                # the caller has learnt no position that the next stream could pass.
+                # Until the first line, a watch fails like any other read. A broken stream is then like one that broke
+                # before the response: the caller has no position to resume from.
                 may_go_on = is_known or (isinstance(error, Lost) and loop.time() < deadline_s)
                 if not may_go_on or not (isinstance(error, DeadlineExceeded) or _goes_on(error)):
                     raise
@@ -136,7 +140,7 @@ class AsyncWatch(Generic[DocumentT]):
             await asyncio.sleep(pause_s)
 
     def _warn_of_outage(self, error: RaftdocError, now_s: float) -> None:
-        """Log a long outage once. The caller cannot tell it from a time without changes."""
+        """Log a long outage once. The caller cannot distinguish it from a time without changes."""
         if self._warning_due_s is None:
             self._warning_due_s = now_s + OUTAGE_S
         if now_s >= self._warning_due_s:

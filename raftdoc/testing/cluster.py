@@ -1,4 +1,4 @@
-"""The processes of a cluster: started, killed, paused and started again."""
+"""`LocalCluster`: starts, kills, pauses and restarts the processes of a cluster."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class LocalCluster:
         self._ready_timeout_s = ready_timeout_s
         self._directory = tempfile.TemporaryDirectory(prefix="raftdoc-")
         self.secret_file = Path(self._directory.name) / "secret"
-        """What the nodes know each other by: `raftdoc user password --secret-file` takes it."""
+        """The file with the secret of the cluster, as `raftdoc user password --secret-file` takes it."""
         self.secret_file.touch(mode=0o600)
         self.secret_file.write_text(self._settings.pop("secret", secrets.token_hex(16)) + "\n")
         self._held = [hold_port() for _ in range(2 * nodes)]
@@ -69,7 +69,7 @@ class LocalCluster:
 
     @property
     def urls(self) -> list[str]:
-        """The addresses of all nodes, running or not: what a client is given."""
+        """The URLs of all nodes, running or not, for a client."""
         return [node.url for node in self._nodes.values()]
 
     def url(self, node: str) -> str:
@@ -80,7 +80,7 @@ class LocalCluster:
         return self._running(node).pid
 
     def log(self, node: str) -> str:
-        """Return what a node has logged so far, over all its lives."""
+        """Return what a node has logged so far, over all its starts."""
         path = self._log_path(node)
         return path.read_text(errors="replace") if path.exists() else ""
 
@@ -125,7 +125,7 @@ class LocalCluster:
         self._end(node, signal.SIGTERM)
 
     def pause(self, node: str) -> None:
-        """Stop a node in its tracks; `resume` lets it go on."""
+        """Freeze a node with SIGSTOP; `resume` continues it."""
         os.kill(self._running(node).pid, signal.SIGSTOP)
 
     def resume(self, node: str) -> None:
@@ -135,7 +135,7 @@ class LocalCluster:
         """Wait until these nodes, or all that run, are ready.
 
         Raises:
-            CannotStart: one of them is not within the time, or has ended.
+            CannotStart: a node was not ready in time, or has exited.
         """
         self._wait_for("/readyz", nodes or tuple(self._processes))
 
@@ -189,7 +189,7 @@ class LocalCluster:
     def _end(self, node: str, number: signal.Signals) -> None:
         process = self._running(node)
         process.send_signal(number)
-        # A paused process takes no signal but SIGKILL before it goes on.
+        # A paused process handles no signal but SIGKILL until it continues.
         process.send_signal(signal.SIGCONT)
         process.wait(timeout=STOP_TIMEOUT_S)
         del self._processes[node]
@@ -214,8 +214,8 @@ class LocalCluster:
 def hold_port(port: int = 0) -> socket.socket:
     """Return a socket that keeps a port for a node; 0: any free one.
 
-    Until it is closed, the system gives the port to nobody else, not even while the node is down. Linux lets the node
-    listen on it all the same.
+    Until it is closed, the system gives the port to no other process, not even while the node is down. Linux lets the
+    node listen on it all the same.
 
     Raises:
         OSError: the port is in use, or held already.

@@ -18,9 +18,11 @@ PROGRAM = "raftdoc"
 EXIT_BAD_NEWS = 1
 EXIT_USAGE = 2
 EXIT_READER_GONE: Final = 128 + signal.SIGPIPE
-"""The reader of the output has closed the pipe before the command was done. Shells say so of all programs."""
+"""The reader of the output has closed the pipe before the command was done. Shells report this code for any program
+that SIGPIPE ends.
+"""
 FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO})
-"""What a disk that takes no more says."""
+"""The errors of a disk that accepts no more data."""
 
 
 class CannotRun(RuntimeError):
@@ -48,17 +50,17 @@ def show(text: str, *, to_errors: bool = False) -> None:
 
 
 def complain(*lines: str) -> None:
-    """Write lines to standard error, where there are any."""
+    """Write lines to standard error, each after the name of the program."""
     try:
         if lines:
             print(*(f"raftdoc: {line}" for line in lines), sep="\n", file=sys.stderr, flush=True)
     except BrokenPipeError:
-        # The command goes on to its own exit code, which is all that still tells of a failure.
+        # The command continues, because its exit code is now the only sign of a failure.
         give_up_output(sys.stderr)
 
 
 def tell(line: str) -> None:
-    """Print a line of a command that goes on, also while the disk of its log is full, or its reader has gone."""
+    """Print a line without failing the command if the disk of its log is full, or its reader has gone."""
     try:
         print(line, flush=True)
     except BrokenPipeError:
@@ -77,7 +79,7 @@ def require_input() -> None:
     """
     if sys.__stdin__ is None:
         raise CannotRun("the standard input is closed, and this command has to read it: nothing was done")
-    # An earlier program may have left a pipe in the other mode: its first pause would be taken for its end.
+    # An earlier program may have left a pipe in non-blocking mode: its first pause would be taken for its end.
     os.set_blocking(sys.__stdin__.fileno(), True)
 
 
@@ -89,7 +91,7 @@ def require_output() -> None:
     """
     if sys.__stdout__ is None:
         raise CannotRun("the standard output is closed, and this command has to write to it: nothing was done")
-    # An earlier program may have left a pipe in the other mode: a slow reader would make the command fail.
+    # An earlier program may have left a pipe in non-blocking mode: a slow reader would make the command fail.
     os.set_blocking(sys.__stdout__.fileno(), True)
 
 

@@ -75,7 +75,7 @@ def describe_history(history: Mapping[str, Any]) -> str:
 
 
 def plot(numbers: Sequence[float | None], columns: int = COLUMNS) -> str:
-    """Return bars for the greatest number in each part of a list; a blank where there is none."""
+    """Return bars for the greatest number in each section of a list; a blank where there is none."""
     width = max(1, -(-len(numbers) // columns))
     parts = [numbers[place : place + width] for place in range(0, len(numbers), width)]
     heights = [max((number for number in part if number is not None), default=None) for part in parts]

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 def outcome_lines(outcome: str | None) -> list[str]:
-    """Return what to add to an error, so that nobody takes a change for refused that was not."""
+    """Return what to add to an error, so that the user does not mistake an applied change for a refused one."""
     if outcome == "applied":
         return ["the cluster has made the change: only what came after it has failed"]
     if outcome == "unknown":

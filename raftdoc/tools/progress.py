@@ -12,7 +12,7 @@ BAR_CHARACTERS: Final = 24
 
 
 class Progress:
-    """Written to standard error when that is a terminal, over and over on one line."""
+    """A progress line that is redrawn on standard error, if that is a terminal."""
 
     def __init__(self, unit: str) -> None:
         self._unit = unit

@@ -16,7 +16,10 @@ SILENCE_S_MAX: Final = 10.0
 
 
 class ReportingClient(AsyncClient):
-    """It goes by time, not by errors: a leader whose followers have full disks gives no answer before the deadline."""
+    """Warns once if a write takes long.
+
+    It goes by time, not by errors: a leader whose followers have full disks does not respond before the deadline.
+    """
 
     _has_told = False
 
@@ -32,7 +35,7 @@ class ReportingClient(AsyncClient):
             timer.cancel()
 
     def _tell(self) -> None:
-        # Only once, because on a slow line every batch takes this long.
+        # Only once, because on a slow network every batch takes this long.
         if not self._has_told:
             self._has_told = True
             clear_line()

@@ -19,7 +19,7 @@ def describe(cluster: dict[str, Any], asked: Sequence[str] = ()) -> str:
             member["peer"],
             member["host"],
             "yes" if member["alive"] else "NO",
-            # A node of an older release does not tell.
+            # A node of an older release does not report it.
             member.get("version") or "?",
             *_held(member["id"], cluster["groups"]),
         )
@@ -43,7 +43,7 @@ def describe(cluster: dict[str, Any], asked: Sequence[str] = ()) -> str:
 def _cut_off(cluster: dict[str, Any], asked: Sequence[str]) -> list[str]:
     """Return a line if the nodes that seem dead are enough to work without the one that answers."""
     gone_count = sum(not member["alive"] for member in cluster["members"])
-    # Only the number tells: behind a tunnel, a node has another URL than the one that it advertises.
+    # Compare only the counts: behind a tunnel, a node has another URL than the one that it advertises.
     advice = (
         "The others may work without it: ask one of them"
         if len(set(asked)) < len(cluster["members"])
@@ -88,7 +88,7 @@ def _held(node: str, groups: list[dict[str, Any]]) -> tuple[object, ...]:
 
 
 def _level(cluster: dict[str, Any]) -> str:
-    """Return the level of the cluster, and what to do about it."""
+    """Return the cluster version, and what to do about it."""
     if "level" not in cluster:
         return ""
     level, upgrade = f", level {cluster['level']}", cluster["upgrade"]
@@ -101,9 +101,9 @@ def _level(cluster: dict[str, Any]) -> str:
 
 def _group_row(group: dict[str, Any]) -> tuple[object, ...]:
     applied = ", ".join(f"{replica['node']} {_index(replica['applied_index'])}" for replica in group["replicas"])
-    # The names of databases in which the user has no right are not told.
+    # The node hides the names of databases in which the user has no right.
     database = group["database"] or ("-" if group["id"] else "(catalog)")
-    # A node of an older release tells neither of parts nor of sizes.
+    # A node of an older release reports neither shards nor sizes.
     if group.get("part") is not None:
         database += f", part {group['part']}"
     size, load = group.get("document_bytes"), group.get("load")
@@ -113,7 +113,7 @@ def _group_row(group: dict[str, Any]) -> tuple[object, ...]:
         "" if size is None else size,
         "" if load is None else f"{load['leader']:.0%}",
         group["leader"] or "NONE",
-        # A node without a replica of the group knows neither, and tells 0.
+        # A node without a replica of the group knows neither, and reports 0.
         *((group["term"], group["commit_index"]) if group["term"] else ("?", "?")),
         applied,
     )

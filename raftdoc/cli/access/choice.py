@@ -1,4 +1,4 @@
-"""Chooses what a command sends to prove who runs it, and knows what helps if the cluster does not accept it."""
+"""Chooses the credentials that a command sends, and the advice for when the cluster refuses them."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def _checked(
 
 
 def logins_file() -> Path | None:
-    """Return the file of this user's logins; None: he has no home directory."""
+    """Return the file of this user's logins; None: the user has no home directory."""
     from raftdoc.server.config import folder_for_commands
 
     folder = folder_for_commands()

@@ -1,4 +1,4 @@
-"""Grants as they are typed: `read,write@shop/orders*`, and what those of a caller allow."""
+"""Parses grants as they are typed (`read,write@shop/orders*`), and warns if a row filter hides documents."""
 
 from __future__ import annotations
 

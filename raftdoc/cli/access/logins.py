@@ -23,7 +23,7 @@ from raftdoc.tools.console import CannotRun
 
 NAME: Final = "credentials"
 OF_OTHERS: Final = 0o077
-"""The rights of everybody but the owner of a file."""
+"""The permission bits of all users but the owner of a file."""
 
 
 class Login(NamedTuple):
@@ -79,7 +79,7 @@ def replace_login(file: Path, urls: Collection[str], login: Login | None) -> Non
 
 
 def write_logins(file: Path, logins: Iterable[Login]) -> None:
-    """Put logins in the place of the file; without any, delete it.
+    """Replace the file with these logins; without any, delete it.
 
     Raises:
         OSError: it cannot be written.

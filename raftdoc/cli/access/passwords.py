@@ -13,7 +13,7 @@ from typing import Final
 from raftdoc.tools.console import CannotRun, require_output
 
 LETTERS: Final = "abcdefghjkmnpqrstuvwxyz23456789"
-"""None that looks like another."""
+"""No letter looks like another."""
 GROUPS: Final = 5
 GROUP_LETTERS: Final = 4
 
@@ -36,7 +36,7 @@ def read_line() -> str:
     """Return the first line of the standard input.
 
     Raises:
-        CannotRun: it is empty, or no text.
+        CannotRun: it is empty, or not text.
     """
     if isinstance(sys.stdin, io.TextIOWrapper) and not sys.stdin.isatty():
         # A file must give the same password in every locale.
@@ -51,7 +51,7 @@ def read_line() -> str:
 
 
 def generated() -> str:
-    """Return a password that nobody can guess (99 bits) and that can be typed."""
+    """Return a random password (99 bits) that is easy to type."""
     return "-".join("".join(secrets.choice(LETTERS) for _ in range(GROUP_LETTERS)) for _ in range(GROUPS))
 
 
@@ -67,7 +67,7 @@ def new_password(arguments: argparse.Namespace, user: str) -> str:
     """Return the password that a user is to have.
 
     Raises:
-        CannotRun: no password was given, or two that differ; or nobody would see the one that is generated.
+        CannotRun: no password was given, or two that differ; or the generated one could not be shown.
     """
     if arguments.generate:
         require_output()

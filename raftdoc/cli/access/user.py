@@ -108,7 +108,7 @@ def _exists(client: Client, name: str) -> bool:
 
 @contextmanager
 def _never_lost(arguments: argparse.Namespace, password: str | None) -> Iterator[None]:
-    """Show a generated password also if nobody knows whether it was set: else nobody could log in with it."""
+    """Show a generated password even if the outcome is unknown: if it was set, the user needs it to log in."""
     from raftdoc.client.errors import RaftdocError
 
     try:
@@ -164,7 +164,7 @@ def _password(arguments: argparse.Namespace) -> int:
     with client_of(arguments) as client:
         me = client.whoami()
         if me["user"] != name:
-            # Who may not change it, or has mistyped the name, is told before he thinks of a password.
+            # A user who lacks the right, or has mistyped the name, learns that before choosing a password.
             client.user(name)
         needs_old = me["user"] == name and me["credential"] != "password" and not _may_administrate(me)
         if needs_old:

@@ -1,4 +1,4 @@
-"""Users, roles, tokens and schedules of a cluster, beside the backups of its databases.
+"""Copies of the users, roles, tokens and schedules of a cluster, stored beside the backups of its databases.
 
 A file has all of them, and is written whenever they change. Passwords are in it only where files are encrypted.
 """
@@ -23,7 +23,7 @@ NAME: Final = re.compile(r"\d{8}T\d{9}Z.*\.json")
 
 
 def store_access(target: Target, state: dict[str, Any], now_ms: int) -> None:
-    """Write what there is, unless the newest file says the same.
+    """Write a copy of the state, unless the newest file has the same.
 
     Raises:
         OSError: it cannot be written.
@@ -39,7 +39,7 @@ def store_access(target: Target, state: dict[str, Any], now_ms: int) -> None:
 
 
 def prune_access(target: Target, since_ms: int) -> None:
-    """Delete the copies that no moment needs: none since a time, and none of a backup of any database in the place.
+    """Delete the copies that no restore needs: neither one since a time, nor one from any backup in the destination.
 
     Raises:
         OSError: a copy cannot be deleted.
@@ -52,14 +52,14 @@ def prune_access(target: Target, since_ms: int) -> None:
         if len(names) > 1:
             read_access(target, names[-1])
     except (OSError, ArchiveFault):
-        # Safety: what cannot be listed may need them, and an older copy is better than a damaged one.
+        # Safety: backups that cannot be listed may need them, and an older copy is better than a damaged one.
         return
     for name in names[:-1]:
         target.delete(name)
 
 
 def _copies(target: Target) -> list[str]:
-    """Return the names of all copies, the oldest first. One whose writer was killed is none."""
+    """Return the names of all copies, the oldest first. A file whose writer was killed does not count."""
     return [name for name in target.files(FOLDER) if NAME.fullmatch(name.removeprefix(FOLDER))]
 
 
@@ -73,7 +73,7 @@ def _same(target: Target, name: str, state: dict[str, Any]) -> bool:
 
 
 def access_at(target: Target, time_ms: int | None) -> tuple[dict[str, Any], str]:
-    """Return what there was at a moment; None: the newest. Second, say how to get what there was before.
+    """Return the copy that was current at a time (None: the newest), and advice on how to get the one before.
 
     Raises:
         ArchiveFault: the archive has no copy of that time, or the copy is damaged.
@@ -114,7 +114,7 @@ def _time_of(name: str) -> int:
 
 
 def read_access(target: Target, name: str) -> dict[str, Any]:
-    """Return what a file has.
+    """Return the copy in a file.
 
     Raises:
         ArchiveFault: it cannot be read, or see `parse_checked`.

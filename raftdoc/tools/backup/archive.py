@@ -1,7 +1,7 @@
-"""The backups of a database in a target, and which moments they can bring back.
+"""The backups of a database in a target, and the points in time that they can restore.
 
-What can be restored is worked out from the files that are there: a backup of all documents, and what changed since. One
-whose files are missing brings nothing back, and says so.
+What can be restored is worked out from the files that are there: a backup of all documents, and what changed since. A
+backup whose files are missing restores nothing, and is reported.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ from raftdoc.tools.backup.target import Target
 from raftdoc.tools.backup.writer import FILE_BYTES_MAX, moment_name
 
 NEAR_MS: Final = 3600 * SECOND_MS
-"""A backup has its name by the clock of its writer, which may be ahead or behind."""
+"""A backup is named by the clock of its writer, which may be ahead or behind."""
 LOOK_ABOVE: Final = "If this is the folder of one database, name the folder above it"
 UNPACKED_BYTES_MAX: Final = 2 * FILE_BYTES_MAX
 """A writer ends a file with the record that fills it."""
@@ -70,26 +70,26 @@ class BadContents(ArchiveFault):
 
 
 class Listing(NamedTuple):
-    """What there is of a database in a target."""
+    """The backups that a target has of a database, and their faults."""
 
     chains: list[Chain]
     """What can be restored, the oldest first."""
     faults: list[str]
-    """What cannot, with the reason."""
+    """What cannot be restored, with the reason."""
     backups: list[Manifest]
-    """All whole ones, by name."""
+    """All complete backups, by name."""
     loose: list[Manifest]
-    """Of these, the ones that nothing leads to."""
+    """Of these, the ones that no chain leads to."""
     broken: list[str]
     """The names of those that are damaged, or lack a file."""
     unusable: dict[str, str]
-    """The names of all that bring nothing back, with the reason."""
+    """The names of all backups that restore nothing, with the reason."""
     files: dict[str, int]
     """The sizes of all files by name."""
     locked: str | None
-    """Why one cannot be read without a key."""
+    """Why a backup cannot be read without a key."""
     withheld: list[str]
-    """The names of those whose manifest the place has not handed out. It may do so in the next attempt."""
+    """The names of those whose manifest the destination did not return. It may do so in the next attempt."""
 
     @property
     def unread(self) -> set[str]:
@@ -98,7 +98,7 @@ class Listing(NamedTuple):
 
     @property
     def unfinished(self) -> str | None:
-        """What to say if the newest backup has no manifest. Its files do not tell whether it ever had one."""
+        """The warning if the newest backup has no manifest. Its files do not show whether it ever had one."""
         folders = {name.rpartition("/")[0] for name in self.files}
         last = max([folder for folder in folders if NAME.fullmatch(folder.partition("/")[2])], default=None)
         if last is None or f"{last}/{MANIFEST}" in self.files:
@@ -133,19 +133,19 @@ class Listing(NamedTuple):
         return None if is_exact else next(reasons, None)
 
     def lost_behind(self, chain: Chain) -> str | None:
-        """Return why a later backup than those of a chain brings nothing back; None: no later one is unusable."""
+        """Return why a backup that is later than a chain is unusable; None: there is no such backup."""
         end = chain.backups[-1]
         # A backup without changes is left out of the chain if it ends in the same second, but it confirms the end.
         alike = [each for each in self.backups if (each.base_name, each.positions) == (end.base_name, end.positions)]
         last = max([each.name for each in (end, *alike)])
-        # Names go by the clocks of the writers. A manifest that can be read tells more.
+        # Names follow the clocks of the writers. A manifest that can be read is more reliable.
         further = {each.name for each in self.loose if each.is_further_than(end)}
         return next((reason for name, reason in self.unusable.items() if name > last or name in further), None)
 
     def fuller_before(self, chain: Chain) -> Chain | None:
         """Return what ended before a chain began, if there were more documents then: perhaps in another database.
 
-        Chains that lead up to it count as a part of it: a schedule begins a new one each week.
+        Chains that lead up to it count as the same chain: a schedule begins a new one each week.
         """
         first = chain
         for each in reversed(self.chains):
@@ -168,13 +168,13 @@ class Archive:
 
     @property
     def absence(self) -> str:
-        """What to say if the place has no backup of the database."""
+        """The message if the destination has no backup of the database."""
         text = f"there is no backup of {self.database} in {self.target}"
         is_named_alike = str(self.target).rstrip("/").rpartition("/")[2] == self.database
         return f"{text}. {LOOK_ABOVE}" if is_named_alike else text
 
     def listing(self) -> Listing:
-        """Return what is there.
+        """Return the backups that the target has.
 
         Raises:
             OSError: the place cannot be listed.
@@ -182,7 +182,7 @@ class Archive:
         files = self.target.files(f"{self.database}/")
         names = [name for name in files if _is_manifest(name.removeprefix(f"{self.database}/"))]
         with ThreadPoolExecutor(READERS) as readers:
-            # A store answers one question in some 30 ms, and there may be hundreds.
+            # A store takes some 30 ms for a request, and there may be hundreds.
             read = list(readers.map(self._manifest, names, repeat(SharedCollections())))
         by_name = {name.split("/")[-2]: found for name, found in zip(names, read, strict=True)}
         unusable = {name: str(found) for name, found in by_name.items() if isinstance(found, ArchiveFault)}
@@ -192,7 +192,7 @@ class Archive:
             if not isinstance(backup, Manifest):
                 continue
             if folder != backup.name:
-                # Somebody has copied or renamed the folder. Its files are read and deleted only by their first name.
+                # The folder was copied or renamed. Its files are read and deleted only by their first name.
                 if backup.name not in by_name:
                     unusable[backup.name] = (
                         f"{self.database}/{folder} has the backup {backup.name}: give the folder that name, or move it "
@@ -211,12 +211,12 @@ class Archive:
                 broken.append(backup.name)
         chains, loose = join(backups)
         if unusable or loose:
-            # They may have been deleted while the place was listed: others take their place, or they were too old.
+            # They may have been deleted while the place was listed: others replace them, or they were too old.
             now = self.target.files(f"{self.database}/")
             gone = {name for name in by_name if f"{self.database}/{name}/{MANIFEST}" not in now}
             unusable = {name: reason for name, reason in unusable.items() if name not in gone}
             broken = [name for name in broken if name not in gone]
-            # Safety: a share that is away for a moment looks the same. What was read of it until then is not all.
+            # Safety: a share that is away for a moment looks the same. What was read until then is incomplete.
             backups = [backup for backup in backups if backup.name not in gone]
             chains, loose = join(backups)
         if loose:
@@ -234,7 +234,7 @@ class Archive:
         return Listing(chains, faults, backups, loose, broken, unusable, files, locked, withheld)
 
     def to_go_on(self) -> tuple[Chain | None, Listing]:
-        """Return the chain that the next backup belongs to, if there is one, and all that is there.
+        """Return the chain that the next backup continues, if there is one, and the listing.
 
         Raises:
             Locked: what is there is encrypted, and the next backup would not be.
@@ -244,7 +244,7 @@ class Archive:
             raise Locked(f"{found.locked}, or write backups without a key to another place")
         chain = newest(found.chains) if found.chains else None
         if chain is not None and chain.backups[0].cuts and found.unread and found.lost_behind(chain) is not None:
-            # Safety: the next backup would take the place of all behind this chain, without their moments over parts.
+            # Safety: the next backup would replace all that follow this chain, without their consistent snapshots.
             return None, found
         return chain, found
 
@@ -278,7 +278,7 @@ class Archive:
         return chain
 
     def _missing(self, backup: Manifest, files: dict[str, int]) -> StoredFile | None:
-        """Return a file of a backup that is not there whole, by a list of files."""
+        """Return a file of a backup that a listing lacks, or has with another size."""
         return next((file for file in backup.files if files.get(self._path(backup, file)) != file.byte_count), None)
 
     def _manifest(self, name: str, shared: SharedCollections) -> Manifest | ArchiveFault:
@@ -305,7 +305,7 @@ class Archive:
             self.target.delete(self._path(backup, file))
 
     def moment_at(self, time_ms: int | None, listing: Listing | None = None) -> RestorePoint:
-        """Return what a database was at a time; None: at the last moment that there is.
+        """Return the restore point for a time; None: the latest one.
 
         A caller that warns of unusable backups passes its `listing`: the next one may read other manifests.
 
@@ -351,7 +351,7 @@ class Archive:
         )
 
     def time_without(self, backup: Manifest, listing: Listing) -> int | None:
-        """Return the last time before a backup whose moment does not need it; None: there is no such time."""
+        """Return the last time before a backup that can be restored without it; None: there is no such time."""
         times = {each.until_ms for chain in listing.chains for each in listing.ends_in(chain)}
         # Without parts, the end of one backup can need the next: that may have changes of the same millisecond.
         if any(chain.from_ms < backup.from_ms <= chain.until_ms for chain in listing.chains):
@@ -396,7 +396,7 @@ class Archive:
         return tuple(found.values())
 
     def newest_first(self, moment: RestorePoint) -> Iterator[tuple[Manifest, StoredFile, Iterator[Record]]]:
-        """Yield each file with its records, all of it in the reverse of their order, from a moment on.
+        """Yield each file with its records, all in reverse order, starting at a restore point.
 
         Raises:
             ArchiveFault: a file is damaged.

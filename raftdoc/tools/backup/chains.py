@@ -1,11 +1,11 @@
-"""Which backups join without a gap.
+"""Finds the chains of backups that follow each other without a gap.
 
-Each begins at a position of the database's history and ends at another. So it does not matter who wrote it: when the
-node that writes backups changes, two may write at once for a moment, and both are right. Where several lead from one
-position to another, the way with the fewest files is taken.
+Each backup begins at a position of the database's history and ends at another. So it does not matter which process
+wrote it: when the node that writes backups changes, two may write at once for a moment, and both are right. Where
+several lead from one position to another, the path with the fewest files is taken.
 
-So the chain of a schedule passes a manual backup by. That one then serves as a restore point: the chain has the
-records, and the manifest of the manual backup tells up to which positions they count, and which options and indexes
+So the chain of a schedule bypasses a manual backup. That one then serves as a restore point: the chain has the
+records, and the manifest of the manual backup says up to which positions they count, and which options and indexes
 there were. It needs none of the short backups that once led to it.
 """
 
@@ -57,7 +57,7 @@ class Chain(NamedTuple):
 
 
 class _Way(NamedTuple):
-    """From a base to a position."""
+    """A path of backups from a base to a position."""
 
     last: Manifest
     before: _Way | None
@@ -65,7 +65,7 @@ class _Way(NamedTuple):
 
     @property
     def rank(self) -> tuple[int, int, int]:
-        # Safety: the time alone does not tell which is further. Backups can end in one second, and the time of a
+        # Safety: the time alone does not show which is further. Backups can end in one second, and the time of a
         # database stands still after its clocks were ahead.
         return self.last.progress, self.last.until_ms, -self.length
 
@@ -79,12 +79,12 @@ class _Way(NamedTuple):
 
 
 def _positions(by_shard: Mapping[str, int]) -> _Positions:
-    # All parts count: in home, where only collections are decided, nothing may have been written for long.
+    # All shards count: the primary shard, which only manages collections, may have had no write for long.
     return frozenset(by_shard.items())
 
 
 def _order(backup: Manifest) -> tuple[bool, int, int, int]:
-    """Return what puts a backup behind all that can lead to it: no position ever goes back."""
+    """Return a sort key that puts a backup after all that can lead to it: positions never decrease."""
     return backup.base is not None, backup.progress, sum(backup.start.values()), backup.until_ms
 
 
@@ -141,7 +141,7 @@ def chain_to(backups: Iterable[Manifest], base: str, positions: Mapping[str, int
 def dispensable(backups: Sequence[Manifest], is_old: Callable[[Manifest], bool]) -> list[Manifest]:
     """Return the old backups that can be deleted, so that each of the others can still be used.
 
-    Each comes before all that it needs: this holds also if only the first ones of them are deleted.
+    Each comes before the backups that it needs, so it is also safe to delete only the first ones.
     """
     chains, unreached = _follow(backups)
     reached = {(backup.base_name, _positions(backup.positions)) for chain in chains for backup in chain.backups}
@@ -160,7 +160,7 @@ def dispensable(backups: Sequence[Manifest], is_old: Callable[[Manifest], bool])
 
 
 def rivals(chains: Sequence[Chain]) -> list[str]:
-    """Return what is wrong where several clusters write to one place: a moment would mean different documents."""
+    """Return the faults if several clusters write to one destination: a time would mean different documents."""
     names = {
         tuple(sorted((one.cluster, other.cluster))) for one, other in combinations(chains, 2) if _are_rivals(one, other)
     } | _taking_turns(chains)
@@ -199,12 +199,12 @@ def _are_rivals(one: Chain, other: Chain) -> bool:
 
 
 class RestorePoint(NamedTuple):
-    """What a database was, and the backups that bring it back."""
+    """A state of a database, and the backups that restore it."""
 
     chain: Chain
     time_ms: int
     positions: Mapping[str, int]
-    """The last one that counts, by part."""
+    """The last position that counts, by shard."""
     until_ms: int | None = None
     """Without parts: what is later does not count either."""
     end_of: Manifest | None = None
@@ -256,7 +256,7 @@ class RestorePoint(NamedTuple):
 def moment_in(chain: Chain, time_ms: int | None) -> RestorePoint:
     """Return the moment of a chain at a time that it covers; None: its end.
 
-    Over several parts there are only the moments at which a backup ended: it is the last one before that time.
+    A sharded database can be restored only to the end of a backup, so this is the last end before that time.
     """
     base, *others = chain.backups
     if time_ms is None:
@@ -320,7 +320,7 @@ def manual_moment(backups: Sequence[Manifest], time_ms: int, nearest: RestorePoi
 def newest(chains: Sequence[Chain]) -> Chain:
     """Return the chain that has come furthest in the last history; of equal ones the one that ends or begins last."""
     history = _latest([chain.end for chain in chains]).history
-    # Safety: only positions tell which is further. One chain may end by a clock that was ahead while another goes on.
+    # Safety: only positions show which is further. One chain may end by a clock that was ahead while another goes on.
     return max(
         [chain for chain in chains if chain.end.history == history],
         key=lambda chain: (chain.end.progress, chain.until_ms, chain.from_ms, chain.backups[0].name),
@@ -340,7 +340,7 @@ def rank_of_base(
     It belongs to the last history, unless its database is another one or has lost the end of its log. Then it begins
     a history that passes all others: its own time may not do that, because clocks may have been ahead.
 
-    `least_ms` is its own time if other backups could not be read. They may tell of a loss, so it begins a history.
+    `least_ms` is its own time if other backups could not be read. They may show a loss, so it begins a history.
     """
     if least_ms is not None:
         return max([least_ms, *[backup.ranked_until_ms + 1 for backup in earlier]])

@@ -1,6 +1,6 @@
-"""Keeps an archive small: many short backups become one, and what is no longer needed goes.
+"""Keeps an archive small: merges short backups, and deletes those that are no longer needed.
 
-A backup is never changed. The one that takes the place of others is written first, and leads from the same position to
+A backup is never changed. The one that replaces others is written first, and leads from the same position to
 the same other one; so readers may meet both, and nothing is lost if this is broken off.
 """
 
@@ -22,7 +22,7 @@ SHORT_BYTES_MAX: Final = 8 << 20
 """A larger backup stays as it is."""
 MERGED_BYTES_MAX: Final = 64 << 20
 SPARE_MS: Final = 24 * HOUR_MS
-"""Somebody may still read what others have taken the place of."""
+"""How long a replaced backup stays, because a restore may still read it."""
 UNFINISHED_MS: Final = 7 * 24 * HOUR_MS
 """No backup takes so long."""
 
@@ -30,8 +30,8 @@ UNFINISHED_MS: Final = 7 * 24 * HOUR_MS
 def mergeable(chain: Chain, now_ms: int) -> list[tuple[Manifest, ...]]:
     """Return the backups of a chain that should become one: the short ones of each hour that is over.
 
-    Options and indexes do not change between them, so each moment comes back as before. Only with parts most
-    moments go, so there the hour has to be over for an hour: a user most likely wants to undo what has just happened.
+    Options and indexes do not change between them, so each moment comes back as before. A sharded database loses most
+    of its restore points, so its merge waits one more hour: a user most likely wants to undo what has just happened.
     """
     if chain.backups[0].cuts:
         now_ms -= HOUR_MS
@@ -58,7 +58,7 @@ def _fits(run: list[Manifest], backup: Manifest) -> bool:
 
 
 def merge(archive: Archive, run: tuple[Manifest, ...]) -> Manifest:
-    """Write a backup that takes the place of others, and return it.
+    """Write a backup that replaces others, and return it.
 
     Raises:
         ArchiveFault, OSError: one cannot be read, or the new one not written.
@@ -80,15 +80,15 @@ def merge(archive: Archive, run: tuple[Manifest, ...]) -> Manifest:
 
 
 def _thinned(run: tuple[Manifest, ...]) -> tuple[ConsistentSnapshot, ...]:
-    """Return the last moment over all parts of each minute."""
+    """Return the last consistent snapshot of each minute."""
     # Safety: the end has to stay the last one, also if the writer of an earlier one was a minute further.
     minutes = groupby((cut for backup in run for cut in backup.cuts), key=lambda cut: cut.time_ms // MINUTE_MS)
     return tuple([list(cuts)[-1] for _, cuts in minutes])
 
 
 def prune(archive: Archive, listing: Listing, now_ms: int, keep_ms: int, *, spared_ms: int = 0) -> int:
-    """Delete what brings back only moments that are older, what others have taken the place of, what is broken, and
-    what was never finished. The newest chain stays. Return the number of backups that were deleted.
+    """Delete the backups that are too old, replaced, broken or unfinished, and return their number. The newest chain
+    stays.
 
     A base that was begun before `spared_ms` stays at any age, and so does all that follows it.
 
@@ -125,9 +125,9 @@ def prune(archive: Archive, listing: Listing, now_ms: int, keep_ms: int, *, spar
         archive.delete(backup)
     broken = []
     if is_end_known and loose.issubset([backup.name for backup in old]):
-        # Nothing is left that could be used with them, if what they lack came back.
+        # If their missing files came back, nothing would be left to use them with.
         broken = [name for name in listing.broken if spared <= name < moment_name(since_ms)]
-        # A folder that somebody has renamed stays.
+        # A folder that was renamed by hand stays.
         broken = [name for name in broken if f"{archive.database}/{name}/{MANIFEST}" in listing.files]
     _delete_folders(archive, listing, broken)
     _delete_unfinished(archive, listing, now_ms)
@@ -154,7 +154,7 @@ def _delete_unfinished(archive: Archive, listing: Listing, now_ms: int) -> None:
 
 
 def _lacks_manifest(archive: Archive, folder: str) -> bool:
-    """Return whether the place says so. A listing that is cut short can have the files of a backup without it."""
+    """Return whether the destination confirms that the manifest is missing. A truncated listing may only omit it."""
     try:
         archive.target.read(f"{folder}/{MANIFEST}")
     except OSError as error:

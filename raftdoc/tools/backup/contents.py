@@ -1,7 +1,7 @@
-"""The documents that records come to, as one number for each collection: compared with what the cluster had.
+"""Replays records into one digest for each collection, and compares these with what the cluster had.
 
-What is needed of them is kept in a temporary file, not in memory, because a backup may be larger than that. SQLite puts
-it into SQLITE_TMPDIR, or where the system has such files.
+The state of the replay is kept in a temporary file, not in memory, because a backup may be larger than that. SQLite
+puts it into SQLITE_TMPDIR, or where the system has such files.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ SHARE_BYTES: Final = 16
 
 
 class Totals:
-    """Of one collection."""
+    """The totals of one collection."""
 
     __slots__ = ("byte_count", "count", "digest")
 
@@ -55,7 +55,8 @@ def difference(backup: Manifest, totals: Mapping[str, Totals]) -> str | None:
 
 
 def temporary_store(table: str) -> sqlite3.Connection:
-    """Return a database in a temporary file, with one table. It needs no safety: nobody reads it after a failure."""
+    """Return a database in a temporary file, with one table. It needs no durability: nothing reads it after a failure.
+    """
     # An empty name is a temporary file, which SQLite deletes.
     store = sqlite3.connect("", isolation_level=None)
     store.execute("PRAGMA journal_mode = OFF")
@@ -80,13 +81,13 @@ class Contents:
             "documents (collection INTEGER, id BLOB, share BLOB, size INTEGER, PRIMARY KEY (collection, id))"
         )
         self._numbers: dict[str, int] = {}
-        """Of the collections in the table, which keep them when they are renamed."""
+        """The numbers of the collections in the table. A renamed collection keeps its number."""
         self._next_number = 0
         self._ids_at_end: dict[str, int] = {}
         self._renames: Sequence[Rename] = ()
-        """Those of the backup that are still to come."""
+        """The renames of the backup that are still to come."""
         self._ids: dict[str, int] = {}
-        """Of the collections: part of what the cluster's digests are over."""
+        """The ids of the collections, which the cluster's digests also cover."""
         self.totals: dict[str, Totals] = {}
         self._highest: dict[tuple[int, str], bytes] = {}
         """The last id key of each collection in each part."""
@@ -100,13 +101,13 @@ class Contents:
         self._store.close()
 
     def begin(self, backup: Manifest) -> None:
-        """Go on with the records of a backup."""
+        """Start with the records of the next backup."""
         self._ids_at_end = {collection.name: collection.id for collection in backup.collections}
         self._renames = backup.renames
         self._ids = named_before(self._ids_at_end, self._renames)
 
     def add(self, records: Iterable[Record]) -> None:
-        """Do what records say, in their order.
+        """Apply records in their order.
 
         Raises:
             InvalidId: a record has an id that no document can have.

@@ -1,4 +1,4 @@
-"""Keeps the backups of one database: writes what changes, proves what was written, and deletes what is too old."""
+"""Continuous backups of one database: writes its changes, verifies what was written, and deletes what is too old."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from raftdoc.tools.backup.writer import time_in
 from raftdoc.tools.progress import Progress
 
 NEW_BASE: Final = frozenset({"compacted", "database_replaced", "invalid_cursor"})
-"""What follows the last backup cannot be had: all documents are read anew."""
+"""The errors that say that the changes after the last backup are gone, so that a full backup is needed."""
 NEWS: Final = "backup"
 FULL: Final = "full backup"
 MERGING: Final = "merging of short backups"
@@ -32,16 +32,16 @@ PROOF: Final = "verification"
 TRIAL: Final = "restore drill"
 LOOK_S: Final = 1.0
 AGAIN_S: Final = 60.0
-"""A backup that has failed is tried again so soon, also if the next one is due much later."""
+"""A failed backup is retried after this time, even if the next one is due much later."""
 RETRY_MS: Final = 10 * 60 * 1000
 OFTEN_MS: Final = 60 * 1000
-"""A schedule that writes at least so often has too many files to list them before each backup."""
+"""A schedule that writes at least this often has too many files to list them before each backup."""
 DRILL: Final = ".drill"
 NOTHING_YET: Final = Status()
 
 
 class ContinuousBackup:
-    """Changes are written all the time, also while all documents are written again or verified."""
+    """Writes changes all the time, also while a full backup or a verification runs."""
 
     def __init__(
         self,
@@ -69,13 +69,15 @@ class ContinuousBackup:
         self._tell = tell
         self._access = access
         self._stored_access: dict[str, Any] | None = None
-        """What the place has. None: look there, because a file can get lost while the users stay the same."""
+        """The copy of the users that the destination has. None: check there, because a file can get lost although the
+        users stay the same.
+        """
         self._faults: dict[str, str] = {}
-        """What failed the last time, by what was tried."""
+        """The last fault of each kind of work."""
         self._tried_ms: dict[str, int] = {}
         """When long work was begun last."""
         self._chain: Chain | None = None
-        """To which the next backup belongs; None: the archive has to be read."""
+        """The chain that the next backup belongs to; None: the archive has to be read."""
         self._is_in_doubt = False
         """The place has lost something: the next backup has to follow one that can still be used."""
         self._is_overtaken = False
@@ -88,14 +90,14 @@ class ContinuousBackup:
         self._first_damaged: str | None = None
         """The first such base since a verification has succeeded."""
         self._next: asyncio.Task[Manifest] | None = None
-        """Writes all documents again."""
+        """The task that writes the next full backup."""
         self._read_s = 0.0
         """When manifests or a record were read last."""
         self._has_begun = asyncio.Event()
-        """There is something to prove."""
+        """Whether there is a backup to verify."""
 
     async def run(self) -> None:
-        """Go on until cancelled. What fails is told, and tried again."""
+        """Run until cancelled. A failure is reported, and the work is retried."""
         try:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._prove_on())
@@ -104,7 +106,7 @@ class ContinuousBackup:
                     with self._told(NEWS):
                         await self._write()
                         self._has_begun.set()
-                    # The wait for a cluster or a place that does not answer is no work.
+                    # The wait for a cluster or a place that does not answer does not count as work.
                     worked_s = max(0.0, self._read_s - started_s)
                     with self._told("backup of users"):
                         await self._store_access()
@@ -130,7 +132,7 @@ class ContinuousBackup:
                 self._is_in_doubt = False
                 chain, listing = await asyncio.to_thread(self._archive.to_go_on)
                 self._note_read()
-                # The news of a crash may have replaced the fault that the last writer had found.
+                # The report of a crash may have replaced the fault that the last writer had found.
                 self._owes_proof |= bool(listing.faults) and not self._has_begun.is_set()
                 if chain is None:
                     await self._check_place(was_empty=not listing.files)
@@ -219,7 +221,7 @@ class ContinuousBackup:
         return await self._tidied(chain, now_ms)
 
     def _renewed(self, chain: Chain) -> Chain:
-        """Return the chain that begins with the documents that were written again; the one before, if that failed."""
+        """Return the chain that begins with the new full backup; the previous chain, if that backup failed."""
         task, self._next, backups = self._next, None, chain.backups
         assert task is not None
         with self._told(FULL):
@@ -322,7 +324,7 @@ class ContinuousBackup:
 
     @contextmanager
     def _told(self, what: str) -> Iterator[None]:
-        """Tell what fails inside; it is tried again later."""
+        """Report a failure in the block. The work is retried later."""
         try:
             yield
         except (RaftdocError, ArchiveFault, OSError) as error:

@@ -26,33 +26,33 @@ BATCH_BYTES: Final = 4 << 20
 ROUND_S: Final = 1.0
 """How long a copy that follows waits before it asks for the next changes."""
 NOTE_S: Final = 5.0
-"""How long one has to wait at least between two notes of how far a copy has come."""
+"""The least time between two notes of a copy's progress."""
 LAST_LOOK_S: Final = 5.0
 """How long a finished copy waits for its database. The application pauses meanwhile."""
 ADVICE_S: Final = 2.0
 """The same, to learn whether the database has a schedule of backups."""
 RENAME: Final = "rename"
 REMAKING: Final = frozenset({"drop", RENAME})
-"""Another collection has the name then, in the copy without what it has to have."""
+"""After these operations another collection has the name, and the copy lacks that one's options and indexes."""
 COMPACTED: Final = "compacted"
 GONE: Final = frozenset({COMPACTED, "database_replaced", "invalid_cursor"})
-"""What follows the last note cannot be had."""
+"""The errors that say that the changes after the last note are gone."""
 
 
 class State(NamedTuple):
-    """How far a copy has come: its note in the cluster."""
+    """The progress of a copy, as its note in the cluster stores it. The names of the fields are a format."""
 
     cluster: str
     database: str
     """What is copied, and from which cluster."""
     parts: int | None
-    """How many were asked for."""
+    """The number of shards that was asked for."""
     token: str = ""
-    """The feed goes on behind it."""
+    """The feed resumes after this token."""
     last: Sequence[Any] | None = None
-    """The collection and the id of the last document that the feed has told by then, before it has told all."""
+    """The collection and the id of the last document that the feed has sent, while more are to come."""
     has_all: bool = False
-    """The feed has told all documents: only changes follow."""
+    """Whether the feed has sent all documents, so that only changes follow."""
 
 
 class Batch(list["Record"]):
@@ -74,7 +74,7 @@ class Batch(list["Record"]):
 
 
 async def backup_destination(client: AsyncClient, database: str) -> str | None:
-    """Return where the scheduled backups of a database go; None: it has none, or its cluster does not tell."""
+    """Return where the scheduled backups of a database go; None: it has none, or its cluster does not say."""
     options = CallOptions(timeout_s=ADVICE_S)
     try:
         return (await client.call("GET", f"/v1/dbs/{database}/backup", options)).member("to", str)
@@ -118,8 +118,8 @@ async def fill(
             )
             raise
     await new.keep_changes(copy.changes)
-    # Safety: from now on nodes delete what is due. Earlier, they would go by dates and indexes that the database has
-    # changed since, and the feed does not tell those documents again.
+    # Safety: from now on nodes delete expired documents. Earlier, they would go by dates and indexes that the database
+    # has changed since, and the feed does not send those documents again.
     await new.publish()
     if follow_until is not None:
         progress.say("")
@@ -132,8 +132,8 @@ async def _first_copy(
 ) -> Copy:
     """Return a copy that is equal to a state of the database.
 
-    An attempt that was broken off goes on, if the changes since then are still kept. One into parts begins anew when a
-    collection is renamed. One that has all documents gives way only to the database that it has them from.
+    An interrupted attempt resumes if the changes since then are still kept. A sharded copy starts again when a
+    collection is renamed. An attempt that has all documents is replaced only by a copy of the same database.
     """
     note, taking = await new.left(), Taking(client, database)
     state = State(await taking.cluster_id(), database, parts)
@@ -160,7 +160,7 @@ async def _first_copy(
             # Safety: this ends an earlier attempt that still runs, so it comes before any document is deleted.
             async with new:
                 if left is not None and left.last:
-                    # The feed tells what is behind it again, so the copy goes back to the documents of its note.
+                    # The feed sends the later documents again, so the copy goes back to the state of its note.
                     await new.cut_back(*left.last)
                 await copy.make_equal()
             return copy
@@ -177,7 +177,7 @@ async def _first_copy(
 
 
 class Copy:
-    """Does in a new database what a feed tells, and notes how far that has come."""
+    """Applies the records of a feed to a new database, and notes the progress."""
 
     def __init__(
         self, client: AsyncClient, state: State, new: NewDatabase, progress: Progress, *, is_in_order: bool
@@ -193,7 +193,7 @@ class Copy:
         self.taking = self._read_anew()
         self.record_count = 0
         self.document_count = 0
-        """Of the moment that was compared last."""
+        """The number of documents in the state that was compared last."""
         self.changes: dict[str, Any] | None = None
         """The settings of the change log then."""
         self._digests: dict[str, str] = {}
@@ -228,9 +228,9 @@ class Copy:
         end = await self.take_until(await find_end() if self._state.has_all else None, find_end)
         self.progress.say("comparing")
         await self.new.check(checksums)
-        # The feed does not tell of a collection that went between the first list and the start of the feed.
+        # The feed does not report a collection that was dropped between the first list and the start of the feed.
         await self.new.drop_others(checksums.keys())
-        # The next attempt must not send old documents again: the rules that come now may refuse them.
+        # The next attempt must not send old documents again: the schemas and indexes that come now may refuse them.
         await self._note()
         await self.new.complete(end.collections, self.progress)
         self.document_count = sum(int(checksum.split(SEPARATOR)[1]) for checksum in checksums.values())
@@ -240,7 +240,7 @@ class Copy:
     async def tell_of_later_changes(self) -> None:
         """Warn if documents of the database have changed since `make_equal` began.
 
-        It is no failure: the copy is whole as of its moment, and documents also expire while nobody writes.
+        This is not a failure: the copy is complete as of its time, and documents also expire without writes.
         """
         database, options = self._state.database, CallOptions(timeout_s=LAST_LOOK_S, consistency="linearizable")
         try:
@@ -256,7 +256,7 @@ class Copy:
             )
 
     async def take_until(self, end: End | None, find_end: Callable[[], Awaitable[End]] | None = None) -> End:
-        """Do what the feed tells up to an end, and return that: see `Taking.records_until`."""
+        """Apply the records of the feed up to an end, and return that end: see `Taking.records_until`."""
         batch = Batch()
         async for record in self.taking.records_until(end, find_end):
             # Everything else may be done twice. So there is a note before a rename, and one behind it.
@@ -284,7 +284,7 @@ class Copy:
         told = [each for each in batch if each.is_of_snapshot]
         last = (told[-1].collection, told[-1].id) if told else self._state.last
         self._state = self._state._replace(token=self.taking.token, last=None if has_all else last, has_all=has_all)
-        # The documents of several parts come side by side: nobody could tell which ones are behind a note.
+        # The documents of several shards are interleaved, so a note could not say which ones follow it.
         is_in_order = has_all or (bool(batch) and self._is_in_order)
         if is_before_rename or batch.ends_with_rename or (is_in_order and time.monotonic() - self._noted_s >= NOTE_S):
             await self._note()
@@ -313,7 +313,7 @@ def _remade(end: End, record: Record) -> End:
 async def follow(copy: Copy, ended: asyncio.Event) -> None:
     """Bring a copy from one state of its database to the next, until `ended` is set.
 
-    The feed tells nothing of indexes and rules. They are looked up with each state, and follow behind its documents.
+    The feed does not report indexes and schemas. They are looked up with each state, and applied after its documents.
     """
     known: End | None = None
     is_built, is_told = True, False
@@ -323,7 +323,7 @@ async def follow(copy: Copy, ended: asyncio.Event) -> None:
         if known is None or not have_same_forms(known.collections, end.collections) or copy.new.has_lifted:
             await copy.new.align(end.collections)
             is_built = False
-        # Moments are shown in whole seconds, so the one that is told has to be a round behind the last change.
+        # Times are shown in whole seconds, so the reported one must be a round later than the last change.
         if copy.record_count > count:
             copy.progress.say(f"following, as of {shown_time(end.time_ms)}")
             is_told = False

@@ -15,7 +15,7 @@ URL: Final = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*://")
 
 
 def open_destination(place: str, key_file: Path | None = None, *, is_new: bool = False) -> Target:
-    """Return where files lie: a folder, or an object store. `is_new` creates a missing folder.
+    """Return the target for a folder or an object store. `is_new` creates a missing folder.
 
     Raises:
         OSError: there is no such folder, or the key cannot be read.

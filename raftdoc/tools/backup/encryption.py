@@ -1,4 +1,4 @@
-"""Encrypts what lies in a target: AES-256-GCM by the `cryptography` package, each file with its name and a new nonce.
+"""Encrypts the files of a target: AES-256-GCM by the `cryptography` package, each file with its name and a new nonce.
 
 The names and sizes of files stay visible.
 """
@@ -27,7 +27,7 @@ OVERHEAD_BYTES: Final = len(MAGIC) + NONCE_BYTES + 16
 
 
 class Sealed:
-    """A target whose files only somebody with the key can read."""
+    """A target whose files can be read only with the key."""
 
     def __init__(self, target: Target, key: bytes) -> None:
         self._target = target
@@ -86,7 +86,7 @@ def read_key(path: Path) -> bytes:
 
     Raises:
         OSError: it cannot be read.
-        InvalidRequest: it holds none.
+        InvalidRequest: it holds no key.
     """
     try:
         key = base64.b64decode(path.read_text(encoding="ascii").strip(), validate=True)

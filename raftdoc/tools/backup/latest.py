@@ -1,7 +1,7 @@
-"""What documents are at the end of records that are read backwards: what was said last of each one.
+"""Finds the last version of each document in records that are read backwards.
 
-So each document is restored once, as it is to be, into a database that does not have it yet. What is remembered is what
-has changed, not what is there: documents that a feed found have only removals before them.
+So each document is restored once, as it is to be, into a database that does not have it yet. Only changed documents are
+remembered, not all: a document of the feed's initial snapshot has only removals before it.
 """
 
 from __future__ import annotations
@@ -25,8 +25,9 @@ class Latest:
         self._changed: set[str] = set()
         """The collections that have something in the table, by their names at the end."""
         self._names: dict[str, str | None] = {}
-        """What a collection is called at the end, by its name at the place that was reached, if these differ. None: it
-        was dropped, so nothing counts that was said before."""
+        """What a collection is called at the end, by its name at the current record, if these differ. None: it
+        was dropped, so no earlier record counts.
+        """
 
     def __enter__(self) -> Self:
         return self
@@ -63,7 +64,7 @@ class Latest:
         return [record for key, record in zip(keys, records, strict=True) if key not in later]
 
     def _last(self, record: Record) -> Record | None:
-        """Return a change that says what its document is at the end, with the collection as it is called there."""
+        """Return a change if it is the last one of its document, with the final name of its collection."""
         name = self._names.get(record.collection, record.collection)
         if record.operation == "rename":
             # What had the new name before was dropped.

@@ -90,7 +90,7 @@ def verify_backups(archives: Iterable[Archive]) -> int:
                 faults += [f"{error}: the backups {moments} {verdict}", *ways_around(archive, listing, error.backup)]
                 continue
             except ArchiveFault as error:
-                # The others may be what is left.
+                # Verify the other chains too: they may be all that is left.
                 faults.append(f"{error}: the backups {moments} {_verdict_on(archive, chain)}")
                 continue
             show(f"{archive.database}: {counted(len(chain.backups), 'backup')} verified, {moments}")
@@ -102,7 +102,7 @@ def _verdict_on(archive: Archive, chain: Chain) -> str:
     """Return what it means that a chain has failed its verification."""
     with suppress(OSError):
         if not archive.has(chain):
-            # A share that went away looks the same, so this is no success.
+            # A share that went away looks the same, so this is not a success.
             return "disappeared while they were read: if a prune or a schedule has deleted them, verify again"
     return "bring nothing back as it was"
 
@@ -129,7 +129,7 @@ def prune_backups(archive: Archive, keep_ms: int) -> int:
 
 
 def _listing_of(archive: Archive) -> Listing:
-    """Return what is there. It is a fault that there is no backup at all."""
+    """Return the listing of an archive. Having no backup at all counts as a fault."""
     listing = archive.listing()
     if unfinished := listing.unfinished:
         complain(unfinished)

@@ -1,4 +1,4 @@
-"""What a backup says of itself: its files with their checksums, and what the database had at its end."""
+"""The manifest of a backup: its files with their checksums, and what the database had at its end."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from raftdoc.tools.backup.renames import Rename
 FORMAT: Final = 1
 MANIFEST: Final = "manifest.json"
 NAME: Final = re.compile(r"\d{8}T\d{9}Z-[0-9a-f]{6}-(base|more)")
-"""Of the folder of a backup."""
+"""The pattern of the name of a backup's folder."""
 HOME: Final = "home"
 WHOLE: Final = "0"
-"""The place of a database without parts."""
+"""The `Record.place` of a database without shards."""
 TIME_STOP_MS: Final = 253_402_300_800_000
 """The year 10000, which has no date in Python."""
 COLLECTION_ID_STOP: Final = 1 << 32
@@ -31,23 +31,23 @@ class ArchiveFault(Exception):
 
 
 class Damaged(ArchiveFault):
-    """What a file holds is not what was written. No key and no other release can read it."""
+    """A file's content is not what was written. Neither another key nor another release can read it."""
 
 
 class Unread(ArchiveFault):
-    """The place has not handed a file out, and does not say that it is missing. The file may be whole."""
+    """The destination did not return a file, but does not say that it is missing. The file may be intact."""
 
 
 class Unopened(Unread):
-    """The key does not open it. It may be whole, but another attempt does not help."""
+    """The key does not open a file. The file may be intact, but a retry does not help."""
 
 
 class Locked(ArchiveFault):
-    """It is encrypted, and no key was given."""
+    """A file is encrypted, and no key was given."""
 
 
 class Undecrypted(OSError):
-    """The place has handed a file out, but the key does not open it."""
+    """The destination returned a file, but the key does not open it."""
 
 
 class StoredFile(NamedTuple):
@@ -101,7 +101,7 @@ class SharedCollections:
 
 
 class ConsistentSnapshot(NamedTuple):
-    """One moment over all parts of a database."""
+    """One point in time across all shards of a database."""
 
     time_ms: int
     positions: dict[str, int]
@@ -109,10 +109,10 @@ class ConsistentSnapshot(NamedTuple):
 
 
 class Manifest(NamedTuple):
-    """What a backup is. Times are milliseconds since 1970, by the cluster's clock."""
+    """The description of a backup. Times are milliseconds since 1970, by the cluster's clock."""
 
     name: str
-    """Of its folder."""
+    """The name of its folder."""
     database: str
     cluster: str
     release: str
@@ -124,28 +124,29 @@ class Manifest(NamedTuple):
     """The first moment that it can bring back."""
     until_ms: int
     position: int
-    """The last one in it."""
+    """The position of its last record."""
     revision: int
-    """The highest that a document had."""
+    """The highest revision that a document had."""
     token: str
-    """With it the feed goes on."""
+    """The token with which the feed resumes."""
     collections: tuple[StoredCollection, ...]
     files: tuple[StoredFile, ...]
     cuts: tuple[ConsistentSnapshot, ...] = ()
-    """Of a database with parts: the moments that it can bring back; the last one is its end. `position` is then that of
-    home."""
+    """For a sharded database: the consistent snapshots that it can restore. The last one is its end. `position` is then
+    that of the primary shard.
+    """
     behind: dict[str, int] | None = None
-    """Of a database with parts: what `after` is in each. None: it has all documents."""
+    """For a sharded database: `after` for each shard. None: it is a full backup."""
     renames: tuple[Rename, ...] = ()
-    """Of collections, in their order. `collections` has the names at the end."""
+    """The renames of collections, in their order. `collections` has the names at the end."""
     changes: dict[str, Any] | None = None
     """The settings of a change log that stays on: `{"keep": "7d", "old": true}`. None: it follows its readers."""
     origin: str = ""
-    """Tells the database from others that had its name: its group, and when it was created."""
+    """Distinguishes the database from others that had its name: its group, and when it was created."""
     rank_ms: int = 0
     """Its history counts as ending no earlier than this, whatever the clocks say. See `chains.rank_of_base`."""
     is_manual: bool = False
-    """A user has asked for it. Its end comes back exactly, also when other backups take its place: see `chains`."""
+    """A user has asked for it. Its end comes back exactly, also when other backups replace it: see `chains`."""
 
     @property
     def history(self) -> tuple[str, str, int]:
@@ -279,6 +280,6 @@ def _check(manifest: Manifest) -> None:
 
 
 def shown_time(time_ms: int) -> str:
-    """Return a moment as it can be given back: 2026-12-19T22:40:00.123Z."""
+    """Return a time in the form that `--at` takes: 2026-12-19T22:40:00.123Z."""
     moment = datetime.fromtimestamp(time_ms // 1000, UTC)
     return f"{moment:%Y-%m-%dT%H:%M:%S}.{time_ms % 1000:03}Z"

@@ -1,6 +1,6 @@
-"""A database that is being filled with the documents of an earlier one, or of one elsewhere.
+"""`NewDatabase`: a database that a restore or a copy is filling.
 
-It has its name only when it holds all that it has to. Until then it is called NAME.restoring, nobody else uses it,
+It gets its name only when it is complete. Until then it is called NAME.restoring, no other client uses it,
 and nothing expires in it. The cluster has a note of how far it has come, so that another attempt goes on there.
 The note also names the attempt that fills it: the cluster refuses the writes of any other one.
 """
@@ -53,13 +53,13 @@ CREATED_AT_ONCE: Final = 1000
 PAUSE_S: Final = 0.5
 VIOLATION: Final = "schema_violation"
 PASSING: Final = frozenset({HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT})
-"""Of a line of a bulk that has met a change of the leader, or a busy node: nothing is wrong with its document."""
+"""The statuses of a bulk line that met a leader change or a busy node: nothing is wrong with its document."""
 ONE_PART_ONLY: Final = "one_part_only"
 NO_DATABASE: Final = "database_not_found"
 
 
 class CannotFollow(ArchiveFault):
-    """A feed tells something that the new database cannot do."""
+    """The new database cannot apply a record of the feed."""
 
 
 class Rule(NamedTuple):
@@ -82,7 +82,7 @@ class Refused(ArchiveFault):
 
 
 def name_with(name: str, ending: str) -> str:
-    """Return the name of a database with an ending. Of a long one, a hash takes the place of what is too much."""
+    """Return the name of a database with a suffix. If that is too long, a hash replaces the end of the name."""
     if len(name) + len(ending) <= NAME_LENGTH_MAX:
         return name + ending
     rest = f"-{hashlib.sha256(name.encode()).hexdigest()[:8]}{ending}"
@@ -90,7 +90,7 @@ def name_with(name: str, ending: str) -> str:
 
 
 class NewDatabase:
-    """Use it in `async with`: then nothing is still being sent when an attempt fails."""
+    """A database that is being filled. Use it in `async with`, so that no request stays in flight after a failure."""
 
     def __init__(self, client: AsyncClient, name: str) -> None:
         self._client = client
@@ -133,14 +133,14 @@ class NewDatabase:
         left, self._under_way = self._under_way, set()
         for task in left:
             task.cancel()
-        # One may still fail. Its error is taken, or asyncio would print it.
+        # One may still fail. Its error is retrieved, or asyncio would print it.
         await asyncio.gather(*left, return_exceptions=True)
 
     async def left(self) -> dict[str, Any] | None:
         """Return the note of an attempt that was broken off; None: there is none.
 
         Raises:
-            Conflict: there is a database of this name, or one of somebody else's in the place of the new one.
+            Conflict: a database of this name exists, or an unrelated one has the temporary name.
         """
         with suppress(NotFound), self._naming_roles():
             await self._client.call("GET", f"/v1/dbs/{self.name}", self._options)
@@ -153,7 +153,7 @@ class NewDatabase:
             self._has_shards = info["options"].get("parts", 1) > 1
             note: dict[str, Any] | None = info["options"].get("restoring")
             if note is None and await self._collections():
-                # Only an empty one can be what an attempt has left that was broken off at once.
+                # Without a note, only an empty database can be what an interrupted attempt has left.
                 detail = f"there is a database {self.stored_name} with documents, which would be deleted: rename it"
                 raise Conflict(detail, code="conflict")
             if note is not None:
@@ -178,7 +178,7 @@ class NewDatabase:
 
     @contextmanager
     def advising(self) -> Iterator[None]:
-        """Add to an error that may pass how the user goes on, if the database was begun."""
+        """Add to a temporary error how the user can resume, if the database was begun."""
         try:
             yield
         except RaftdocError as error:
@@ -192,7 +192,7 @@ class NewDatabase:
     def refuse_to_replace(self, reason: str) -> NoReturn:
         """Raise ArchiveFault in the place of `create`: a copy with all documents is there, and cannot go on.
 
-        It may be all that is left of its database, and a supervisor starts a command again without asking anybody.
+        It may be all that is left of its database, and a supervisor starts a command again without asking the operator.
         """
         raise ArchiveFault(
             f"{self.stored_name} is a copy with all documents, and may be the only one that is left. It stays as it "
@@ -230,7 +230,7 @@ class NewDatabase:
         await self._make(collection.name, {"whole": True} if is_whole else collection.options)
 
     async def _make(self, collection: str, options: Mapping[str, Any]) -> None:
-        """Create a collection, if it is not there, with what says how its documents are spread."""
+        """Create a collection, if it is missing, with the options that say how it is sharded."""
         spreading = {name: value for name, value in options.items() if name in SPREADING}
         try:
             await self._send_call("PUT", f"/collections/{collection}", orjson.dumps(spreading))
@@ -243,13 +243,13 @@ class NewDatabase:
     async def _make_before_documents(self, collection: str) -> None:
         """Create a collection that is new in the database that is copied.
 
-        Its first document would create it without options, and nobody can say later how it is spread.
+        Its first document would create it without options, and its sharding cannot be changed later.
         """
         if self.options_of is not None and collection not in self._made:
             await self._make(collection, await self.options_of(collection))
 
     async def note(self, note: Mapping[str, Any]) -> None:
-        """Have the next attempt go on here: everything that was sent is stored first."""
+        """Store the point at which the next attempt resumes. Everything that was sent is stored first."""
         await self.settle()
         await self._send_note(note)
 
@@ -285,7 +285,7 @@ class NewDatabase:
             await self._shut_out_late_writes()
             self._may_have_name = True
             await self._send_call("POST", "/rename", orjson.dumps({"to": self.name}))
-        # If an answer was lost, it has its name already; if somebody has deleted it, this says so.
+        # If an answer was lost, it has its name already; if it was deleted, this says so.
         named = await self._client.call("GET", f"/v1/dbs/{self.name}", self._options)
         if self._created_ms is not None and named.member("created_ms", int) != self._created_ms:
             self._give_way()
@@ -298,7 +298,7 @@ class NewDatabase:
             )
 
     async def give_up(self) -> None:
-        """Delete the database, which nobody has seen."""
+        """Delete the database, which no client has seen."""
         with suppress(NotFound):
             await self._send_call("DELETE", "")
 
@@ -333,17 +333,17 @@ class NewDatabase:
         """Wait until all documents are stored, or until no more than `left` requests are under way."""
         while len(self._under_way) > left:
             done, self._under_way = await asyncio.wait(self._under_way, return_when=asyncio.FIRST_COMPLETED)
-            # It takes the errors of all, and raises the first.
+            # It retrieves the errors of all, and raises the first.
             await asyncio.gather(*done)
 
     async def take(self, records: Sequence[Record]) -> None:
-        """Do what a feed tells, in its order."""
+        """Apply the records of a feed in their order."""
         for is_of_snapshot, run in groupby(records, key=attrgetter("is_of_snapshot")):
             store = self.add if is_of_snapshot else self._send_lifting
             await store(list(run))
 
     async def _send_lifting(self, batch: Sequence[Record]) -> None:
-        """Do what records say, and take away the rules that refuse them."""
+        """Apply records, and remove any schema or index that refuses them."""
         lifted: set[Rule] = set()
         while True:
             try:
@@ -351,14 +351,14 @@ class NewDatabase:
             except Refused as refusal:
                 if refusal.rule is None or refusal.rule in lifted:
                     raise
-                # The database took them, so it did not have this rule then. Its rules of now must wait for the feed:
+                # The source accepted them, so it did not have this rule then. Its current rules must wait for the feed:
                 # they may refuse the documents too, or belong to another collection that has got the name.
                 await self._lift(refusal.rule)
                 lifted.add(refusal.rule)
                 batch = refusal.records
 
     async def send(self, batch: Sequence[Record]) -> None:
-        """Do what records say: for each document only the last one, so their order no longer matters.
+        """Apply records: for each document only the last one, so their order no longer matters.
 
         Raises:
             Refused: some documents do not fit into the database as it is.
@@ -513,8 +513,8 @@ class NewDatabase:
     async def complete(self, collections: Collection[StoredCollection], progress: Progress) -> None:
         """Give the collections their options and indexes, now that all documents are there.
 
-        An index that cannot be built is told, and keeps nobody from the documents: they may be of a moment before the
-        index was there, with values that it does not take, or it failed in the earlier database too.
+        An index that cannot be built is reported, and does not fail the restore. The documents may be older than the
+        index, with values that it rejects; or it failed in the earlier database too.
         """
         for name in await self.align(collections):
             complain(
@@ -530,7 +530,7 @@ class NewDatabase:
                     complain(f"the index {index['name']} of {name} cannot be built: {index['failure']}")
 
     async def align(self, collections: Iterable[StoredCollection]) -> list[str]:
-        """Give collections these options and these indexes, and no others; return those that are spread in another way.
+        """Give collections these options and these indexes, and no others; return those that are sharded differently.
 
         Raises:
             CannotFollow: this database has parts, and cannot have a unique index.
@@ -562,7 +562,7 @@ class NewDatabase:
             if outdated := [name for name in left if name not in kept]:
                 for name in outdated:
                     await self._delete(f"{path}/indexes/{name}")
-                # Safety: a late deletion would take the next index of this name away.
+                # Safety: a late deletion would delete the next index of this name.
                 await self._shut_out_late_writes()
             try:
                 for index in missing:
@@ -647,7 +647,7 @@ def naming_too_large(collection: str, records: Sequence[Record]) -> Iterator[Non
 
 
 def bulk_line(record: Record) -> bytes:
-    """Return the line of a bulk that does what a record says."""
+    """Return the line of a bulk that applies a record."""
     id = orjson.dumps(record.id)
     if record.operation in REMOVING or record.document is None:
         return b'{"delete":{"_id":%b}}\n' % id

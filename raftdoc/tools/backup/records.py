@@ -18,9 +18,9 @@ TOKEN: Final = b',"token":"'
 BATCH_BYTES: Final = 4 << 20
 BATCH_RECORDS: Final = 8000
 ORDINAL_MAX: Final = (1 << REVISION_ORDINAL_BITS) - 1
-"""Of the position at the end of an entry. No change has it."""
+"""The ordinal of the position at the end of an entry. No change has it."""
 NUMBER_BITS: Final = 64
-"""Of a time and of a revision, without a sign."""
+"""The width of a time and of a revision, without a sign."""
 REMOVING: Final = frozenset({"delete", "drop"})
 
 
@@ -32,9 +32,9 @@ class Record(NamedTuple):
     id: Any
     time_ms: int
     place: str
-    """Of the part that tells it: `home`, or the first place in the part. Without parts it is 0."""
+    """The shard that sent it: `home` for the primary shard, or the first hash of the shard. Without shards it is 0."""
     position: int
-    """In the history of that part."""
+    """The position in the history of that shard."""
     revision: int
     document: bytes | None
     """Its JSON as it was stored; None: it is gone."""
@@ -43,8 +43,9 @@ class Record(NamedTuple):
 
     @property
     def is_of_snapshot(self) -> bool:
-        """Whether this is a document as a feed found it. Only removals of it can come before that; a change
-        may have any others before it."""
+        """Whether this is a document of the feed's initial snapshot. Only removals of it can come before that; a change
+        may have any others before it.
+        """
         return self.position & ORDINAL_MAX == ORDINAL_MAX
 
 
@@ -69,10 +70,10 @@ def in_batches(records: Iterator[Record]) -> Iterator[list[Record]]:
 
 
 def parse_record(line: bytes) -> Record:
-    """Return what a line says.
+    """Return the record in a line.
 
     Raises:
-        ValueError, KeyError: it is no record.
+        ValueError, KeyError: the line is not a record.
     """
     try:
         record = _record_of(line)
@@ -107,7 +108,7 @@ def _cut(line: bytes) -> tuple[dict[str, Any], bytes | None]:
     at = line.find(DOCUMENT)
     while at >= 0:
         # No text can hold these bytes: its quotes would be escaped. An `_id` can have a member of this name, and then
-        # what stands in front of it is no JSON.
+        # what stands in front of it is not JSON.
         with suppress(orjson.JSONDecodeError):
             return orjson.loads(line[:at] + b"}"), line[at + len(DOCUMENT) : -1]
         at = line.find(DOCUMENT, at + 1)

@@ -1,4 +1,4 @@
-"""Brings documents back from a backup: a whole database as a new one, or single ones into the living database."""
+"""Restores from a backup: a whole database as a new one, or single documents into the live database."""
 
 from __future__ import annotations
 
@@ -30,21 +30,21 @@ from raftdoc.tools.console import complain, counted
 from raftdoc.tools.progress import Progress
 
 END: Final = (1 << 63) - 1
-"""Behind every position."""
+"""A position after all others."""
 NOTE_S: Final = 5.0
-"""How long one has to wait at least between two notes of how far a restore has come."""
+"""The least time between two notes of a restore's progress."""
 
 
 class Goal(NamedTuple):
-    """What a restore brings back, and how far it has come: its note in the cluster."""
+    """What a restore restores, and its progress, as its note in the cluster stores it. The field names are a format."""
 
     database: str
     parts: int | None
-    """How many were asked for."""
+    """The number of shards that was asked for."""
     base: str
     """Name of the backup of all documents."""
     positions: dict[str, int]
-    """The last one that counts, in each part."""
+    """The last position that counts, in each shard."""
     at_ms: int | None
     """The moment that was asked for; None: the last one."""
     time_ms: int
@@ -52,7 +52,7 @@ class Goal(NamedTuple):
     changes: dict[str, int]
     """All that changed in a part from this position on is restored."""
     files: int = 0
-    """Of the base: so many of its files are restored, from the last one on."""
+    """The number of files of the base that are restored, counted from the last one."""
 
 
 class Restored(NamedTuple):
@@ -134,7 +134,7 @@ async def restore(
         # The backup that gave the first attempt its options and indexes may be lost by now.
         tell_of_doubts(listing, moment, at_ms)
     elif not is_drill:
-        # That attempt may be long ago, and who asks for the last moment does not expect an earlier one.
+        # That attempt may be long ago, and a user who asks for the last moment does not expect an earlier one.
         complain(
             f"the restore that was broken off goes on, with {archive.database} as it was at "
             f"{shown_time(goal.time_ms)}: to begin anew, delete {new.stored_name}"
@@ -165,7 +165,7 @@ def tell_of_doubts(listing: Listing, moment: RestorePoint, at_ms: int | None) ->
 
 
 def _without_later_expiry(collection: StoredCollection, moment: RestorePoint) -> StoredCollection:
-    """Return a collection without the indexes that delete documents and that a moment may not have had; tell of them.
+    """Return a collection without the indexes that delete documents and that a moment may not have had; report them.
 
     The indexes are known only at the ends of backups. One is certain if the ends before and behind the moment have it,
     and it was not created anew between them. Any other may delete what is to come back.
@@ -196,7 +196,7 @@ def _has_index(backup: Manifest, collection: StoredCollection, index: dict[str, 
 def _goal_left(
     database: str, listing: Listing, at_ms: int | None, parts: int | None, note: dict[str, Any] | None
 ) -> tuple[Goal | None, RestorePoint | None]:
-    """Return what an earlier attempt was after, and where that is; None: this one begins anew."""
+    """Return the goal and the restore point of an earlier attempt; None: this attempt starts from the beginning."""
     if note is None or note.keys() != set(Goal._fields) or note["database"] != database:
         return None, None
     goal = Goal(**note)
@@ -241,7 +241,7 @@ async def _fill(
             if time.monotonic() - noted_s >= NOTE_S:
                 await new.note(goal._asdict())
                 noted_s = time.monotonic()
-    # The next attempt must not send documents again: the rules that come now may refuse them.
+    # The next attempt must not send documents again: the schemas and indexes that come now may refuse them.
     await new.note(goal._asdict())
     if detail := digests.difference():
         fault = (
@@ -289,7 +289,7 @@ def newest_of(backups: Iterable[tuple[Manifest, Iterator[Record]]], names: Seque
 
 
 async def put_back(client: AsyncClient, database: str, record: Record) -> None:
-    """Write a document as it was, over what is there."""
+    """Write a document as it was, replacing the current version."""
     assert record.document is not None, record
     options = CallOptions(timeout_s=WRITE_TIMEOUT_S)
     path = f"/v1/dbs/{database}/collections/{record.collection}/bulk"

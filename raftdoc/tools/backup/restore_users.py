@@ -28,10 +28,11 @@ WAVES_MIN: Final = 10
 async def restore_users(
     connect: Callable[[], AsyncClient], target: Target, at_ms: int | None, destination: str
 ) -> None:
-    """Set everything as it was; who is not in the backup stays, and so does the user who restores.
+    """Set everything as it was. Users that the backup lacks stay, and so does the user who restores.
 
     Raises:
-        ArchiveFault: there is nothing, or nobody who could go on: the cluster is open.
+        ArchiveFault: there is no copy; or the cluster has no administrator yet, so the first user would lock this
+            command out.
         Refused: the first refusal of a role, a user, a token or a schedule, after all others were set.
     """
     state, before = access_at(target, at_ms)
@@ -57,7 +58,7 @@ async def restore_users(
         has_passwords = any("keys" in user for user in state["users"])
         without = set() if has_passwords else {user["name"] for user in users}
         if without:
-            # A user who was there already keeps his password.
+            # An existing user keeps the password.
             without -= {user["name"] for user in await client.users() if user["has_password"]}
     restored = {"role": roles, "user": users, "token": tokens, "schedule": schedules}
     counts = ", ".join(counted(len(each), what) for what, each in restored.items())
@@ -126,7 +127,8 @@ async def _has_schedule(
     }
     running = next((each for each in await client.backups() if each["database"] == database), None)
     is_shorter = running is not None and _keep_ms(running) > keep_ms
-    # Safety: backups would be deleted for good: by a shorter time, and by a named one those from before the schedule.
+    # Safety: backups would be deleted for good. A shorter `keep` deletes older ones, and any explicit `keep` deletes
+    # those from before the schedule.
     left_out = periods.pop("keep", None) if is_shorter or longer.get("spares_earlier") else None
     try:
         begun = await client.schedule_backup(database, schedule["to"], **periods)

@@ -17,11 +17,13 @@ from raftdoc.errors.panics import is_panic
 
 SCHEMES: Final = tuple(f"{scheme}://" for scheme in (*STORES, "memory"))
 PATIENCE: Final[Any] = {"max_retries": 5, "retry_timeout": timedelta(seconds=30)}
-"""Who writes backups tries again by himself, and says meanwhile why."""
+"""Few retries: the writer of backups retries by itself, and reports the reason meanwhile."""
 PART_BYTES: Final = 5 << 20
-"""A longer file goes to the store in parts of this size."""
+"""A longer file goes to the store in pieces of this size."""
 PARTS_AT_ONCE: Final = 2
-"""Of a long file. They share the line, and each has to arrive in time (`server.config.STORE_TIMES`)."""
+"""The pieces of a long file that are sent at once. They share the network, and each has to arrive in time
+(`server.config.STORE_TIMES`).
+"""
 MISSING: Final = "object stores need an extra: in a clone of raftdoc, run pip install '.[backup]'"
 ABSENT: Final = "raftdoc-never-writes-this.file"
 PROXY: Final = "check whether a proxy answers in place of the store"
@@ -31,7 +33,7 @@ UNUSABLE: Final = (
 
 
 class ObjectStore:
-    """A target; see `target.Target`. Stores are durable when they answer."""
+    """An object store as a target; see `target.Target`. A write is durable when the store confirms it."""
 
     def __init__(self, url: str) -> None:
         """Open the store at a URL.
@@ -102,7 +104,7 @@ class ObjectStore:
             with self._told():
                 self._library.put(self._store, name, data, chunk_size=PART_BYTES, max_concurrency=PARTS_AT_ONCE)
         except OSError:
-            # Only the answer may be lost. A store that has joined the parts can refuse to do it again (NoSuchUpload).
+            # Only the answer may be lost. A store that has joined the pieces can refuse to do it again (NoSuchUpload).
             if len(data) > PART_BYTES and self._has(name, data):
                 return
             raise
@@ -113,7 +115,7 @@ class ObjectStore:
             raise OSError(f"{self._url} has not stored {name}: {PROXY}")
 
     def _has(self, name: str, data: bytes) -> bool:
-        """Return whether the store hands out a file with exactly these bytes."""
+        """Return whether the store returns a file with exactly these bytes."""
         try:
             return self.read(name) == data
         except OSError:

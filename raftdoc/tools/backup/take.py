@@ -1,4 +1,4 @@
-"""Takes a backup: reads the feed of a database, and writes what it tells to files."""
+"""Takes a backup: reads the change feed of a database, and writes its records to files."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ from raftdoc.tools.console import complain
 
 NDJSON: Final = "application/x-ndjson"
 END_TIMEOUT_S: Final = 300.0
-"""One moment over all parts needs a quick answer of every leader. Busy ones may need many tries."""
+"""A consistent snapshot needs a quick response from the leader of every shard. Busy ones may need many tries."""
 ENDS_MAX: Final = 10
 """How many states are asked for at most, if collections are dropped all the time."""
 LATER_ENDS_MAX: Final = 3
@@ -48,15 +48,15 @@ LATER_ENDS_MAX: Final = 3
 YOUNG_COLLECTIONS: Final = 16
 """The indexes of so many collections are read and checked before those of the older ones."""
 INFOS_MAX: Final = 10
-"""How often a database is asked for, if its group is too slow to tell the settings of its change log."""
+"""How often a database is asked for, if its group is too slow to report the settings of its change log."""
 CHECK_TIMEOUT_S: Final = 600.0
 """Every document is read: a million in some seconds."""
 BEHIND_MAX: Final = 1000
-"""Entries that a follower may lack. It tells them as soon as it has them."""
+"""Entries that a follower may lack. It sends them as soon as it has them."""
 RESTORING: Final = ("Raftdoc-Restore", "yes")
 """Lets a request use a database that is being restored."""
 SIGNS: Final = frozenset({"ready", "end", "token"})
-"""What a feed says of itself. There is nothing to be done with it."""
+"""The lines of a feed that are not changes. Nothing has to be done for them."""
 PAUSE_S: Final = 0.5
 LOST_S_MAX: Final = 60.0
 """How long the feed is asked for again when a node or the leader is lost."""
@@ -70,7 +70,7 @@ class End(NamedTuple):
     state: str
     """Its `Raftdoc-Index`."""
     positions: dict[str, int]
-    """The last one in each part: see `Record.place`."""
+    """The last position in each shard: see `Record.place`."""
     time_ms: int
     collections: tuple[StoredCollection, ...]
     changes: dict[str, Any] | None = None
@@ -78,27 +78,27 @@ class End(NamedTuple):
 
     @property
     def position(self) -> int:
-        """The one that tells it from others."""
+        """The position that distinguishes this end from others."""
         return self.positions[HOME if HOME in self.positions else WHOLE]
 
 
 async def read_checksums(client: AsyncClient, database: str, *, is_live: bool = False) -> Answer:
     """Return the answer with the checksums of a database, which may be one that is being restored.
 
-    `is_live`: it is written to, so those of all parts are of one moment.
+    `is_live`: it is written to, so the checksums of all shards come from a consistent snapshot.
     """
     options = CallOptions(timeout_s=CHECK_TIMEOUT_S, consistency="snapshot" if is_live else "linearizable")
     return await client.call("GET", f"/v1/dbs/{database}/checksums", options, database=database, conditions=[RESTORING])
 
 
 def definition_of(index: dict[str, Any]) -> dict[str, Any]:
-    """Return what an index is made of, from what the cluster tells of it."""
+    """Return the definition of an index, from the cluster's description of it."""
     told = ("state", "multikey", "entry_count", "created_ms", "operation", "failure")
     return {name: value for name, value in index.items() if name not in told}
 
 
 def _stored_collection(info: dict[str, Any], indexes: list[dict[str, Any]]) -> StoredCollection:
-    """Return what a backup keeps of a collection, from what the cluster tells of it and of its indexes."""
+    """Return what a backup keeps of a collection, from the cluster's description of it and of its indexes."""
     # Safety: its build may succeed in a restore or a copy. It would then delete documents that the database has kept.
     indexes = [index for index in indexes if "expire_after_s" not in index or index.get("state") != "failed"]
     return StoredCollection(
@@ -115,8 +115,8 @@ def _stored_collection(info: dict[str, Any], indexes: list[dict[str, Any]]) -> S
 
 
 def follower_of(cluster: dict[str, Any], database: str) -> str | None:
-    """Return the follower of a database that is furthest, by what a node tells of the cluster; None: all are behind."""
-    # The last word of a node that hangs may still be the furthest.
+    """Return the most advanced follower of a database in a node's view of the cluster; None: all are behind."""
+    # The last reported index of a hung node may still be the highest.
     down = {member["id"] for member in cluster.get("members", ()) if not member["alive"]}
     for group in cluster["groups"]:
         if group["database"] == database and group.get("part") is None:
@@ -165,7 +165,7 @@ def _has_gone_back(end: End, backup: Manifest) -> bool:
 
 
 class Taking:
-    """Reads what a database has, and what changes in it."""
+    """Reads the documents and the changes of a database from its feed."""
 
     def __init__(
         self,
@@ -176,7 +176,7 @@ class Taking:
         token: str = "",
         manual_beside: Sequence[Manifest] | None = None,
     ) -> None:
-        """`on_record` is told of the number of records so far. With `token`, the feed goes on behind that."""
+        """`on_record` is called with the number of records so far. With `token`, the feed goes on behind that."""
         self._client = client
         self._options = CallOptions(timeout_s=BATCH_TIMEOUT_S)
         self._options_of_end = CallOptions(timeout_s=END_TIMEOUT_S, consistency="snapshot")
@@ -188,14 +188,14 @@ class Taking:
         self._node: str | None = None
         self._is_chosen = False
         self.token = token
-        """The feed goes on behind it."""
+        """The feed resumes after this token."""
         self._places: dict[str, str] = {}
         self._created_ms = 0
-        """When the database was created; known with its places."""
+        """When the database was created; known once its shards are."""
         self._origin = ""
-        """See `Manifest.origin`; known with its places."""
+        """See `Manifest.origin`; known once its shards are."""
         self._changes: dict[str, Any] | None = None
-        """The settings of its change log; known with its places."""
+        """The settings of its change log; known once its shards are."""
 
     async def take(self, target: Target, follows: Manifest | None) -> Manifest:
         """Write what changed behind a backup, or all documents; return what was written.
@@ -235,12 +235,12 @@ class Taking:
         self, target: Target, follows: Manifest | None, end: End | None, *, is_lazy: bool = False
     ) -> Manifest | None:
         """`is_lazy`: nothing is written if no document has changed."""
-        # Safety: all disks may have been put back from images. The feed cannot tell that from every token.
+        # Safety: all disks may have been put back from images. The feed cannot detect that from every token.
         if follows is not None and end is not None and _has_gone_back(end, follows):
             detail = f"{self._database} was replaced, or has lost changes that its last backup has"
             raise InvalidRequest(detail, code="database_replaced")
         base = None if follows is None else follows.base_name
-        # Safety: if it gets damaged, only its name tells that it is later. The clock may have gone back.
+        # Safety: if it gets damaged, only its name shows that it is later. The clock may have gone back.
         begun_ms = _now_ms() if follows is None else max(_now_ms(), time_in(follows.name) + 1)
         writer = BackupWriter(target, self._database, begun_ms, base=base)
         # Before the documents are read: what others write meanwhile may be newer.
@@ -256,7 +256,7 @@ class Taking:
         )
         if is_lazy and not is_news:
             return None
-        # Who is cancelled here gives nothing up: the thread goes on, and its manifest needs all files.
+        # Cancelling this wait deletes nothing: the thread continues, and its manifest needs all files.
         return await asyncio.to_thread(writer.finish, is_manual=self._manual_beside is not None, **terms)
 
     async def _read(
@@ -300,7 +300,7 @@ class Taking:
             "cluster": cluster,
             "release": raftdoc.__version__,
             "after": 0 if follows is None else follows.position,
-            # What was deleted before, no document tells: all of them are there as they were at the end, not earlier.
+            # No record shows what was deleted earlier, so the documents are a valid state only at the end.
             "from_ms": until_ms if follows is None else first_ms,
             "until_ms": until_ms,
             "position": end.position,
@@ -318,9 +318,9 @@ class Taking:
     async def records_until(
         self, end: End | None, find_end: Callable[[], Awaitable[End]] | None = None
     ) -> AsyncIterator[Record | End]:
-        """Yield what the feed tells up to an end.
+        """Yield the records of the feed up to an end.
 
-        Without one it tells all documents first. The end is found after them, and yielded there.
+        Without an end, the feed sends all documents first. The end is found after them, and yielded there.
         """
         if end is None:
             async with aclosing(self.records()) as records:
@@ -339,10 +339,11 @@ class Taking:
                     yield record
 
     async def records(self, *, until: str = "", patience_s: float = BATCH_TIMEOUT_S) -> AsyncGenerator[Record, None]:
-        """Yield what the feed tells, up to the state with a `Raftdoc-Index`, or without an end.
+        """Yield the records of the feed, up to the state with a `Raftdoc-Index`, or without an end.
 
         A `token` says that nothing follows yet. It comes soon if the feed is asked anew after it was silent for
-        `patience_s`. What is read is behind the reader when he asks for the next: the token is of the one before.
+        `patience_s`. A record counts as read only when the caller asks for the next, so `token` is that of the previous
+        record.
         """
         loop, node = asyncio.get_running_loop(), await self._chosen()
         # When the first stream has failed since the last progress.
@@ -381,7 +382,7 @@ class Taking:
                     for line in lines:
                         text, token = without_token(line)
                         record = parse_record(text)
-                        # A feed without an end may have nothing new to tell.
+                        # A feed without an end may have nothing new to send.
                         if not until or record.operation != "token" or token != self.token:
                             lost_s = None
                         if record.operation in SIGNS:
@@ -397,7 +398,7 @@ class Taking:
     async def _pieces(self, until: str, node: str | None) -> AsyncGenerator[list[bytes] | None, None]:
         """Yield the lines of one stream as they come: what there is at once, or the word that there is nothing.
 
-        None: a part of a long line has come, so the stream is not silent.
+        None: a piece of a long line has come, so the stream is not silent.
         """
         begin = f"since={self.token}" if self.token else "snapshot=true"
         if until:
@@ -432,7 +433,8 @@ class Taking:
 
     async def _chosen(self) -> str | None:
         """Return the node that is read: one that does not lead the database, so that writes have the leader for
-        themselves. If it is lost, another one goes on."""
+        themselves. If it is lost, another node takes over.
+        """
         if not self._is_chosen:
             cluster = await self._client.call("GET", "/v1/cluster", self._options)
             self._node, self._is_chosen = follower_of(cluster.object(), self._database), True
@@ -462,7 +464,8 @@ class Taking:
     async def _state(self) -> tuple[Answer, int]:
         """Return the list of collections, and the time of the question.
 
-        Ask once more after a slow answer: it may have later rules than the question, and no record tells of those.
+        Ask once more after a slow answer: it may have schemas and indexes that are later than the request, and no
+        record shows those.
         """
         for _ in range(2):
             asked_ms = _now_ms()
@@ -470,7 +473,7 @@ class Taking:
             answered_ms = _now_ms()
             if answered_ms - asked_ms <= SECOND_MS:
                 return answer, _time_of(answer, asked_ms)
-        # Only a quick answer tells whether the clock of this machine fits. This one waits for no other node.
+        # Only a quick answer shows whether the clock of this machine fits. This one waits for no other node.
         quick = await self._get("/livez", self._options)
         return answer, _time_of(quick, answered_ms) - (answered_ms - asked_ms)
 
@@ -487,7 +490,7 @@ class Taking:
         # A temporary collection may live for a shorter time than it takes to read the indexes of all others.
         by_age = sorted(found, key=lambda info: info["id"], reverse=True)
         stored = await self._stored(by_age[:YOUNG_COLLECTIONS]) | await self._stored(by_age[YOUNG_COLLECTIONS:])
-        # No record tells of a new collection.
+        # No record reports a new collection.
         created = [each.created_ms for each in stored.values()]
         time_ms = max(time_ms, min(max(created, default=0), _date_of(answer)))
         shared = SharedCollections(() if known is None else known.collections)
@@ -572,11 +575,11 @@ class Taking:
             each["name"]: each["options"] for each in answer.member("collections", list)
         }
         positions = await self.positions_of(answer)
-        # With parts nothing is renamed. All options but those that spread can be set later.
+        # With parts nothing is renamed. All options but those for sharding can be set later.
         if HOME in positions or not any(name in each for each in options.values() for name in SPREADING):
             return {}
         ahead = Taking(self._client, self._database, token=self.token)
-        # Not with `until`: the feed refuses that while it has documents to tell.
+        # Not with `until`: the feed refuses that while it has documents to send.
         async with aclosing(ahead.records(patience_s=PAUSE_S)) as records:
             async for record in records:
                 if record.position >= positions[WHOLE]:
@@ -588,7 +591,7 @@ class Taking:
         return options.get(collection, {})
 
     async def _indexes(self, collection: str) -> list[dict[str, object]]:
-        """Return what the cluster tells of the indexes of a collection."""
+        """Return the cluster's description of the indexes of a collection."""
         path = f"{self._path}/collections/{collection}/indexes"
         answer = await self._get(path, self._options)
         indexes: list[dict[str, object]] = orjson.loads(answer.body)["indexes"]

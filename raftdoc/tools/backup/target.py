@@ -1,4 +1,4 @@
-"""Where backups lie: files by name, written whole and never changed."""
+"""Where backups are stored: files by name, written at once and never changed."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ class Folder:
         """Fail if the folder of a database is a link that leads nowhere. No name: that of any database."""
         for top in [self.path / database] if database else self.path.glob("*"):
             if fault := link_fault(top):
-                # Safety: `verify` would pass a database over, and `prune` would delete the users of its backups.
+                # Safety: `verify` would skip a database, and `prune` would delete the users of its backups.
                 raise FileNotFoundError(f"{fault}: mount that disk, or delete the link")
 
     def _is_followed(self, folder: Path) -> bool:
@@ -95,7 +95,7 @@ class Folder:
                 try:
                     yield name, path.stat().st_size
                 except FileNotFoundError:
-                    # Unless it is a link, somebody has deleted it meanwhile.
+                    # Unless it is a link, it was deleted meanwhile.
                     if path.is_symlink():
                         yield (f"{name}/{MANIFEST}" if self._is_backup(path) else name), 0
 
@@ -175,7 +175,7 @@ class Folder:
             return
         path.unlink(missing_ok=True)
         with suppress(OSError):
-            # It is not empty, or somebody else has just deleted it.
+            # It is not empty, or another process has just deleted it.
             path.parent.rmdir()
             with os.scandir(path.parent.parent) as others:
                 if not any(others):
@@ -191,7 +191,7 @@ def _give_to_owner(path: Path) -> None:
     with suppress(OSError):
         owner = path.parent.stat()
         if owner.st_uid != 0:
-            # Safety: that user may have put a link here to a file that is not his.
+            # Safety: that user may have put a link here to a file of another user.
             os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
 
 

@@ -1,4 +1,4 @@
-"""Reads backups whole, and compares what they come to with what the cluster had."""
+"""Reads whole chains of backups, and compares their result with what the cluster had."""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
 """`raftdoc backup attend`: the process in which a node writes the backups of a database that it leads.
 
-It is one of its own, so that compressing, checksums and verifying take no time from the node. The node writes to its
-standard input what is to be done, in one line, and then the users, roles, tokens and schedules whenever they change.
-When the input ends, so does the process, whatever became of the node. It answers with a line for each new status.
+It is a separate process, so that compressing, checksums and verifying take no time from the node. The node writes to
+its standard input its task, in one line, and then the users, roles, tokens and schedules whenever they
+change. When the input ends, so does the process, whatever became of the node. It answers with a line for each new
+status.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ async def attend() -> None:
 
 
 class News:
-    """What the node has told last of users, roles, tokens and schedules."""
+    """The users, roles, tokens and schedules that the node sent last."""
 
     def __init__(self) -> None:
         self.state: dict[str, Any] | None = None
@@ -60,7 +61,7 @@ class News:
 
 
 async def until(end: Awaitable[object], work: Coroutine[Any, Any, None]) -> NoReturn:
-    """Work until something else ends, tidy up, and end the process: a thread that still reads is not waited for."""
+    """Work until something else ends, clean up, and end the process: a thread that still reads is not waited for."""
     ending, working = asyncio.ensure_future(end), asyncio.ensure_future(work)
     await asyncio.wait({ending, working}, return_when=asyncio.FIRST_COMPLETED)
     if working.done():
@@ -75,7 +76,7 @@ async def until(end: Awaitable[object], work: Coroutine[Any, Any, None]) -> NoRe
 
 
 class _Teller:
-    """Tells the node each status, and the error that ends the work: the exit code would say nothing of that."""
+    """Reports each status to the node, and the error that ends the work: the exit code would not explain it."""
 
     def __init__(self, status: Status) -> None:
         self.status = status
@@ -128,7 +129,7 @@ async def _keep_telling(task: dict[str, Any], news: News, status: Status, tell: 
 def _tell(status: Status) -> None:
     if status.fault is not None:
         status = status._replace(fault=_shortened(status.fault))
-    # Where nobody reads, the node has ended, and the input of this process as well. Nothing may stay in a buffer: it
+    # If the pipe is broken, the node has ended, and the input of this process as well. Nothing may stay in a buffer: it
     # would fail again at the end.
     with suppress(BrokenPipeError):
         os.write(sys.stdout.fileno(), orjson.dumps(status._asdict()) + b"\n")

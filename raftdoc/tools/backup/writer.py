@@ -37,7 +37,7 @@ class BackupWriter:
         self._target = target
         self._database = database
         self._base = base
-        # Nobody else writes to this folder, even if he begins in the same millisecond.
+        # No other writer uses this folder, even if it begins in the same millisecond.
         self.name = f"{moment_name(begun_ms)}-{secrets.token_hex(3)}-{'base' if base is None else 'more'}"
         self._lines: list[bytes] = []
         self._byte_count = 0
@@ -69,7 +69,7 @@ class BackupWriter:
 
     @contextmanager
     def or_nothing(self) -> Iterator[None]:
-        """Around a step towards a backup: if it fails, or is broken off, the backup is given up."""
+        """Give the backup up if the block fails or is interrupted."""
         try:
             yield
         except BaseException:

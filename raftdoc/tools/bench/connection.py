@@ -38,7 +38,7 @@ class LoadConnection(asyncio.Protocol):
         """Whether a request is under way."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports are that, but no subclass of it.
+        # uvloop's transports have this interface, but are not subclasses of it.
         self._transport = cast("asyncio.Transport", transport)
         self._send()
 
@@ -86,7 +86,7 @@ def parse_answer(data: bytes) -> int | None:
     """Return the status of the answer once data holds all of it, else None.
 
     Raises:
-        ValueError: this is no HTTP answer.
+        ValueError: this is not an HTTP answer.
     """
     head_end = data.find(b"\r\n\r\n")
     if head_end < 0:

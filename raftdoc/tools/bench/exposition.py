@@ -1,4 +1,4 @@
-"""Read the text that `/metrics` answers (Prometheus exposition format 0.0.4), as far as raftdoc writes it."""
+"""Parses the text of `/metrics` (Prometheus exposition format 0.0.4), as far as raftdoc writes it."""
 
 from __future__ import annotations
 

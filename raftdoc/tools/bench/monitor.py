@@ -1,4 +1,4 @@
-"""What each node of a cluster has and does while it is under load, every few seconds. Nodes that join are found."""
+"""Samples the CPU and the data of each node every few seconds during a load, including nodes that join."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Sample(NamedTuple):
 
 
 class LoadWatch:
-    """Asks from a thread of its own, so that the load goes on."""
+    """Samples from its own thread, so that the load continues."""
 
     def __init__(self, control: Control) -> None:
         self._control = control
@@ -48,7 +48,7 @@ class LoadWatch:
 
     def _run(self) -> None:
         while not self._is_over.is_set():
-            # Where nobody answers, the picture has a gap.
+            # If no node responds, the plot has a gap.
             with suppress(NodeUnreachable, AccessDenied):
                 self._look(self._control.best_view())
             self._is_over.wait(INTERVAL_S)

@@ -1,9 +1,9 @@
-"""What heavy requests cost those who ask for little: one after the other, beside small clients that never stop.
+"""Measures how much heavy requests, one after the other, delay small clients that run all the time.
 
 Four small clients send a request every PERIOD_S: writes and reads of single documents, in the database that the heavy
 requests are about and in another one. A request is due at its time, whether the one before was answered or not; what
 was due while nothing was answered counts with the time that it would have waited. What was under way while this process
-itself stood still (a virtual machine that is paused, a processor that others have) says nothing, and is left out.
+itself stood still (a virtual machine that is paused, a CPU that other processes use) says nothing, and is left out.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ QUIET: Final = "nothing"
 
 
 class Felt(NamedTuple):
-    """What one small client had of one heavy request."""
+    """The latencies of one small client during one heavy request."""
 
     who: str
     p99_ms: float
@@ -50,11 +50,11 @@ class Felt(NamedTuple):
 
 
 class Row(NamedTuple):
-    """One heavy request."""
+    """The result for one heavy request."""
 
     name: str
     status: int
-    """Of its answer. 0: no answer came in time."""
+    """The status of its response. 0: none came in time."""
     refusal: str
     """What a status of 400 or more says."""
     took_ms: float
@@ -161,7 +161,7 @@ def run_neighbours(
     options: ClientOptions | None = None,
     on_row: Callable[[Row], None],
 ) -> list[Row]:
-    """Run the heavy requests, or those that `only` names, and return what their neighbours had of each.
+    """Run the heavy requests, or those that `only` names, and return the effect of each on the small clients.
 
     The collections are made, and filled where they are new. Blocks.
 
@@ -278,7 +278,7 @@ def _check_unused(control: Control, database: str, wanted: Sequence[Fill]) -> No
 
 
 def _create(control: Control, database: str) -> None:
-    """Create a database, unless it exists with any options, such as parts."""
+    """Create a database, unless it exists with any options, such as `parts`."""
     answer = control.ask("PUT", f"/v1/dbs/{database}", {})
     if answer.status != http.HTTPStatus.CONFLICT or answer.json().get("code") != "conflict":
         _expect(answer)

@@ -1,4 +1,4 @@
-"""What is asked of a load, and what is told of it: plain values."""
+"""The parameters of a load, and its results: plain values."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class LoadPlan:
     """Documents in one request of the bulk workload."""
     database: str = "bench"
     parts: int | None = None
-    """Of the database. None: as many as it has, or one if it is created."""
+    """The number of shards. None: as many as the database has, or one if it is created."""
     """Needed for a database with parts."""
     any_node: bool = False
     """Spread the connections over `urls`; else each goes to the leader of the database, or of one of its parts."""
@@ -35,7 +35,7 @@ class LoadPlan:
     scans: int = 8
     """Concurrent scans of the mixed-scan workload, each on a connection of its own."""
     seed: int = 0
-    """Of the choice of keys; 0 draws one."""
+    """The seed for the choice of keys; 0 draws one."""
     through: Literal["http", "client"] = "http"
     """Ready-made requests over raw connections, or calls of the client from as many tasks."""
 
@@ -51,7 +51,7 @@ class Progress(NamedTuple):
 
 
 class NodeReport(NamedTuple):
-    """What one node says of itself, between the beginning and the end. None: the node did not say."""
+    """What one node reports for the time of the load. None: the node did not report it."""
 
     url: str
     filesystem: str | None
@@ -63,11 +63,11 @@ class NodeReport(NamedTuple):
 
 
 class ScanReport(NamedTuple):
-    """What scans cost those who read single documents, in one run: first half without them, second half with them."""
+    """What scans cost the readers of single documents. The first half of the run has no scans, the second half has."""
 
     connections: int
     scans: int
-    """That ended."""
+    """The number of scans that ended."""
     documents_per_s: float
     """Scanned, by all together."""
     requests_per_s_without: float
@@ -96,6 +96,6 @@ class LoadReport:
     callers: str = "connections to"
     """What sent the requests."""
     parts: int = 1
-    """Of the database."""
+    """The number of shards of the database."""
     scans: ScanReport | None = None
-    """Of the mixed-scan workload, whose other figures are those beside the scans."""
+    """For the mixed-scan workload. The other figures are then those of the half with scans."""

@@ -1,4 +1,4 @@
-"""A picture of a load: writes or reads per second, and what each node took of a processor and had of the data."""
+"""Plots a load: writes or reads per second, and the CPU and the data of each node."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ GAP: Final = 56
 LABEL_HEIGHT: Final = 13
 TICKS: Final = 4
 ENDS: Final = (4, 8, 12, 16, 20, 40)
-"""Of the axes: a quarter of them is a whole number."""
+"""The possible ends of an axis: a quarter of each is a whole number."""
 COLOURS: Final = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#7f3c8d", "#666666")
-"""That people with any kind of sight can tell apart."""
+"""Colours that colour-blind people can distinguish."""
 STYLE: Final = (
     "text{font:12px sans-serif;fill:#333}.title{font-weight:bold}line{stroke:#ddd}polyline{fill:none;stroke-width:1.8}"
 )

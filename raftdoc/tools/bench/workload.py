@@ -1,4 +1,4 @@
-"""What a load consists of: requests encoded before the clock starts, joined from a few pieces each."""
+"""The workloads: requests that are encoded before the clock starts, and joined from a few pieces each."""
 
 from __future__ import annotations
 

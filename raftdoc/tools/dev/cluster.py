@@ -28,7 +28,7 @@ LOG_LINE_START = b"time="
 
 
 class DevCluster:
-    """Runs every node of a place until a signal comes, or until none is left."""
+    """Runs all nodes of a directory until a signal comes, or until none is left."""
 
     def __init__(self, place: DevDirectory, default_url: str) -> None:
         """`default_url` is the node that other commands ask when they are given none."""
@@ -39,7 +39,7 @@ class DevCluster:
         self._ended = asyncio.Event()
         """A signal came, or a node ended before all were ready, or all have ended."""
         self._last_words: dict[str, str] = {}
-        """By the node: what it said last that is no log line. A node that cannot start says why."""
+        """By node: its last output that is not a log line. A node that cannot start says why."""
         self._failures: list[str] = []
         """Why the cluster did not get ready: said at the end, below the log lines of the nodes that stop."""
         self._is_ready = False
@@ -188,7 +188,7 @@ class DevCluster:
 
 
 async def _either(event: asyncio.Event, timeout_s: float) -> None:
-    """Return when the event is set or the time is over."""
+    """Return when the event is set or the timeout expires."""
     try:
         async with asyncio.timeout(timeout_s):
             await event.wait()

@@ -36,7 +36,7 @@ class CannotStart(RuntimeError):
 class Identity(NamedTuple):
     cluster_id: str
     node_count: int
-    """Of the nodes that founded it."""
+    """The number of nodes that founded the cluster."""
 
 
 class NodeDirectory(NamedTuple):
@@ -62,7 +62,7 @@ class DevDirectory(NamedTuple):
     nodes: tuple[NodeDirectory, ...]
     """Those of its members that live here."""
     next_number: int
-    """Of the next node: the name of one that was removed is never used again."""
+    """The number of the next node: the name of a removed node is never used again."""
     certificates: Store | None = None
     """With TLS: the CA, and the certificates of these nodes and the next one."""
     replica_set: str | None = None
@@ -104,7 +104,7 @@ class DevDirectory(NamedTuple):
                 options["--mongo-replica-set"] = self.replica_set
                 options["--mongo-advertise"] = ",".join(map("=".join, self._mongo_addresses().items()))
         if others:
-            # The cluster remembers the ports of its last life.
+            # The cluster remembers the ports of its last run.
             options["--dial"] = others
         options |= self._tls_options(node.name)
         return [*own_command(), "serve", *(part for option in options.items() for part in option)]
@@ -148,7 +148,7 @@ def open_destination(
     mongo_port: int | None = None,
     replica_set: str | None = None,
 ) -> DevDirectory:
-    """Return the place of the cluster in this directory, which is made, with a new identity, when missing.
+    """Return the cluster in this directory. A missing directory is created, with a new identity.
 
     `node_count`: None, the nodes that there are; three of a new cluster. With `has_tls` the directory also has a CA
     and certificates, which are renewed before they expire. `mongo_port` is that of the first node.
@@ -235,7 +235,8 @@ def _states(path: Path) -> dict[str, str]:
 
 
 def _identity(data: Path, node_count: int) -> Identity:
-    """Read who the cluster is, or decide it. The secret is written first: where the identity is, it is too."""
+    """Read the identity of the cluster, or create it. The secret is written first, so it exists if the identity does.
+    """
     file = data / IDENTITY
     if not file.exists():
         (data / SECRET).touch(mode=0o600)

@@ -1,4 +1,4 @@
-"""What `raftdoc dev` says while its nodes start, and when it gives up: this follows from their answers and the time."""
+"""Decides what `raftdoc dev` says while its nodes start, and when it gives up. Pure."""
 
 from __future__ import annotations
 

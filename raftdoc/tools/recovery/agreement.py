@@ -1,11 +1,11 @@
-"""One plan for all survivors of a lost quorum. It is a pure function of their reports, so each comes to the same.
+"""One plan for all survivors of a lost quorum. It is a pure function of their reports, so all get the same plan.
 
 1. The newest log of a group is the most up-to-date one of those that have all that a survivor knows to be committed.
    The newest catalog says which groups exist.
 2. If the survivors can elect a leader as they are, Raft keeps all that was committed, and the group is not changed.
 3. Else only the newest log gets the two entries of `quorum_recovery`, in terms above all that a survivor has seen.
 4. Every other survivor that has the group, or is to have it, gets a fence: a configuration without voters, in a term
-   that nobody leads. It wins no election, it votes only for the rewritten log, and the leader overwrites the fence.
+   without a leader. It wins no election, it votes only for the rewritten log, and the leader overwrites the fence.
    So if the operator skips the survivor with the newest log, the group waits.
 5. If any group is changed, the catalog is, too: else an election could discard entries that the plan relies on. Only
    here can a skipped survivor do harm: if a majority of the catalog is skipped, it can go on until the newest starts.
@@ -123,7 +123,7 @@ def _agree_on(
 
 
 def _newest(group: GroupId, logs: Mapping[NodeId, LogReport]) -> NodeId:
-    """Return who has the most up-to-date log of those with all that is known to be committed.
+    """Return the node with the most up-to-date log among those that have all entries known to be committed.
 
     Safety: a log can end in a higher term, and lack an entry that a later leader has committed.
 
@@ -141,7 +141,7 @@ def _newest(group: GroupId, logs: Mapping[NodeId, LogReport]) -> NodeId:
 
 def _goes_on(logs: Mapping[NodeId, LogReport], newest: LogReport) -> bool:
     """Return whether these logs can elect a leader as they are, and none that has missed an earlier recovery."""
-    # A node without a log may have had one, and then refuses votes by a floor that its report does not tell.
+    # A node without a log may have had one, and then refuses votes by a floor that its report does not show.
     voting = {node: log for node, log in logs.items() if log != NO_LOG}
     blocks = set()
     for node, log in voting.items():

@@ -101,7 +101,7 @@ def _answers(cluster: ClusterId, record: NodeRecord) -> bool:
 
 
 def _answers_peers(cluster: ClusterId, record: NodeRecord) -> bool:
-    """Return whether a node answers or refuses a greeting. A proxy takes connections for a dead node too."""
+    """Return whether a node answers or refuses a handshake. A proxy takes connections for a dead node too."""
     # No proof follows, so the node notes nothing. If it needs TLS, its log shows this name.
     caller = Local(cluster, NodeId("raftdoc-cluster-recover"), StoreId(""), BootId(0), secret=b"")
     hello = DiallerHandshake(caller, record.id, Lane.HEARTBEAT, bytes(NONCE_BYTES)).hello()

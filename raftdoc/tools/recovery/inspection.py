@@ -26,7 +26,7 @@ def fault_of(node: StoppedNode, *, with_entries: bool) -> Fatal | None:
 
 
 def summary_of(node: StoppedNode, *, with_digest: bool) -> dict[str, Any]:
-    """Return all that is told, in JSON's types."""
+    """Return everything that `inspect` shows, in JSON's types."""
     groups = []
     for group in node.groups():
         found, differing = node.digest(group.group) if with_digest else ({}, [])

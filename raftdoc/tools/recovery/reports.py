@@ -20,11 +20,11 @@ from raftdoc.tools.recovery.stopped_node import StoppedNode
 
 HEAD: Final = b"raftdoc report of a survivor, format 1\n"
 TERM_BLOCK: Final = 1 << 20
-"""More elections than a cluster sees in its life. A recovery leaves a multiple of it as the term: nobody leads that."""
+"""More elections than a cluster ever sees. A recovery leaves a multiple of it as the term, which has no leader."""
 FENCE: Final = Configuration(())
-"""Nobody votes in it, so a log that ends with it wins no election."""
+"""A configuration without voters: a log that ends with it wins no election."""
 EPOCH_LEVEL: Final = 2
-"""A database below it has no feeds and no backups, and older nodes may have to read its log."""
+"""Below this cluster version, a database has no feeds and no backups, and older nodes may have to read its log."""
 
 
 class LogReport(NamedTuple):
@@ -52,7 +52,7 @@ class LogReport(NamedTuple):
         return next((term for first, term in self.term_runs if first == 1 and term >= TERM_BLOCK), Term(0))
 
     def has_committed_of(self, other: LogReport) -> bool:
-        """Return whether this log has what the other one knows to be committed, as far as their terms tell."""
+        """Return whether this log has what the other one knows to be committed, as far as their terms show."""
         index, (compacted_index, compacted_term) = other.commit_index, self.term_runs[0]
         if index < compacted_index:
             return other._term_at(index) <= compacted_term
@@ -116,7 +116,7 @@ def _log_report(node: StoppedNode, group: GroupId, applied_index: Index) -> LogR
 
 
 def write_report(path: Path, report: Report) -> None:
-    """Raises FileExistsError if the file is something else: it may be one of the last node that has the data."""
+    """Write a report. Raise FileExistsError if the file is something else: it may hold the last copy of some data."""
     if path.is_file():
         with path.open("rb") as file:
             # A report whose writing was broken off may be shorter than its head.

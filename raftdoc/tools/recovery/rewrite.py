@@ -1,14 +1,14 @@
 """Recovers from the loss of a quorum on one stopped node: its groups continue with the survivors.
 
-A group that has lost its majority elects nobody, and cannot agree on going on without it. So its configuration is
-rewritten from outside: a new entry at the end of this node's log names the survivors as the only voters. A second one
-corrects the catalog; a database begins another life with it, because clients know of the lost end of its log: tokens of
-feeds, ETags and backups of before must not be taken for what comes in its place.
-A group without any survivor is lost. A database of such groups only is taken out of the catalog. Where a database has
-others, its lost groups begin anew on survivors, empty, so that they can agree to the end of the database.
-Whatever only the lost nodes had is gone, acknowledged or not. That is why nothing here runs by itself.
+A group that has lost its majority elects no leader, and cannot agree to continue without that majority. So its
+configuration is rewritten from outside: a new entry at the end of this node's log names the survivors as the only
+voters. A second one corrects the catalog; a database begins a new epoch with it, because clients know of the lost end
+of its log: tokens of feeds, ETags and backups of before must not be taken for what replaces it. A group without
+any survivor is lost. A database of such groups only is taken out of the catalog. Where a database has others, its lost
+groups begin anew on survivors, empty, so that they can agree to the end of the database. Whatever only the lost nodes
+had is gone, acknowledged or not. That is why nothing here runs by itself.
 
-`recovery_agreement` makes one plan for all survivors from their reports. Several survivors without reports use `plans`:
+`agreement` makes one plan for all survivors from their reports. Several survivors without reports use `plans`:
 each plans by its own log and catalog, and appends to a log of its own length. The terms of the new entries are that of
 the last one before them, raised by the next multiple of TERM_BLOCK, and by twice as much. Survivors compare as they did
 before, because each has both entries. Two of them can have an entry of one index and term only if their logs are the
@@ -54,21 +54,21 @@ class GroupPlan(NamedTuple):
     group: GroupId
     database: str | None
     voters: tuple[NodeId, ...]
-    """As they are."""
+    """The current voters."""
     survivors: tuple[NodeId, ...]
-    """Who goes on with the group; empty: it is lost."""
+    """The nodes that continue the group; empty: it is lost."""
     is_rewritten: bool
-    """False if the group stays as it is on this node: the node is no survivor, or nothing was lost."""
+    """False if the group stays as it is on this node: the node is not a survivor, or nothing was lost."""
     payload: bytes = b""
-    """Of the commands with which a database goes on: the same on every survivor with the same log."""
+    """The payload of the commands with which a database continues: the same on every survivor with the same log."""
     incarnation: Incarnation | None = None
     """Only of a lost group that begins anew on this node."""
     begins_anew: bool = False
     """The survivors have nothing of the group."""
     newest: NodeId | None = None
-    """In a plan for all: whose log goes on."""
+    """In a plan for all: the node whose log continues."""
     fenced: tuple[NodeId, ...] = ()
-    """In a plan for all: who has to wait for that one."""
+    """In a plan for all: the nodes that have to wait for that one."""
     term: Term = Term(0)
     """In a plan for all: the highest that a survivor has seen."""
     end: tuple[Term, Index] | None = None
@@ -98,7 +98,7 @@ def plans(node: StoppedNode, survivors: Sequence[NodeId]) -> Iterator[GroupPlan]
         members = tuple(sorted(configuration.members().intersection(survivors)))
         if not left:
             # The group was moving here: this node has a beginning of its log, or nothing yet, and no vote. Another
-            # survivor may have a vote that this log does not tell of yet.
+            # survivor may have a vote that this log does not show yet.
             hosts = _hosts(node.catalog, report.group, survivors)
             left = hosts if hosts in (members, (me,)) else ()
         elif is_catalog_lost:
@@ -114,7 +114,7 @@ def plans(node: StoppedNode, survivors: Sequence[NodeId]) -> Iterator[GroupPlan]
         if begins_anew:
             owner = node.catalog.owner_of(report.group)
             payload = beginning(owner, report.group) if owner and node.catalog.level >= EPOCH_LEVEL else b""
-        # Not by the level of the catalog: survivors may know different ones.
+        # Not by the cluster version of the catalog: survivors may know different ones.
         elif is_rewritten and report.group != CATALOG_GROUP and node.has_reached(report.group, EPOCH_LEVEL):
             payload = continuation()
         yield GroupPlan(report.group, report.database, voters, left, is_rewritten, payload, begins_anew=begins_anew)
@@ -157,7 +157,7 @@ def correction(
     """Return the payload of the entry that takes lost databases out of the catalog, and says where lost groups begin
     anew. Empty: none was lost. A database that has lost groups is not backed up any more.
 
-    Nobody could do that later: a group has to agree to its end, and to each move. And no node could be removed that a
+    That could not be done later: a group has to agree to its end, and to each move. And no node could be removed that a
     lost group still lies on. `places` says of further groups on which nodes they go on.
     """
     steps: list[bytes] = []
@@ -184,7 +184,7 @@ def _hosts(catalog: Catalog, group: GroupId, survivors: Iterable[NodeId]) -> tup
 
 
 def founders_of(catalog: Catalog, record: GroupRecord, survivors: Sequence[NodeId]) -> tuple[NodeId, ...]:
-    """Return the survivors that a lost group begins anew on: every survivor has to come to the same."""
+    """Return the survivors that a lost group begins anew on: every survivor has to choose the same."""
     # The catalog places nothing on a node that is joining.
     hosts = [node for node, known in catalog.nodes.items() if node in survivors and known.state in HOSTS]
     return tuple(sorted(hosts)[: record.replica_count])
@@ -238,7 +238,7 @@ def rewrite(path: Path, todo: Iterable[GroupPlan], correction: bytes = b"") -> N
         finally:
             log.close()
     finally:
-        # Where nodes have a user of their own, it is root who does this.
+        # If nodes run as their own user, root runs the recovery.
         directory.return_to_owner()
         directory.close()
 

@@ -107,7 +107,7 @@ class StoppedNode:
         return dict(self.catalog.nodes)
 
     def has_reached(self, group: GroupId, level: int) -> bool:
-        """Return whether the state of a group has a level at the end of its log.
+        """Return whether the state of a group has reached a cluster version at the end of its log.
 
         Nodes with the same log say the same.
         """
@@ -205,7 +205,7 @@ def open_stopped(path: Path) -> Iterator[StoppedNode]:
     Raises:
         DataDirectoryLocked: the node runs.
         FormatTooNew, LogCorrupt, StateCorrupt: as at a start of the node.
-        NotADirectoryError: this is no data directory of a node.
+        NotADirectoryError: this is not the data directory of a node.
     """
     directory = DataDirectory.open_to_read(path)
     try:
@@ -229,7 +229,7 @@ def describe_entry(entry: Entry) -> str:
     """Return what an entry is, in one line, and a line for each command it carries.
 
     Raises:
-        StateCorrupt: the payload is no array of commands.
+        StateCorrupt: the payload is not an array of commands.
     """
     commands = _commands(entry) if entry.kind == EntryKind.COMMANDS else []
     head = f"{entry.index}  term {entry.term}  {EntryKind(entry.kind).name.lower()}  {len(entry.payload)} bytes"
@@ -252,7 +252,7 @@ def _describe_command(command: list[Any]) -> str:
 
 
 SECRET_FIELDS: dict[int, int] = {Op.SET_USER: 1, Op.ADD_TOKEN: 2, Op.INITIALISE: 1}
-"""Positions of what nobody needs to see: keys of passwords, hashes of tokens, the key of cursors."""
+"""The positions of secrets, which are not shown: keys of passwords, hashes of tokens, the key of cursors."""
 
 
 def _describe_field(op: int, position: int, field: Any) -> str:

@@ -1,4 +1,4 @@
-"""What people type who come from other shells, and the command that there is for it here.
+"""Recognises the commands of other shells, and suggests the equivalent here.
 
     show dbs                        dbs
     db.orders.find({qty: 3})        find orders {"qty": 3}

@@ -44,7 +44,7 @@ class ShellCompleter(Completer):
         self._session = session
 
     def get_completions(self, document: Document, complete_event: CompleteEvent) -> Iterable[Completion]:
-        """Yield the words that go on as the one before the cursor does."""
+        """Yield the words that begin with the text before the cursor."""
         line = document.text_before_cursor
         start = "" if not line or line[-1].isspace() else line.split()[-1]
         for word, meaning in self._offers(line).items():
@@ -109,7 +109,7 @@ def _prompt(session: ShellSession) -> PromptSession[str]:
 
 
 def history() -> History:
-    """Return the history of all prompts, which only its user can read; of this one, if he has no folder of his own."""
+    """Return the stored history, which only its user can read; one in memory if the user has no home directory."""
 
     class TolerantHistory(FileHistory):
         def store_string(self, string: str) -> None:

@@ -68,7 +68,7 @@ def pieces(lines: Iterable[str]) -> Iterator[str]:
     for line in lines:
         pending += line.rstrip("\n")
         if is_open(pending):
-            # Within a text it is a fault, and no blank.
+            # Inside a string a newline is an error, whereas a blank would change the string silently.
             pending += "\n"
         else:
             yield pending
@@ -84,7 +84,7 @@ def run_command(session: ShellSession, line: str) -> bool:
         LoginRequired: no other line would succeed either.
     """
     try:
-        # Before the line is cut: what other shells take is no JSON.
+        # Before the line is cut: what other shells take is not JSON.
         if answer := hint(line):
             raise BadLine(answer)
         if parts := cut(line):

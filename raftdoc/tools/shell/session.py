@@ -1,4 +1,4 @@
-"""The commands of the shell: each gets the parts of a line, and returns the text to print."""
+"""The commands of the shell: each gets the words and values of a line, and returns the text to print."""
 
 from __future__ import annotations
 
@@ -141,7 +141,7 @@ def insert(session: ShellSession, collection: str, document: object) -> str:
 
 
 def delete(session: ShellSession, collection: str, which: object) -> str:
-    # The line alone does not tell: `delete from t` also names the document t of a collection "from".
+    # The line alone is ambiguous: `delete from t` also names the document t of a collection "from".
     if collection.lower() == "from" and collection not in session.database.list_collection_names():
         raise BadLine(f"there is no collection {collection}. If you mean SQL, that is: {OF_SQL['delete from']}")
     if isinstance(which, dict) and not _is_tagged(which):
@@ -263,7 +263,7 @@ def _object(value: object, what: str) -> dict[str, Any]:
 
 
 def _is_tagged(value: dict[str, Any]) -> bool:
-    """Return whether an object is an id such as {"$oid": "..."}, and no filter."""
+    """Return whether an object is an id such as {"$oid": "..."}, and not a filter."""
     return len(value) == 1 and next(iter(value)) in ID_TAGS
 
 
@@ -326,7 +326,7 @@ COMMANDS: Final[dict[str, Command]] = {
 
 
 NAMES: Final = frozenset({"COLLECTION", "NAME", "INDEX", "FIELD", "LEVEL", "COMMAND", "upsert"})
-"""Parts of a usage that are no JSON."""
+"""The words of a usage that are not JSON."""
 
 
 def run_line(session: ShellSession, parts: list[Part]) -> str:

@@ -21,13 +21,13 @@ class BadLine(ValueError):
 
 
 class Word(str):
-    """A part without quotation marks, told from a text in JSON."""
+    """A word without quotation marks, as distinct from a JSON string."""
 
     __slots__ = ()
 
 
 class Json(NamedTuple):
-    """A JSON value, told from a word."""
+    """A JSON value, as distinct from a word."""
 
     value: Any
 
@@ -36,7 +36,7 @@ def cut(line: str) -> list[str | Json]:
     """Return the words and values of a line.
 
     Raises:
-        BadLine: a value is no JSON.
+        BadLine: a value is not JSON.
     """
     parts: list[str | Json] = []
     position = len(line) if _is_comment(line) else 0

@@ -31,7 +31,7 @@ def find_fields(
 
 
 def projection_of(fields: Sequence[str]) -> list[str]:
-    """Return the paths that have to be asked for: no path below another, and none with a place in a list."""
+    """Return the paths that have to be asked for: no path below another, and none with a position in a list."""
     paths = []
     for name in fields:
         steps = name.split(".")
@@ -62,7 +62,7 @@ def _has_members(value: Any) -> bool:
 
 
 def looked_for(names: set[str], documents: Iterable[dict[str, Any]]) -> Iterator[dict[str, Any]]:
-    """Hand documents on, and take away from `names` what has a value in one of them."""
+    """Yield the documents, and remove from `names` each field that has a value in one of them."""
     for document in documents:
         if names:
             names -= {name for name in names if value_at(document, name.split(".")) is not None}

@@ -1,7 +1,7 @@
-"""A collection as a folder of Parquet files: each has the documents of a range of ids, and several are made at once.
+"""Exports a collection to a folder of Parquet files, one for each range of ids, with several processes.
 
 The types of columns follow from all documents. So every range is first stored in the folder, by processes that read
-them side by side; when the types of all are known, the same processes make the files. To readers they are one table.
+them in parallel; when the types of all are known, the same processes make the files. To readers they are one table.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ RANGE_DOCUMENTS: Final = 100_000
 PROCESSES_MAX: Final = 8
 """More would be quicker than a cluster that has other work as well."""
 TYPES_OF_IDS: Final = ("number", "string", "object", "binData", "objectId", "bool", "date")
-"""In their order. A condition holds for values of one type only, so each has ranges of its own."""
+"""The types of ids, in their sort order. A condition holds for values of one type only, so each has its own ranges."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -123,7 +123,7 @@ def _write_all(pool: ProcessPoolExecutor, stored: dict[Path, Future[_Range]], fo
         count += found
         progress.show(count)
     if not full:
-        # Readers want a file.
+        # Readers need at least one file.
         full = [folder / "none.stored"]
         with full[0].open("wb") as file:
             store([], file)

@@ -74,7 +74,7 @@ def run_import(job: ImportJob) -> int:
             complain(str(error), "nothing was created")
             return EXIT_USAGE
         complain(*notes.guesses)
-        # Only tables are looked over: other files tell of their guesses while they are read.
+        # Only tables are scanned first: other files report their guesses while they are read.
         told = len(notes.guesses)
         stack.callback(lambda: complain(*notes.guesses[told:], *notes.substituted()))
         return _show(source, notes, job.skip) if job.dry_run else _create(job, source, notes)
@@ -132,7 +132,7 @@ def _create(job: ImportJob, source: Reading, notes: Notes) -> int:
         complain(f"interrupted: {_how_far(job, tally)}")
         raise
     finally:
-        # Also of an import that breaks off: the one that goes on is not told of them again.
+        # Warn also if the import stops early: the import that resumes will not see these violations again.
         if tally.violating:
             complain(tally.warning())
     if tally.faults:
@@ -153,7 +153,7 @@ def _tell_hints(job: ImportJob, notes: Notes, tally: Tally) -> None:
 
 
 def _how_far(job: ImportJob, tally: Tally) -> str:
-    """Return where an import stands that broke off. It has not counted the batches that were under way."""
+    """Return how far an interrupted import has come. The batches that were in flight are not counted."""
     doubt = ", perhaps more" if tally.has_begun and not tally.is_complete else ""
     return f"{tally.done} documents are done{doubt}; {_next_step(job, tally)}"
 
@@ -196,7 +196,7 @@ def _policy(job: ImportJob) -> Policy:
 
 
 def _origin_of(file: str) -> str | None:
-    """Return the place of a file, or None for data from a pipe."""
+    """Return the host and the path of a file, or None for data from a pipe."""
     return None if file == STANDARD else f"{socket.gethostname()}:{Path(file).resolve()}"
 
 

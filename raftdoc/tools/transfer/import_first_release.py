@@ -17,7 +17,7 @@ from raftdoc.tools.transfer.files.names import is_standard_input
 from raftdoc.tools.transfer.import_runs import CannotGoOn, Policy, Source, open_run
 
 BATCHES_IN_FLIGHT: Final = 4
-"""Of release 0.1.0: any of its first batches may be the only one that was done."""
+"""As in release 0.1.0: any of its first batches may be the only one that was done."""
 
 
 def first_keys(database: str, collection: str, name: str, *, infer: bool, skip: int) -> list[str]:

@@ -1,8 +1,8 @@
 """Notices that a collection has the documents of a file already, under ids of another type.
 
-A cell does not tell the text "7" from the number 7, nor an ObjectId from its digits. So a table that was exported and
-is imported again would replace nothing, and double every document. Each id is looked at: among the texts "a7" and
-"12", only the second becomes a number. In JSON, only a UUID or an ObjectId is in doubt.
+A cell does not distinguish the text "7" from the number 7, nor an ObjectId from its digits. So a table that was
+exported and is imported again would replace nothing, and double every document. Each id is looked at: among the texts
+"a7" and "12", only the second becomes a number. In JSON, only a UUID or an ObjectId is in doubt.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from raftdoc.tools.transfer.files.table_output import PLAIN_TAGS
 from raftdoc.tools.transfer.import_runs import CannotGoOn
 
 LOOKALIKES_MAX: Final = 32
-"""Of one id: those of an object multiply with its members."""
+"""The limit for one id: the lookalikes of an object multiply with its members."""
 IDS_OF_REQUEST: Final = 1000
 TOO_MUCH: Final = ("too_large", "query_over_budget")
 """The codes for ids that do not fit into a request, and for documents that do not fit into an answer."""
@@ -123,7 +123,7 @@ class IdCheck:
         self._doubt = doubt
         self._id_source = id_source
         self._own_hashes = array("q")
-        """Of the ids in doubt that JSON has had so far. A set would need ten times the memory."""
+        """The hashes of the doubtful ids that JSON has had so far. A set would need ten times the memory."""
 
     async def check(self, batch: Sequence[Record]) -> None:
         """Refuse a batch with an id that the collection does not have, if it has one that looks the same.

@@ -1,6 +1,6 @@
 """Recognises the run that an import belongs to: an interrupted run continues, and a finished one starts again.
 
-The batches of a run have idempotency keys that are made of the run and their place, so none is done twice while the
+The batches of a run have idempotency keys that are made of the run and their position, so none is done twice while the
 cluster remembers keys. Documents without an `_id` get one that is made in the same way, so none is there twice later
 either. The cluster knows as well whether a run is finished, and an import may go on from another machine: until then
 the database has a collection beside the target, which is its mark.
@@ -10,8 +10,8 @@ the database has a collection beside the target, which is its mark.
 Its time of creation names the run, and is in its one document: the mark of a database that was restored or copied is
 younger than the documents of the run. If the mark is dropped, the import is forgotten.
 
-- The same first documents: the same import, which goes on, also beside another process that is at it.
-- The same place, other documents: the file, or how it is read, has changed since. Nobody but the caller knows whether
+- The same first documents: the same import, which goes on, also beside another process that runs it.
+- The same place, other documents: the file, or how it is read, has changed since. Only the user knows whether
   what is there already is to stay, so it is refused.
 - A mark older than its target: the target was dropped in the meantime, so the run is void.
 """
@@ -34,9 +34,9 @@ if TYPE_CHECKING:
 
 MARK: Final = ".importing-"
 RUN_ID: Final = "run"
-"""Of the document in a mark."""
+"""The id of the document in a mark."""
 NAME_CHARACTERS_MAX: Final = 70
-"""Of the target's name in that of a mark."""
+"""How much of the target's name goes into the name of a mark."""
 DIGEST_BYTES: Final = 8
 REMEDIES: Final = (
     "Use --keep to continue and leave the created documents as they are, --drop to delete the collection and start "
@@ -52,16 +52,16 @@ class Policy(Enum):
     """What the caller wants to happen with an interrupted import."""
 
     GO_ON = auto()
-    """Unless the file has changed."""
+    """Resume, unless the file has changed."""
     KEEP = auto()
-    """Go on although it has: what was created stays as it is."""
+    """Resume although the file has changed: what was created stays as it is."""
     SKIP = auto()
     """The caller says where to go on: only the very same command goes on by itself."""
     RESTART = auto()
 
 
 class Source(NamedTuple):
-    """What an import is known by."""
+    """What identifies an import."""
 
     place: str
     content: str
@@ -72,7 +72,7 @@ class Run(NamedTuple):
     """The name of its collection."""
     created_ms: int
     is_old: bool
-    """It was begun earlier, or by somebody else."""
+    """It was begun earlier, or by another process."""
 
     def key(self, name: object) -> str:
         return f"{self.mark.rpartition('.')[2]}-{self.created_ms}-{name}"
@@ -92,7 +92,7 @@ class Target(NamedTuple):
 
 
 def source_of(target: str, place: str, first: Iterable[bytes]) -> Source:
-    """Return what an import into this target is known by: where its file is, and the first documents in it."""
+    """Return what identifies an import into this target: where its file is, and the first documents in it."""
     return Source(_digest(target, place), _digest(target, *first))
 
 

@@ -39,7 +39,7 @@ BATCH_DOCUMENTS: Final = 1000
 BATCH_BYTES: Final = 4 * 1024 * 1024
 BATCHES_IN_FLIGHT: Final = 4
 LINE_BYTES_PER_S_MIN: Final = 128 * 1024
-"""Beside BATCH_TIMEOUT_S, a batch gets the time that it needs on such a line, which it shares with the others."""
+"""Beside BATCH_TIMEOUT_S, a batch gets the time that it needs at this bandwidth, which it shares with the others."""
 ID_NAME: Final = re.compile(r"(?:^|[\W_])(?:id|nr|no|number|key|sku|uuid)\W*$|nr$|(?-i:[a-z]I[dD])$", re.IGNORECASE)
 VIOLATIONS: Final = re.compile(r"(.*?)(?:; (\d+) documents break rules)?")
 """The header `Raftdoc-Violation`."""
@@ -67,14 +67,14 @@ class Tally:
     created: int = 0
     replaced: int = 0
     earlier: int = 0
-    """Done by the run when it was begun, or by another process that is at it."""
+    """Documents that an earlier attempt of this run has created, or another process that runs it."""
     refused: int = 0
     kept: int = 0
     """Left out because of --keep: the collection has a different document with the same `_id`."""
     kept_place: str = ""
     """Where one of them stands in the file."""
     violating: int = 0
-    """Written although they break the schema. An answer that is repeated under its key does not tell them."""
+    """Documents that were written although they violate the schema. A replayed response does not report them."""
     violation: str = ""
     """What one of them breaks."""
     is_alone: bool = False
@@ -88,7 +88,7 @@ class Tally:
     is_complete: bool = False
     """Every document has its result, and the mark may be gone."""
     skipped: int = 0
-    """Documents at the start of the file that the caller wanted to be passed over."""
+    """Documents at the start of the file that the user asked to skip."""
     faults: list[str] = field(default_factory=list)
     refusals: list[str] = field(default_factory=list)
     """A line for each refused document that the user has not been told of yet."""
@@ -114,7 +114,7 @@ class Tally:
             self.refusals.clear()
 
     def warning(self) -> str:
-        """Return what is told of documents that a schema has only warned of."""
+        """Return the warning about documents that violate a schema which only warns."""
         count = "1 document was" if self.violating == 1 else f"{self.violating} documents were"
         return f"{count} written against the schema, for example: {self.violation}"
 
@@ -155,7 +155,9 @@ class Import:
         self._is_drop = is_drop
         self._policy = policy
         self._is_catching_up = False
-        """What is sent was done before: a change of the file is to be found before anything behind it is created."""
+        """Whether the batches were sent before. A change of the file must then be found before later documents are
+        created.
+        """
         self._id_check: IdCheck | None = None
         self._runs = Runs(client, database, collection)
 
@@ -228,7 +230,7 @@ class Import:
             await self._id_check.check(batch)
 
     async def _create_database(self) -> None:
-        """Create the database, unless it exists with any options, such as parts."""
+        """Create the database, unless it exists with any options, such as `parts`."""
         try:
             await self._client.create_database(self._database)
         except Conflict as error:
@@ -240,7 +242,7 @@ class Import:
                 raise
 
     async def _drop(self) -> None:
-        """Drop the collection. Its successor gets the same placement, because nobody can set that later."""
+        """Drop the collection. Its successor gets the same placement, because that cannot be set later."""
         database = self._client.database(self._database)
         options = next((info.options for info in await database.collections() if info.name == self._collection), {})
         await self._check_may_replace_all()
@@ -249,7 +251,9 @@ class Import:
             await database.create_collection(self._collection, placement)
 
     async def _check_may_replace_all(self) -> None:
-        """Safety: a user may have the right to drop, but not to write all new documents, or to export all old ones."""
+        """Check the rights before a drop. Safety: a user may be allowed to drop, but not to write or to export all
+        documents.
+        """
         # This write changes nothing.
         await self._client.database(self._database)[self._collection].delete(new_key())
         try:
@@ -265,14 +269,17 @@ class Import:
                 )
 
     def _take_nothing(self, skip: int) -> None:
-        """Note that there is nothing to create. A file that was to be dumped, and was not, is no reason to delete."""
+        """Note that there is nothing to create. A file that was to be dumped, and was not, is not a reason to delete.
+        """
         self._tally.skipped = skip
         if self._is_drop:
             self._tally.is_other = True
             self._tally.faults.append(f"{self._collection} was not dropped, because there is nothing in its place")
 
     async def _finish(self, run: Run, created_ms: int | None) -> None:
-        """End the run, and tell if the collection differs from the file. `created_ms`: of the one it began with."""
+        """End the run, and report if the collection differs from the file. `created_ms` is that of the original
+        collection.
+        """
         self._tally.is_complete = True
         await self._runs.end(run)
         target = await self._runs.target()
@@ -304,7 +311,7 @@ class Import:
     async def _send_rest(
         self, run: Run, batches: Iterator[list[Record]], number: int, show: Callable[[], None]
     ) -> None:
-        """Have all but the first batch created. `number`: how many documents of the file stand before them."""
+        """Send all batches but the first. `number` is how many documents of the file precede them."""
         pending: deque[asyncio.Task[None]] = deque()
         position = 1
         try:
@@ -382,7 +389,7 @@ class Import:
         self._count(batch, results, await self._kept(batch, results), is_replayed=is_replayed)
 
     async def _kept(self, batch: Sequence[Record], results: Sequence[OperationResult]) -> set[bytes]:
-        """Return the texts of those documents in whose place --keep leaves a different one with the same `_id`."""
+        """Return the texts of the documents that --keep leaves out, because a different one has the same `_id`."""
         if self._policy != Policy.KEEP:
             return set()
         ids: dict[bytes, DocumentId] = {}
@@ -409,10 +416,10 @@ class Import:
         return all([is_same_json(orjson.loads(documents[each.pop("_id")]), each) async for each in found])
 
     def _check_keeps(self, batch: Sequence[Record]) -> None:
-        """Raise if other documents were sent in the place of these, and the caller has not said what is to be done.
+        """Raise if other documents were sent instead of these, and the caller has not said what is to be done.
 
         Raises:
-            CannotGoOn: so it is.
+            CannotGoOn: the user has not given --keep.
         """
         if self._policy != Policy.KEEP:
             raise CannotGoOn(
@@ -434,7 +441,7 @@ class Import:
             if error.code == KeyReused.code:
                 return None
             place = first_fault(error.problem)
-            # Of the batch; the caller knows lines of the file.
+            # The line is one of the batch; the user needs that of the file.
             number, detail = place.get("line"), place.get("detail", error.detail)
             if error.code == TooLarge.code and (number is not None or len(batch) == 1):
                 raise _DocumentTooLarge(detail, (number or 1) - 1) from error
@@ -465,7 +472,8 @@ class Import:
                 tally.kept += 1
                 tally.kept_place = tally.kept_place or record.place
             elif result.error is not None and (keeps or record.id is None) and _is_same_id(result.error):
-                # An id that was made belongs to a place in this run: it was created before, and the key is forgotten.
+                # An id that was made belongs to a position in this run: it was created before, and the key is
+                # forgotten.
                 tally.earlier += 1
             elif result.error is not None:
                 self._refuse(_fault(record, result.error))
@@ -489,7 +497,7 @@ def _digest(lines: Sequence[bytes]) -> str:
 
 
 def _name_of_ids(records: Sequence[Record]) -> str | None:
-    """Return a member that is called like ids, and is there in all of some documents, always with another value."""
+    """Return a member whose name suggests an id, and that has a different value in each of these documents."""
     documents = [orjson.loads(record.text) for record in records]
     for name in documents[0]:
         values = {orjson.dumps(document.get(name)) for document in documents}
@@ -522,7 +530,7 @@ def _fault(record: Record, error: Mapping[str, Any]) -> str:
 
 
 def _refusal(record: Record, reason: str) -> str:
-    # The place is not enough: all documents of a JSON list can be on one line.
+    # The line is not enough: all documents of a JSON list can be on one line.
     named = "" if record.id is None else f" (_id {orjson.dumps(record.id).decode()})"
     return f"{record.place}: {reason}{named}"
 

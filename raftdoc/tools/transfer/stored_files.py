@@ -43,7 +43,9 @@ PIECE_BYTES: Final = 1024 * 1024
 LEFT_OUT_SHOWN: Final = 5
 MIB: Final = 1024 * 1024
 PARTIAL_ENDING: Final = re.compile(r"\.[0-9a-f]{32}\.raftdoc\.part\Z")
-"""Of a file that `_fetch` has not completed: it names the version. Other programs have parts with such numbers too."""
+"""The ending of a file that `_fetch` has not completed: it names the version. Other programs use `.part` with such
+numbers too.
+"""
 T = TypeVar("T")
 
 
@@ -133,10 +135,10 @@ def _check_folder(database: Database, given: str, folder: str) -> None:
 
 
 def files_in(folder: Path) -> tuple[list[Path], list[Path]]:
-    """Return the files in a folder and in those below it, and what is no file.
+    """Return the files in a folder and in those below it, and the entries that are not files.
 
     Raises:
-        OSError: a folder or a file cannot be looked at. `rglob` and `is_file` would pass it over.
+        OSError: a folder or a file cannot be looked at. `rglob` and `is_file` would skip it.
     """
 
     def fail(error: OSError) -> None:
@@ -248,10 +250,10 @@ def _is_too_long(path: Path, folder: Path) -> bool:
 
 
 def _check_letters(infos: Sequence[FileInfo], target: Path) -> None:
-    """Refuse files of which one would take the place of another, as their names differ only in case or Unicode form.
+    """Refuse files of which one would replace another, as their names differ only in case or Unicode form.
 
     Raises:
-        CannotRun: so it is on this file system, as on most of macOS.
+        CannotRun: this file system does not distinguish them, like most on macOS.
     """
     known: dict[str, str] = {}
     for info in infos:
@@ -269,7 +271,7 @@ def _tells_letters_apart(folder: Path) -> bool:
 
 
 def _fetch(database: Database, info: FileInfo, path: Path, on_progress: Callable[[int], None]) -> None:
-    """Write a version of a file. What has come of it stays beside `path` until all has.
+    """Download a version of a file. The partial file stays beside `path` until it is complete.
 
     Raises:
         CannotRun: another command is fetching it; or other bytes have come than those that were stored.
@@ -299,7 +301,7 @@ def _fetch(database: Database, info: FileInfo, path: Path, on_progress: Callable
 
 
 def _delete_old_partial_files(paths: set[Path]) -> None:
-    """Delete what interrupted commands have fetched of other versions of these files: no command goes on with it."""
+    """Delete the partial files of other versions of these files: no command will resume them."""
     for folder, files in groupby(sorted(paths, key=lambda path: path.parent), lambda path: path.parent):
         # The files are there. A folder that cannot be listed does not make that a failure.
         with suppress(OSError):

@@ -14,7 +14,7 @@ class BadFile(ValueError):
 
 
 class Question(NamedTuple):
-    """What only the caller can decide."""
+    """A question that only the user can decide."""
 
     text: str
     """What can be read in more than one way, where, and how."""
@@ -26,7 +26,7 @@ class Question(NamedTuple):
 
 
 class Unclear(BadFile):
-    """A file can be read in several ways, or has several faults: all are told at once."""
+    """A file can be read in several ways, or has several faults: all are reported at once."""
 
     def __init__(self, faults: Sequence[str], questions: Sequence[Question]) -> None:
         super().__init__("\n".join([*faults, *map(str, questions)]))

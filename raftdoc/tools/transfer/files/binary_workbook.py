@@ -1,4 +1,4 @@
-"""An .xlsb written anew, so that the reader of spreadsheets finds all its cells.
+"""Rewrites an .xlsb, so that the spreadsheet reader finds all its cells.
 
 The reader passes over two kinds of records. A *short* cell names no column, because it follows the cell before it:
 SheetJS writes most cells so. A *rich* cell holds a text with its fonts.

@@ -1,4 +1,4 @@
-"""The value that a text in a cell stands for, once it is known how its column is written."""
+"""Parses the text of a cell into a value, once it is known how its column is written."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class Style(NamedTuple):
     """How the cells of a column are written."""
 
     decimal: str = "."
-    """The mark before the fraction, where a number such as 1.234 does not tell it."""
+    """The mark before the fraction, where a number such as 1.234 does not show it."""
     order: str | None = None
     """One of ORDERS, for dates such as 05/03/2024."""
     unit: str = ""
@@ -111,10 +111,10 @@ def _json_or_text(text: str) -> Any:
 
 
 def reader_of(kind: str, style: Style) -> Reader:
-    """Return what makes a value of this type of a text. What stands for nothing is null, but for `text`.
+    """Return the parser for a type. A text that means "no value" becomes null, except for the type `text`.
 
     What it returns raises:
-        BadCell: the text is no such value.
+        BadCell: the text is not such a value.
     """
     read = _READERS[kind]
     if kind == "text":

@@ -1,4 +1,4 @@
-"""What makes values of the cells of a column; and what the caller is told about them."""
+"""Chooses the parser for the cells of each column, and collects the guesses and hints about them."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ from raftdoc.tools.transfer.files.written_dates import CENTURY_BEGINS, MOMENT, S
 from raftdoc.tools.transfer.files.written_numbers import CODE, COMMA, SPACED, as_typed, number_of
 
 ALWAYS: Final = frozenset({BLANK, NULL, BOOLEAN, JSON, MOMENT})
-"""What has one meaning, whatever else is in the column."""
+"""The shapes that have one meaning, whatever else is in the column."""
 SERIAL_DAYS: Final = (20_000, 60_000)
 """The years 1954 to 2064."""
 CELLS_KEPT: Final = 256
-"""Of each column, with their values: many columns repeat themselves."""
+"""How many parsed cells of each column are cached: many columns repeat themselves."""
 DATE_EFFECT: Final = 'makes dates of them, which queries call {"$date": "YYYY-MM-DDT00:00:00Z"}'
 COLUMNS_SHOWN: Final = 5
 _IDENTIFIER: Final = re.compile(r"[A-Z]{3}(?:-.+|[0-9]+)|.*[@_].*")
@@ -47,7 +47,7 @@ _IDENTIFIER: Final = re.compile(r"[A-Z]{3}(?:-.+|[0-9]+)|.*[@_].*")
 def readers_of(
     columns: Collection[Column], styles: Styles, types: Mapping[str, str], notes: Notes, *, is_inferring: bool
 ) -> list[Reader | None]:
-    """Return what reads the texts of each column; None: they stay as they are."""
+    """Return the parser for each column; None: its texts stay as they are."""
     guesses: dict[str, str] = {}
     readers: list[Reader | None] = []
     for column in columns:
@@ -62,7 +62,7 @@ def readers_of(
 
 
 def _typed(column: Column, kind: str, styles: Styles, notes: Notes, guesses: dict[str, str]) -> Reader:
-    """Return a reader for a column whose type was asked for; tell `notes` of cells that are not of that type."""
+    """Return a reader for a column whose type was asked for; add to `notes` the cells that are not of that type."""
     style = Style()
     if kind not in {"text", "json"}:
         _tell(column, {MISSING}, style, guesses)

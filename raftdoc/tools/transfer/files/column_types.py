@@ -17,12 +17,12 @@ if TYPE_CHECKING:
     import pyarrow
 
 NAMES_MAX: Final = 1000
-"""Of one object: more are values, not fields."""
+"""The most names in one object. With more, they are values and not fields."""
 EXACT_INTEGER_MAX: Final = 2**53
 """Above it a double loses digits."""
 DECIMAL_DIGITS_MAX: Final = 38
 PARQUET_LEVELS_MAX: Final = 100
-"""Of the schema of a file: pyarrow writes a deeper one, but does not read it."""
+"""The deepest schema of a file: pyarrow writes a deeper one, but does not read it."""
 
 
 class Kind(NamedTuple):
@@ -31,9 +31,9 @@ class Kind(NamedTuple):
     name: str
     """null, boolean, integer, long, double, text, date, decimal, binary, object, list or json."""
     members: tuple[tuple[str, Kind], ...] = ()
-    """Of an object, by name; of a list one without a name."""
+    """The members of an object, by name. A list has one member without a name."""
     digits: tuple[int, int] = (0, 0)
-    """Of a decimal: before and behind the point."""
+    """The digits of a decimal before and after the point."""
 
 
 NULL: Final = Kind("null")

@@ -1,7 +1,7 @@
 """Parquet: documents as columns with types, which DuckDB, Spark, Polars and pandas read as they are.
 
-The types follow from all documents. So they are gone over twice: `store` keeps them in a file between, and tells what
-types they have; `write_stored` makes the columns.
+The types follow from all documents. So they are read twice: `store` keeps them in a temporary file, and finds their
+types; `write_stored` makes the columns.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
 ROWS_OF_GROUP: Final = 50_000
 BYTES_OF_GROUP: Final = 64 * 1024 * 1024
-"""Of its documents as JSON. A group is in memory several times while it is written or read."""
+"""The size of a row group, measured as JSON. A group is in memory several times while it is written or read."""
 EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 NOT_A_TIME: Final = -(2**63)
 """NaT of pandas, in a column that cannot have nulls."""
@@ -219,7 +219,7 @@ def _batches(table: pyarrow.parquet.ParquetFile, group: int) -> Iterator[pyarrow
 
 
 def _fitting_ranges(schema: pyarrow.Schema, row_count: int, notes: Notes) -> Iterator[tuple[str, range]]:
-    """Yield the ranges that fit the rows, and tell of the others: each part of a table has the range of the whole."""
+    """Yield the ranges that fit the rows, and report the others: each file of a table has the range of the whole."""
     for name, values in _named_ranges(schema):
         if len(values) == row_count:
             yield name, values

@@ -1,7 +1,7 @@
-"""How the cells of a column are written. All of them tell: 05/03/2024 begins with the day if 17/03/2024 stands below.
+"""Finds out how a column is written, from all its cells: 05/03/2024 begins with the day if 17/03/2024 stands below.
 
 Two rules: a column that would lose something as numbers (007, 1.2.3) is text as a whole. And where neither its cells
-nor those of other columns tell how a number or a date is meant, the caller is asked.
+nor those of other columns show how a number or a date is meant, the caller is asked.
 """
 
 from __future__ import annotations
@@ -99,7 +99,7 @@ class Column:
         self.line_of_least = 0
         self.words = 0
         self.has_other_words = False
-        """Than those that spreadsheets write for true and false."""
+        """Whether it has other words than those that spreadsheets write for true and false."""
         self.is_text = False
 
     def add(self, cell: object, line: int) -> None:
@@ -173,7 +173,7 @@ class Column:
 
 
 class Styles:
-    """How columns are written, as their cells tell, then the other columns, then the caller."""
+    """Decides how columns are written: by their cells, then by the other columns, then by asking the user."""
 
     def __init__(
         self,
@@ -270,7 +270,7 @@ class Styles:
 def ask_about_lists(columns: Collection[Column], notes: Notes) -> None:
     """Ask whether `2,2` among whole numbers is a number, in a file whose columns are separated by commas.
 
-    Such files mostly have decimal points, and lists in quotes. But a column with nothing but decimal commas tells.
+    Such files mostly have decimal points, and lists in quotes. But a column with nothing but decimal commas is clear.
     """
     with_commas = [column for column in columns if column.is_number and COMMA in column.shapes]
     if not with_commas or any(PLAIN not in column.shapes for column in with_commas):
@@ -290,5 +290,5 @@ def _proposed(seen: Collection[str], usual: str) -> str:
 
 
 def _told(answers: Mapping[str, str], columns: Iterable[Column]) -> set[str]:
-    """Return what the forms of cells in these columns tell."""
+    """Return what the forms of cells in these columns show."""
     return {answer for column in columns for form, answer in answers.items() if form in column.forms()}

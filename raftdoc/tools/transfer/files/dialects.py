@@ -1,4 +1,4 @@
-"""What separates the columns of a text: seen in its first lines, or told."""
+"""Detects the delimiter of a text from its first lines."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from raftdoc.tools.transfer.files.shapes import MARKS, NUMBERS, is_padding, shap
 LINES_LOOKED_AT: Final = 30
 COMMENTS: Final = ("#", "//")
 PREAMBLE_LINES_MAX: Final = 1000
-"""Of the comments above a table. The lines that are looked at come after them."""
+"""The most lines of comments above a table. The lines that are examined come after them."""
 FIELD_CHARACTERS_MAX: Final = 32 * 1024 * 1024
-"""Of one cell; a document is smaller."""
+"""The limit for one cell; a document is smaller."""
 SEPARATORS: Final = {";": "a semicolon", "\t": "a tab", ",": "a comma", "|": "a bar"}
 """The more certain ones first: texts and numbers have commas in them."""
 SPREADSHEET_HINT: Final = "sep="
-"""With this Excel tells the separator of a file, in a line of its own before all others."""
+"""With this Excel declares the separator of a file, in a line of its own before all others."""
 BLANKS_LEFT_OUT: Final = "left out the blanks at the start of cells, as the first row has them: --delimiter keeps them"
 BLANKS_HINT: Final = Hint("each line is one cell", ("--delimiter", " "), "cuts it at its blanks", is_better=False)
 
@@ -130,7 +130,8 @@ def _only_ends_cells(rows: Sequence[Row]) -> bool:
 
 
 def _is_one_name(line: str, found: Sequence[str], default: str) -> bool:
-    """Return whether a first line names the only column, and is no title: it is `_id`, or the file is to have tabs."""
+    """Return whether a first line names the only column, and is not a title: it is `_id`, or the file is to have tabs.
+    """
     return line.strip() == "_id" or (default == "\t" and not any(delimiter in line for delimiter in found))
 
 
@@ -154,7 +155,7 @@ def _has_pieces(rows: Sequence[Row]) -> bool:
 
 
 def _has_blanks(lines: Sequence[str], delimiter: str) -> bool:
-    """Return whether a blank follows each separator. The first line cannot tell it alone: it may be a sentence."""
+    """Return whether a blank follows each separator. The first line cannot show it alone: it may be a sentence."""
     first = next((line for line in lines if line.strip()), "").rstrip(f"{delimiter}\r\n")
     wide = (lines[row.line - 1] for row in rows_of(lines, delimiter) if any(row.cells[1:]))
     head = next((line for line in wide if not line.startswith(COMMENTS)), "")

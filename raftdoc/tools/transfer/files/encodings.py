@@ -1,4 +1,4 @@
-"""Which encoding a text has that is not UTF-8 and does not say it.
+"""Guesses the encoding of a text that is not UTF-8 and has no byte order mark.
 
 Each encoding makes other characters of the same bytes, and most of them make no words: `Zürich` in that of Windows is
 `Z黵ich` in that of China. If one encoding is left, or if all that are left make the same text, there is nothing to ask.
@@ -66,7 +66,7 @@ def readings_of(lines: Sequence[bytes]) -> list[Reading]:
 
 
 def example_of(readings: Sequence[Reading]) -> list[str]:
-    """Return a word as each of these readings has it: one that tells them apart, if they differ."""
+    """Return a word as each of these readings has it: one that distinguishes them, if they differ."""
     words = zip(*(re.split(r"[\s,;|\"]+", reading.text, flags=re.ASCII) for reading in readings), strict=False)
     odd = [each for each in words if not all(word.isascii() for word in each)]
     return [word[:WORD_CHARACTERS_SHOWN] for word in max(odd, key=lambda each: (len(set(each)), len(each[0])))]

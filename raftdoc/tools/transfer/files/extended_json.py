@@ -1,4 +1,4 @@
-"""The tags with which mongoexport marks types that JSON has not, made into what raftdoc stores.
+"""Converts the tags that mongoexport uses for types that JSON lacks into what raftdoc stores.
 
 Dates, object ids, binary data and decimals are tagged scalars here as well. Numbers are numbers: `{"$numberLong": "5"}`
 is 5. What has no counterpart is left as it is, for `substitutes`.

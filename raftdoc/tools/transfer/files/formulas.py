@@ -1,4 +1,4 @@
-"""Cells of an .xlsx that its reader takes for empty ones: errors, and formulas that nobody has computed.
+"""Finds the cells of an .xlsx that its reader takes for empty: errors, and formulas without a stored result.
 
 Programs that write one mostly leave its formulas to Excel. The reader also loses the days of a negative date,
 and the leading zeros that a format shows.
@@ -46,7 +46,7 @@ class Gaps(NamedTuple):
     """The cells of a sheet that may not be what they look like."""
 
     without_result: str | None = None
-    """The place of the first formula whose result is not in the file, such as B2."""
+    """The cell of the first formula whose result is not in the file, such as B2."""
     errors: tuple[str, ...] = ()
     """Such as `#N/A in B2`."""
     negative: tuple[tuple[bytes, bytes], ...] = ()
@@ -97,7 +97,7 @@ def _padded(styles: ElementTree.Element, cells: bytes) -> tuple[tuple[bytes, byt
 
 
 def _first_without_result(book: ElementTree.Element, cells: bytes) -> str | None:
-    # Who asks for this has put a 0 in the place of each result.
+    # A program that sets this flag has stored a 0 as each result.
     is_to_compute = any(found.get("fullCalcOnLoad") in ("1", "true") for found in book.findall("{*}calcPr"))
     missing = (None, b"", b"0") if is_to_compute else (None, b"")
     for found in FORMULA.finditer(cells):

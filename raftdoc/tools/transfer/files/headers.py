@@ -70,7 +70,7 @@ def find_header(rows: Sequence[Row], line: int | None, notes: Notes) -> Header |
 
 
 def _guess_place(rows: Sequence[Row], notes: Notes) -> int:
-    """Return which row has the names. Tell of the rows above it, and ask if the choice is in doubt."""
+    """Return which row has the names. Report the rows above it, and ask if the choice is in doubt."""
     comment_count = _preamble_length(rows)
     place = comment_count + _header_place(rows[comment_count:])
     if place:
@@ -136,17 +136,19 @@ def _header_place(rows: Sequence[Row]) -> int:
         return place
     below = rows[place + 1]
     is_group = _filled(rows[place]) * 2 <= usual == _filled(below) and not any(map(_kind, below.cells))
-    # Only values further down tell names from the first row of texts.
+    # Only values further down distinguish names from the first row of texts.
     return place + (is_group and any(_kind(cell) for row in rows[place + 2 :] for cell in row.cells))
 
 
 def is_comment(row: Row) -> bool:
-    """Return whether a row that is no row of the table is a comment."""
+    """Return whether a row outside the table is a comment."""
     return str(row.cells[0]).startswith(COMMENTS)
 
 
 def _is_data(head: Row, below: Sequence[Row]) -> bool:
-    """Return whether a row has a number, date or code over its like; if it is alone, only numbers and dates."""
+    """Return whether a row has a number, date or code above one of the same kind; if it is alone, only numbers and
+    dates.
+    """
     if not below:
         return all(_kind(cell) for cell in head.cells if not is_blank(cell))
     return any(

@@ -1,4 +1,4 @@
-"""Documents of JSON files: one a line, in an array, or one after the other, whatever the file calls itself."""
+"""Reads the documents of JSON files: one a line, in an array, or one after the other, whatever the file's name."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ def read_json(
     if member is not None:
         return _Values(b"", file, 1, notes).read_member(member)
     start, line = _first_line(file)
-    # A line that is whole tells that the others are: then each is cut out and checked for itself, which is quick.
+    # If the first line is a whole document, so are the others. Then each line is checked separately, which is quick.
     if _is_object(start):
         records, is_array = _records_of_lines(start, file, line, notes), False
     else:
@@ -145,7 +145,7 @@ def _ask_about_lists(whole: dict[str, Any]) -> None:
 
 
 def _first_line(file: io.BufferedReader) -> tuple[bytes, int]:
-    """Read the first line that is not empty and no comment; return it, and its number."""
+    """Read the first line that is not empty and not a comment; return it, and its number."""
     line = 1
     while (start := file.readline(TEXT_BYTES_MAX)) and _has_nothing(start):
         line += 1
@@ -216,7 +216,7 @@ class _Values:
             yield from self._members(name)
 
     def _members(self, wanted: str) -> Iterator[Record]:
-        """Yield the objects in a list of an object, and go behind that."""
+        """Yield the objects in a list of an object, and move past it."""
         line, names, is_found = self._here(), [], False
         if self._next() != "{":
             raise BadFile(f"line {line}: an object with the member {wanted!r} must stand there, not {self._shown()}")
@@ -241,7 +241,7 @@ class _Values:
         self._at += 1
 
     def _pass_over(self) -> None:
-        """Go behind a value; a list may be longer than a document."""
+        """Skip a value; a list may be longer than a document."""
         if self._next() != "[":
             self._value()
             return
@@ -280,7 +280,7 @@ class _Values:
             raise BadFile(f"{error}. {_advice(text)}") from None
 
     def _value(self) -> tuple[bytes, int]:
-        """Return the text of the next value, and its line; go behind it."""
+        """Return the text of the next value, and its line; move past it."""
         self._next()
         line = self._here()
         while True:
@@ -327,7 +327,7 @@ class _Values:
         return BadFile(f"line {self._here()} is not JSON: {error.msg}, at {self._shown()}")
 
     def _next(self) -> str:
-        """Go to the next character that is no white space and return it; an empty text: the file has ended."""
+        """Go to the next character that is not white space and return it; an empty text: the file has ended."""
         while True:
             while self._at < len(self._text) and self._text[self._at] in SPACE:
                 self._at += 1
@@ -341,7 +341,7 @@ class _Values:
                 return "" if self._text.startswith(("//", "#"), self._at) else character
 
     def _more(self) -> bool:
-        """Read on; what is done with is let go of. At the end of the file, all places in the text stay valid."""
+        """Read more, and discard what was consumed. At the end of the file, all offsets in the text stay valid."""
         # A value that was cut is parsed again from its start, so a long one needs growing steps.
         data = self._file.read(max(READ_BYTES, (len(self._text) - self._at) // 2))
         if not data:
@@ -352,7 +352,7 @@ class _Values:
         return True
 
     def _here(self) -> int:
-        """Return the line of the present place."""
+        """Return the line of the current offset."""
         self._line += self._text.count("\n", self._counted, self._at)
         self._counted = self._at
         return self._line

@@ -25,9 +25,9 @@ SUFFIXES: Final = {
 COMPRESSED: Final = (".gz", ".zst", ".bz2", ".xz")
 TABLES: Final = ("csv", "tsv", "excel")
 SEPARATORS: Final = {"csv": ",", "tsv": "\t"}
-"""Of the tables that are text."""
+"""The delimiters of the text formats."""
 TYPES: Final = ("text", "number", "decimal", "boolean", "date", "date-dmy", "date-mdy", "json")
-"""Of columns; `cells` makes them."""
+"""The types of columns; `cells` parses them."""
 
 
 def format_of(name: str) -> str | None:
@@ -66,5 +66,5 @@ def behind_links(path: Path) -> Path:
 
 
 def is_device(path: Path) -> bool:
-    """Return whether a path can only be written to, such as /dev/null or a pipe: no file may take its place."""
+    """Return whether a path can only be written to, such as /dev/null or a pipe: no file may replace it."""
     return path.exists() and not path.is_file() and not path.is_dir()

@@ -1,4 +1,4 @@
-"""What a reader has to tell about a file, collected until somebody prints it."""
+"""What a reader reports about a file: faults, questions, guesses and hints, collected until the command prints them."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ FAULTS_SHOWN: Final = 10
 
 
 class Hint(NamedTuple):
-    """What may not be as the caller means it."""
+    """Something that may not be read as the user intends."""
 
     text: str
     options: tuple[str, ...]
@@ -28,7 +28,7 @@ class Hint(NamedTuple):
 
 @dataclass(slots=True)
 class Notes:
-    """Of one import."""
+    """The notes of one import."""
 
     faults: list[str] = field(default_factory=list)
     """What has to be corrected in the file."""
@@ -42,10 +42,10 @@ class Notes:
     """Left out."""
 
     substitutes: dict[str, tuple[str, int]] = field(default_factory=dict)
-    """What was read in another form than the file has: the first place, and the number of documents."""
+    """What was read in another form than the file has: the first location, and the number of documents."""
 
     file: str = ""
-    """Of a folder: the one that is being looked over."""
+    """In a folder: the file that is being scanned."""
 
     def fault(self, text: str) -> None:
         self.fault_count += 1

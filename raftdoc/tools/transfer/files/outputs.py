@@ -27,13 +27,14 @@ from raftdoc.tools.transfer.files.names import SEPARATORS, STANDARD, behind_link
 from raftdoc.tools.transfer.files.table_output import write_table
 
 NAME_BYTES_MAX: Final = 255
-"""Of a file, on most file systems."""
+"""The longest name of a file on most file systems."""
 NO_LOCKS: Final = frozenset({errno.ENOLCK, errno.EOPNOTSUPP, errno.ENOSYS})
-"""What file systems say that have none, as some of networks."""
+"""The errors of file systems without locks, such as some network ones."""
 
 
 def beside(path: Path, ending: str) -> Path:
-    """Return where a file lies until it is complete: beside its place, with a name that is not too long."""
+    """Return the temporary path of a file until it is complete: in the same folder, with a name that is not too long.
+    """
     name = os.fsencode(path.name)[: NAME_BYTES_MAX - len(ending)].decode(sys.getfilesystemencoding(), "ignore")
     return path.with_name(name + ending)
 
@@ -49,7 +50,7 @@ def keep_permissions(target: Path, part: IO[bytes]) -> None:
 def keep_owner(target: Path, descriptor: int) -> None:
     """Give a complete file or folder to the owner of the one that it will replace. Only root can do that.
 
-    Safety: if the owner got it earlier, he could put links where root still writes.
+    Safety: if the owner got it earlier, the owner could put links where root still writes.
     """
     with suppress(OSError):
         os.fchown(descriptor, target.stat().st_uid, -1)
@@ -113,14 +114,14 @@ def open_output(name: str) -> Iterator[IO[bytes]]:
             os.fsync(stored.fileno())
             part.rename(target)
         except BaseException:
-            # Not in a `finally`: when the file has its name, another command may be writing the next part.
+            # Not in a `finally`: when the file has its name, another command may be writing the next `.part`.
             part.unlink(missing_ok=True)
             raise
     sync_folder(target.parent)
 
 
 def open_alone(path: Path) -> IO[bytes]:
-    """Open a file that nobody else is writing. What is in it stays.
+    """Open a file that no other command is writing. Its content stays.
 
     Raises:
         BadFile: another command is writing it: both would end up in one file.
@@ -145,7 +146,7 @@ def _lock(file: IO[bytes]) -> None:
     """Keep others from writing a file until it is closed.
 
     Raises:
-        BlockingIOError: somebody is writing it.
+        BlockingIOError: another process is writing it.
     """
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -185,14 +186,14 @@ def open_folder(name: str) -> Iterator[Path]:
         sync_folder(part)
         part.rename(target)
     except BaseException:
-        # Not in a `finally`: when the folder has its name, another command may be filling the next part.
+        # Not in a `finally`: when the folder has its name, another command may be filling the next `.part`.
         shutil.rmtree(part, ignore_errors=True)
         raise
     sync_folder(target.parent)
 
 
 def _irreplaceable(folder: Path) -> str | None:
-    """Return what a folder is, if no other one may take its place.
+    """Return what a folder is, if no other one may replace it.
 
     Source: rename(2). A mount point gives EBUSY. A shell stays in the folder that was replaced, and sees no files.
     """

@@ -1,4 +1,5 @@
-"""The door to all that reads files: which reader it is, by the file's name and by what it holds."""
+"""The entry point for reading files: chooses the reader by a file's name and content, and joins the files of a folder.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +51,7 @@ MEANINGLESS: Final[Mapping[str, frozenset[str]]] = {
     "excel": frozenset({"--delimiter", "--member", "--verbatim"}),
     **dict.fromkeys(SEPARATORS, frozenset({"--sheet", "--member"})),
 }
-"""By the format of a file: options that could change nothing, though who gives them expects it."""
+"""By format: the options that would have no effect, although a user who gives them expects one."""
 VERSIONED: Final = {
     "a Delta table": "_delta_log",
     "an Iceberg table": "metadata/snap-*.avro",
@@ -61,10 +62,10 @@ VERSIONED: Final = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReadOptions:
-    """What the caller said of a file."""
+    """How the user wants a file to be read."""
 
     kind: str | None = None
-    """One of FORMATS; None: it shows."""
+    """One of FORMATS; None: it is detected."""
     encoding: str | None = None
     sheet: str | None = None
     member: str | None = None
@@ -82,7 +83,7 @@ class IdDoubt(Enum):
     """What the ids may have lost on their way into a file, or out of it."""
 
     TYPE = auto()
-    """A table, or `--id`, does not tell the number 7 from the text."""
+    """A table, or `--id`, does not distinguish the number 7 from the text."""
     TAG = auto()
     """JSON does, but most programs write a UUID or an ObjectId into it as a text."""
 
@@ -105,7 +106,7 @@ class Reading(NamedTuple):
 def open_documents(
     name: str, options: ReadOptions, notes: Notes, look: Look = lambda count, share: None
 ) -> Iterator[Reading]:
-    """Look a file over, or all files of a folder; then open them, in the order of their names.
+    """Scan a file, or all files of a folder; then open them, in the order of their names.
 
     What is opened and read raises:
         Unclear: the caller has to decide something, or to correct the file.
@@ -352,7 +353,7 @@ def _kind_of(file: io.BufferedReader, name: str, options: ReadOptions) -> str:
     """Return the format of a file, or EMPTY.
 
     Raises:
-        BadFile: it does not show.
+        BadFile: the format cannot be detected.
     """
     kind = options.kind or format_of(name)
     head = file.peek(4)
@@ -435,7 +436,7 @@ def files_of_table(folder: Path, notes: Notes) -> list[Path]:
 
 
 def _refuse_versioned(folder: Path) -> None:
-    """Refuse such a table, and each of its partitions: only its own log tells which files count."""
+    """Refuse such a table, and each of its partitions: only its own log says which files count."""
     whole = folder.resolve()
     for top in (whole, *whole.parents):
         for table, mark in VERSIONED.items():

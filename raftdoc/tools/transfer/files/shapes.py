@@ -1,4 +1,4 @@
-"""What the text in a cell looks like. Whether it is that, the whole column tells: `columns`."""
+"""Classifies what the text of a cell looks like. `columns` decides from the whole column what it is."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ DATES: Final = frozenset({DAY, DAY_FIRST, MONTH_FIRST, EITHER_FIRST, MOMENT})
 NOTHING: Final = frozenset({BLANK, NULL, MISSING})
 
 NULLS: Final = frozenset({"null", "NULL", "\\N"})
-"""As programs write it. `Null` is somebody's name."""
+"""As programs write it. `Null` is a surname."""
 MISSING_WORDS: Final = (
     *("n/a", "na", "#n/a", "nan", "none", "nil", "null", "-", "--", "–", "—", "?"),  # dashes
     *("#div/0!", "#value!", "#ref!", "#name?", "#num!", "#null!"),

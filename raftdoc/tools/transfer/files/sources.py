@@ -1,4 +1,4 @@
-"""A file opened for reading: decompressed by what it holds, whatever its name, and decoded into UTF-8."""
+"""Opens a file for reading: decompresses it by its content, whatever its name, and decodes it into UTF-8."""
 
 from __future__ import annotations
 
@@ -306,7 +306,7 @@ def text_of(file: io.BufferedReader, encoding: str | None) -> io.BufferedReader:
     """Return the text of a file as UTF-8 without a byte order mark. Without `encoding` it has to be UTF-8 or marked.
 
     What is read raises:
-        BadFile: the file is damaged, or its bytes are no text of that encoding; names the line.
+        BadFile: the file is damaged, or its bytes are not text in that encoding; names the line.
     """
     return cast("io.BufferedReader", io.BufferedReader(_Utf8(file, encoding), CHUNK_BYTES))
 

@@ -32,7 +32,7 @@ ENCRYPTED: Final = re.compile(
 FULL_RESULT: Final = re.compile(rb"\x07\x02[\x1f\x20]\x20(..)([\x00\x01])", re.DOTALL)
 RESULT_BYTES_MAX: Final = 8221
 """So much of a text fits into that record."""
-# A formula in a record of Excel 3 or 4: the length of the record, its place, style, result and flags, and the length of
+# A formula in a record of Excel 3 or 4: the length of the record, its cell, style, result and flags, and the length of
 # the formula, which is all the rest.
 OLD_FORMULA: Final = re.compile(rb"\x06[\x02\x04](..)...\x00.{11}\x00{5}(..)", re.DOTALL)
 
@@ -165,7 +165,7 @@ def _has_old_formulas(data: bytes) -> bool:
 
 
 def _first_time(rows: list[list[Any]], places: Iterable[tuple[bytes, bytes]]) -> str | None:
-    """Return the first of these cells that was read as a time of day. A place is a column and a row: B and 2."""
+    """Return the first of these cells that was read as a time of day. A cell is a column and a row: B and 2."""
     for letters, digits in places:
         with suppress(IndexError):
             if isinstance(rows[int(digits) - 1][_offset_of(letters)], datetime.time):

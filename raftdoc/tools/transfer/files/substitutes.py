@@ -1,4 +1,4 @@
-"""What takes the place of things that files have and documents cannot have.
+"""Replaces what files have and documents cannot have.
 
 These are NaN, infinite doubles, and names that begin with `$`. A type of MongoDB that raftdoc lacks, such as
 `{"$regex": "^a"}`, is an object with such a name, so all of its content is kept.

@@ -101,7 +101,7 @@ def value_at(value: Any, path: Sequence[str]) -> Any:
                 if int(step) < len(value):
                     value = value[int(step)]
                     continue
-                # It is no position, so it can only be the name of a field, such as a year.
+                # It is not a position, so it can only be the name of a field, such as a year.
                 value = [element for element in value if isinstance(element, dict)]
             found = [value_at(element, path[position:]) for element in value]
             return [each for each in found if each is not None] or None

@@ -1,7 +1,8 @@
-"""Rows made into documents: `address.city` becomes a member of `address`.
+"""Turns rows into documents: the column `address.city` becomes a member of `address`.
 
-A table is gone over twice. `TableSurvey` first sees all cells, of all files that belong together: only then is it known
-how a column is written, and everything that has to be asked or corrected is told at once, before anything is created.
+A table is read twice. `TableSurvey` first sees all cells, of all files that belong together: only then is it known
+how a column is written, and everything that has to be asked or corrected is reported at once, before anything is
+created.
 """
 
 from __future__ import annotations
@@ -25,11 +26,11 @@ from raftdoc.tools.transfer.files.odd_rows import tell_of_odd_rows
 
 ROWS_BETWEEN_LOOKS: Final = 10_000
 STRAYS_MAX: Final = 1000
-"""Then something else is wrong than some rows. Comments do not count."""
+"""With more rows that do not fit, something else is wrong. Comments do not count."""
 ID: Final = "_id"
 
 Look = Callable[[int], None]
-"""Is called now and then while a table is gone over, with the number of rows so far."""
+"""Is called now and then while a table is scanned, with the number of rows so far."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,7 +45,7 @@ class TableOptions:
     dates: str | None = None
     """The order of dates such as 05/03/2024: dmy or mdy."""
     header: int | None = None
-    """The line of the names; None: it shows."""
+    """The line of the names; None: it is detected."""
     columns: Sequence[str] | None = None
     """The names, where the file has none; the data begins below `header` then."""
     ignore_blanks: bool = False
@@ -69,7 +70,7 @@ class _Stray(NamedTuple):
 
 
 class TableSurvey:
-    """Goes over one table, or several that are one, and learns how to read it."""
+    """Scans one table, or several files of one table, and learns how to read it."""
 
     def __init__(self, options: TableOptions, notes: Notes, id_name: str = ID) -> None:
         self._options = options
@@ -147,7 +148,7 @@ class TableSurvey:
         return Header(list(self._options.columns), self._options.header or 0)
 
     def _aside(self, strays: Sequence[_Stray], names: Sequence[str], last: int) -> frozenset[int]:
-        """Return the lines that are left out, and tell of them; the other strays have to be corrected."""
+        """Return the lines that are left out, and report them; the other strays have to be corrected."""
         aside = {}
         for row, is_after_gap in strays:
             # A row that was cut has one cell, too, but no gap before it.

@@ -120,7 +120,7 @@ def _with_first(first: str, rest: Iterator[str]) -> Iterator[str]:
 
 
 def _hint_of(line: str) -> str:
-    """Return the separator that a first line such as `sep=;` tells; empty: it is another line."""
+    """Return the separator that a first line such as `sep=;` declares; empty: it is another line."""
     line = line.strip("\r\n")
     is_hint = line.lower().startswith(SPREADSHEET_HINT) and len(line) == len(SPREADSHEET_HINT) + 1
     return line[-1] if is_hint and not line[-1].isalnum() else ""

@@ -44,7 +44,7 @@ SERIAL_DAYS_MAX: Final = 2_958_465
 
 
 class WrittenDate(NamedTuple):
-    """A date as far as its text tells it."""
+    """A date as far as its text determines it."""
 
     order: str
     """DAY, DAY_FIRST, MONTH_FIRST or EITHER_FIRST."""
@@ -66,7 +66,7 @@ class WrittenDate(NamedTuple):
         return MOMENT if self.zone and self.order == DAY else self.order
 
     def in_order(self, order: str | None) -> datetime.date:
-        """Return the day; `order` is one of ORDERS, or None where the date tells its own.
+        """Return the day; `order` is one of ORDERS, or None where the date shows its own.
 
         Raises:
             ValueError: there is no such day.

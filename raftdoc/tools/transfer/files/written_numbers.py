@@ -24,7 +24,7 @@ COMMA_OR_THOUSAND: Final = "comma or thousand"
 SPACED: Final = "spaced"
 """1 234, which may be a telephone number as well."""
 CODE: Final = "code"
-"""What would lose digits as a number: 007, 9400110200881234567890; and 12E4, as shelves and parts are called."""
+"""What would lose digits as a number: 007, 9400110200881234567890; and 12E4, as shelves and articles are called."""
 EXACT_CHARACTERS: Final = 16
 """A point and 15 digits."""
 CURRENCIES: Final = "$€£¥₹₽₩₺₴₪฿₫₱₦"
@@ -64,7 +64,7 @@ def as_typed(text: str) -> str:
 
 
 def number_form(text: str) -> str | None:
-    """Return how a number is written: one of the names above; None: it is no number. The text is `as_typed`."""
+    """Return how a number is written: one of the names above; None: it is not a number. The text is `as_typed`."""
     match = _FORMS.fullmatch(text)
     if match is None:
         return None
