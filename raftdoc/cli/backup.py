@@ -261,7 +261,7 @@ def _connector(arguments: argparse.Namespace, kind: type[AsyncClient]) -> Callab
 
 
 def _target(arguments: argparse.Namespace) -> Target:
-    """Return the place that a command names."""
+    """Return the destination that a command names."""
     from raftdoc.tools.backup.destinations import open_destination
 
     return open_destination(arguments.place, arguments.key_file, is_new=arguments.action in ("create", "keep"))

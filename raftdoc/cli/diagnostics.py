@@ -90,7 +90,7 @@ def _add(
 
 
 def _show(arguments: argparse.Namespace, told: Mapping[str, Any], text: str) -> int:
-    """Print an answer, and return the exit code."""
+    """Print a response, and return the exit code."""
     # If the only node that was asked is silent, an empty list says nothing about it.
     is_silent = getattr(arguments, "node", None) in told["unreachable"]
     if arguments.json:

@@ -124,7 +124,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     except Unreachable as error:
         return unavailable(error)
     except RaftdocError as error:
-        # An invalid answer has the outcome "unknown" even if the request was a read.
+        # An invalid response has the outcome "unknown" even if the request was a read.
         complain(refusal(arguments, error), *outcome_lines(None if isinstance(error, InvalidAnswer) else error.outcome))
         return os.EX_NOPERM if isinstance(error, LoginRequired | AccessDenied) else EXIT_BAD_NEWS
     except BrokenPipeError:

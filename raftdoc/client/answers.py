@@ -14,7 +14,7 @@ from raftdoc.client.errors import InvalidAnswer, RaftdocError, error_of_problem
 from raftdoc.client.nodes import NodeState
 
 NODE_FIELD: Final = "Raftdoc-Node"
-"""Every answer of a node has this header. Without it, the answer comes from a proxy or another server."""
+"""Every response of a node has this header. Without it, the response comes from a proxy or another server."""
 RETRIED_STATUSES: Final = frozenset({429, 503})
 ABOUT_THE_CALLER: Final = frozenset({401, 403, 429})
 """The statuses that depend on the caller's identity, so that another node would respond the same."""
@@ -22,7 +22,7 @@ PROBLEM_JSON: Final = "application/problem+json"
 
 
 def check_origin(head: Head, node: NodeState) -> None:
-    """Raise an error if the answer does not come from a node of raftdoc.
+    """Raise an error if the response does not come from a node of raftdoc.
 
     Raises:
         InvalidAnswer: it does not, so it says nothing about the request.
@@ -36,7 +36,7 @@ def check_origin(head: Head, node: NodeState) -> None:
 
 
 def problem_of(answer: Answer, node: NodeState, *, is_bare: bool = False) -> RaftdocError:
-    """Return the exception for an answer that is not a success. `is_bare`: it answers HEAD, so it has only a status."""
+    """Return the exception for a response that is not a success. `is_bare`: it answers HEAD, so it has only a status."""
     status, fields = answer.status, answer.fields
     if is_bare:
         bare = {"code": f"status_{status}", "outcome": "not_applied", "retryable": status in RETRIED_STATUSES}

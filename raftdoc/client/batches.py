@@ -1,6 +1,6 @@
 """Batching: calls that are made while others are in flight share the next request.
 
-A call alone goes out at once, as a request of its own. Once a few requests to a database are under way, further reads
+A call alone goes out at once, as a request of its own. Once a few requests to a database are in flight, further reads
 and writes of single documents wait for the first of them to end, and then go together as the lines of one
 `POST /v1/dbs/{db}/batch`: that costs the client and the nodes a fraction of as many requests. Each call keeps its own
 deadline, idempotency key and outcome; after a lost response, the undecided calls are sent again, line by line under the
@@ -67,7 +67,7 @@ class Line(NamedTuple):
         return named + (b"}" if key is None else b',"idempotency_key":"%b"}' % key.encode())
 
     def nothing(self) -> bytes:
-        """Return a line that changes nothing, and whose answer nobody reads."""
+        """Return a line that changes nothing, and whose response nobody reads."""
         return b'{"collection":%b,"get":"-"}' % orjson.dumps(self.collection)
 
 
@@ -123,11 +123,11 @@ class Lane:
 
     @property
     def is_busy(self) -> bool:
-        """Whether a call is under way, or waits."""
+        """Whether a call is in flight, or waits."""
         return self._under_way > 0 or bool(self._queue)
 
     async def do(self, line: Line, alone: Callable[[], Awaitable[Answer]], deadline_s: float) -> Answer:
-        """Return the answer of a call: sent by `alone`, or with others."""
+        """Return the response of a call: sent by `alone`, or with others."""
         if self._under_way < UNDER_WAY_MAX or len(line.arguments) > LINE_BYTES_MAX:
             self._begin(1)
             try:
@@ -177,7 +177,7 @@ class Lane:
             task.add_done_callback(partial(self._sent, waiting))
 
     def _next(self, count_max: int) -> list[_Waiting]:
-        """Return the calls that go together. Those that were given up meanwhile are not sent."""
+        """Return the calls that go together. Those that were abandoned meanwhile are not sent."""
         taken: list[_Waiting] = []
         byte_count = 0
         while self._queue and len(taken) < count_max:
@@ -217,7 +217,7 @@ class Lane:
     async def _send(self, waiting: Sequence[_Waiting]) -> None:
         """Send calls together, and retry the undecided ones, until each has its response.
 
-        One that was given up is not sent again: its caller may have written something else since.
+        One that was abandoned is not sent again: its caller may have written something else since.
         """
         attempt = 0
         while waiting := [each for each in waiting if not each.answered.done()]:
@@ -303,7 +303,7 @@ class Lane:
                 each.answered.set_result(answer)
 
     def _take(self, waiting: _Waiting, result: dict[str, Any], node: str | None, attempt: int) -> float | None:
-        """Give a call its answer, or return the seconds after which it has to be sent again."""
+        """Give a call its response, or return the seconds after which it has to be sent again."""
         if waiting.answered.done():
             return None
         is_replayed = result.get("replayed") is True

@@ -195,8 +195,7 @@ class BulkWrite:
 
 
 def _done(request: Request, result: OperationResult) -> Done:
-    """Return the result of a line of a bulk. A missing document means no match, unless the line asked for a revision.
-    """
+    """Return the result of a line of a bulk. A missing document means no match, unless the line asked for a revision."""
     if result.error is not None:
         is_missing = result.error.get("code") == MISSING and request.may_miss
         return Done(OperationResult(result.status, result.id) if is_missing else result)
@@ -207,7 +206,7 @@ def _done(request: Request, result: OperationResult) -> Done:
 
 
 def refusals_text(body: dict[str, Any]) -> str:
-    """Return the message for the answer to an update that some documents have refused."""
+    """Return the message for the response to an update that some documents have refused."""
     text = f"{body['refused']} documents did not take the update, {body['modified']} did"
     match body.get("errors"):
         case [{"_id": id, "error": {"detail": detail}}, *_]:

@@ -1,4 +1,4 @@
-"""Joins the answers to the attempts at one bulk, and decides whether another attempt can help. Pure.
+"""Joins the responses to the attempts at one bulk, and decides whether another attempt can help. Pure.
 
 A bulk is many commands. So a leader that is busy or changes can refuse some lines of a request that succeeds. The same
 request under the same key does only those.
@@ -39,7 +39,7 @@ class BulkAttempts:
         return not self._is_ended and any(is_undecided(line.result) for line in self._lines)
 
     def take(self, answer: Answer) -> None:
-        """Take the answer to an attempt.
+        """Take the response to an attempt.
 
         Raises:
             InvalidAnswer: it is not valid.
@@ -66,7 +66,7 @@ class BulkAttempts:
             self._cancel(error.problem)
 
     def joined(self) -> Answer:
-        """Return one answer for all attempts."""
+        """Return one response for all attempts."""
         body = b"\n".join([line.text for line in self._lines])
         status = 207 if any(line.result.error is not None for line in self._lines) else 200
         return self._last._replace(status=status, body=body, has_lost_attempt=self._is_in_doubt)

@@ -56,13 +56,13 @@ class Call(NamedTuple):
     idempotency_key: str | None
     options: CallOptions
     node: str | None = None
-    """The node that is asked first, in the place of the leader."""
+    """The node that is asked first, in place of the leader."""
     packed_body: bytes = b""
     """The body compressed with zstd, for nodes that accept that. Empty: the body is sent as it is."""
     source: Source | None = None
-    """Gives the body piece by piece, in the place of `body`."""
+    """Gives the body piece by piece, in place of `body`."""
     make_body: Callable[[], bytes] | None = None
-    """Makes the body for each attempt, in the place of `body`: some of it may have been given up since the last one."""
+    """Makes the body for each attempt, in place of `body`: some of it may have been given up since the last one."""
     is_bulk: bool = False
     """Each line of the body has a result of its own, and the call is repeated until all are decided."""
 
@@ -130,7 +130,7 @@ class Answer(NamedTuple):
     parsed: dict[str, Any] | None = None
     """The body, if it was read as a part of a larger one."""
     has_lost_attempt: bool = False
-    """Another attempt at this write has an unknown outcome. It may have done more than this answer says."""
+    """Another attempt at this write has an unknown outcome. It may have done more than this response says."""
 
     def object(self) -> dict[str, Any]:
         """Return the body.
@@ -176,7 +176,7 @@ class Answer(NamedTuple):
             raise self.invalid(f"the answer's {name} are not valid: {error!r}") from None
 
     def invalid(self, detail: str) -> InvalidAnswer:
-        """Return the error for an answer that is not valid, although its status says that the call succeeded."""
+        """Return the error for a response that is not valid, although its status says that the call succeeded."""
         node = self.fields.get("Raftdoc-Node")
         return InvalidAnswer(detail, status=self.status, node=node, idempotency_key=self.idempotency_key)
 

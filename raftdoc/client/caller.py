@@ -18,7 +18,7 @@ class Caller(Protocol):
     async def call(
         self, method: str, path: str, options: CallOptions, *, is_write: bool = False, **details: Any
     ) -> Answer:
-        """Send a request and return its answer; `details` are those of `make_call`."""
+        """Send a request and return its response; `details` are those of `make_call`."""
         ...
 
     def stream(
@@ -32,5 +32,5 @@ class Caller(Protocol):
         on_head: Callable[[Head], None] | None = None,
         **details: Any,
     ) -> AsyncIterator[bytes]:
-        """Send a request and yield the body of its answer as it arrives."""
+        """Send a request and yield the body of its response as it arrives."""
         ...

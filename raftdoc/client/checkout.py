@@ -51,7 +51,7 @@ class Checkout:
         self.sent_s = self._loop.time()
         self._deadline_s = self.sent_s
         self.has_head = False
-        """Whether an answer has begun."""
+        """Whether a response has begun."""
         self._timer: asyncio.TimerHandle | None = None
         self.is_packed = bool(call.packed_body) and pool.node.takes_packed
         """Whether the body is sent compressed."""
@@ -70,9 +70,9 @@ class Checkout:
     async def ask(
         self, deadline_s: float, *, patience_s: float | None = None, on_wait: Callable[[Checkout], None] | None = None
     ) -> Head:
-        """Send the request and return the head of its answer.
+        """Send the request and return the head of its response.
 
-        `on_wait` is called when none has begun after `patience_s`; the request goes on.
+        `on_wait` is called when none has begun after `patience_s`; the request continues.
 
         Raises:
             RaftdocError: the connection is gone.
@@ -109,7 +109,7 @@ class Checkout:
         node.heard_s = self._loop.time()
         node.succeeded(node.heard_s - self.sent_s)
         if not head.payload.is_whole:
-            # The deadline of a long body was that of each piece, and so is that of its answer.
+            # The deadline of a long body was that of each piece, and so is that of its response.
             began_s = node.heard_s if call.source is None else self.sent_s
             self._allow(deadline_s + GRACE_S - began_s)
         session = call.options.session
@@ -194,8 +194,7 @@ class Checkout:
                 self.drop()
 
     def _unpacker(self, head: Head) -> Unpacker | None:
-        """Return the decompressor for a response, or None if it is not compressed in a way that the client asked for.
-        """
+        """Return the decompressor for a response, or None if it is not compressed in a way that the client asked for."""
         coding = head.field("Content-Encoding") if self._accepts_packed else None
         return Unpacker(coding) if coding in CODINGS else None
 
@@ -208,7 +207,7 @@ class Checkout:
         self._timer = None if silence_s == math.inf else self._loop.call_later(silence_s, self._expire)
 
     def set_aside(self) -> None:
-        """Keep the connection for an answer without an end; see `Pool.set_aside`."""
+        """Keep the connection for a response without an end; see `Pool.set_aside`."""
         self._pool.set_aside(self._connection)
 
     def _give_back(self) -> None:
@@ -227,7 +226,7 @@ class Checkout:
             self._timer = None
 
     def overtake(self) -> None:
-        """Stop waiting for an answer that has not begun, because another node has given it."""
+        """Stop waiting for a response that has not begun, because another node has given it."""
         if not self.has_head:
             self._connection.abort(Overtaken(f"{self._pool.node.url} did not answer, and another node did"))
 

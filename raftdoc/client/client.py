@@ -371,7 +371,7 @@ class AsyncClient(PymongoNames):
         line: Line | None = None,
         **details: Any,
     ) -> Answer:
-        """Send any request of the HTTP API and return its answer; see `make_call` for the details.
+        """Send any request of the HTTP API and return its response; see `make_call` for the details.
 
         `line` is the same request as a line of a batch, so that concurrent calls can share one request.
 
@@ -413,7 +413,7 @@ class AsyncClient(PymongoNames):
     ) -> Answer:
         """Change the cluster itself, not its data: these requests have no key.
 
-        `is_repeatable`: the request names the desired state, so it may be sent again after a lost answer.
+        `is_repeatable`: the request names the desired state, so it may be sent again after a lost response.
         """
         body = b"" if settings is None else encode(dict(settings), typed=self._options.typed)
         details: dict[str, Any] = {"body": body, "key": None, "is_repeatable": is_repeatable, "conditions": conditions}
@@ -427,7 +427,7 @@ class AsyncClient(PymongoNames):
         *,
         conditions: Sequence[tuple[str, str]] = (),
     ) -> Answer:
-        """Change access or a schedule of backups. If the answer is lost, the request is not sent again.
+        """Change access or a schedule of backups. If the response is lost, the request is not sent again.
 
         Safety: the first attempt may arrive after the second has succeeded, and undo what the caller has changed since.
         """
@@ -445,7 +445,7 @@ class AsyncClient(PymongoNames):
         on_head: Callable[[Head], None] | None = None,
         **details: Any,
     ) -> AsyncGenerator[bytes, None]:
-        """Send a request and yield the body of its answer as it arrives.
+        """Send a request and yield the body of its response as it arrives.
 
         With `silence_s`, the body has no deadline, but each piece must arrive within that time of the previous one.
         """
@@ -516,7 +516,7 @@ class AsyncClientView(PymongoNames):
 
 
 def database_info(info: dict[str, Any]) -> DatabaseInfo:
-    """Return the description of a database in an answer."""
+    """Return the description of a database in a response."""
     return DatabaseInfo(
         info["name"],
         info["group"],

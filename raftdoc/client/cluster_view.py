@@ -41,8 +41,9 @@ class ClusterView(NamedTuple):
 
 
 def view_of(body: Mapping[str, Any]) -> ClusterView | None:
-    """Return the view of the cluster in an answer, or None if the answer is not valid. Members and groups that are not
-    valid are left out."""
+    """Return the view of the cluster in a response, or None if the response is not valid. Members and groups that are
+    not valid are left out.
+    """
     cluster_id = body.get("cluster_id")
     if not isinstance(cluster_id, str):
         return None

@@ -535,8 +535,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         return cast("list[Json]", self._read(answer.member("values", list)))
 
     async def aggregate(self, /, pipeline: Sequence[Mapping[str, Any]], **options: Any) -> list[Document]:
-        """Run an aggregation pipeline, and return its result. With a last stage `$out` or `$merge`, the list is empty.
-        """
+        """Run an aggregation pipeline, and return its result. With a last stage `$out` or `$merge`, the list is empty."""
         stages = list_of(pipeline, "a pipeline must be a list of stages")
         body = {"pipeline": stages, **options}
         if stages and isinstance(stages[-1], Mapping) and stages[-1].keys() & WRITING_STAGES:
@@ -594,7 +593,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         return encode(value, typed=self._options.typed)
 
     def _read(self, value: Any) -> Any:
-        """Return a value of an answer in the form that the caller wants."""
+        """Return a value of a response in the form that the caller wants."""
         return read_typed(value) if self._options.typed else value
 
     @property

@@ -1,7 +1,7 @@
 """One HTTP/1.1 connection. It has one request at a time, and is never reused after a fault.
 
-A connection is given back to its pool only when the whole answer has been read. Whatever else ends a call (a
-cancellation, a deadline, a fault of the peer) ends the connection, so that the rest of one answer can never be taken
+A connection is given back to its pool only when the whole response has been read. Whatever else ends a call (a
+cancellation, a deadline, a fault of the peer) ends the connection, so that the rest of one response can never be taken
 for the next.
 """
 
@@ -42,7 +42,7 @@ class AnswerFields(Mapping[str, str]):
 
 
 class Head(NamedTuple):
-    """An answer whose body may still be arriving."""
+    """A response whose body may still be arriving."""
 
     status: int
     fields: AnswerFields
@@ -67,7 +67,7 @@ class Connection(asyncio.Protocol):
         """Whether the node is on this machine, where compressing costs more than it saves."""
         self.idle_since_s = 0.0
         self.doubt = ""
-        """What is added to the error if the node ends the connection before its first answer."""
+        """What is added to the error if the node ends the connection before its first response."""
 
     @property
     def is_usable(self) -> bool:
@@ -82,7 +82,7 @@ class Connection(asyncio.Protocol):
         )
 
     def send(self, request: bytes, *, has_body: bool) -> asyncio.Future[Head]:
-        """Send a whole request; the future has the head of its answer. `has_body` is False for HEAD."""
+        """Send a whole request; the future has the head of its response. `has_body` is False for HEAD."""
         assert self.is_usable, "one request at a time"
         assert self._transport is not None
         self._parser.expect(has_body=has_body)
@@ -103,11 +103,11 @@ class Connection(asyncio.Protocol):
         return 0 if transport is None or transport.is_closing() else progress_of(transport)
 
     def give_up_body(self) -> None:
-        """End the connection after the answer: the node did not want the rest of the request."""
+        """End the connection after the response: the node did not want the rest of the request."""
         self._is_kept = False
 
     def abort(self, error: RaftdocError | None = None) -> None:
-        """Close the connection now; a call that waits for an answer gets the error."""
+        """Close the connection now; a call that waits for a response gets the error."""
         if self._transport is not None and self._waiter is not None:
             # Safety: a plain close waits behind a long request, so a frozen node would run that request when it wakes
             # up.
@@ -176,7 +176,7 @@ class Connection(asyncio.Protocol):
         waiter, self._waiter = self._waiter, None
         if waiter is not None and not waiter.done():
             waiter.set_exception(error)
-            # A cancelled upload may never await its answer, and asyncio logs an error that nobody has read.
+            # A cancelled upload may never await its response, and asyncio logs an error that nobody has read.
             waiter.exception()
         if not self._payload.is_whole and self._payload.fault is None:
             self._payload.fail(error)

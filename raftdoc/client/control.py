@@ -66,7 +66,7 @@ class ControlResponse(NamedTuple):
 
 
 class NodeUnreachable(ConnectionError):
-    """No HTTP answer came: nothing listens there, or it is not a raftdoc node."""
+    """No HTTP response came: nothing listens there, or it is not a raftdoc node."""
 
     is_in_doubt = False
     """A change was sent, so the node may have made it."""
@@ -105,12 +105,12 @@ def call(
     hint: str = "",
     **headers: str,
 ) -> ControlResponse:
-    """Return the answer, whatever its status. Header names are written with underscores: `content_type=...`.
+    """Return the response, whatever its status. Header names are written with underscores: `content_type=...`.
 
     `tls` is for HTTPS; None: the CAs of the system are trusted. `hint` is added if the node ends such a connection.
 
     Raises:
-        NodeUnreachable: no answer came.
+        NodeUnreachable: no response came.
     """
     sent = {name.replace("_", "-"): value for name, value in headers.items()}
     request = urllib.request.Request(url, data=body, method=method, headers=sent)
@@ -118,7 +118,7 @@ def call(
         try:
             response = (_DIRECT if tls is None else _opener(tls)).open(request, timeout=timeout_s)
         except urllib.error.HTTPError as refusal:
-            # It is an answer as well, and its body can break off like any other.
+            # It is a response as well, and its body can break off like any other.
             response = refusal
         with response:
             return ControlResponse(response.status, _lower(response.headers.items()), response.read())
@@ -150,7 +150,7 @@ def _is_refusal(answer: ControlResponse) -> bool:
 
 
 def _with_doubt(answer: ControlResponse, failure: NodeUnreachable | None) -> ControlResponse:
-    """Return an answer with the outcome of all attempts: a node that refuses speaks only of its own."""
+    """Return a response with the outcome of all attempts: a node that refuses speaks only of its own."""
     if failure is None or not failure.is_in_doubt or not _is_refusal(answer):
         return answer
     return answer._replace(body=json.dumps(answer.json() | {"outcome": "unknown"}).encode())
@@ -162,7 +162,7 @@ class Control:
     def __init__(self, urls: Sequence[str], options: ClientOptions) -> None:
         self.urls = tuple(urls)
         self._helpful_url: str | None = None
-        """Where `ask` or `best_view` got its last answer."""
+        """Where `ask` or `best_view` got its last response."""
         self._authorization = options.credentials.authorization
         self._trust = Trust(options)
         warn_of_clear_text(options.credentials, parse_nodes(urls))
@@ -170,10 +170,10 @@ class Control:
     def call(
         self, method: str, url: str, body: bytes | None = None, *, timeout_s: float = CONTROL_TIMEOUT_S, **headers: str
     ) -> ControlResponse:
-        """Return the answer of a node, whatever its status; see the function of this name.
+        """Return the response of a node, whatever its status; see the function of this name.
 
         Raises:
-            NodeUnreachable: no answer came from a node.
+            NodeUnreachable: no response came from a node.
             LoginRequired, AccessDenied, Unavailable: the node does not do this for the user.
         """
         if self._authorization:
@@ -198,7 +198,7 @@ class Control:
     def ask(
         self, method: str, path: str, body: dict[str, Any] | None = None, *, is_dry: bool = False
     ) -> ControlResponse:
-        """Return the answer of the first node that answers, whatever its status; raises as `call` does.
+        """Return the response of the first node that answers, whatever its status; raises as `call` does.
 
         If a node has done nothing because it is not available, the next one is asked.
         `is_dry`: the request changes nothing, whatever its method.

@@ -55,7 +55,7 @@ class RaftdocError(Exception):
         self.idempotency_key: str | None = None
         """The key under which the write was sent."""
         self.replayed = False
-        """Whether this is the stored answer of an earlier attempt."""
+        """Whether this is the stored response of an earlier attempt."""
         self.retry_after_s = 0.0
         """How long the node asked to wait before the next attempt."""
         for name, value in attributes.items():
@@ -85,7 +85,7 @@ class InvalidAnswer(RaftdocError):
 
 
 class Lost(InvalidAnswer):
-    """The connection ended before the answer was complete."""
+    """The connection ended before the response was complete."""
 
     code = "connection_lost"
     retryable = True
@@ -209,7 +209,7 @@ _BY_STATUS: Final[dict[int, type[Refused]]] = {
 
 
 def error_of_problem(status: int, problem: Mapping[str, Any], **attributes: Any) -> RaftdocError:
-    """Return the exception for an answer of `application/problem+json`."""
+    """Return the exception for a response of `application/problem+json`."""
     code, outcome = str(problem.get("code", "internal")), problem.get("outcome")
     if outcome not in OUTCOMES:
         outcome = "unknown"

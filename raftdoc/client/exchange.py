@@ -1,4 +1,4 @@
-"""Converts the arguments of collection methods to requests, and answers to results."""
+"""Converts the arguments of collection methods to requests, and responses to results."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def path_segment(text: str) -> str:
 def results_of(
     answer: Answer, count: int | None = None, read: Read = lambda value: value
 ) -> tuple[OperationResult, ...]:
-    """Return the results of an answer with one JSON line for each of `count` operations; None: of any number.
+    """Return the results of a response with one JSON line for each of `count` operations; None: of any number.
 
     It may end early with an operation that failed: those after it were not tried. But an attempt that was lost may have
     come further, so what this one has left undecided is `unknown` then.

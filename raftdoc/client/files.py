@@ -351,7 +351,7 @@ class AsyncDownload:
         self._sha256 = ""
         self._length: int | None = None
         self._unwanted = 0
-        """Bytes of the answer that come before the position."""
+        """Bytes of the response that come before the position."""
         self._is_started = False
 
     async def read(self) -> bytes:
@@ -433,7 +433,7 @@ class AsyncDownload:
         self._tag = (head.field("ETag") or "").removeprefix("W/")
         digest = (head.field("Repr-Digest") or "").removeprefix("sha-256=:").removesuffix(":")
         self._sha256 = base64.b64decode(digest).hex()
-        # The length of a compressed answer is not that of the file.
+        # The length of a compressed response is not that of the file.
         length = None if head.field("Content-Encoding") else head.field("Content-Length")
         self._length = None if length is None else begins_at + int(length)
 

@@ -30,7 +30,7 @@ class KeySource:
     """Makes keys in strictly rising order, for one event loop.
 
     A key's time tells the cluster when it may be forgotten, and one from the future is refused. More than 4096 in one
-    millisecond take the next one's time. Only a clock that was set back makes the order begin anew.
+    millisecond take the next one's time. Only a clock that was set back makes the order start again.
     """
 
     __slots__ = ("_last", "_wall_ms")

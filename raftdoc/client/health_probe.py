@@ -87,7 +87,7 @@ async def probe(pool: Pool, call: Call) -> Answer:
     """Return what one node answers, without a second attempt.
 
     Raises:
-        RaftdocError: the node did not answer, or its answer cannot be read.
+        RaftdocError: the node did not answer, or its response cannot be read.
     """
     loop = asyncio.get_running_loop()
     deadline_s = loop.time() + call.options.timeout_s

@@ -78,7 +78,7 @@ class HedgedRequest(Generic[T]):
         return found
 
     def end(self) -> None:
-        """Leave nothing behind: no task, and no connection that has an answer on it.
+        """Leave nothing behind: no task, and no connection that has a response on it.
 
         This does not wait: a caller that is cancelled while it waits would lose the response that it already has.
         """

@@ -46,12 +46,12 @@ class NodeState:
     """Whether it takes compressed bodies; one of release 0.1.0 refuses them."""
     in_flight: int = 0
     latency_s: float = 0.0
-    """Running mean; 0 before the first answer, so that it is tried."""
+    """Running mean; 0 before the first response, so that it is tried."""
     failures: int = field(default=0)
     """The number of failures in a row."""
     resting_until_s: float = 0.0
     heard_s: float = float("-inf")
-    """When it last began an answer, whatever that was."""
+    """When it last began a response, whatever that was."""
 
     @property
     def address(self) -> tuple[str, int, str]:

@@ -191,7 +191,7 @@ class Session:
 
     @property
     def token(self) -> str:
-        """The newest states of all groups; empty before the first answer."""
+        """The newest states of all groups; empty before the first response."""
         return ",".join(f"{group}:{index}" for group, index in self._indexes.items())
 
     def token_for(self, database: str | None) -> str:

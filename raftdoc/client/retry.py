@@ -1,6 +1,6 @@
 """The client's only retry loop: one call, as many attempts as its deadline and the retry budget allow.
 
-An attempt sends a request on a connection of its own and reads the whole answer. Whatever ends it early ends the
+An attempt sends a request on a connection of its own and reads the whole response. Whatever ends it early ends the
 connection too: see `connection`. An attempt that has to wait is hedged: see `hedging`.
 """
 
@@ -37,7 +37,7 @@ class Cluster(Protocol):
         """Record what a response says about the cluster."""
 
     def suspect(self) -> None:
-        """Learn the topology anew soon: a node did not answer."""
+        """Learn the topology again soon: a node did not answer."""
 
     async def check(self, node: NodeState, deadline_s: float) -> None:
         """Make sure that a node is one of the cluster."""
@@ -62,7 +62,7 @@ REMEMBERED_STATUSES: Final = frozenset({404, 409, 412, 422})
 
 T = TypeVar("T")
 Begun = tuple[Head, Checkout]
-"""An answer whose body is still to be read."""
+"""A response whose body is still to be read."""
 
 
 class Retrier:
@@ -74,7 +74,7 @@ class Retrier:
         self._balancer = balancer
 
     async def run(self, call: Call, deadline_s: float) -> Answer:
-        """Return the answer of a call that succeeded. The deadline is one of the loop's time.
+        """Return the response of a call that succeeded. The deadline is one of the loop's time.
 
         Raises:
             RaftdocError: see the tree of `errors`.
@@ -89,7 +89,7 @@ class Retrier:
         return answer
 
     async def _finish_bulk(self, journey: Journey[Answer], first: Answer, line_count: int, deadline_s: float) -> Answer:
-        """Send a bulk again while some of its lines are refused for now. Return one answer for all attempts."""
+        """Send a bulk again while some of its lines are refused for now. Return one response for all attempts."""
         attempts, retry_count = BulkAttempts(first, line_count), 0
         while attempts.may_go_on():
             delay_s = backoff_s(retry_count, self.random)
@@ -112,10 +112,10 @@ class Retrier:
         is_endless: bool = False,
         on_head: Callable[[Head], None] | None = None,
     ) -> AsyncIterator[bytes]:
-        """Yield the body of an answer as it arrives. Attempts are repeated until a body begins, not after.
+        """Yield the body of a response as it arrives. Attempts are repeated until a body begins, not after.
 
         With `silence_s` the deadline ends then: each piece has to come so soon after the one before. `on_head` is
-        given the head of the answer. With `is_endless` its connection does not count for `connections_max`.
+        given the head of the response. With `is_endless` its connection does not count for `connections_max`.
 
         Raises:
             InvalidAnswer: the body ended early.
@@ -202,7 +202,7 @@ async def _read(begun: Begun, call: Call) -> Answer:
 
 
 def _forget(answer: Answer) -> None:
-    """Do nothing: an answer that was read holds no connection."""
+    """Do nothing: a response that was read holds no connection."""
 
 
 async def _begin(begun: Begun, call: Call) -> Begun:
@@ -254,7 +254,7 @@ class Journey(Generic[T]):
         finish: Callable[[Begun, Call], Awaitable[T]],
         discard: Callable[[T], None],
     ) -> None:
-        """`finish` makes the result of an answer that has begun; `discard` releases one that is not needed."""
+        """`finish` makes the result of a response that has begun; `discard` releases one that is not needed."""
         self._retrier = retrier
         self._call = call
         self._deadline_s = deadline_s
@@ -377,7 +377,7 @@ class Journey(Generic[T]):
         """Raise the error that the caller gets after the last attempt has failed.
 
         A refusal says nothing of an earlier attempt with an unknown outcome, but the cluster remembers what it has
-        decided under a key. So the same request is sent once more: an answer from memory holds for all attempts.
+        decided under a key. So the same request is sent once more: a response from memory holds for all attempts.
         It goes to the node that has just answered: after a failover, the node that was not asked yet is the dead one.
         """
         if self._applied is not None:

@@ -25,7 +25,7 @@ PROBE_TIMEOUT_S = 2.0
 STRAGGLER_S = 0.25
 """How long the first call waits for the other nodes when one has described the cluster."""
 SUSPECT_INTERVAL_S = 1.0
-"""After a failure the topology is learned anew, at most so often."""
+"""After a failure the topology is learned again, at most so often."""
 
 
 class Topology:
@@ -80,7 +80,7 @@ class Topology:
             self._leaders[database] = leader
 
     def suspect(self) -> None:
-        """Learn the topology anew with the next call, unless that has just been done."""
+        """Learn the topology again with the next call, unless that has just been done."""
         self._due_s = min(self._due_s, self._learned_s + SUSPECT_INTERVAL_S)
 
     # Learning -------------------------------------------------------------------------------------
@@ -202,7 +202,7 @@ class Topology:
         return None
 
     async def _follow_if_replaced(self, node: NodeState, view: ClusterView) -> None:
-        """Go on with a cluster that was set up anew at a given address, unless a node of the old one still answers."""
+        """Continue with a cluster that was set up again at a given address, unless a node of the old one still answers."""
         node.is_checked = False
         answers = await asyncio.gather(*[self._is_ours(each) for each in self._nodes if each is not node])
         if not any(answers) and view.is_apart_from(self._stores[view.cluster_id]):
@@ -259,7 +259,7 @@ class Topology:
         if view.is_apart_from(self._stores[view.cluster_id]):
             node.cluster_id += " (with other nodes)"
         self._compare()
-        # Calls that are under way must not go to one of another cluster.
+        # Calls that are in flight must not go to one of another cluster.
         node.is_checked = self._fault is None if self.cluster_id is None else node.cluster_id == self.cluster_id
         if self._fault is not None or not node.is_checked:
             return

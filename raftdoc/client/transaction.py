@@ -11,7 +11,7 @@
 
 The server keeps no state and no lock meanwhile. The client records each read as a check, and buffers the writes. It
 sends them with each later read that can depend on them, and that read sees them as if they were done. The commit is one
-request with the checks and the writes. If a check does not hold, the function runs again. If an answer is lost, the
+request with the checks and the writes. If a check does not hold, the function runs again. If a response is lost, the
 same request is sent again under its key, and the function does not run again for that.
 """
 
@@ -80,7 +80,7 @@ class Run:
         self._deadline_s = deadline_s
         self.checks: dict[bytes, Body] = {}
         self._seen: dict[str, tuple[str, dict[bytes, Json]]] = {}
-        """By collection: the oldest state of a query that has seen held updates, and the ids that all have seen."""
+        """By collection: the oldest state of a query that has seen buffered updates, and the ids that all have seen."""
         self.writes: list[Body] = []
         self.held: dict[str, HeldWrites] = {}
         """The same by collection."""
@@ -125,7 +125,7 @@ class Run:
         self.checks[orjson.dumps(check)] = check
 
     def check_query(self, collection: str, filter: Body, index: str, updated: list[Json]) -> None:
-        """Have the commit check a query that has seen held updates of the documents with the ids `updated`.
+        """Have the commit check a query that has seen buffered updates of the documents with the ids `updated`.
 
         Safety: a check evaluates the stored documents, and the query has evaluated the updated ones. If another client
         takes `qty` from 5 to 2, neither matches `qty < 0`, but after a held `$inc` of -3 the result is another one. So
@@ -327,7 +327,7 @@ class Question:
         """Have the commit check what a read has seen, as of the state that answered its first page.
 
         What came between two pages counts as well. A page of other groups needs its own check: a cursor with pending
-        writes goes on in another database that has taken the name.
+        writes continues in another database that has taken the name.
         """
         groups = set(indexes_of_documents(index))
         if self._is_checked and (self._groups is None or self._groups.isdisjoint(groups)):
@@ -539,7 +539,7 @@ class Attempts:
 
         Raises:
             TransactionConflict: something has changed, and there is no time for another run.
-            InvalidUse: the answer is work that has not run; or there is a key to keep it with, and it is not JSON.
+            InvalidUse: `answer` is work that has not run; or there is a key to keep it with, and it is not JSON.
             RaftdocError: a write was refused, or the outcome of the commit is unknown.
         """
         run, is_named = transaction.run, self._options.idempotency_key is not None
@@ -566,7 +566,7 @@ class Attempts:
             if _is_of_another_database(error):
                 await self._rest(error)
                 return False
-            # After a lost answer, this refusal comes as OutcomeUnknown. The lookup shows what was done under the key.
+            # After a lost response, this refusal comes as OutcomeUnknown. The lookup shows what was done under the key.
             if (error.problem or {}).get("code") != KEY_REUSED or not is_named:
                 raise
             # Another call with this key was quicker, with another run.
@@ -600,7 +600,7 @@ class Attempts:
             return True
         except RaftdocError as error:
             if (code := (error.problem or {}).get("code")) == "transaction_conflict":
-                # The answer to an earlier attempt was lost. That one had no writes either, so its outcome does not
+                # The response to an earlier attempt was lost. That one had no writes either, so its outcome does not
                 # matter.
                 detail = "what the function has read has changed; nothing was done"
                 await self._rest(TransactionConflict(detail, code=code, status=error.status, problem=error.problem))
@@ -678,8 +678,7 @@ class Attempts:
 
 
 def _refuse_nested(caller: Caller, database: str, key: str) -> None:
-    """Refuse a nested transaction. Safety: the outer one would take the inner commit for its own, and drop its writes.
-    """
+    """Refuse a nested transaction. Safety: the outer one would take the inner commit for its own, and drop its writes."""
     for run in _OUTER_RUNS.get():
         if not run.is_over and (run.caller, run.database, run.options.idempotency_key) == (caller, database, key):
             raise InvalidUse(

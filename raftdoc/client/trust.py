@@ -62,7 +62,7 @@ class Trust:
 
     @property
     def doubt(self) -> str:
-        """What may be wrong if a node ends a connection before its first answer."""
+        """What may be wrong if a node ends a connection before its first response."""
         shown = self._options.tls_cert
         return "" if shown is None else f"; it may not accept the certificate in {shown}: its log says why"
 

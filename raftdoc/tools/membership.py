@@ -118,6 +118,6 @@ def follow(control: Control, operation: str, wait_s: int) -> int:
 
 
 def ask(control: Control, method: str, path: str, body: dict[str, Any] | None = None) -> ControlResponse:
-    """Return the answer of the first node that answers."""
+    """Return the response of the first node that answers."""
     sent = None if body is None else {name: value for name, value in body.items() if value is not None}
     return control.ask(method, path, sent)

@@ -93,7 +93,7 @@ def access_at(target: Target, time_ms: int | None) -> tuple[dict[str, Any], str]
 
 
 def later_schedules(target: Target, state: dict[str, Any]) -> dict[str, dict[str, Any]]:
-    """Return the schedules of a copy as later copies had them last in the same place, by database.
+    """Return the schedules of a copy as later copies had them last in the same destination, by database.
 
     A copy that cannot be read is left out: it may be the reason why an earlier one is restored.
     """

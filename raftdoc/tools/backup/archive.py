@@ -1,6 +1,6 @@
 """The backups of a database in a target, and the points in time that they can restore.
 
-What can be restored is worked out from the files that are there: a backup of all documents, and what changed since. A
+What can be restored is worked out from the files that are there: a full backup, and what changed since. A
 backup whose files are missing restores nothing, and is reported.
 """
 
@@ -118,7 +118,7 @@ class Listing(NamedTuple):
     def moment_again(
         self, base: str, positions: dict[str, int], time_ms: int, at_ms: int | None
     ) -> RestorePoint | None:
-        """Return a moment that `Archive.moment_at(at_ms)` had found earlier; None: these backups lack it."""
+        """Return a point in time that `Archive.moment_at(at_ms)` had found earlier; None: these backups lack it."""
         for each in reversed(self.backups):
             if (each.base_name, each.positions, each.until_ms) == (base, positions, time_ms):
                 return moment_of(self.backups, each)
@@ -126,7 +126,7 @@ class Listing(NamedTuple):
         return None if chain is None else RestorePoint(chain, time_ms, positions, None if HOME in positions else at_ms)
 
     def lost_near(self, moment: RestorePoint, time_ms: int) -> str | None:
-        """Return why a backup cannot be used, if it may be nearer to a time than the moment that was found."""
+        """Return why a backup cannot be used, if it may be nearer to a time than the point in time that was found."""
         first, last = min(moment.chain.backups[0].name, moment_name(time_ms - NEAR_MS)), moment_name(time_ms + NEAR_MS)
         reasons = (reason for name, reason in reversed(self.unusable.items()) if first < name < last)
         is_exact = moment.end_of is not None and moment.time_ms == time_ms
@@ -177,7 +177,7 @@ class Archive:
         """Return the backups that the target has.
 
         Raises:
-            OSError: the place cannot be listed.
+            OSError: the destination cannot be listed.
         """
         files = self.target.files(f"{self.database}/")
         names = [name for name in files if _is_manifest(name.removeprefix(f"{self.database}/"))]
@@ -202,7 +202,7 @@ class Archive:
                 continue
             missing = self._missing(backup, files)
             if missing is not None:
-                # It may have been written while the place was listed.
+                # It may have been written while the destination was listed.
                 missing = self._missing(backup, self.target.files(f"{self.database}/{backup.name}/"))
             if missing is None:
                 backups.append(backup)
@@ -211,12 +211,12 @@ class Archive:
                 broken.append(backup.name)
         chains, loose = join(backups)
         if unusable or loose:
-            # They may have been deleted while the place was listed: others replace them, or they were too old.
+            # They may have been deleted while the destination was listed: others replace them, or they were too old.
             now = self.target.files(f"{self.database}/")
             gone = {name for name in by_name if f"{self.database}/{name}/{MANIFEST}" not in now}
             unusable = {name: reason for name, reason in unusable.items() if name not in gone}
             broken = [name for name in broken if name not in gone]
-            # Safety: a share that is away for a moment looks the same. What was read until then is incomplete.
+            # Safety: a share that is away briefly looks the same. What was read until then is incomplete.
             backups = [backup for backup in backups if backup.name not in gone]
             chains, loose = join(backups)
         if loose:
@@ -252,7 +252,7 @@ class Archive:
         """Return whether the backups at both ends of a chain are still there.
 
         Raises:
-            OSError: the place cannot be read.
+            OSError: the destination cannot be read.
         """
         try:
             for backup in {chain.backups[0].name, chain.backups[-1].name}:
@@ -265,7 +265,7 @@ class Archive:
         """Return a chain with the whole backups that other writers have added to its end.
 
         Raises:
-            OSError: the place cannot be listed.
+            OSError: the destination cannot be listed.
         """
         folder = f"{self.database}/"
         files, last = self.target.files(folder), f"{folder}{chain.end.name}/{MANIFEST}"
@@ -310,7 +310,7 @@ class Archive:
         A caller that warns of unusable backups passes its `listing`: the next one may read other manifests.
 
         Raises:
-            ArchiveFault: no backup has it, or the last one cannot be used; it names the nearest moment.
+            ArchiveFault: no backup has it, or the last one cannot be used; it names the nearest point in time.
         """
         listing = listing or self.listing()
         chains = listing.chains
@@ -353,7 +353,7 @@ class Archive:
     def time_without(self, backup: Manifest, listing: Listing) -> int | None:
         """Return the last time before a backup that can be restored without it; None: there is no such time."""
         times = {each.until_ms for chain in listing.chains for each in listing.ends_in(chain)}
-        # Without parts, the end of one backup can need the next: that may have changes of the same millisecond.
+        # Without shards, the end of one backup can need the next: that may have changes of the same millisecond.
         if any(chain.from_ms < backup.from_ms <= chain.until_ms for chain in listing.chains):
             times.add(backup.from_ms - 1)
         for time_ms in sorted((each_ms for each_ms in times if each_ms <= backup.from_ms), reverse=True):
@@ -364,17 +364,17 @@ class Archive:
         return None
 
     def collections_at(self, moment: RestorePoint) -> tuple[StoredCollection, ...]:
-        """Return the collections of a moment, with the names that they had.
+        """Return the collections of a point in time, with the names that they had.
 
-        Options and indexes are those of the end of `RestorePoint.covered_by`. What was dropped in it after the moment
-        has those of its beginning, also if there is another collection of this name at the end.
+        Options and indexes are those of the end of `RestorePoint.covered_by`. What was dropped in it after the point in
+        time has those of its beginning, also if there is another collection of this name at the end.
 
         Raises:
             ArchiveFault: a file is damaged.
         """
         *earlier, last = moment.chain.backups
         kept = {collection.id for collection in last.collections}
-        # Without a time, the moment is one at which a backup ended: nothing is dropped behind it.
+        # Without a time, the point in time is one at which a backup ended: nothing is dropped behind it.
         if moment.until_ms is None or not earlier:
             return moment.collections
         is_in_last = moment.covered_by is last
@@ -406,7 +406,7 @@ class Archive:
             yield backup, file, _counting(self._parsed(backup, file, reversed(lines)), backup, moment)
 
     def records(self, chain: Chain, until: RestorePoint | None = None) -> Iterator[tuple[Manifest, Iterator[Record]]]:
-        """Yield each backup with its records, up to a moment.
+        """Yield each backup with its records, up to a point in time.
 
         Raises:
             ArchiveFault: a file is damaged.
@@ -478,12 +478,12 @@ def _shared_faults(manifests: dict[str, Manifest | ArchiveFault]) -> dict[str, s
 
 
 def _counting(records: Iterable[Record], backup: Manifest, until: RestorePoint) -> Iterator[Record]:
-    """Yield the records of a backup that count at a moment."""
+    """Yield the records of a backup that count at a point in time."""
     return (record for record in records if until.has(record, backup))
 
 
 def _is_manifest(name: str) -> bool:
-    """Return whether a file in the folder of a database is a manifest. Deeper ones belong to another place."""
+    """Return whether a file in the folder of a database is a manifest. Deeper ones belong to another destination."""
     return name.partition("/")[2] == MANIFEST
 
 

@@ -1,7 +1,7 @@
 """Finds the chains of backups that follow each other without a gap.
 
 Each backup begins at a position of the database's history and ends at another. So it does not matter which process
-wrote it: when the node that writes backups changes, two may write at once for a moment, and both are right. Where
+wrote it: when the node that writes backups changes, two may write at once briefly, and both are right. Where
 several lead from one position to another, the path with the fewest files is taken.
 
 So the chain of a schedule bypasses a manual backup. That one then serves as a restore point: the chain has the
@@ -20,11 +20,11 @@ from raftdoc.tools.backup.records import Record
 from raftdoc.tools.backup.renames import named_before
 
 _Positions: TypeAlias = frozenset[tuple[str, int]]
-"""The position in each part."""
+"""The position in each shard."""
 
 
 class Chain(NamedTuple):
-    """A backup of all documents, and what follows it without a gap."""
+    """A full backup, and what follows it without a gap."""
 
     backups: tuple[Manifest, ...]
 
@@ -89,7 +89,7 @@ def _order(backup: Manifest) -> tuple[bool, int, int, int]:
 
 
 def join(backups: Iterable[Manifest]) -> tuple[list[Chain], list[Manifest]]:
-    """Return a chain for each base, the oldest first, and the backups that bring nothing back."""
+    """Return a chain for each base, the oldest first, and the backups that restore nothing."""
     chains, unreached = _follow(backups)
     return chains, [backup for backup in unreached if not _is_restore_point(backup, chains)]
 
@@ -123,14 +123,14 @@ def _follow(backups: Iterable[Manifest]) -> tuple[list[Chain], list[Manifest]]:
 
 
 def chain_to(backups: Iterable[Manifest], base: str, positions: Mapping[str, int]) -> Chain | None:
-    """Return what leads from a backup of all documents to a position in each part; None: nothing does."""
+    """Return what leads from a full backup to a position in each shard; None: nothing does."""
 
     def is_needed(backup: Manifest) -> bool:
         return backup.base is None or any(backup.start[part] < position for part, position in positions.items())
 
     of_base = [backup for backup in backups if backup.base_name == base]
     within = (each for each in of_base if all(each.positions[part] <= positions[part] for part in positions))
-    # Of two backups that were written at once, each may be further in another part. The chain ends with only one.
+    # Of two backups that were written at once, each may be further in another shard. The chain ends with only one.
     for candidates in (of_base, within):
         for chain in _follow(candidates)[0]:
             if chain.end.reaches(positions):
@@ -193,7 +193,7 @@ def _are_rivals(one: Chain, other: Chain) -> bool:
         return False
     if one.cluster != other.cluster:
         return True
-    # Wrong clocks let a database overlap with its successor, too. But it does not go on behind the successor's rank.
+    # Wrong clocks let a database overlap with its successor, too. But it does not continue behind the successor's rank.
     earlier, later = sorted((one.end, other.end), key=lambda backup: backup.rank_ms)
     return earlier.origin != later.origin and earlier.until_ms >= later.rank_ms
 
@@ -206,7 +206,7 @@ class RestorePoint(NamedTuple):
     positions: Mapping[str, int]
     """The last position that counts, by shard."""
     until_ms: int | None = None
-    """Without parts: what is later does not count either."""
+    """Without shards: what is later does not count either."""
     end_of: Manifest | None = None
     """A backup that ended exactly here. It need not be one of the chain."""
 
@@ -217,7 +217,7 @@ class RestorePoint(NamedTuple):
     def _reaches(self, place: str, position: int, time_ms: int, backup: Manifest) -> bool:
         if position > self.positions[place]:
             return False
-        # The documents of a base are of the moment at which it was complete, whenever they were written.
+        # The documents of a base are of the point in time at which it was complete, whenever they were written.
         return self.until_ms is None or time_ms <= self.until_ms or time_ms <= backup.from_ms
 
     @property
@@ -231,9 +231,10 @@ class RestorePoint(NamedTuple):
 
     @property
     def collections(self) -> tuple[StoredCollection, ...]:
-        """The collections as they are at the end of the last backup, with the names that they had at this moment.
+        """The collections as they are at the end of the last backup, with the names that they had at this point in
+        time.
 
-        Those that were created after the moment are left out: their names may have stood for others.
+        Those that were created after the point in time are left out: their names may have stood for others.
         """
         if self.end_of is not None:
             return self.end_of.collections
@@ -244,7 +245,7 @@ class RestorePoint(NamedTuple):
         return tuple([collection._replace(name=name) for name, collection in named.items()])
 
     def _younger_ids(self) -> set[int]:
-        """Return the collections of the last backup that were created after this moment."""
+        """Return the collections of the last backup that were created after this point in time."""
         *earlier, last = self.chain.backups
         # Safety: what the end of a backup has was there by then, also if the clock of the leader was ahead.
         if not earlier or self.until_ms is None or self.until_ms >= last.until_ms:
@@ -254,7 +255,7 @@ class RestorePoint(NamedTuple):
 
 
 def moment_in(chain: Chain, time_ms: int | None) -> RestorePoint:
-    """Return the moment of a chain at a time that it covers; None: its end.
+    """Return the point in time of a chain at a time that it covers; None: its end.
 
     A sharded database can be restored only to the end of a backup, so this is the last end before that time.
     """
@@ -272,9 +273,10 @@ def moment_in(chain: Chain, time_ms: int | None) -> RestorePoint:
 
 
 def moment_among(chains: Sequence[Chain], covering: Chain, time_ms: int) -> RestorePoint:
-    """Return the moment of a chain at a time that it covers, or a nearer one that another chain of its history has.
+    """Return the point in time of a chain at a time that it covers, or a nearer one that another chain of its history
+    has.
 
-    With parts, each writer has only the moments at which its own backups ended.
+    With shards, each writer has only the points in time at which its own backups ended.
     """
     if not covering.end.cuts:
         return moment_in(covering, time_ms)
@@ -284,7 +286,7 @@ def moment_among(chains: Sequence[Chain], covering: Chain, time_ms: int) -> Rest
 
 
 def moment_of(backups: Iterable[Manifest], backup: Manifest) -> RestorePoint | None:
-    """Return the moment at which one of the backups ended; None: they do not lead there."""
+    """Return the point in time at which one of the backups ended; None: they do not lead there."""
     chain = chain_to(backups, backup.base_name, backup.positions)
     return None if chain is None else RestorePoint(chain, backup.until_ms, backup.positions, end_of=backup)
 
@@ -307,7 +309,8 @@ def manual_end(time_ms: int, others: Iterable[Manifest]) -> int:
 def manual_moment(backups: Sequence[Manifest], time_ms: int, nearest: RestorePoint | None) -> RestorePoint | None:
     """Return the end of the manual backup that a time means, if there is one.
 
-    It ended at this very time. With parts, it is enough that it is nearer than the `nearest` moment of the chains.
+    It ended at this very time. With shards, it is enough that it is nearer than the `nearest` point in time of the
+    chains.
     """
     meant = [each for each in backups if each.is_manual and each.until_ms == time_ms]
     if not meant and nearest is not None and nearest.chain.end.cuts:
@@ -320,7 +323,7 @@ def manual_moment(backups: Sequence[Manifest], time_ms: int, nearest: RestorePoi
 def newest(chains: Sequence[Chain]) -> Chain:
     """Return the chain that has come furthest in the last history; of equal ones the one that ends or begins last."""
     history = _latest([chain.end for chain in chains]).history
-    # Safety: only positions show which is further. One chain may end by a clock that was ahead while another goes on.
+    # Safety: only positions show which is further. One chain may end by a clock that was ahead while another continues.
     return max(
         [chain for chain in chains if chain.end.history == history],
         key=lambda chain: (chain.end.progress, chain.until_ms, chain.from_ms, chain.backups[0].name),

@@ -1,7 +1,7 @@
 """Keeps an archive small: merges short backups, and deletes those that are no longer needed.
 
 A backup is never changed. The one that replaces others is written first, and leads from the same position to
-the same other one; so readers may meet both, and nothing is lost if this is broken off.
+the same other one; so readers may meet both, and nothing is lost if this is interrupted.
 """
 
 from __future__ import annotations
@@ -30,8 +30,9 @@ UNFINISHED_MS: Final = 7 * 24 * HOUR_MS
 def mergeable(chain: Chain, now_ms: int) -> list[tuple[Manifest, ...]]:
     """Return the backups of a chain that should become one: the short ones of each hour that is over.
 
-    Options and indexes do not change between them, so each moment comes back as before. A sharded database loses most
-    of its restore points, so its merge waits one more hour: a user most likely wants to undo what has just happened.
+    Options and indexes do not change between them, so each point in time comes back as before. A sharded database loses
+    most of its restore points, so its merge waits one more hour: a user most likely wants to undo what has just
+    happened.
     """
     if chain.backups[0].cuts:
         now_ms -= HOUR_MS
@@ -96,7 +97,7 @@ def prune(archive: Archive, listing: Listing, now_ms: int, keep_ms: int, *, spar
         OSError: something cannot be deleted.
     """
     since_ms, spared = now_ms - keep_ms, moment_name(spared_ms)
-    # Not the one that begins last: an older one may have gone on behind its end.
+    # Not the one that begins last: an older one may have continued behind its end.
     last = newest(listing.chains) if listing.chains else None
     loose = {backup.name for backup in listing.loose}
     # What cannot be used now may be whole again when a store answers, or a missing file is back. It may need all that
@@ -109,7 +110,7 @@ def prune(archive: Archive, listing: Listing, now_ms: int, keep_ms: int, *, spar
     ended = [chain for chain in listing.chains if chain is not last and chain.until_ms < since_ms]
     outdated = {chain.backups[0].name for chain in ended if is_certain}
     used = {backup.name for chain in listing.chains for backup in listing.ends_in(chain)}
-    # Such a chain may go on behind a backup that it does not use now.
+    # Such a chain may continue behind a backup that it does not use now.
     cut_short = {chain.backups[0].name for chain in listing.chains if listing.lost_behind(chain) is not None}
 
     def is_old(backup: Manifest) -> bool:
@@ -143,7 +144,7 @@ def _delete_folders(archive: Archive, listing: Listing, names: Collection[str]) 
 
 
 def _delete_unfinished(archive: Archive, listing: Listing, now_ms: int) -> None:
-    """Delete files of backups that were broken off long ago. The place may have files of others beside them."""
+    """Delete files of backups that were interrupted long ago. The destination may have files of others beside them."""
     manifests = {name.rpartition("/")[0] for name in listing.files if name.endswith(f"/{MANIFEST}")}
     before = moment_name(now_ms - UNFINISHED_MS)
     for folder, names in groupby(listing.files, key=lambda name: name.rpartition("/")[0]):

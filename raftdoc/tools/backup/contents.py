@@ -55,8 +55,7 @@ def difference(backup: Manifest, totals: Mapping[str, Totals]) -> str | None:
 
 
 def temporary_store(table: str) -> sqlite3.Connection:
-    """Return a database in a temporary file, with one table. It needs no durability: nothing reads it after a failure.
-    """
+    """Return a database in a temporary file, with one table. It needs no durability: nothing reads it after a failure."""
     # An empty name is a temporary file, which SQLite deletes.
     store = sqlite3.connect("", isolation_level=None)
     store.execute("PRAGMA journal_mode = OFF")
@@ -90,7 +89,7 @@ class Contents:
         """The ids of the collections, which the cluster's digests also cover."""
         self.totals: dict[str, Totals] = {}
         self._highest: dict[tuple[int, str], bytes] = {}
-        """The last id key of each collection in each part."""
+        """The last id key of each collection in each shard."""
 
     def __enter__(self) -> Self:
         return self
@@ -120,7 +119,7 @@ class Contents:
     def _add_run(self, name: str, place: str, records: list[Record]) -> None:
         if all(record.document is not None for record in records):
             keys = [id_key(check_id(record.id)) for record in records]
-            # All documents of a collection in a part come in the order of their ids, and none of them was here before.
+            # All documents of a collection in a shard come in the order of their ids, and none of them was here before.
             number = self._number(name)
             if keys[0] > self._highest.get((number, place), b"") and all(map(lt, keys, islice(keys, 1, None))):
                 self._append(name, keys, records)

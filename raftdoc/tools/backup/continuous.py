@@ -57,7 +57,7 @@ class ContinuousBackup:
         """`status` is how far it had come before; `tell` is called with each new one.
 
         `access` returns the users, roles, tokens and schedules of the cluster, to be kept beside the backups.
-        `since_ms` is when the schedule began to write to this place.
+        `since_ms` is when the schedule began to write to this destination.
         """
         self._client = client
         self._archive = archive
@@ -79,10 +79,11 @@ class ContinuousBackup:
         self._chain: Chain | None = None
         """The chain that the next backup belongs to; None: the archive has to be read."""
         self._is_in_doubt = False
-        """The place has lost something: the next backup has to follow one that can still be used."""
+        """The destination has lost something: the next backup has to follow one that can still be used."""
         self._is_overtaken = False
         """A backup that cannot be used may be later than the chain, so a restore refuses to take the end of the chain
-        for the last moment. The next backup settles that, and is written even if nothing has changed."""
+        for the last point in time. The next backup settles that, and is written even if nothing has changed.
+        """
         self._withheld_ms: int | None = None
         """Since when each attempt has lacked a manifest that the next backup may have to follow."""
         self._damaged: str | None = None
@@ -106,7 +107,7 @@ class ContinuousBackup:
                     with self._told(NEWS):
                         await self._write()
                         self._has_begun.set()
-                    # The wait for a cluster or a place that does not answer does not count as work.
+                    # The wait for a cluster or a destination that does not answer does not count as work.
                     worked_s = max(0.0, self._read_s - started_s)
                     with self._told("backup of users"):
                         await self._store_access()
@@ -128,7 +129,7 @@ class ContinuousBackup:
         try:
             chain, self._chain = self._chain, None
             if chain is None or self._is_in_doubt or not await asyncio.to_thread(self._archive.has, chain):
-                # A place that is gone, or empty, must not count as a backup, also while nothing changes.
+                # A destination that is gone, or empty, must not count as a backup, also while nothing changes.
                 self._is_in_doubt = False
                 chain, listing = await asyncio.to_thread(self._archive.to_go_on)
                 self._note_read()
@@ -155,13 +156,13 @@ class ContinuousBackup:
             self._note(until_ms=self._chain.until_ms)
 
     def _check_withheld(self, listing: Listing, since_ms: int | None) -> None:
-        """Raise Unread if the place has not handed out a manifest that may be the newest, for less than RETRY_MS.
+        """Raise Unread if the destination has not returned a manifest that may be the newest, for less than RETRY_MS.
 
         Safety: a store that comes back may list its files before it can read them. If all documents were written
-        then, no backup would have the moments of the outage.
+        then, no backup would have the points in time of the outage.
         """
         last = newest(listing.chains).end.name if listing.chains else ""
-        # A chain goes on while the next base is written, so that base has an earlier name than its end.
+        # A chain continues while the next base is written, so that base has an earlier name than its end.
         bases = {backup.base for backup in listing.loose if backup.name > last}
         if name := max((name for name in listing.withheld if name > last or name in bases), default=""):
             now_ms = _now_ms()
@@ -170,10 +171,11 @@ class ContinuousBackup:
                 raise Unread(listing.unusable[name])
 
     async def _check_place(self, *, was_empty: bool = False) -> None:
-        """Raise ArchiveFault if backups were written, and the place has none of their files, or had none just now.
+        """Raise ArchiveFault if backups were written, and the destination has none of their files, or had none just
+        now.
 
         Safety: a share that is not mounted looks like that. New backups would go to the disk of this machine. If the
-        share came back while all documents are read, no backup would have the moments since the last one.
+        share came back while all documents are read, no backup would have the points in time since the last one.
         """
         target, database = self._archive.target, self._archive.database
         if self._status.until_ms is None:
@@ -186,7 +188,7 @@ class ContinuousBackup:
             )
 
     async def _store_access(self) -> None:
-        # Both at once: the users may change while the place is slow.
+        # Both at once: the users may change while the destination is slow.
         access, now_ms = self._access(), _now_ms()
         if access is not None and access is not self._stored_access:
             await self._check_place()
@@ -205,7 +207,7 @@ class ContinuousBackup:
         now_ms = _now_ms()
         base_ms = self._schedule.base_ms
         if chain.backups[0].name == self._damaged:
-            # What is added to it brings nothing back. But a place that damages each base must not fill up with them.
+            # What is added to it restores nothing. But a destination that damages each base must not fill up with them.
             base_ms = 0 if self._damaged == self._first_damaged else min(base_ms, self._schedule.verify_ms)
         # The time of a database stays ahead after its clocks were. The name of a base is by the clock of its writer.
         written_ms = chain.from_ms if chain.from_ms <= now_ms else time_in(chain.backups[0].name)
@@ -215,7 +217,7 @@ class ContinuousBackup:
         if backup is not None:
             chain = Chain((*chain.backups, backup))
         if is_written:
-            # Not earlier: what changed before the new chain begins can only be brought back by the one before.
+            # Not earlier: what changed before the new chain begins can only be restored by the one before.
             chain = self._renewed(chain)
         self._note(until_ms=until_ms)
         return await self._tidied(chain, now_ms)
@@ -229,7 +231,7 @@ class ContinuousBackup:
         return Chain(backups)
 
     async def _take_news(self, chain: Chain) -> tuple[Manifest | None, int]:
-        """Return the next backup of a chain, if one is needed, and the last moment that is in the backups."""
+        """Return the next backup of a chain, if one is needed, and the last point in time that is in the backups."""
         taking = Taking(self._client, self._archive.database, self._note_read)
         if not self._is_overtaken:
             return await taking.take_news(self._archive.target, chain.backups[-1])
@@ -284,7 +286,7 @@ class ContinuousBackup:
         self._stored_access = None
         listing = await asyncio.to_thread(self._archive.listing)
         self._is_in_doubt |= bool(listing.faults)
-        # A store may fail for a moment: what it does not hand out counts as lost only in the next attempt.
+        # A store may fail briefly: what it does not return counts as lost only in the next attempt.
         is_first_attempt = PROOF not in self._faults
         if is_first_attempt and listing.unread:
             raise Unread(listing.unusable[min(listing.unread)])

@@ -92,7 +92,7 @@ async def fill(
     *,
     follow_until: Callable[[], asyncio.Event] | None = None,
 ) -> int:
-    """Copy a database as of one moment, and give the copy its name; return the number of its documents.
+    """Copy a database as of one point in time, and give the copy its name; return the number of its documents.
 
     `follow_until` is called when the copy has all documents. The copy then follows until that event is set.
 
@@ -147,7 +147,7 @@ async def _first_copy(
         elif found.has_all:
             new.refuse_to_replace(f"it is of the database {found.database} in the cluster {found.cluster}")
     while True:
-        # An attempt that goes on has all documents, or has got them in order.
+        # An attempt that continues has all documents, or has got them in order.
         is_in_order = True
         if left is None:
             end = await taking.end()
@@ -197,7 +197,7 @@ class Copy:
         self.changes: dict[str, Any] | None = None
         """The settings of the change log then."""
         self._digests: dict[str, str] = {}
-        """The state digests of the database just before that moment, by collection."""
+        """The state digests of the database just before that point in time, by collection."""
 
     @property
     def has_all(self) -> bool:

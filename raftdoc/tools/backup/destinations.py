@@ -1,4 +1,4 @@
-"""Opens the place that a command or a schedule names."""
+"""Opens the destination that a command or a schedule names."""
 
 from __future__ import annotations
 

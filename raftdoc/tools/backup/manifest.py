@@ -105,7 +105,7 @@ class ConsistentSnapshot(NamedTuple):
 
     time_ms: int
     positions: dict[str, int]
-    """By part: see `Record.place`."""
+    """By shard: see `Record.place`."""
 
 
 class Manifest(NamedTuple):
@@ -117,11 +117,11 @@ class Manifest(NamedTuple):
     cluster: str
     release: str
     base: str | None
-    """Name of the backup of all documents that it belongs to; None: it is one."""
+    """Name of the full backup that it belongs to; None: it is one."""
     after: int
     """It has what changed behind this position."""
     from_ms: int
-    """The first moment that it can bring back."""
+    """The first point in time that it can restore."""
     until_ms: int
     position: int
     """The position of its last record."""
@@ -166,12 +166,12 @@ class Manifest(NamedTuple):
 
     @property
     def positions(self) -> dict[str, int]:
-        """The last position in each part."""
+        """The last position in each shard."""
         return self.cuts[-1].positions if self.cuts else {WHOLE: self.position}
 
     @property
     def start(self) -> dict[str, int]:
-        """The position in each part behind which it has what changed."""
+        """The position in each shard behind which it has what changed."""
         return self.behind or {HOME if self.cuts else WHOLE: self.after}
 
     @property
@@ -183,7 +183,7 @@ class Manifest(NamedTuple):
         return sum(file.byte_count for file in self.files)
 
     def reaches(self, positions: Mapping[str, int]) -> bool:
-        """Return whether it ends at or behind a position in each part."""
+        """Return whether it ends at or behind a position in each shard."""
         return all(self.positions.get(part, -1) >= position for part, position in positions.items())
 
     def is_further_than(self, other: Manifest) -> bool:

@@ -30,7 +30,7 @@ def create_backup(connect: Connect, archive: Archive, *, is_full: bool) -> int:
     complain(*listing.faults)
     follows = None if is_full or chain is None else chain.backups[-1]
     with Progress("records") as progress:
-        # Where a part has no leader, this takes until it has one.
+        # Where a shard has no leader, this takes until it has one.
         progress.say("waiting for the state of all parts")
         backup = asyncio.run(_take(connect, archive, listing.backups, follows, progress.show))
         if chain is not None and backup.base is not None and not archive.has(chain):
@@ -56,7 +56,7 @@ async def _take(
                 archive.target, follows
             )
         except RaftdocError as error:
-            # The rename of a collection can end a backup of all documents as `compacted`.
+            # The rename of a collection can end a full backup as `compacted`.
             if error.code not in ({"compacted"} if follows is None else NEW_BASE):
                 raise
             complain(f"{error.detail}: all documents are read again")
@@ -98,7 +98,7 @@ def _restore_documents(connect: Connect, archive: Archive, at_ms: int | None, on
     moment = archive.moment_at(at_ms, listing)
     tell_of_doubts(listing, moment, at_ms)
     if moment.time_ms != at_ms:
-        # With parts, it can be as long before the time as one backup is before the next.
+        # With shards, it can be as long before the time as one backup is before the next.
         before = "" if at_ms is None else " before that time"
         complain(f"the last moment that the backups have{before} is {shown_time(moment.time_ms)}: this one is used")
     found = newest_of(archive.records(moment.chain, moment), only)

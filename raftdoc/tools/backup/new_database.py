@@ -1,7 +1,7 @@
 """`NewDatabase`: a database that a restore or a copy is filling.
 
 It gets its name only when it is complete. Until then it is called NAME.restoring, no other client uses it,
-and nothing expires in it. The cluster has a note of how far it has come, so that another attempt goes on there.
+and nothing expires in it. The cluster has a note of how far it has come, so that another attempt continues there.
 The note also names the attempt that fills it: the cluster refuses the writes of any other one.
 """
 
@@ -137,7 +137,7 @@ class NewDatabase:
         await asyncio.gather(*left, return_exceptions=True)
 
     async def left(self) -> dict[str, Any] | None:
-        """Return the note of an attempt that was broken off; None: there is none.
+        """Return the note of an attempt that was interrupted; None: there is none.
 
         Raises:
             Conflict: a database of this name exists, or an unrelated one has the temporary name.
@@ -190,7 +190,7 @@ class NewDatabase:
             raise
 
     def refuse_to_replace(self, reason: str) -> NoReturn:
-        """Raise ArchiveFault in the place of `create`: a copy with all documents is there, and cannot go on.
+        """Raise ArchiveFault in place of `create`: a copy with all documents is there, and cannot continue.
 
         It may be all that is left of its database, and a supervisor starts a command again without asking the operator.
         """
@@ -203,7 +203,7 @@ class NewDatabase:
     async def create(
         self, index: int, note: Mapping[str, Any], collections: Collection[StoredCollection], parts: int
     ) -> None:
-        """Create the database, empty, in the place of what an earlier attempt left.
+        """Create the database, empty, in place of what an earlier attempt left.
 
         The log of the database whose documents it gets went up to `index`; it has `collections`.
         """
@@ -213,7 +213,7 @@ class NewDatabase:
         self._attempt, self._holder = secrets.token_hex(8), None
         created_ms = orjson.loads(await self._send_call("PUT", "", orjson.dumps({"parts": parts})))["created_ms"]
         self._holder = NO_ATTEMPT
-        # No attempt goes on from an empty note: its documents would create the missing collections without options.
+        # No attempt continues from an empty note: its documents would create the missing collections without options.
         await self._send_note({}, above=str(index + 1))
         self._created_ms, self._has_shards = created_ms, parts > 1
         self._made.clear()
@@ -223,7 +223,7 @@ class NewDatabase:
         await self._send_note(note)
 
     async def _make_like(self, collection: StoredCollection) -> None:
-        """Create a collection, if it is not there. With parts, only a `whole` one can have a unique index."""
+        """Create a collection, if it is not there. With shards, only a `whole` one can have a unique index."""
         is_whole = self._has_shards and needs_whole(collection.indexes)
         if is_whole and not collection.options.get("whole"):
             self._not_spread.add(collection.name)
@@ -258,7 +258,7 @@ class NewDatabase:
         self._holder, self._last_note = self._attempt, note
 
     async def _shut_out_late_writes(self) -> None:
-        """Go on as another attempt: a write that was sent twice may still wait on a node."""
+        """Continue as another attempt: a write that was sent twice may still wait on a node."""
         await self.settle()
         if self._last_note is not None:
             self._attempt = secrets.token_hex(8)
@@ -278,14 +278,14 @@ class NewDatabase:
         """Give the database its name.
 
         Raises:
-            ArchiveFault: another restore or copy of this name has begun anew: what is there now is not whole.
+            ArchiveFault: another restore or copy of this name has started again: what is there now is not whole.
         """
         with suppress(NotFound):
             # Safety: a late drop, schema or index would undo what the users of the database do next.
             await self._shut_out_late_writes()
             self._may_have_name = True
             await self._send_call("POST", "/rename", orjson.dumps({"to": self.name}))
-        # If an answer was lost, it has its name already; if it was deleted, this says so.
+        # If a response was lost, it has its name already; if it was deleted, this says so.
         named = await self._client.call("GET", f"/v1/dbs/{self.name}", self._options)
         if self._created_ms is not None and named.member("created_ms", int) != self._created_ms:
             self._give_way()
@@ -330,7 +330,7 @@ class NewDatabase:
             _check(await self._write(collection, there))
 
     async def settle(self, left: int = 0) -> None:
-        """Wait until all documents are stored, or until no more than `left` requests are under way."""
+        """Wait until all documents are stored, or until no more than `left` requests are in flight."""
         while len(self._under_way) > left:
             done, self._under_way = await asyncio.wait(self._under_way, return_when=asyncio.FIRST_COMPLETED)
             # It retrieves the errors of all, and raises the first.
@@ -420,7 +420,7 @@ class NewDatabase:
         return refused
 
     async def _write_once(self, collection: str, records: list[Record]) -> list[tuple[Record, dict[str, Any]]]:
-        """Send one bulk; return the records that have failed, with their lines of the answer."""
+        """Send one bulk; return the records that have failed, with their lines of the response."""
         body = b"".join([bulk_line(record) for record in records])
         path = f"/collections/{collection}/bulk?ordered=false"
         with naming_too_large(collection, records):
@@ -477,7 +477,7 @@ class NewDatabase:
         """Rename a collection. A second time it is not there: nothing else is done in between.
 
         Raises:
-            CannotFollow: this database has parts, and the one that is copied has none.
+            CannotFollow: this database has shards, and the one that is copied has none.
         """
         self._made.discard(collection)
         body = orjson.dumps({"to": to, "drop_target": True})
@@ -533,7 +533,7 @@ class NewDatabase:
         """Give collections these options and these indexes, and no others; return those that are sharded differently.
 
         Raises:
-            CannotFollow: this database has parts, and cannot have a unique index.
+            CannotFollow: this database has shards, and cannot have a unique index.
         """
         differing = []
         for collection in collections:

@@ -42,15 +42,15 @@ class Goal(NamedTuple):
     parts: int | None
     """The number of shards that was asked for."""
     base: str
-    """Name of the backup of all documents."""
+    """Name of the full backup."""
     positions: dict[str, int]
     """The last position that counts, in each shard."""
     at_ms: int | None
-    """The moment that was asked for; None: the last one."""
+    """The point in time that was asked for; None: the last one."""
     time_ms: int
-    """The moment that comes back."""
+    """The point in time that comes back."""
     changes: dict[str, int]
-    """All that changed in a part from this position on is restored."""
+    """All that changed in a shard from this position on is restored."""
     files: int = 0
     """The number of files of the base that are restored, counted from the last one."""
 
@@ -58,11 +58,13 @@ class Goal(NamedTuple):
 class Restored(NamedTuple):
     document_count: int
     time_ms: int
-    """The moment that came back."""
+    """The point in time that came back."""
 
 
 class _Digests:
-    """Compares the documents of a moment with the state digests of the cluster, if a backup ends at that moment."""
+    """Compares the documents of a point in time with the state digests of the cluster, if a backup ends at that point
+    in time.
+    """
 
     def __init__(self, moment: RestorePoint) -> None:
         self._end = end = moment.covered_by
@@ -91,12 +93,12 @@ async def restore(
     parts: int | None = None,
     is_drill: bool = False,
 ) -> Restored:
-    """Fill a new database with what a backup has of a moment; None: the last one.
+    """Fill a new database with what a backup has of a point in time; None: the last one.
 
-    An attempt that was broken off goes on, with the moment that it had. The new database gets `parts`; None: as many as
-    the earlier one had.
+    An attempt that was interrupted continues, with the point in time that it had. The new database gets `parts`; None:
+    as many as the earlier one had.
 
-    `is_drill`: it is deleted when it was found to be right. It goes on only with the newest chain.
+    `is_drill`: it is deleted when it was found to be right. It continues only with the newest chain.
 
     Raises:
         ArchiveFault: a file is damaged, or the new database does not hold what the backup does. A drill also fails
@@ -134,7 +136,7 @@ async def restore(
         # The backup that gave the first attempt its options and indexes may be lost by now.
         tell_of_doubts(listing, moment, at_ms)
     elif not is_drill:
-        # That attempt may be long ago, and a user who asks for the last moment does not expect an earlier one.
+        # That attempt may be long ago, and a user who asks for the last point in time does not expect an earlier one.
         complain(
             f"the restore that was broken off goes on, with {archive.database} as it was at "
             f"{shown_time(goal.time_ms)}: to begin anew, delete {new.stored_name}"
@@ -155,7 +157,9 @@ async def restore(
 
 
 def tell_of_doubts(listing: Listing, moment: RestorePoint, at_ms: int | None) -> None:
-    """Say why a moment may not be the one that the user means: a backup is lost, or several clusters write there."""
+    """Say why a point in time may not be the one that the user means: a backup is lost, or several clusters write
+    there.
+    """
     if at_ms is not None and (lost := listing.lost_near(moment, at_ms)):
         complain(f"{lost}. Other backups are used: if you meant this one, check the moment, options and indexes")
     if at_ms is None and (unfinished := listing.unfinished):
@@ -165,10 +169,11 @@ def tell_of_doubts(listing: Listing, moment: RestorePoint, at_ms: int | None) ->
 
 
 def _without_later_expiry(collection: StoredCollection, moment: RestorePoint) -> StoredCollection:
-    """Return a collection without the indexes that delete documents and that a moment may not have had; report them.
+    """Return a collection without the indexes that delete documents and that a point in time may not have had; report
+    them.
 
-    The indexes are known only at the ends of backups. One is certain if the ends before and behind the moment have it,
-    and it was not created anew between them. Any other may delete what is to come back.
+    The indexes are known only at the ends of backups. One is certain if the ends before and behind the point in time
+    have it, and it was not created again between them. Any other may delete what is to come back.
     """
     *earlier, last = moment.chain.backups
     if not earlier or moment.until_ms is None or moment.until_ms >= last.until_ms:

@@ -118,7 +118,7 @@ async def _has_schedule(
     `moment` is that of the copy, and `later` has what became of its schedules.
     """
     database, had_ms = schedule["database"], schedule.get("keep_ms", 0)
-    # Safety: the place has backups as old as its last schedule kept them.
+    # Safety: the destination has backups as old as its last schedule kept them.
     longer = max(schedule, later.get(database, schedule), key=lambda each: each.get("keep_ms", 0))
     keep_ms = longer.get("keep_ms", 0)
     schedule = schedule | {"keep_ms": keep_ms}

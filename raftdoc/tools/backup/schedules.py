@@ -13,7 +13,7 @@ from raftdoc.tools.console import EXIT_BAD_NEWS, complain, show, table
 
 LOOK_S: Final = 0.2
 LOOKS_MAX: Final = 50
-"""A node tries a place within seconds. All documents may take hours."""
+"""A node tries a destination within seconds. All documents may take hours."""
 
 
 def set_schedule(client: Client, database: str, destination: str, periods: dict[str, str]) -> int:
@@ -37,7 +37,7 @@ def show_schedules(client: Client, database: str | None) -> int:
 
 
 def _first_news(client: Client, begun: dict[str, Any]) -> dict[str, Any]:
-    """Return a schedule when its backups work or fail, or after some seconds. Only the nodes can try the place."""
+    """Return a schedule when its backups work or fail, or after some seconds. Only the nodes can try the destination."""
     backup = begun
     # The schedule is set, also if the cluster does not say more.
     with suppress(RaftdocError):

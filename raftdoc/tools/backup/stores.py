@@ -104,7 +104,8 @@ class ObjectStore:
             with self._told():
                 self._library.put(self._store, name, data, chunk_size=PART_BYTES, max_concurrency=PARTS_AT_ONCE)
         except OSError:
-            # Only the answer may be lost. A store that has joined the pieces can refuse to do it again (NoSuchUpload).
+            # Only the response may be lost. A store that has joined the pieces can refuse to do it again
+            # (NoSuchUpload).
             if len(data) > PART_BYTES and self._has(name, data):
                 return
             raise

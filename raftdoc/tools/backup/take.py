@@ -83,7 +83,7 @@ class End(NamedTuple):
 
 
 async def read_checksums(client: AsyncClient, database: str, *, is_live: bool = False) -> Answer:
-    """Return the answer with the checksums of a database, which may be one that is being restored.
+    """Return the response with the checksums of a database, which may be one that is being restored.
 
     `is_live`: it is written to, so the checksums of all shards come from a consistent snapshot.
     """
@@ -137,13 +137,13 @@ def _date_of(answer: Answer) -> int:
 
 
 def _time_of(answer: Answer, asked_ms: int) -> int:
-    """Return the time of the state in an answer that has just come. `asked_ms` is by the clock of this machine.
+    """Return the time of the state in a response that has just come. `asked_ms` is by the clock of this machine.
 
-    The `Date` of the answer names only the second, and a busy node sets it late. It must not stand for the state: a
-    backup of all documents would lack what was deleted after its own time. So the clock of this machine counts if it
-    fits, and else the end of that second.
+    The `Date` of the response names only the second, and a busy node sets it late. It must not stand for the state: a
+    full backup would lack what was deleted after its own time. So the clock of this machine counts if it fits, and else
+    the end of that second.
 
-    Safety: the state can be much older than the answer, which may have waited for a link between nodes. It is only
+    Safety: the state can be much older than the response, which may have waited for a link between nodes. It is only
     sure to have what was written before the question. Later records move the end of a backup by their own times.
     """
     date_ms = _date_of(answer)
@@ -176,7 +176,7 @@ class Taking:
         token: str = "",
         manual_beside: Sequence[Manifest] | None = None,
     ) -> None:
-        """`on_record` is called with the number of records so far. With `token`, the feed goes on behind that."""
+        """`on_record` is called with the number of records so far. With `token`, the feed continues behind that."""
         self._client = client
         self._options = CallOptions(timeout_s=BATCH_TIMEOUT_S)
         self._options_of_end = CallOptions(timeout_s=END_TIMEOUT_S, consistency="snapshot")
@@ -209,8 +209,8 @@ class Taking:
         return backup
 
     async def take_news(self, target: Target, follows: Manifest) -> tuple[Manifest | None, int]:
-        """Write what changed behind a backup, if anything did; return it with the last moment that is known to be in
-        the backups.
+        """Write what changed behind a backup, if anything did; return it with the last point in time that is known to
+        be in the backups.
 
         Raises:
             RaftdocError, OSError: see `take`.
@@ -227,8 +227,8 @@ class Taking:
         backup = await self._take(target, follows, end, is_lazy=end.time_ms - follows.until_ms < QUIET_MS)
         if backup is None:
             return None, end.time_ms
-        # With parts, a restore to any time before the end of this backup gets the previous one.
-        # But a time in the future would hide that later backups are late.
+        # With shards, a restore to any time before the end of this backup gets the previous one. But a time in the
+        # future would hide that later backups are late.
         return backup, max(end.time_ms, min(backup.until_ms, _now_ms()))
 
     async def _take(
@@ -264,7 +264,7 @@ class Taking:
     ) -> dict[str, Any]:
         """Add the records up to an end, or all documents; return what the manifest says of them.
 
-        `earlier`: the backups that a backup of all documents is newer than.
+        `earlier`: the backups that a full backup is newer than.
         """
         self.token = "" if follows is None else follows.token
         last_ms = 0 if follows is None else follows.until_ms
@@ -341,7 +341,7 @@ class Taking:
     async def records(self, *, until: str = "", patience_s: float = BATCH_TIMEOUT_S) -> AsyncGenerator[Record, None]:
         """Yield the records of the feed, up to the state with a `Raftdoc-Index`, or without an end.
 
-        A `token` says that nothing follows yet. It comes soon if the feed is asked anew after it was silent for
+        A `token` says that nothing follows yet. It comes soon if the feed is asked again after it was silent for
         `patience_s`. A record counts as read only when the caller asks for the next, so `token` is that of the previous
         record.
         """
@@ -355,7 +355,7 @@ class Taking:
             return loop.time() - lost_s >= LOST_S_MAX
 
         while True:
-            # The first answer comes at once, but a busy machine may need its time for that.
+            # The first response comes at once, but a busy machine may need its time for that.
             silent_s, reached = BATCH_TIMEOUT_S, None
             async with aclosing(self._pieces(until, node)) as pieces:
                 while True:
@@ -441,7 +441,7 @@ class Taking:
         return self._node
 
     async def end(self, known: Manifest | End | None = None) -> End:
-        """Return the state that the database has now. What is known of the same moment is not asked again."""
+        """Return the state that the database has now. What is known of the same point in time is not asked again."""
         end = await self._whole_end(known)
         for _ in range(LATER_ENDS_MAX):
             if all(created_ms <= end.time_ms for _, _, created_ms in _expiries(end) - _expiries(known)):
@@ -464,7 +464,7 @@ class Taking:
     async def _state(self) -> tuple[Answer, int]:
         """Return the list of collections, and the time of the question.
 
-        Ask once more after a slow answer: it may have schemas and indexes that are later than the request, and no
+        Ask once more after a slow response: it may have schemas and indexes that are later than the request, and no
         record shows those.
         """
         for _ in range(2):
@@ -473,7 +473,7 @@ class Taking:
             answered_ms = _now_ms()
             if answered_ms - asked_ms <= SECOND_MS:
                 return answer, _time_of(answer, asked_ms)
-        # Only a quick answer shows whether the clock of this machine fits. This one waits for no other node.
+        # Only a quick response shows whether the clock of this machine fits. This one waits for no other node.
         quick = await self._get("/livez", self._options)
         return answer, _time_of(quick, answered_ms) - (answered_ms - asked_ms)
 
@@ -516,10 +516,10 @@ class Taking:
                 raise NotFound(f"{each.name} was replaced while its indexes were read", code="collection_not_found")
 
     async def positions_of(self, answer: Answer) -> dict[str, int]:
-        """Return the last position of each part in the state that an answer is of.
+        """Return the last position of each shard in the state that a response is of.
 
         Raises:
-            InvalidRequest: `database_replaced`: the answer is of another database than the earlier ones.
+            InvalidRequest: `database_replaced`: the response is of another database than the earlier ones.
         """
         if not self._places:
             info = await self._whole_info()
@@ -562,7 +562,7 @@ class Taking:
         return await self._options_of_renamed(collection)
 
     async def options_in_shards(self, collection: str) -> dict[str, Any]:
-        """Return `options_of` for a copy with parts, where only a `whole` collection can have a unique index."""
+        """Return `options_of` for a sharded copy, where only a `whole` collection can have a unique index."""
         with missing_is_answer("collection_not_found"):
             if needs_whole(await self._indexes(collection)):
                 return {"whole": True}
@@ -575,7 +575,7 @@ class Taking:
             each["name"]: each["options"] for each in answer.member("collections", list)
         }
         positions = await self.positions_of(answer)
-        # With parts nothing is renamed. All options but those for sharding can be set later.
+        # With shards nothing is renamed. All options but those for sharding can be set later.
         if HOME in positions or not any(name in each for each in options.values() for name in SPREADING):
             return {}
         ahead = Taking(self._client, self._database, token=self.token)

@@ -65,8 +65,8 @@ class Folder:
             inner[:] = [name for name in inner if self._is_followed(Path(folder, name))]
             found.update(self._sizes(Path(folder), names, prefix))
         if not self.path.is_dir():
-            # Safety: in an empty place, a schedule begins with all documents. If the share came back meanwhile, no
-            # backup would have the moments since the last one.
+            # Safety: in an empty destination, a schedule begins with all documents. If the share came back meanwhile,
+            # no backup would have the points in time since the last one.
             raise FileNotFoundError(f"there is no folder {self.path}")
         return dict(sorted(found.items()))
 
@@ -170,7 +170,7 @@ class Folder:
     def delete(self, name: str) -> None:
         path = self.path / name
         if self._is_backup(path.parent) and path.parent.is_symlink():
-            # Safety: the files behind the link may belong to another place.
+            # Safety: the files behind the link may belong to another destination.
             path.parent.unlink(missing_ok=True)
             return
         path.unlink(missing_ok=True)
@@ -184,7 +184,7 @@ class Folder:
 
 
 def _give_to_owner(path: Path) -> None:
-    """Give what root has made to the owner of its folder: a node could not go on with its backups there."""
+    """Give what root has made to the owner of its folder: a node could not continue with its backups there."""
     if os.geteuid() != 0:
         return
     # Some shares change no owner.

@@ -33,7 +33,7 @@ def time_in(name: str) -> int:
 
 class BackupWriter:
     def __init__(self, target: Target, database: str, begun_ms: int, *, base: str | None = None) -> None:
-        """`base`: name of the backup of all documents that this one belongs to; None: it is one."""
+        """`base`: name of the full backup that this one belongs to; None: it is one."""
         self._target = target
         self._database = database
         self._base = base
@@ -79,7 +79,7 @@ class BackupWriter:
     def _give_up(self) -> None:
         """Delete what was written, as far as the target lets us: it counts as nothing, and `prune` deletes the rest."""
         with suppress(OSError):
-            # The manifest may be there, if only the answer was lost: without its files it would be a damaged backup.
+            # The manifest may be there, if only the response was lost: without its files it would be a damaged backup.
             self._target.delete(f"{self._database}/{self.name}/{MANIFEST}")
             for file in self.files:
                 self._target.delete(f"{self._database}/{self.name}/{file.name}")

@@ -16,7 +16,7 @@ NO_BODY = (204, 304)
 
 
 class LoadConnection(asyncio.Protocol):
-    """Sends the next request as soon as the answer to the last is whole.
+    """Sends the next request as soon as the response to the last is whole.
 
     `next_request()` returns the bytes to send, or None to stop. `on_answer(status, latency_ns, now_ns)` returns the
     seconds to wait before the next request (0: none). `on_lost` is called once, when the connection is gone.
@@ -35,7 +35,7 @@ class LoadConnection(asyncio.Protocol):
         self._sent_ns = 0
         self._buffer = b""
         self.is_waiting = False
-        """Whether a request is under way."""
+        """Whether a request is in flight."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # uvloop's transports have this interface, but are not subclasses of it.
@@ -83,10 +83,10 @@ class LoadConnection(asyncio.Protocol):
 
 
 def parse_answer(data: bytes) -> int | None:
-    """Return the status of the answer once data holds all of it, else None.
+    """Return the status of the response once data holds all of it, else None.
 
     Raises:
-        ValueError: this is not an HTTP answer.
+        ValueError: this is not an HTTP response.
     """
     head_end = data.find(b"\r\n\r\n")
     if head_end < 0:

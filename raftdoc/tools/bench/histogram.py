@@ -1,4 +1,4 @@
-"""A histogram of latencies with a bounded relative error, cheap enough to be fed by every answer."""
+"""A histogram of latencies with a bounded relative error, cheap enough to be fed by every response."""
 
 from __future__ import annotations
 

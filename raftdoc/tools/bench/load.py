@@ -106,11 +106,11 @@ def _beside_scans(
 
 
 def _create(plan: LoadPlan, control: Control) -> int:
-    """Create the database if it does not exist; return how many parts it has."""
+    """Create the database if it does not exist; return how many shards it has."""
     path = f"/v1/dbs/{plan.database}"
     if plan.parts is None and (answer := control.ask("GET", path)).status == http.HTTPStatus.OK:
         return int(answer.json()["options"].get("parts", 1))
-    # A node of 0.1.0 refuses this option, also for one part.
+    # A node of 0.1.0 refuses this option, also for one shard.
     answer = control.ask("PUT", path, {} if plan.parts in (None, 1) else {"parts": plan.parts})
     _expect(answer, {200, 201}, f"database {plan.database!r} cannot be created")
     return plan.parts or 1
@@ -142,7 +142,7 @@ def _build_index(requests: Requests, control: Control) -> None:
 
 
 def _find_leaders(plan: LoadPlan, part_count: int, control: Control) -> tuple[list[str], list[str]]:
-    """Return the URLs of all nodes, and those of the leaders: of the database, or of each of its parts."""
+    """Return the URLs of all nodes, and those of the leaders: of the database, or of each of its shards."""
     deadline = time.monotonic() + LEADER_TIMEOUT_S
     while True:
         cluster = control.best_view()

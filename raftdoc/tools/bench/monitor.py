@@ -31,7 +31,7 @@ class LoadWatch:
         self._control = control
         self._samples: list[Sample] = []
         self._spent_s: dict[str, tuple[float, float]] = {}
-        """By node, when it was asked last, and how much processor time it had taken then."""
+        """By node, when it was asked last, and how much CPU time it had taken then."""
         self._is_over = threading.Event()
         self._thread = threading.Thread(target=self._run, name="load-watch", daemon=True)
         self._started_s = time.monotonic()

@@ -2,7 +2,7 @@
 
 Four small clients send a request every PERIOD_S: writes and reads of single documents, in the database that the heavy
 requests are about and in another one. A request is due at its time, whether the one before was answered or not; what
-was due while nothing was answered counts with the time that it would have waited. What was under way while this process
+was due while nothing was answered counts with the time that it would have waited. What was in flight while this process
 itself stood still (a virtual machine that is paused, a CPU that other processes use) says nothing, and is left out.
 """
 
@@ -45,7 +45,7 @@ class Felt(NamedTuple):
     who: str
     p99_ms: float
     silence_ms: float
-    """Longest time between two of its good answers."""
+    """Longest time between two of its good responses."""
     errors: int
 
 

@@ -27,9 +27,9 @@ class LoadPlan:
     database: str = "bench"
     parts: int | None = None
     """The number of shards. None: as many as the database has, or one if it is created."""
-    """Needed for a database with parts."""
+    """Needed for a sharded database."""
     any_node: bool = False
-    """Spread the connections over `urls`; else each goes to the leader of the database, or of one of its parts."""
+    """Spread the connections over `urls`; else each goes to the leader of the database, or of one of its shards."""
     fill: bool = True
     """Create the documents that the get and mixed workloads read."""
     scans: int = 8
@@ -59,7 +59,7 @@ class NodeReport(NamedTuple):
     loop_lag_p999_ms: float | None
     """Upper bound of the histogram bucket; infinite above the last."""
     processor_s: float | None = None
-    """Processor time that the node took."""
+    """CPU time that the node took."""
 
 
 class ScanReport(NamedTuple):
@@ -89,9 +89,9 @@ class LoadReport:
     errors: dict[str, int]
     """By HTTP status, or what became of the connection."""
     longest_silence_ms: float
-    """Longest time without any good answer: what a failover costs."""
+    """Longest time without any good response: what a failover costs."""
     client_cpu_share: float
-    """Processor time of the load generator per second. Near 1 it is the bottleneck, not the cluster."""
+    """CPU time of the load generator per second. Near 1 it is the bottleneck, not the cluster."""
     nodes: list[NodeReport] = field(default_factory=list)
     callers: str = "connections to"
     """What sent the requests."""

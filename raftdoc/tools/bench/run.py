@@ -1,6 +1,6 @@
-"""One load under way: connections that send one request at a time (a closed loop), and what they count.
+"""One load in flight: connections that send one request at a time (a closed loop), and what they count.
 
-Latency under load is therefore the time in the system, queues included. A failed answer is counted by its status and
+Latency under load is therefore the time in the system, queues included. A failed response is counted by its status and
 never as latency.
 """
 
@@ -26,14 +26,14 @@ from raftdoc.tools.bench.workload import COLLECTION, Requests, Target
 CONNECT_TIMEOUT_S = 2.0
 RECONNECT_S = 0.05
 REFUSED_PAUSE_S = 0.01
-"""After an answer of 429 or 5xx: a client that hammers a node that says "not now" measures nothing."""
+"""After a response of 429 or 5xx: a client that hammers a node that says "not now" measures nothing."""
 LAST_ANSWERS_TIMEOUT_S = 5.0
 TIMER_ERROR_S = 0.02
 """A timer may fire this much early."""
 CANNOT_CONNECT = "cannot connect"
 CONNECTION_LOST = "connection lost"
 _GOOD = {"put": (200, 201), "mixed": (200, 201)}
-"""The good answers of a workload, if they are not only 200."""
+"""The good responses of a workload, if they are not only 200."""
 
 
 Source = Callable[[Target], Callable[[], bytes]]
@@ -41,7 +41,7 @@ Answered = Callable[[int, int, int], float]
 
 
 class LoadRun:
-    """One load under way. Everything here happens on one loop."""
+    """One load in flight. Everything here happens on one loop."""
 
     def __init__(
         self,

@@ -15,7 +15,7 @@ from raftdoc.document.shard_hash import hash_of, shard_of
 from raftdoc.http.urls import parse_url
 
 Workload = Literal["put", "get", "mixed", "bulk", "query", "txn", "mixed-scan"]
-"""The part of a key in a database with so many parts, from 0 on."""
+"""The shard of a key in a database with so many shards, from 0 on."""
 COLLECTION = "c"
 INDEXED = "indexed"
 """The collection of the workload query: its documents have different values."""
@@ -34,7 +34,7 @@ class Target(NamedTuple):
     """Header lines that every request there has."""
     tls: ssl.SSLContext | None = None
     part: int | None = None
-    """The part of the database whose documents the requests are about. None: all."""
+    """The shard of the database whose documents the requests are about. None: all."""
     prefix: str = ""
     """Stands before the path of each request."""
 
@@ -85,7 +85,7 @@ class Requests:
         self._keys = [b"k%d" % number for number in range(1, key_count + 1)]
         self._value_count = max(1, key_count // FOUND_BY_QUERY)
         self._keys_of: list[list[bytes]] = [self._keys]
-        """By part."""
+        """By shard."""
         if part_count > 1:
             self._keys_of = [[] for _ in range(part_count)]
             for key in self._keys:
@@ -158,7 +158,7 @@ class Requests:
         return b"POST " + path + host + self._entity(b"application/json", len(body)) + body
 
     def _transaction(self, host: bytes, part: int | None) -> bytes:
-        """Return a transaction that changes two documents: in two parts, if there are several."""
+        """Return a transaction that changes two documents: in two shards, if there are several."""
         count = len(self._keys_of)
         first = int(self._random.random() * count) if part is None else part
         second = (first + 1 + int(self._random.random() * (count - 1))) % count
@@ -195,5 +195,5 @@ class Requests:
 
 
 def shard_of_key(key: str, part_count: int) -> int:
-    """Return the part that has a document, from 0 on."""
+    """Return the shard that has a document, from 0 on."""
     return shard_of(hash_of(id_key(key)), part_count)

@@ -8,7 +8,8 @@
    without a leader. It wins no election, it votes only for the rewritten log, and the leader overwrites the fence.
    So if the operator skips the survivor with the newest log, the group waits.
 5. If any group is changed, the catalog is, too: else an election could discard entries that the plan relies on. Only
-   here can a skipped survivor do harm: if a majority of the catalog is skipped, it can go on until the newest starts.
+   here can a skipped survivor do harm: if a majority of the catalog is skipped, it can continue until the newest
+       starts.
 6. A survivor may have the newest log of a group that has moved away from it. The correction gives the group back to
    it. A node drops a replica only after a read of the catalog in the new term, and that includes the correction.
 7. A report leaves out what a recovery has written if no election has followed, and the new plan replaces it. So the
@@ -108,7 +109,7 @@ def _logs_of(record: GroupRecord, reports: Mapping[NodeId, Report]) -> dict[Node
 def _agree_on(
     group: GroupId, logs: Mapping[NodeId, LogReport], replicas: Sequence[NodeId], *, must_change: bool = False
 ) -> GroupPlan:
-    """Return how a group goes on with the logs of the survivors. `replicas` are the nodes that may keep theirs."""
+    """Return how a group continues with the logs of the survivors. `replicas` are the nodes that may keep theirs."""
     if not logs:
         return GroupPlan(group, None, tuple(replicas), (), False)
     newest = _newest(group, logs)

@@ -119,7 +119,7 @@ def write_report(path: Path, report: Report) -> None:
     """Write a report. Raise FileExistsError if the file is something else: it may hold the last copy of some data."""
     if path.is_file():
         with path.open("rb") as file:
-            # A report whose writing was broken off may be shorter than its head.
+            # A report whose writing was interrupted may be shorter than its head.
             if not HEAD.startswith(file.read(len(HEAD))):
                 raise FileExistsError(f"{path} exists, and is not a report: choose another name")
     body = msgpack.packb(report)

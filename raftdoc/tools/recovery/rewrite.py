@@ -5,7 +5,7 @@ configuration is rewritten from outside: a new entry at the end of this node's l
 voters. A second one corrects the catalog; a database begins a new epoch with it, because clients know of the lost end
 of its log: tokens of feeds, ETags and backups of before must not be taken for what replaces it. A group without
 any survivor is lost. A database of such groups only is taken out of the catalog. Where a database has others, its lost
-groups begin anew on survivors, empty, so that they can agree to the end of the database. Whatever only the lost nodes
+groups start again on survivors, empty, so that they can agree to the end of the database. Whatever only the lost nodes
 had is gone, acknowledged or not. That is why nothing here runs by itself.
 
 `agreement` makes one plan for all survivors from their reports. Several survivors without reports use `plans`:
@@ -62,7 +62,7 @@ class GroupPlan(NamedTuple):
     payload: bytes = b""
     """The payload of the commands with which a database continues: the same on every survivor with the same log."""
     incarnation: Incarnation | None = None
-    """Only of a lost group that begins anew on this node."""
+    """Only of a lost group that starts again on this node."""
     begins_anew: bool = False
     """The survivors have nothing of the group."""
     newest: NodeId | None = None
@@ -91,8 +91,8 @@ def plans(node: StoppedNode, survivors: Sequence[NodeId]) -> Iterator[GroupPlan]
         has_majority = bool(voters) and has_quorum(configuration, survivors)
         if report.group == CATALOG_GROUP:
             is_catalog_lost = bool(voters) and not has_majority
-        # Safety: a survivor that has missed the end of a move sees no majority where another one does. If only its
-        # log were rewritten, it would count as the newest. So when most nodes are lost, no group goes on by itself.
+        # Safety: a survivor that has missed the end of a move sees no majority where another one does. If only its log
+        # were rewritten, it would count as the newest. So when most nodes are lost, no group continues by itself.
         goes_on = has_majority and not is_catalog_lost
         left = tuple(sorted(voter for voter in voters if voter in survivors))
         members = tuple(sorted(configuration.members().intersection(survivors)))
@@ -103,12 +103,12 @@ def plans(node: StoppedNode, survivors: Sequence[NodeId]) -> Iterator[GroupPlan]
             left = hosts if hosts in (members, (me,)) else ()
         elif is_catalog_lost:
             # A node that the group was moving to may have the newest writes. Safety: it takes part only here, where
-            # every voter is rewritten as well. Else an old copy could win against voters that go on by themselves.
+            # every voter is rewritten as well. Else an old copy could win against voters that continue by themselves.
             left = members
         if report.group == CATALOG_GROUP and is_catalog_lost:
             # Every node has the catalog. One without a vote may have the only copy that is left, or the newest one.
             left = tuple(sorted(survivors))
-        # The catalog has to be corrected also where it could go on by itself.
+        # The catalog has to be corrected also where it could continue by itself.
         is_rewritten = me in left and (not goes_on or (report.group == CATALOG_GROUP and bool(lost)))
         begins_anew, payload = bool(left) and not voters, b""
         if begins_anew:
@@ -154,11 +154,11 @@ def damaged_databases(catalog: Catalog, survivors: Iterable[NodeId]) -> list[Dat
 def correction(
     catalog: Catalog, survivors: Sequence[NodeId], places: Mapping[GroupId, Sequence[NodeId]] | None = None
 ) -> bytes:
-    """Return the payload of the entry that takes lost databases out of the catalog, and says where lost groups begin
-    anew. Empty: none was lost. A database that has lost groups is not backed up any more.
+    """Return the payload of the entry that takes lost databases out of the catalog, and says where lost groups start
+    again. Empty: none was lost. A database that has lost groups is not backed up any more.
 
     That could not be done later: a group has to agree to its end, and to each move. And no node could be removed that a
-    lost group still lies on. `places` says of further groups on which nodes they go on.
+    lost group still lies on. `places` says of further groups on which nodes they continue.
     """
     steps: list[bytes] = []
     places = dict(places or {})
@@ -167,7 +167,7 @@ def correction(
     lost = set(lost_groups(catalog, survivors))
     for database in damaged_databases(catalog, survivors):
         if database.name in catalog.backups:
-            # Safety: else the newest backup is soon one without the lost parts, and a restore takes that one.
+            # Safety: else the newest backup is soon one without the lost shards, and a restore takes that one.
             steps.append(commands.set_backup(database.name, None))
         for group in sorted(lost.intersection((database.group, *database.parts))):
             places.setdefault(group, founders_of(catalog, catalog.groups[group], survivors))
@@ -184,19 +184,19 @@ def _hosts(catalog: Catalog, group: GroupId, survivors: Iterable[NodeId]) -> tup
 
 
 def founders_of(catalog: Catalog, record: GroupRecord, survivors: Sequence[NodeId]) -> tuple[NodeId, ...]:
-    """Return the survivors that a lost group begins anew on: every survivor has to choose the same."""
+    """Return the survivors that a lost group starts again on: every survivor has to choose the same."""
     # The catalog places nothing on a node that is joining.
     hosts = [node for node, known in catalog.nodes.items() if node in survivors and known.state in HOSTS]
     return tuple(sorted(hosts)[: record.replica_count])
 
 
 def continuation() -> bytes:
-    """Return the payload of the entry with which a group goes on that may have lost the end of its log."""
+    """Return the payload of the entry with which a group continues that may have lost the end of its log."""
     return commands.batch([commands.begin_epoch(LOST_MAX)], EPOCH_LEVEL)
 
 
 def beginning(owner: DatabaseRecord, group: GroupId) -> bytes:
-    """Return the payload of the entry with which a group begins anew: if its database has parts, which it serves."""
+    """Return the payload of the entry with which a group starts again: if its database has shards, which it serves."""
     steps = [commands.begin_epoch(commands.ANEW_MAX)]
     if owner.parts:
         span = None if group == owner.group else spans(len(owner.parts))[owner.parts.index(group)]

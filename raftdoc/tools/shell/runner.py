@@ -39,12 +39,12 @@ def _lacks_checks(command: str) -> bool:
 
 
 def commands_in(*texts: str) -> list[str]:
-    """Return the commands of pastes or options. Each text has come as a whole, so any command in it may go on."""
+    """Return the commands of pastes or options. Each text has come as a whole, so any command in it may continue."""
     return [command for text in texts for command in _commands(text.split("\n"), may_go_on=lambda _: True)]
 
 
 def _commands(lines: Iterable[str], *, may_go_on: Callable[[str], bool]) -> Iterator[str]:
-    """Yield the commands in some lines. One that may go on takes the following lines that begin with no command."""
+    """Yield the commands in some lines. One that may continue takes the following lines that begin with no command."""
     pending = ""
     for piece in pieces(lines):
         words = piece.split(maxsplit=1)

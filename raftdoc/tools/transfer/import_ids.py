@@ -33,7 +33,7 @@ LOOKALIKES_MAX: Final = 32
 """The limit for one id: the lookalikes of an object multiply with its members."""
 IDS_OF_REQUEST: Final = 1000
 TOO_MUCH: Final = ("too_large", "query_over_budget")
-"""The codes for ids that do not fit into a request, and for documents that do not fit into an answer."""
+"""The codes for ids that do not fit into a request, and for documents that do not fit into a response."""
 UUID_SUBTYPES: Final = ("04", "03")
 UUID_TEXT: Final = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 OBJECT_ID_TEXT: Final = re.compile(r"[0-9a-f]{24}", re.IGNORECASE)

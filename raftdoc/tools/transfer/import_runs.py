@@ -2,7 +2,7 @@
 
 The batches of a run have idempotency keys that are made of the run and their position, so none is done twice while the
 cluster remembers keys. Documents without an `_id` get one that is made in the same way, so none is there twice later
-either. The cluster knows as well whether a run is finished, and an import may go on from another machine: until then
+either. The cluster knows as well whether a run is finished, and an import may continue from another machine: until then
 the database has a collection beside the target, which is its mark.
 
     orders.importing-<place>-<content>      place: host, path and target; content: the first documents and the target
@@ -10,7 +10,7 @@ the database has a collection beside the target, which is its mark.
 Its time of creation names the run, and is in its one document: the mark of a database that was restored or copied is
 younger than the documents of the run. If the mark is dropped, the import is forgotten.
 
-- The same first documents: the same import, which goes on, also beside another process that runs it.
+- The same first documents: the same import, which continues, also beside another process that runs it.
 - The same place, other documents: the file, or how it is read, has changed since. Only the user knows whether
   what is there already is to stay, so it is refused.
 - A mark older than its target: the target was dropped in the meantime, so the run is void.
@@ -56,7 +56,7 @@ class Policy(Enum):
     KEEP = auto()
     """Resume although the file has changed: what was created stays as it is."""
     SKIP = auto()
-    """The caller says where to go on: only the very same command goes on by itself."""
+    """The caller says where to continue: only the very same command continues by itself."""
     RESTART = auto()
 
 

@@ -269,8 +269,7 @@ class Import:
                 )
 
     def _take_nothing(self, skip: int) -> None:
-        """Note that there is nothing to create. A file that was to be dumped, and was not, is not a reason to delete.
-        """
+        """Note that there is nothing to create. A file that was to be dumped, and was not, is not a reason to delete."""
         self._tally.skipped = skip
         if self._is_drop:
             self._tally.is_other = True
@@ -374,7 +373,7 @@ class Import:
             )
         if answer is None or not lines:
             return
-        # In a new run it is an answer that was lost, and came at the second attempt.
+        # In a new run it is a response that was lost, and came at the second attempt.
         is_replayed = run.is_old and answer.fields.get("Idempotency-Replayed") == "true"
         there = {
             result.id: record.text
@@ -429,7 +428,7 @@ class Import:
             )
 
     async def _post(self, key: str, body: bytes, batch: list[Record]) -> Answer | None:
-        """Return the answer to a batch, or None if another batch was sent with its key."""
+        """Return the response to a batch, or None if another batch was sent with its key."""
         path = path_of("dbs", self._database, "collections", self._collection, "bulk" if self._is_upsert else "docs")
         path += "?ordered=false" if self._is_upsert else ""
         details: dict[str, Any] = {"body": body, "media": NDJSON, "accept": NDJSON, "key": key}

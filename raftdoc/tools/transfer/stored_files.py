@@ -295,7 +295,7 @@ def _fetch(database: Database, info: FileInfo, path: Path, on_progress: Callable
             raise CannotRun(f"the bytes of {info.name} that arrived are not those that were stored: try again")
         keep_owner(path, file.fileno())
         os.fsync(file.fileno())
-        # Before it is closed: another command would go on writing to the file that has its name by then.
+        # Before it is closed: another command would continue writing to the file that has its name by then.
         part.replace(path)
     sync_folder(path.parent)
 

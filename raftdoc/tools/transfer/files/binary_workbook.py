@@ -1,6 +1,6 @@
 """Rewrites an .xlsb, so that the spreadsheet reader finds all its cells.
 
-The reader passes over two kinds of records. A *short* cell names no column, because it follows the cell before it:
+The reader skips two kinds of records. A *short* cell names no column, because it follows the cell before it:
 SheetJS writes most cells so. A *rich* cell holds a text with its fonts.
 """
 

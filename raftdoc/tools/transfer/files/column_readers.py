@@ -118,7 +118,7 @@ def _inferring(column: Column, styles: Styles, guesses: dict[str, str]) -> Reade
 
 
 def _json_or_word(text: str) -> object:
-    """Read a cell of a column that was not looked over to its end. An export writes lists and dates as JSON."""
+    """Read a cell of a column that was not scanned to its end. An export writes lists and dates as JSON."""
     return inferred(text, JSON, Style()) if text.startswith(("{", "[")) else _text_or_null(text)
 
 

@@ -286,7 +286,7 @@ def _has_lossy_time(kind: pyarrow.DataType) -> bool:
 
 
 def _with_dates(value: Any, kind: pyarrow.DataType) -> Any:
-    """Return a value with dates in the place of the numbers that `_for_python` made of this type."""
+    """Return a value with dates in place of the numbers that `_for_python` made of this type."""
     import pyarrow
 
     if value is None:

@@ -294,7 +294,7 @@ class _Values:
             except ValueError as error:
                 if isinstance(error, json.JSONDecodeError) and self._blank_out(error.pos):
                     continue
-                # It may only have been cut: the reading goes on as long as a document can be.
+                # It may only have been cut: the reading continues as long as a document can be.
                 if len(self._text) - self._at < TEXT_BYTES_MAX and self._more():
                     continue
                 raise self._fault(error) from None

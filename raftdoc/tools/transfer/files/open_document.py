@@ -1,6 +1,6 @@
 """Rewrites an .ods, so that the spreadsheet reader finds in its cells what a spreadsheet program shows.
 
-The reader takes a cell without a type for an empty one, and passes over CDATA. It adds the text of drawings, and the
+The reader takes a cell without a type for an empty one, and skips CDATA. It adds the text of drawings, and the
 indentation of the XML, to the text of a cell.
 """
 

@@ -33,8 +33,7 @@ NO_LOCKS: Final = frozenset({errno.ENOLCK, errno.EOPNOTSUPP, errno.ENOSYS})
 
 
 def beside(path: Path, ending: str) -> Path:
-    """Return the temporary path of a file until it is complete: in the same folder, with a name that is not too long.
-    """
+    """Return the temporary path of a file until it is complete: in the same folder, with a name that is not too long."""
     name = os.fsencode(path.name)[: NAME_BYTES_MAX - len(ending)].decode(sys.getfilesystemencoding(), "ignore")
     return path.with_name(name + ending)
 
@@ -43,7 +42,7 @@ def keep_permissions(target: Path, part: IO[bytes]) -> None:
     """Give a file the permissions of the one that it will replace: that one may be private."""
     # There may be none, and some file systems have no permissions.
     with suppress(OSError):
-        # A command that goes on after an interruption has to write to it again.
+        # A command that continues after an interruption has to write to it again.
         _copy_permissions(target.stat(), part.fileno(), stat.S_IWUSR)
 
 

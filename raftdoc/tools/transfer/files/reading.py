@@ -1,5 +1,4 @@
-"""The entry point for reading files: chooses the reader by a file's name and content, and joins the files of a folder.
-"""
+"""The entry point for reading files: chooses the reader by a file's name and content, and joins the files of a folder."""
 
 from __future__ import annotations
 
@@ -40,7 +39,7 @@ from raftdoc.tools.transfer.files.tables import ID, Layout, TableOptions, TableS
 from raftdoc.tools.transfer.files.text_tables import dialect_of, text_rows, unguarded_rows
 
 Look = Callable[[int, float | None], None]
-"""Is called now and then while a table is looked over: with the number of rows so far, and the share of the file."""
+"""Is called now and then while a table is scanned: with the number of rows so far, and the share of the file."""
 CHECKED_PER_LOOK: Final = 1000
 EMPTY: Final = "empty"
 _OF_TEXT: Final = frozenset({"--type", "--columns", "--header", "--decimal", "--dates", "--delimiter", "--verbatim"})

@@ -156,7 +156,7 @@ def _first_cut_row(rows: list[list[Any]], data: bytes) -> int | None:
 
 
 def _has_old_formulas(data: bytes) -> bool:
-    """Return whether an .xls has formulas in records that the reader passes over. Some converters write those."""
+    """Return whether an .xls has formulas in records that the reader skips. Some converters write those."""
     for found in OLD_FORMULA.finditer(data) if data.startswith(OLD_EXCEL_MAGIC) else ():
         record, formula = (int.from_bytes(length, "little") for length in found.groups())
         if formula and found.end(1) + record == found.end() + formula:

@@ -115,7 +115,7 @@ class TableSurvey:
                     strays.append(_Stray(row, is_after_gap))
                     misfit_count += not (len(row.cells) == 1 and is_comment(row))
                     if misfit_count == STRAYS_MAX:
-                        # Safety: the rest is not looked over. So these rows are faults, not notes below the table.
+                        # Safety: the rest is not scanned. So these rows are faults, not notes below the table.
                         last = row.line
                         break
                     continue
@@ -183,7 +183,7 @@ class TableSurvey:
         self._readers = dict(zip(self._columns, readers, strict=True))
 
     def documents(self, layout: Layout, rows: Iterator[Row]) -> Iterator[Record]:
-        """Yield the documents of a file that was looked over.
+        """Yield the documents of a file that was scanned.
 
         Raises:
             BadFile: names the line, and the column where there is one.
