@@ -25,15 +25,15 @@ if TYPE_CHECKING:
 DESCRIPTION = """\
   raftdoc backup schedule shop s3://bucket/backups   the cluster does it all by itself from now on
   raftdoc backup create shop /mnt/backups     all documents the first time, then only what has changed
-  raftdoc backup list /mnt/backups            which databases and moments can be restored
+  raftdoc backup list /mnt/backups            which databases and times can be restored
   raftdoc backup verify /mnt/backups          read everything, and compare it with what the cluster had
   raftdoc backup restore shop /mnt/backups --at 2026-12-19T22:15:00Z --as shop-before
-  raftdoc backup restore shop /mnt/backups --only orders/42     put one document back into the living database
+  raftdoc backup restore shop /mnt/backups --only orders/42     put one document back into the live database
   raftdoc backup prune shop /mnt/backups --keep 30d
   raftdoc backup keep shop s3://bucket/backups --every 1m       does all of this by itself, until Ctrl-C
 
 Run `create` as often as you want to be able to lose nothing, for example every minute. It reads the changes as `raftdoc
-watch` does, beside all other work. A backup can restore each moment that it covers, not only its end. `list`, `verify`
+watch` does, beside all other work. A backup can restore any time that it covers, not only its end. `list`, `verify`
 and `prune` need no cluster.
 
 `prune` verifies the newest backups first, and deletes nothing if that fails. It trusts the clock of this machine: if
@@ -44,10 +44,10 @@ written.
 """
 PERIODS = {
     "every": "how much may be lost (default: 10s)",
-    "base": "write all documents so often (default: 7d)",
-    "keep": "how far back one wants to go; older backups are deleted (default: as before, else 30d for its own)",
-    "verify": "read and compare everything so often (default: 1d)",
-    "drill": "try to restore so often (default: never)",
+    "base": "interval of full backups (default: 7d)",
+    "keep": "how far back a restore may go; older backups are deleted (default: as before, else 30d for its own)",
+    "verify": "interval of verifications (default: 1d)",
+    "drill": "interval of restore drills (default: never)",
 }
 
 
@@ -67,22 +67,26 @@ def add_parser(commands: Subparsers) -> None:
         metavar="COLLECTION/ID",
         type=_document_name,
         action="append",
-        help="put single documents back into the living database",
+        help="put single documents back into the live database",
     )
     keep = actions.add_parser("keep", help="back a database up until Ctrl-C", allow_abbrev=False)
     add_connection(keep)
     keep.add_argument("database", type=database_name)
     keep.add_argument("place", type=not_empty, help="a folder, or s3://BUCKET/PREFIX")
-    keep.add_argument("--every", metavar="1m", type=period_ms, default="1m", help="how much one may lose (default: 1m)")
-    keep.add_argument("--full", metavar="7d", type=period_ms, default="7d", help="all documents so often (default: 7d)")
-    keep.add_argument("--verify", metavar="1d", type=period_ms, default="1d", help="read it all so often (default: 1d)")
+    keep.add_argument("--every", metavar="1m", type=period_ms, default="1m", help="how much may be lost (default: 1m)")
+    keep.add_argument(
+        "--full", metavar="7d", type=period_ms, default="7d", help="interval of full backups (default: 7d)"
+    )
+    keep.add_argument(
+        "--verify", metavar="1d", type=period_ms, default="1d", help="interval of verifications (default: 1d)"
+    )
     keep.add_argument(
         "--keep",
         metavar="30d",
         type=_keep_ms,
-        help="how far back one wants to go (default: 30d, and backups from before this command stay)",
+        help="how far back a restore may go (default: 30d, and backups from before this command stay)",
     )
-    keep.add_argument("--drill", metavar="30d", type=period_ms, help="try to restore so often (default: never)")
+    keep.add_argument("--drill", metavar="30d", type=period_ms, help="interval of restore drills (default: never)")
     keep.add_argument(
         "--metrics", metavar="FILE", type=named_path, help="write metrics for Prometheus' node exporter there"
     )
@@ -93,12 +97,15 @@ def add_parser(commands: Subparsers) -> None:
         "--at", metavar="TIME", type=_moment, help="as it was then (default: the end of the last backup)"
     )
     restore.add_argument(
-        "--parts", metavar="N", type=whole_number(1, SHARDS_MAX), help="spread the new database (default: as it was)"
+        "--parts",
+        metavar="N",
+        type=whole_number(1, SHARDS_MAX),
+        help="number of shards of the new database (default: as it was)",
     )
     restore.add_argument(
         "--as", dest="name", metavar="NAME", type=database_name, help="name of the new database (default: its own)"
     )
-    prune.add_argument("--keep", metavar="30d", type=_keep_ms, required=True, help="how far back one wants to go")
+    prune.add_argument("--keep", metavar="30d", type=_keep_ms, required=True, help="how far back a restore may go")
     for name, text in (("list", "show what can be restored"), ("verify", "read all backups, and compare")):
         action = actions.add_parser(name, help=text, allow_abbrev=False)
         action.add_argument("place", type=not_empty, help="a folder, or s3://BUCKET/PREFIX")
@@ -191,7 +198,7 @@ def _restore(arguments: argparse.Namespace) -> int:
 
     if arguments.only and (arguments.name or arguments.parts):
         arguments.command_parser.error(
-            "--only puts documents back into the living database: it cannot have --as or --parts"
+            "--only puts documents back into the live database: it cannot have --as or --parts"
         )
     connect, name = _connector(arguments, ReportingClient), arguments.name or arguments.database
     return restore_backup(connect, _archive(arguments), name, arguments.at, arguments.only or (), arguments.parts)

@@ -33,12 +33,12 @@ workloads write to more collections. All that they write stays.
   mixed        half put, half get
   bulk         POST of --batch new documents as NDJSON
   query        a query by an index that finds 20 documents
-  txn          a transaction that changes two documents, in two parts if the database has several
+  txn          a transaction that changes two documents, in two shards if the database has several
   mixed-scan   get; in the second half of the time, --scans queries at a time also read the whole collection
   neighbours   one heavy request after the other, while small clients use the same database and another one; shows how
                long these clients had to wait, and whether a leader changed. Uses --keys, --database, --only, --json
 
-Exit code 0: every answer was good. 1: some were not (they are listed), or none came. 69: no node answers.
+Exit code 0: every response was good. 1: some were not (they are listed), or none came. 69: no node answers.
 """
 
 
@@ -70,7 +70,7 @@ def add_parser(commands: Subparsers) -> None:
         "--parts",
         type=number(1, SHARDS_MAX),
         metavar="PARTS",
-        help="create the database with so many parts; each connection uses the documents of one part (1)",
+        help="create the database with this many shards; each connection uses the documents of one shard (1)",
     )
     parser.add_argument(
         "--any-node",

@@ -29,7 +29,7 @@ To add a node, start it with an empty data directory, a name that no node ever h
 
   raftdoc cluster status                  show the nodes, their states, and how many replicas each has
   raftdoc cluster add n4                  wait until the node that joins is a member
-  raftdoc cluster replace n2 n4           n4, started as above, takes the place of n2, dead or alive
+  raftdoc cluster replace n2 n4           n4, started as above, replaces n2, dead or alive
   raftdoc cluster remove n2               move the replicas of n2 elsewhere, then remove it for good
   raftdoc cluster drain n2                move the replicas of n2 elsewhere, but keep the node (--undo: reverse that)
   raftdoc cluster rebalance               put replicas and leaderships where they belong (--dry-run: only show how)
@@ -49,7 +49,7 @@ The node may be alive or dead. First its replicas are copied to other nodes, as 
 the node is removed for good: its id cannot be used again, and its data directory is useless. If the node is running,
 it stops by itself (exit code 78).
 
-The command is refused if a group would be left without a living majority.
+The command is refused if a group would be left without a live majority.
 """
 REPLACE_DESCRIPTION = """\
 Start the new node first, with an empty data directory and a name that no node ever had:
@@ -133,10 +133,10 @@ def add_parser(commands: Subparsers) -> None:
 
 
 def _status(arguments: argparse.Namespace) -> int:
-    answer = ask(control_of(arguments), "GET", MEMBERS)
-    if answer.status >= HTTPStatus.BAD_REQUEST:
-        return refused(answer)
-    members = answer.json()["members"]
+    response = ask(control_of(arguments), "GET", MEMBERS)
+    if response.status >= HTTPStatus.BAD_REQUEST:
+        return refused(response)
+    members = response.json()["members"]
     rows = [
         (
             m["id"],
@@ -189,10 +189,10 @@ def _drain(arguments: argparse.Namespace) -> int:
 
 def _rebalance(arguments: argparse.Namespace) -> int:
     is_dry = arguments.dry_run
-    answer = control_of(arguments).ask("POST", "/v1/cluster/rebalance", {"dry_run": is_dry}, is_dry=is_dry)
-    if answer.status >= HTTPStatus.BAD_REQUEST:
-        return refused(answer)
-    begun = answer.json()
+    response = control_of(arguments).ask("POST", "/v1/cluster/rebalance", {"dry_run": is_dry}, is_dry=is_dry)
+    if response.status >= HTTPStatus.BAD_REQUEST:
+        return refused(response)
+    begun = response.json()
     if not begun["steps"]:
         print("every replica and every leadership is in its place")
         return 0
@@ -205,11 +205,13 @@ def _rebalance(arguments: argparse.Namespace) -> int:
 
 
 def _finish_upgrade(arguments: argparse.Namespace) -> int:
-    answer = ask(control_of(arguments), "POST", "/v1/cluster/finish-upgrade", {})
-    if answer.status >= HTTPStatus.BAD_REQUEST:
-        return refused(answer)
-    finished = answer.json()
-    print(f"the cluster is at level {finished['level']}" + ("" if finished["raised"] else ", as it was before"))
+    response = ask(control_of(arguments), "POST", "/v1/cluster/finish-upgrade", {})
+    if response.status >= HTTPStatus.BAD_REQUEST:
+        return refused(response)
+    finished = response.json()
+    print(
+        f"the cluster is at cluster version {finished['level']}" + ("" if finished["raised"] else ", as it was before")
+    )
     return 0
 
 

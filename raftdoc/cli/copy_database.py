@@ -21,10 +21,10 @@ DESCRIPTION = """\
   raftdoc copy shop shop --url http://10.0.0.1:8101 --to http://10.1.0.1:8101
   raftdoc copy shop shop --url http://10.0.0.1:8101 --to http://10.1.0.1:8101 --follow
 
-The new database has documents, options and indexes as of one moment. It gets its name when it was read back and
-compared. If the command is broken off, run it again: it goes on.
+The new database has documents, options and indexes as of one point in time. It gets its name when it was read back and
+compared. If the command is interrupted, run it again: it resumes.
 
-With --follow the copy goes on with what changes. Ctrl-C or SIGTERM ends that: the copy gets the last changes, is
+With --follow the copy continues with the changes. Ctrl-C or SIGTERM ends that: the copy gets the last changes, is
 compared again, and only then gets its name. So an application can move to another cluster with a short pause: stop its
 writes, press Ctrl-C, wait for exit code 0, and start the application there.
 
@@ -46,8 +46,10 @@ def add_parser(commands: Subparsers) -> None:
     parser.add_argument("database", type=database_name)
     parser.add_argument("name", type=database_name, help="name of the new database")
     parser.add_argument("--to", metavar="URL", action="append", help="node of the other cluster (default: the same)")
-    parser.add_argument("--parts", metavar="N", type=whole_number(1, SHARDS_MAX), help="spread it (default: as it is)")
-    parser.add_argument("--follow", action="store_true", help="go on with what changes, until Ctrl-C")
+    parser.add_argument(
+        "--parts", metavar="N", type=whole_number(1, SHARDS_MAX), help="number of shards (default: as in the source)"
+    )
+    parser.add_argument("--follow", action="store_true", help="continue with the changes, until Ctrl-C")
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -85,10 +87,10 @@ async def _copy(arguments: argparse.Namespace, progress: Progress) -> None:
                 count = await fill(source, arguments.database, new, progress, arguments.parts, follow_until=until)
             progress.say("")
             tell(f"{arguments.name}: {counted(count, 'document')}, as {arguments.database} was a moment ago")
-            if (place := await backup_destination(source, arguments.database)) is not None:
+            if (destination := await backup_destination(source, arguments.database)) is not None:
                 complain(
-                    f"{arguments.name} has no schedule of backups. That of {arguments.database} (to {place}) stays "
-                    "with that database, also if both are renamed: set one with `raftdoc backup schedule`"
+                    f"{arguments.name} has no schedule of backups. That of {arguments.database} (to {destination}) "
+                    "stays with that database, also if both are renamed: set one with `raftdoc backup schedule`"
                 )
         except LoginRequired:
             # The login of either cluster may have ended meanwhile.

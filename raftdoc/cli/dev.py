@@ -59,20 +59,20 @@ def add_parser(commands: Subparsers) -> None:
         help="with --mongo: the nodes are members of a replica set, for programs that ask for one of this name",
     )
     parser.add_argument("--tls", action="store_true", help="use HTTPS, and TLS between the nodes, with a CA of its own")
-    place = parser.add_mutually_exclusive_group()
-    place.add_argument(
+    data = parser.add_mutually_exclusive_group()
+    data.add_argument(
         "--data", type=Path, default=DEFAULT_DATA, metavar="DIR", help=f"directory of all data (./{DEFAULT_DATA})"
     )
-    place.add_argument("--ephemeral", action="store_true", help="use a temporary directory that is deleted at the end")
+    data.add_argument("--ephemeral", action="store_true", help="use a temporary directory that is deleted at the end")
 
 
 def run(arguments: argparse.Namespace) -> int:
     from raftdoc.tools.dev.cluster import DevCluster
-    from raftdoc.tools.dev.directory import CERTIFICATES, CannotStart, open_destination, taken_ports
+    from raftdoc.tools.dev.directory import CERTIFICATES, CannotStart, open_directory, taken_ports
 
     data = Path(tempfile.mkdtemp(prefix="raftdoc-dev-")) if arguments.ephemeral else arguments.data
     try:
-        place = open_destination(
+        directory = open_directory(
             data,
             node_count=arguments.nodes,
             http_port=arguments.port,
@@ -83,11 +83,11 @@ def run(arguments: argparse.Namespace) -> int:
         )
         if not arguments.tls and (data / CERTIFICATES).exists():
             complain("this cluster has spoken HTTPS; without --tls it speaks plain HTTP")
-        taken = taken_ports(place)
+        taken = taken_ports(directory)
         if taken:
             complain(*taken, "stop the program that uses this port, or choose another --port")
             return EXIT_BAD_NEWS
-        code = asyncio.run(DevCluster(place, DEFAULT_URL).run())
+        code = asyncio.run(DevCluster(directory, DEFAULT_URL).run())
         if code == 0 and not arguments.ephemeral:
             complain(f"stopped. The same command starts the cluster again, with the data in {arguments.data}")
         return code

@@ -30,7 +30,7 @@ DESCRIPTION = """\
   raftdoc diagnostics slow                   list the requests that took long, and why (--set: from when on)
   raftdoc diagnostics indexes                list all indexes, with their sizes and their use
 
-Any node tells of all. The same is at /v1/diagnostics, and on the admin page at /ui/.
+Any node reports on all. The same is at /v1/diagnostics, and on the admin page at /ui/.
 Of several addresses, the first one counts whose node reaches a majority.
 """
 HEALTH = """\
@@ -38,7 +38,7 @@ Exit code 0: nothing serious. 1: something is wrong; the output says what helps.
 77: a login or a right is missing.
 """
 HISTORY = """\
-One line for each number of each node: now, at most, and the last hour from left to right. A node begins anew when it
+One line for each number of each node: now, at most, and the last hour from left to right. A node starts anew when it
 starts. docs/reference/http-diagnostics.md explains the names.
 """
 REQUESTS = """\
@@ -64,7 +64,7 @@ def add_parser(commands: Subparsers) -> None:
     )
     _add(parsers, "health", _health, "say what is wrong in the cluster, and what helps", HEALTH)
     history = _add(parsers, "history", _history, "show the last hour of every node", HISTORY)
-    requests = _add(parsers, "requests", _requests, "list the requests under way", REQUESTS)
+    requests = _add(parsers, "requests", _requests, "list the requests in flight", REQUESTS)
     cancel = _add(parsers, "cancel", _cancel, "cancel a request", CANCEL)
     slow = _add(parsers, "slow", _slow, "list the requests that took long", SLOW)
     indexes = _add(parsers, "indexes", _indexes, "list all indexes with their use", INDEXES)
@@ -85,7 +85,7 @@ def _add(
 ) -> argparse.ArgumentParser:
     parser = add_action(parsers, name, run, summary, description)
     if name != "cancel":
-        parser.add_argument("--json", action="store_true", help="print the answer of the node as JSON")
+        parser.add_argument("--json", action="store_true", help="print the response of the node as JSON")
     return parser
 
 

@@ -11,7 +11,7 @@ from raftdoc.tools.console import EXIT_BAD_NEWS
 from raftdoc.tools.status import describe
 
 DESCRIPTION = """\
-Asks one node for its view of the cluster (GET /v1/cluster). LOAD is how much of a processor core a node takes for its
+Asks one node for its view of the cluster (GET /v1/cluster). LOAD is how much of a CPU core a node takes for its
 replicas, and a group on the node that leads it: an estimate, and a mean over about 30 s. Of several addresses, the
 first one counts whose node reaches a majority.
 
@@ -26,7 +26,7 @@ def add_parser(commands: Subparsers) -> None:
     )
     add_connection(parser)
     add_secret(parser)
-    parser.add_argument("--json", action="store_true", help="print the answer of the node as JSON")
+    parser.add_argument("--json", action="store_true", help="print the response of the node as JSON")
 
 
 def run(arguments: argparse.Namespace) -> int:

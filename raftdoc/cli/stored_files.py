@@ -37,7 +37,7 @@ Stores a file under NAME, or under its own name. SOURCE - is the standard input:
 file, also if the program before the pipe has failed.
 
 With --recursive, SOURCE is a folder, and NAME stands for it in the names of its files. Files that are stored already,
-and are the same, are not sent again: so the same command goes on after an interruption. Links to folders are not
+and are the same, are not sent again: so the same command resumes after an interruption. Links to folders are not
 followed; they are named. With the NAME /, the files are stored without a folder before their names.
 
 Exit code 1: a file was left out because of its name, or the cluster refused or was lost. 2: a file cannot be read. 77:
@@ -45,7 +45,7 @@ a login or a right is missing.
 """
 GET = """\
 Writes a file to TARGET, or to its own name in the current folder. TARGET - is the standard output. A TARGET that ends
-with / is a folder, and is created if it is missing. The file is there when it is complete; the same command goes on
+with / is a folder, and is created if it is missing. The file is there when it is complete; the same command resumes
 after an interruption.
 
 With --recursive, NAME is a folder, and TARGET is the folder for its files. Files that are there already, and are the

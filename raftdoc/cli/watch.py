@@ -28,13 +28,13 @@ if TYPE_CHECKING:
     from raftdoc.client.watch import Change
 
 DESCRIPTION = """\
-Prints a line for each change, until Ctrl-C, and goes on by itself when a node fails:
+Prints a line for each change, until Ctrl-C, and resumes by itself when a node fails:
 
   raftdoc watch shop orders
   raftdoc watch shop orders --filter '{"state": "paid"}' --snapshot
   raftdoc watch shop --json | while read -r change; do ...; done
 
-With --json a line is an object, and its `token` is what --since takes to go on behind that change, on any node.
+With --json a line is an object, and its `token` is what --since takes to resume after that change, on any node.
 
 Exit code 1: the cluster refused or was lost, or the changes behind --since are no longer kept. 77: it needs a login.
 """
@@ -107,7 +107,7 @@ def print_changes(changes: Watch[Any], show: Callable[[Change[Any]], str]) -> No
 
 
 def _continuation(token: str | None) -> list[str]:
-    return [] if token is None else [f"go on with --since={token}"]
+    return [] if token is None else [f"resume with --since={token}"]
 
 
 def as_text(change: Change[Any]) -> str:

@@ -43,7 +43,7 @@ From a request to a node:
     nodes            the state of each node, and load balancing
     pool             the connections to one node; `checkout` lends one to an attempt
     connection       one HTTP/1.1 connection
-    answers          recognises successes, problems, and responses that no node sent
+    responses        recognises successes, problems, and responses that no node sent
     credentials      the `Authorization` header
     trust            CAs and the client's certificate
     timeouts         a timeout that works in a cancelled task

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeAlias
 
-from raftdoc.client.call import Answer
+from raftdoc.client.call import Response
 from raftdoc.client.exchange import list_of
 
 TOKEN_TTL_S: Final = 90 * 24 * 3600.0
@@ -57,12 +57,12 @@ def _roles(roles: Names | None) -> dict[str, Any]:
     return {} if roles is None else {"roles": list_of(roles, "roles must be a list of names")}
 
 
-def access_change(answer: Answer) -> AccessChange:
-    return AccessChange(answer.member("created", bool), tuple(answer.member("pending", list)))
+def access_change(response: Response) -> AccessChange:
+    return AccessChange(response.member("created", bool), tuple(response.member("pending", list)))
 
 
-def new_token(answer: Answer) -> NewToken:
-    body = answer.object()
-    token = answer.checked(body, "token", str)
-    pending = tuple(answer.checked(body, "pending", list))
+def new_token(response: Response) -> NewToken:
+    body = response.object()
+    token = response.checked(body, "token", str)
+    pending = tuple(response.checked(body, "pending", list))
     return NewToken(body.get("name", ""), body.get("user", ""), token, body.get("expires_ms"), pending)

@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple
 import orjson
 
 from raftdoc.client.backoff import final_error, may_repeat, wait_s
-from raftdoc.client.call import NDJSON, Answer, make_call, path_of
+from raftdoc.client.call import NDJSON, Response, make_call, path_of
 from raftdoc.client.errors import Lost, RaftdocError, error_of_problem
 from raftdoc.client.generated_ids import KeySource
 from raftdoc.client.options import CallOptions
@@ -32,7 +32,7 @@ FIRST_LEVEL: Final = 2
 """The first cluster version whose nodes accept batches."""
 FRESH_KEYS: Final = ("Idempotency-Scope", "request")
 """Each key was made for the one line that has it."""
-UNDER_WAY_MAX: Final = 2
+IN_FLIGHT_MAX: Final = 2
 """With this many requests in flight to a database, further calls share the next one."""
 WAIT_S_MAX: Final = 0.02
 """After this time, waiting calls are sent whatever is in flight, so that a slow request delays no others."""
@@ -79,9 +79,9 @@ class _Waiting:
     def __init__(
         self,
         line: Line,
-        alone: Callable[[], Awaitable[Answer]],
+        alone: Callable[[], Awaitable[Response]],
         deadline_s: float,
-        answered: asyncio.Future[Answer],
+        answered: asyncio.Future[Response],
     ) -> None:
         self.line = line
         self.alone = alone
@@ -115,8 +115,8 @@ class Lane:
         self._options = options
         self._is_write = is_write
         self._path = path_of("dbs", database, "batch")
-        self._under_way = 0
-        self._calls_under_way = 0
+        self._in_flight = 0
+        self._calls_in_flight = 0
         self._queue: deque[_Waiting] = deque()
         self._timer: asyncio.TimerHandle | None = None
         self._tasks: set[asyncio.Task[None]] = set()
@@ -124,11 +124,11 @@ class Lane:
     @property
     def is_busy(self) -> bool:
         """Whether a call is in flight, or waits."""
-        return self._under_way > 0 or bool(self._queue)
+        return self._in_flight > 0 or bool(self._queue)
 
-    async def do(self, line: Line, alone: Callable[[], Awaitable[Answer]], deadline_s: float) -> Answer:
+    async def do(self, line: Line, alone: Callable[[], Awaitable[Response]], deadline_s: float) -> Response:
         """Return the response of a call: sent by `alone`, or with others."""
-        if self._under_way < UNDER_WAY_MAX or len(line.arguments) > LINE_BYTES_MAX:
+        if self._in_flight < IN_FLIGHT_MAX or len(line.arguments) > LINE_BYTES_MAX:
             self._begin(1)
             try:
                 return await alone()
@@ -142,17 +142,17 @@ class Lane:
         return await waiting.answered
 
     def _begin(self, call_count: int) -> None:
-        self._under_way += 1
-        self._calls_under_way += call_count
+        self._in_flight += 1
+        self._calls_in_flight += call_count
 
     def _end(self, call_count: int) -> None:
         """Note the end of a request, and send what waits."""
-        self._under_way -= 1
-        self._calls_under_way -= call_count
-        while self._queue and self._under_way < UNDER_WAY_MAX:
+        self._in_flight -= 1
+        self._calls_in_flight -= call_count
+        while self._queue and self._in_flight < IN_FLIGHT_MAX:
             # Callers come back together, so a request with nearly all of them would stay so. With equal shares, the
             # node works on one request while this process works on the other.
-            share = math.ceil((self._calls_under_way + len(self._queue)) / UNDER_WAY_MAX)
+            share = math.ceil((self._calls_in_flight + len(self._queue)) / IN_FLIGHT_MAX)
             self._start(min(share, LINES_MAX))
 
     def _lose_patience(self) -> None:
@@ -245,9 +245,9 @@ class Lane:
         open_: dict[int, _Waiting] = dict(enumerate(waiting))
         again: list[_Waiting] = []
         delay_s, rest = 0.0, b""
-        journey, has_begun = retrier.journey(call, deadline_s), False
+        sending, has_begun = retrier.start(call, deadline_s), False
         try:
-            head, lease = await journey.go()
+            head, lease = await sending.go()
             has_begun, node = True, head.field("Raftdoc-Node")
             async with aclosing(lease.pieces(head)) as pieces:
                 async for piece in pieces:
@@ -255,7 +255,7 @@ class Lane:
                     for line in lines:
                         result = orjson.loads(line)
                         each = open_.pop(result["n"])
-                        each.was_unknown = each.was_unknown or journey.has_lost_attempt
+                        each.was_unknown = each.was_unknown or sending.has_lost_attempt
                         pause_s = self._take(each, result, node, attempt)
                         if pause_s is not None:
                             again.append(each)
@@ -267,7 +267,7 @@ class Lane:
         except RaftdocError as error:
             if not has_begun and error.status in WRONG_STATUSES:
                 for each in waiting:
-                    each.was_unknown = each.was_unknown or journey.has_lost_attempt
+                    each.was_unknown = each.was_unknown or sending.has_lost_attempt
                 await self._send_apart(waiting, error)
                 return [], 0.0
             is_broken_off = has_begun and isinstance(error, Lost)
@@ -294,13 +294,13 @@ class Lane:
             self._give_up(waiting, refusal)
             return
         try:
-            answer = await each.alone()
+            response = await each.alone()
         except RaftdocError as error:
             if not each.answered.done():
                 each.answered.set_exception(error)
         else:
             if not each.answered.done():
-                each.answered.set_result(answer)
+                each.answered.set_result(response)
 
     def _take(self, waiting: _Waiting, result: dict[str, Any], node: str | None, attempt: int) -> float | None:
         """Give a call its response, or return the seconds after which it has to be sent again."""
@@ -315,7 +315,7 @@ class Lane:
             if "violation" in result:
                 fields["Raftdoc-Violation"] = result["violation"]
             value = result.get("document", result)
-            waiting.answered.set_result(Answer(result["status"], fields, b"", waiting.key, value))
+            waiting.answered.set_result(Response(result["status"], fields, b"", waiting.key, value))
             return None
         error = error_of_problem(result["status"], problem, replayed=is_replayed, idempotency_key=waiting.key)
         error.node = node

@@ -238,18 +238,23 @@ class Cursor(PymongoNames, Generic[DocumentT]):
 
     @property
     def stats(self) -> list[Mapping[str, Any]]:
+        """The cost of each page; see `AsyncCursor`."""
         return self._inner.stats
 
     def sort(self, field: Sort, direction: int = 1) -> Cursor[DocumentT]:
+        """Return a cursor with this sort order."""
         return Cursor(self._portal, self._inner.sort(field, direction))
 
     def limit(self, count: int) -> Cursor[DocumentT]:
+        """Return a cursor that ends after this many documents; 0 means no limit."""
         return Cursor(self._portal, self._inner.limit(count))
 
     def skip(self, count: int) -> Cursor[DocumentT]:
+        """Return a cursor that skips this many documents at the start."""
         return Cursor(self._portal, self._inner.skip(count))
 
     def hint(self, index: str) -> Cursor[DocumentT]:
+        """Return a cursor that uses the index with this name."""
         return Cursor(self._portal, self._inner.hint(index))
 
     def __iter__(self) -> Iterator[DocumentT]:
@@ -268,8 +273,7 @@ class Cursor(PymongoNames, Generic[DocumentT]):
 def _each_page(
     portal: Portal, pages: AsyncIterator[list[DocumentT]], is_last: Callable[[], bool] = lambda: False
 ) -> Iterator[list[DocumentT]]:
-    """Yield the pages. A switch of threads costs more than a document, so there is one per page, and none for the end.
-    """
+    """Yield the pages. A thread switch costs more than a document, so there is one per page, and none for the end."""
 
     async def next_page() -> list[DocumentT] | None:
         page = await anext(pages, None)
@@ -293,6 +297,7 @@ class Watch(Generic[DocumentT]):
 
     @property
     def token(self) -> str | None:
+        """The position after what was read last, for `resume_after`. None: nothing has arrived yet."""
         # Ctrl-C may come between a change and the loop that waits for it.
         return self._inner.token_behind(self._change_count)
 
@@ -460,6 +465,7 @@ class Transaction:
         self._inner = inner
 
     def collection(self, name: str) -> TransactionCollection:
+        """Return a collection whose reads and writes belong to this transaction."""
         return TransactionCollection(self._portal, self._inner.collection(name))
 
     def __getitem__(self, name: str) -> TransactionCollection:
@@ -665,6 +671,7 @@ class ClientView(PymongoNames):
         self._inner = inner
 
     def database(self, name: str) -> Database:
+        """Return a handle of a database, with the options of this view."""
         return Database(self._portal, self._inner.database(name))
 
     def __getitem__(self, name: str) -> Database:

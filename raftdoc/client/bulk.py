@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from raftdoc.client.call import Answer
+from raftdoc.client.call import Response
 from raftdoc.client.errors import RaftdocError
 from raftdoc.client.exchange import KEY_REUSED, Read, bulk_error, results_of
 from raftdoc.client.operations import Request
@@ -28,9 +28,9 @@ NOT_SENT: Final = {
     "outcome": "not_applied",
 }
 
-SendLines = Callable[[Sequence[Request], int, bool], Awaitable[Answer]]
+SendLines = Callable[[Sequence[Request], int, bool], Awaitable[Response]]
 """Sends lines of a bulk. The number says which request of the call it is, from 0; True: it goes past missing ones."""
-SendAlone = Callable[[Request, int], Awaitable[Answer]]
+SendAlone = Callable[[Request, int], Awaitable[Response]]
 
 
 @dataclass(slots=True)
@@ -66,7 +66,7 @@ class BulkWrite:
         self._request_count = 0
         self._goes_past_missing: bool | None = None
         """None: no document was missing yet. False: the cluster does not know how, or did not at the first call."""
-        self._last: Answer | None = None
+        self._last: Response | None = None
         self._key = key
         """The key of the first request. The keys of the others are derived from it."""
         self._has_sent_key = False
@@ -83,43 +83,45 @@ class BulkWrite:
         if ordered:
             await self._in_order(list(places))
         else:
-            lines = [place for place in places if self._requests[place].is_line]
+            lines = [position for position in places if self._requests[position].is_line]
             if lines:
                 await self._lines(lines)
             is_cancelled = any(map(self._is_cancelled, self._done))
-            for place in places:
-                if self._requests[place].is_line:
+            for position in places:
+                if self._requests[position].is_line:
                     continue
                 if is_cancelled:
-                    self._done[place] = Done(OperationResult(409, error=dict(NOT_SENT)))
+                    self._done[position] = Done(OperationResult(409, error=dict(NOT_SENT)))
                 else:
-                    await self._alone(place)
-                    is_cancelled = self._is_cancelled(place)
+                    await self._alone(position)
+                    is_cancelled = self._is_cancelled(position)
         return self._sum()
 
-    def _is_cancelled(self, place: int) -> bool:
-        error = self._done[place].result.error
+    def _is_cancelled(self, position: int) -> bool:
+        error = self._done[position].result.error
         return error is not None and error.get("code") == "cancelled"
 
     async def _in_order(self, places: list[int]) -> None:
         while places:
             first = places[0]
             if self._requests[first].is_line:
-                stop = next((at for at, place in enumerate(places) if not self._requests[place].is_line), len(places))
+                stop = next(
+                    (at for at, position in enumerate(places) if not self._requests[position].is_line), len(places)
+                )
                 # It may have ended with a document that is not there: what follows is still to be done.
                 await self._lines(places[:stop])
             else:
                 await self._alone(first)
             if any(done.result.error is not None for done in self._done.values()):
                 return
-            places = [place for place in places if place not in self._done]
+            places = [position for position in places if position not in self._done]
 
     async def _lines(self, places: Sequence[int], refusal: RaftdocError | None = None) -> None:
         """Send operations as one request. `refusal` is the error of the same request with `past_missing`."""
-        requests = [self._requests[place] for place in places]
+        requests = [self._requests[position] for position in places]
         try:
-            answer = await self._send_lines(requests, self._request_count, self._goes_past_missing is True)
-            results = results_of(answer, len(requests), self._read)
+            response = await self._send_lines(requests, self._request_count, self._goes_past_missing is True)
+            results = results_of(response, len(requests), self._read)
         except RaftdocError as error:
             is_reused = error.code == KEY_REUSED
             # A call from before the upgrade of the cluster has used this key without `past_missing`.
@@ -132,25 +134,25 @@ class BulkWrite:
             else:
                 self._fail(places, error)
             return
-        self._count(answer)
+        self._count(response)
         if self._goes_past_missing is None and len(results) < len(requests):
             self._goes_past_missing = True
-        for place, request, result in zip(places, requests, results, strict=False):
-            self._done[place] = _done(request, result)
+        for position, request, result in zip(places, requests, results, strict=False):
+            self._done[position] = _done(request, result)
 
-    async def _alone(self, place: int) -> None:
-        request = self._requests[place]
+    async def _alone(self, position: int) -> None:
+        request = self._requests[position]
         try:
-            answer = await self._send_alone(request, self._request_count)
-            self._done[place] = _done_alone(answer, request, self._read)
+            response = await self._send_alone(request, self._request_count)
+            self._done[position] = _done_alone(response, request, self._read)
         except RaftdocError as error:
-            self._fail([place], error)
+            self._fail([position], error)
             return
-        self._count(answer)
+        self._count(response)
 
-    def _count(self, answer: Answer) -> None:
-        self._count_request(answer.idempotency_key)
-        self._last = answer
+    def _count(self, response: Response) -> None:
+        self._count_request(response.idempotency_key)
+        self._last = response
 
     def _count_request(self, key: str | None) -> None:
         self._has_sent_key = self._has_sent_key or key is not None
@@ -170,13 +172,13 @@ class BulkWrite:
             "retryable": error.retryable,
             "outcome": error.outcome,
         }
-        for place in places:
-            self._done[place] = Done(OperationResult(error.status or 0, error=problem))
+        for position in places:
+            self._done[position] = Done(OperationResult(error.status or 0, error=problem))
 
     def _sum(self) -> BulkWriteResult:
-        done = [self._done[place] for place in sorted(self._done)]
+        done = [self._done[position] for position in sorted(self._done)]
         results = tuple([one.result for one in done])
-        kinds = [self._requests[place].kind for place in sorted(self._done)]
+        kinds = [self._requests[position].kind for position in sorted(self._done)]
         if any(result.error is not None for result in results):
             well = sum(result.error is None for result in results)
             detail = f"{well} of {len(self._requests)} operations were done"
@@ -195,7 +197,7 @@ class BulkWrite:
 
 
 def _done(request: Request, result: OperationResult) -> Done:
-    """Return the result of a line of a bulk. A missing document means no match, unless the line asked for a revision."""
+    """Return the result of a bulk line. A missing document means no match, unless the line asked for a revision."""
     if result.error is not None:
         is_missing = result.error.get("code") == MISSING and request.may_miss
         return Done(OperationResult(result.status, result.id) if is_missing else result)
@@ -214,17 +216,17 @@ def refusals_text(body: dict[str, Any]) -> str:
     return text
 
 
-def _done_alone(answer: Answer, request: Request, read: Read) -> Done:
+def _done_alone(response: Response, request: Request, read: Read) -> Done:
     """Return what an operation by a filter did."""
-    body: dict[str, Any] = answer.object()
+    body: dict[str, Any] = response.object()
     if request.kind == "delete":
-        return Done(OperationResult(answer.status), deleted=answer.checked(body, "deleted", int))
-    matched, modified = answer.checked(body, "matched", int), answer.checked(body, "modified", int)
+        return Done(OperationResult(response.status), deleted=response.checked(body, "deleted", int))
+    matched, modified = response.checked(body, "matched", int), response.checked(body, "modified", int)
     upserted_id, refused = body.get("upserted_id"), body.get("refused")
     error = None
     if refused:
         detail = refusals_text(body)
         outcome = "applied" if matched > refused else "not_applied"
         error = {"code": "update_refused", "detail": detail, "retryable": False, "outcome": outcome, **body}
-    status = answer.status if upserted_id is None else 201
+    status = response.status if upserted_id is None else 201
     return Done(OperationResult(status, read(upserted_id), None, modified > 0, error), matched, modified)

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import orjson
 
-from raftdoc.client.call import Answer, is_replay
+from raftdoc.client.call import Response, is_replay
 from raftdoc.client.errors import RaftdocError
 from raftdoc.client.exchange import is_undecided, results_of
 from raftdoc.client.values import OperationResult
@@ -26,7 +26,7 @@ class _Line(NamedTuple):
 class BulkAttempts:
     """What is known of each line of a bulk."""
 
-    def __init__(self, first: Answer, line_count: int) -> None:
+    def __init__(self, first: Response, line_count: int) -> None:
         self._last = first
         self._line_count = line_count
         self._lines: list[_Line] = []
@@ -38,22 +38,22 @@ class BulkAttempts:
         """Return whether the same request may decide further lines."""
         return not self._is_ended and any(is_undecided(line.result) for line in self._lines)
 
-    def take(self, answer: Answer) -> None:
+    def take(self, response: Response) -> None:
         """Take the response to an attempt.
 
         Raises:
             InvalidAnswer: it is not valid.
         """
-        results = results_of(answer, self._line_count)
-        lines = map(_Line, results, filter(None, answer.body.splitlines()))
+        results = results_of(response, self._line_count)
+        lines = map(_Line, results, filter(None, response.body.splitlines()))
         # A later attempt may not come as far as an earlier one. Of two equally certain lines, the later one counts.
         self._lines = [max(filter(None, both), key=_certainty) for both in zip_longest(lines, self._lines)]
         self._drop_untried(len(results))
-        self._last = answer
+        self._last = response
         problems = [result.error for result in results if result.error is not None and is_undecided(result)]
         self._is_in_doubt |= any(problem.get("outcome") != "not_applied" for problem in problems)
         # At cluster version 1, the cluster remembers `over_budget` for lines that did not fit into their command.
-        is_remembered = is_replay(answer.fields)
+        is_remembered = is_replay(response.fields)
         self._is_ended = is_remembered or not problems or not all(map(_is_passing, problems))
         if cancellation := next(filter(_is_cancellation, problems), None):
             self._cancel(cancellation)
@@ -65,7 +65,7 @@ class BulkAttempts:
         if error.problem is not None and _is_cancellation(error.problem):
             self._cancel(error.problem)
 
-    def joined(self) -> Answer:
+    def joined(self) -> Response:
         """Return one response for all attempts."""
         body = b"\n".join([line.text for line in self._lines])
         status = 207 if any(line.result.error is not None for line in self._lines) else 200
@@ -83,10 +83,10 @@ class BulkAttempts:
 
     def _cancel(self, problem: Mapping[str, Any]) -> None:
         """Show a cancellation in the lines that are left, so that the caller does not send the rest of its call."""
-        for place, line in enumerate(self._lines):
+        for position, line in enumerate(self._lines):
             if is_undecided(line.result):
                 text = orjson.dumps({**orjson.loads(line.text), "status": 409, "error": problem})
-                self._lines[place] = _Line(OperationResult(409, line.result.id, error=problem), text)
+                self._lines[position] = _Line(OperationResult(409, line.result.id, error=problem), text)
 
 
 def _certainty(line: _Line) -> tuple[bool, bool]:

@@ -118,7 +118,7 @@ def is_replay(fields: Mapping[str, str]) -> bool:
     return fields.get("Idempotency-Replayed") == "true"
 
 
-class Answer(NamedTuple):
+class Response(NamedTuple):
     """A complete response with a status of success."""
 
     status: int
@@ -293,7 +293,7 @@ def outcome_path(key: str, database: str | None) -> str:
     return path_of("requests", key) if database is None else path_of("dbs", database, "requests", key)
 
 
-def key_of_part(key: str, number: int) -> str:
+def key_of_request(key: str, number: int) -> str:
     """Return the key of one of several requests, from 0 on, of a call whose caller chose `key`.
 
     The result must not collide with another key of the caller. If it were `order/1`, a caller that uses `order` for one
@@ -314,7 +314,7 @@ def key_of_run(key: str, number: int) -> str:
         return key
     if later := _KEY_OF_RUN.fullmatch(key):
         return f"{later[1]}-{int(later[2]) + number}"
-    return f"raftdoc-run-{key_of_part(key, number)}"
+    return f"raftdoc-run-{key_of_request(key, number)}"
 
 
 def new_key() -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable
 from typing import Any, Protocol
 
-from raftdoc.client.call import Answer
+from raftdoc.client.call import Response
 from raftdoc.client.connection import Head
 from raftdoc.client.generated_ids import KeySource
 from raftdoc.client.options import CallOptions
@@ -17,7 +17,7 @@ class Caller(Protocol):
 
     async def call(
         self, method: str, path: str, options: CallOptions, *, is_write: bool = False, **details: Any
-    ) -> Answer:
+    ) -> Response:
         """Send a request and return its response; `details` are those of `make_call`."""
         ...
 

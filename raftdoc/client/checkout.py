@@ -8,13 +8,13 @@ from collections.abc import AsyncGenerator, Callable
 from contextvars import ContextVar
 from typing import Final
 
-from raftdoc.client.answers import check_origin
 from raftdoc.client.call import Call, Source
 from raftdoc.client.connection import Connection, Head
 from raftdoc.client.errors import InvalidAnswer, Lost, RaftdocError, TimedOut
 from raftdoc.client.nodes import NodeState
-from raftdoc.client.options import ANSWER_BYTES_MAX
+from raftdoc.client.options import RESPONSE_BYTES_MAX
 from raftdoc.client.pool import Pool
+from raftdoc.client.responses import check_origin
 from raftdoc.http.codings import CODINGS, CodingError, Unpacker
 
 GRACE_S: Final = 0.25
@@ -94,10 +94,10 @@ class Checkout:
                 is_packed=self.is_packed,
                 accepts_packed=self._accepts_packed,
             )
-            answer = self._connection.send(request, has_body=call.method != "HEAD")
+            response = self._connection.send(request, has_body=call.method != "HEAD")
             if call.source is not None:
-                await self._send_body(call.source, answer)
-            head = await answer
+                await self._send_body(call.source, response)
+            head = await response
             check_origin(head, node)
         except RaftdocError:
             head = None
@@ -117,12 +117,12 @@ class Checkout:
             session.note(token, call.database)
         return head
 
-    async def _send_body(self, source: Source, answer: asyncio.Future[Head]) -> None:
+    async def _send_body(self, source: Source, response: asyncio.Future[Head]) -> None:
         """Send a body piece by piece. The deadline is that of each piece; a node that answers early wants no more."""
         silence_s = self._deadline_s - self.sent_s
         sending = asyncio.ensure_future(self._send_pieces(source, silence_s))
         try:
-            await asyncio.wait((sending, answer), return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait((sending, response), return_when=asyncio.FIRST_COMPLETED)
             if sending.done():
                 # An exception of the source belongs to the caller.
                 sending.result()
@@ -130,7 +130,7 @@ class Checkout:
                 self._connection.give_up_body()
         except BaseException:
             # No response will come for half a request.
-            answer.cancel()
+            response.cancel()
             raise
         finally:
             sending.cancel()
@@ -159,7 +159,7 @@ class Checkout:
             body = payload.take()
             self._give_back()
             return body
-        pieces = [piece async for piece in self.pieces(head, bytes_max=ANSWER_BYTES_MAX)]
+        pieces = [piece async for piece in self.pieces(head, bytes_max=RESPONSE_BYTES_MAX)]
         return b"".join(pieces)
 
     async def pieces(
@@ -194,7 +194,7 @@ class Checkout:
                 self.drop()
 
     def _unpacker(self, head: Head) -> Unpacker | None:
-        """Return the decompressor for a response, or None if it is not compressed in a way that the client asked for."""
+        """Return the decompressor for a response; None: it is not compressed in a way that the client asked for."""
         coding = head.field("Content-Encoding") if self._accepts_packed else None
         return Unpacker(coding) if coding in CODINGS else None
 

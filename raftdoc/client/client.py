@@ -31,7 +31,7 @@ from raftdoc.client.access import (
 )
 from raftdoc.client.backoff import RetryBudget
 from raftdoc.client.batches import FIRST_LEVEL, Lane, Lanes, Line
-from raftdoc.client.call import Answer, Call, key_of_run, make_call, outcome_path, packed, path_of
+from raftdoc.client.call import Call, Response, key_of_run, make_call, outcome_path, packed, path_of
 from raftdoc.client.connection import Head
 from raftdoc.client.credentials import credentials_of
 from raftdoc.client.database import AsyncDatabase
@@ -152,9 +152,11 @@ class AsyncClient(PymongoNames):
         return False
 
     async def databases(self) -> list[DatabaseInfo]:
+        """Return the descriptions of the databases that the user may see."""
         return await self.with_options().databases()
 
     async def list_database_names(self) -> list[str]:
+        """Return the names of the databases that the user may see."""
         return [info.name for info in await self.databases()]
 
     async def cluster(self) -> dict[str, Any]:
@@ -228,6 +230,7 @@ class AsyncClient(PymongoNames):
         return (await self.call("GET", "/v1/cluster/members", self._options)).member("members", list)
 
     async def member(self, node: str) -> dict[str, Any]:
+        """Return the description of one node."""
         return (await self.call("GET", path_of("cluster", "members", node), self._options)).object()
 
     async def add_member(self, member: Mapping[str, str]) -> dict[str, Any]:
@@ -274,9 +277,11 @@ class AsyncClient(PymongoNames):
         return (await self.call("GET", "/v1/me", self._options_of_node())).object()
 
     async def users(self) -> list[dict[str, Any]]:
+        """Return the descriptions of all users."""
         return (await self.call("GET", path_of("users"), self._options)).member("users", list)
 
     async def user(self, name: str) -> dict[str, Any]:
+        """Return the description of one user."""
         return (await self.call("GET", path_of("users", name), self._options)).object()
 
     async def create_user(
@@ -320,6 +325,7 @@ class AsyncClient(PymongoNames):
         return (await self.call("GET", path_of("roles"), self._options)).member("roles", list)
 
     async def role(self, name: str) -> dict[str, Any]:
+        """Return the description of one role."""
         return (await self.call("GET", path_of("roles", name), self._options)).object()
 
     async def create_role(self, name: str, grants: Grants) -> AccessChange:
@@ -370,7 +376,7 @@ class AsyncClient(PymongoNames):
         is_write: bool = False,
         line: Line | None = None,
         **details: Any,
-    ) -> Answer:
+    ) -> Response:
         """Send any request of the HTTP API and return its response; see `make_call` for the details.
 
         `line` is the same request as a line of a batch, so that concurrent calls can share one request.
@@ -381,7 +387,7 @@ class AsyncClient(PymongoNames):
         deadline_s = asyncio.get_running_loop().time() + options.timeout_s
         retrier = await self._ready(deadline_s)
 
-        async def alone() -> Answer:
+        async def alone() -> Response:
             call = self._make(method, path, options, is_write=is_write, **details)
             return await retrier.run(await packed(call) if options.compress else call, deadline_s)
 
@@ -410,7 +416,7 @@ class AsyncClient(PymongoNames):
         *,
         is_repeatable: bool = True,
         conditions: Sequence[tuple[str, str]] = (),
-    ) -> Answer:
+    ) -> Response:
         """Change the cluster itself, not its data: these requests have no key.
 
         `is_repeatable`: the request names the desired state, so it may be sent again after a lost response.
@@ -426,7 +432,7 @@ class AsyncClient(PymongoNames):
         settings: Mapping[str, Any] | None = None,
         *,
         conditions: Sequence[tuple[str, str]] = (),
-    ) -> Answer:
+    ) -> Response:
         """Change access or a schedule of backups. If the response is lost, the request is not sent again.
 
         Safety: the first attempt may arrive after the second has succeeded, and undo what the caller has changed since.
@@ -505,14 +511,16 @@ class AsyncClientView(PymongoNames):
         self._options = options
 
     def database(self, name: str) -> AsyncDatabase:
+        """Return a handle of a database, with the options of this view."""
         return AsyncDatabase(self._client, name, self._options)
 
     def __getitem__(self, name: str) -> AsyncDatabase:
         return self.database(name)
 
     async def databases(self) -> list[DatabaseInfo]:
-        answer = await self._client.call("GET", path_of("dbs"), self._options)
-        return answer.each("databases", database_info)
+        """Return the descriptions of the databases that the user may see."""
+        response = await self._client.call("GET", path_of("dbs"), self._options)
+        return response.each("databases", database_info)
 
 
 def database_info(info: dict[str, Any]) -> DatabaseInfo:

@@ -11,7 +11,7 @@ from uuid import UUID
 
 from raftdoc.client.batches import Line
 from raftdoc.client.bulk import BulkWrite, refusals_text
-from raftdoc.client.call import NDJSON, Answer, key_of_part, path_of, query_of
+from raftdoc.client.call import NDJSON, Response, key_of_request, path_of, query_of
 from raftdoc.client.caller import Caller
 from raftdoc.client.copies import copied
 from raftdoc.client.cursor import (
@@ -124,8 +124,8 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         """Return a document with its revision, or None if it does not exist."""
         with missing_is_answer("document_not_found", "collection_not_found"):
             line = Line(self.name, "get", self._encode(id))
-            answer = await self._call("GET", self._document_path(id), line=line)
-            return Versioned(cast("DocumentT", self._read(answer.object())), revision_of(answer))
+            response = await self._call("GET", self._document_path(id), line=line)
+            return Versioned(cast("DocumentT", self._read(response.object())), revision_of(response))
         return None
 
     async def exists(self, id: DocumentId) -> bool:
@@ -151,8 +151,8 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         line = None
         if not conditions:
             line = Line(self.name, "replace", b'{"_id":%b,"document":%b,"upsert":true}' % (self._encode(id), body))
-        answer = await self._call("PUT", path, is_write=True, body=body, conditions=conditions, line=line)
-        return written(answer, id, self._read)
+        response = await self._call("PUT", path, is_write=True, body=body, conditions=conditions, line=line)
+        return written(response, id, self._read)
 
     async def delete(self, id: DocumentId, *, if_revision: str | None = None) -> bool:
         """Delete a document; return False if it did not exist.
@@ -176,11 +176,13 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         """
         key = self._key_of(self._options)
         body = self._encode(_with_id(document, DocumentIds(key), 0))
-        answer = await self._post_or_repeat(("docs", body), lambda: ("docs", self._lines([document])), key=key)
-        created = answer.object()
+        response = await self._post_or_repeat(("docs", body), lambda: ("docs", self._lines([document])), key=key)
+        created = response.object()
         if "_id" not in created:
-            raise answer.invalid("the answer has no _id")
-        return InsertOneResult(self._read(created["_id"]), answer.checked(created, "etag", str), violation_of(answer))
+            raise response.invalid("the answer has no _id")
+        return InsertOneResult(
+            self._read(created["_id"]), response.checked(created, "etag", str), violation_of(response)
+        )
 
     async def insert_many(self, documents: Iterable[DocumentT], *, atomic: bool = False) -> InsertManyResult:
         """Create documents. Each succeeds or fails separately, unless `atomic` makes it all or none.
@@ -195,17 +197,17 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         if not lines:
             raise InvalidUse("insert_many needs at least one document")
         name = "docs" + query_of({"atomic": True if atomic else None})
-        answer = await self._post_or_repeat(
+        response = await self._post_or_repeat(
             (name, b"\n".join(lines)), lambda: (name, self._lines(documents)), key=key, **BULK
         )
-        results = results_of(answer, len(lines), self._read)
+        results = results_of(response, len(lines), self._read)
         failed = sum(result.error is not None for result in results)
         if failed or len(results) < len(lines):
             failed += len(lines) - len(results)
             detail = f"{failed} of {len(lines)} documents were not created"
             if any(result.error and result.error.get("outcome") == "unknown" for result in results):
                 detail = f"{len(lines) - failed} of {len(lines)} documents were created"
-            raise bulk_error(detail, results, answer, has_own_key=self._has_own_key)
+            raise bulk_error(detail, results, response, has_own_key=self._has_own_key)
         return InsertManyResult(tuple([result.id for result in results if result.id is not None]))
 
     # Updates and deletions ------------------------------------------------------------------------
@@ -224,8 +226,8 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         body = self._encode(content)
         conditions = if_match(if_revision)
         path = self._document_path(id)
-        answer = await self._call("PATCH", path, is_write=True, body=body, media=media, conditions=conditions)
-        return written(answer, id, self._read)
+        response = await self._call("PATCH", path, is_write=True, body=body, media=media, conditions=conditions)
+        return written(response, id, self._read)
 
     async def update_one(
         self,
@@ -276,8 +278,8 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
 
     async def delete_many(self, filter: Filter, *, atomic: bool = False) -> DeleteResult:
         """Delete all documents that match."""
-        answer = await self._write("delete", {"filter": chosen_by(filter), "multi": True}, atomic=atomic)
-        return DeleteResult(answer.member("deleted", int))
+        response = await self._write("delete", {"filter": chosen_by(filter), "multi": True}, atomic=atomic)
+        return DeleteResult(response.member("deleted", int))
 
     async def find_one_and_update(
         self,
@@ -354,7 +356,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
             query = query_of({"ordered": None if ordered else False, "atomic": atomic or None})
             return f"bulk{query}", self._lines({line.kind: line.members} for line in given)
 
-        async def send_lines(lines: Sequence[Request], number: int, goes_past_missing: bool) -> Answer:
+        async def send_lines(lines: Sequence[Request], number: int, goes_past_missing: bool) -> Response:
             # A deletion can only fail because the document is missing, which is not a reason to stop.
             is_free = not ordered or (not atomic and all(line.kind == "delete" for line in lines))
             flags = {"ordered": False if is_free else None, "atomic": atomic or None}
@@ -365,7 +367,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
                 return await self._post_or_repeat(form, first_form, **details)
             return await self._post(*form, self._options_of_shard(number, deadline_s), **details)
 
-        async def send_alone(request: Request, number: int) -> Answer:
+        async def send_alone(request: Request, number: int) -> Response:
             verb = "delete" if request.kind == "delete" else "update"
             options = self._options_of_shard(number, deadline_s)
             return await self._post(verb, self._encode(request.members), options, key=_key_of_request(call_key, number))
@@ -407,13 +409,13 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
             "expire_after_s": expire_after_s,
         }
         body = self._encode({member: value for member, value in members.items() if value is not None})
-        answer = await self._call("POST", f"{self._path}/indexes", is_write=True, body=body)
-        created = answer.member("name", str)
+        response = await self._call("POST", f"{self._path}/indexes", is_write=True, body=body)
+        created = response.member("name", str)
         if wait:
-            answer.member("state", str)
+            response.member("state", str)
             # A node that is behind may lack the index, or have an earlier one of its name.
             current = self.with_options(consistency="linearizable", max_staleness_ms=None)
-            await wait_until_built(answer.object(), lambda: current.index(created), wait_timeout_s)
+            await wait_until_built(response.object(), lambda: current.index(created), wait_timeout_s)
         return created
 
     async def indexes(self) -> list[dict[str, Any]]:
@@ -459,9 +461,9 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
         cursor: str | None = None
         while True:
             query = query_of({"limit": min(limit - len(found), PAGE_VIOLATIONS) if limit else None, "cursor": cursor})
-            answer = await self._call("GET", f"{self._path}/violations{query}")
-            found += answer.each("violations", self._violation)
-            cursor = answer.object().get("cursor")
+            response = await self._call("GET", f"{self._path}/violations{query}")
+            found += response.each("violations", self._violation)
+            cursor = response.object().get("cursor")
             if cursor is None or (limit and len(found) >= limit):
                 return found
 
@@ -521,9 +523,9 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
             return (await self._query("count", {"filter": chosen, **options})).member("count", int)
         bounds = ([{"$skip": skip}] if skip else []) + ([{"$limit": limit}] if limit else [])
         pipeline = [{"$match": chosen}, *bounds, {"$count": "count"}]
-        answer = await self._query("aggregate", {"pipeline": pipeline, **options})
+        response = await self._query("aggregate", {"pipeline": pipeline, **options})
         # `$count` returns no document if nothing matches.
-        return sum(answer.each("documents", lambda document: int(document["count"])))
+        return sum(response.each("documents", lambda document: int(document["count"])))
 
     async def estimated_document_count(self) -> int:
         """Return the number of documents, from the collection's own counter."""
@@ -531,11 +533,11 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
 
     async def distinct(self, /, field: str, filter: Filter | None = None, **options: Any) -> list[Json]:
         """Return the distinct values of a field in the matching documents."""
-        answer = await self._query("distinct", {"field": field, "filter": filter_document(filter), **options})
-        return cast("list[Json]", self._read(answer.member("values", list)))
+        response = await self._query("distinct", {"field": field, "filter": filter_document(filter), **options})
+        return cast("list[Json]", self._read(response.member("values", list)))
 
     async def aggregate(self, /, pipeline: Sequence[Mapping[str, Any]], **options: Any) -> list[Document]:
-        """Run an aggregation pipeline, and return its result. With a last stage `$out` or `$merge`, the list is empty."""
+        """Return the result of an aggregation pipeline. With a last stage `$out` or `$merge`, the list is empty."""
         stages = list_of(pipeline, "a pipeline must be a list of stages")
         body = {"pipeline": stages, **options}
         if stages and isinstance(stages[-1], Mapping) and stages[-1].keys() & WRITING_STAGES:
@@ -543,15 +545,15 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
             # Other writes carry no consistency, but this one stores what it has read.
             moment = [("Raftdoc-Consistency", "snapshot")] if self._options.consistency == "snapshot" else []
             try:
-                answer = await self._post("aggregate", self._encode(body), self._options, key=key, conditions=moment)
+                response = await self._post("aggregate", self._encode(body), self._options, key=key, conditions=moment)
             except RaftdocError as error:
                 if error.outcome == "applied" and not self._has_own_key:
                     # Another call has another key, so it would write the result again.
                     error.retryable = False
                 raise
         else:
-            answer = await self._query("aggregate", body)
-        return cast("list[Document]", self._read(answer.member("documents", list)))
+            response = await self._query("aggregate", body)
+        return cast("list[Document]", self._read(response.member("documents", list)))
 
     def aggregate_pages(
         self, /, pipeline: Sequence[Mapping[str, Any]], **options: Any
@@ -564,8 +566,8 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
 
     async def get_many(self, ids: Iterable[DocumentId]) -> list[DocumentT]:
         """Return the documents with these ids that exist, in the order of the ids."""
-        answer = await self._query("get-many", {"ids": list_of(ids, "get_many takes a list of ids")})
-        return cast("list[DocumentT]", self._read(answer.member("documents", list)))
+        response = await self._query("get-many", {"ids": list_of(ids, "get_many takes a list of ids")})
+        return cast("list[DocumentT]", self._read(response.member("documents", list)))
 
     def watch(
         self, filter: Filter | None = None, *, snapshot: bool = False, resume_after: str | None = None
@@ -611,7 +613,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
             return options
         return options.changed({"timeout_s": max(0.001, deadline_s - asyncio.get_running_loop().time())})
 
-    async def _post(self, name: str, body: bytes, options: CallOptions, **details: Any) -> Answer:
+    async def _post(self, name: str, body: bytes, options: CallOptions, **details: Any) -> Response:
         """Send a write to a command of the collection."""
         path = f"{self._path}/{name}"
         return await self._caller.call(
@@ -620,7 +622,7 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
 
     async def _post_or_repeat(
         self, form: tuple[str, bytes], first_form: Callable[[], tuple[str, bytes]], **details: Any
-    ) -> Answer:
+    ) -> Response:
         """Send a write for which the client of 0.1.0 sent another request. A form is a command and a body.
 
         A program may repeat a call after an upgrade of its client, and the cluster recognises a repetition by its
@@ -638,10 +640,10 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
     def _lines(self, documents: Iterable[object]) -> bytes:
         return b"\n".join([self._encode(as_dict(document)) for document in documents])
 
-    async def _call(self, method: str, path: str, **details: Any) -> Answer:
+    async def _call(self, method: str, path: str, **details: Any) -> Response:
         return await self._caller.call(method, path, self._options, database=self.database, **details)
 
-    async def _write(self, name: str, members: Mapping[str, Any], *, atomic: bool = False) -> Answer:
+    async def _write(self, name: str, members: Mapping[str, Any], *, atomic: bool = False) -> Response:
         body = self._encode(
             {member: value for member, value in members.items() if value is not None and value is not False}
         )
@@ -649,19 +651,19 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
 
     async def _update(self, members: Mapping[str, Any], *, atomic: bool = False) -> UpdateResult:
         chosen_by(members["filter"])
-        answer = await self._write("update", members, atomic=atomic)
-        body = answer.object()
-        modified = answer.checked(body, "modified", int)
-        matched = answer.checked(body, "matched", int)
+        response = await self._write("update", members, atomic=atomic)
+        body = response.object()
+        modified = response.checked(body, "modified", int)
+        matched = response.checked(body, "matched", int)
         if body.get("refused"):
-            refused = answer.checked(body, "refused", int)
+            refused = response.checked(body, "refused", int)
             raise BulkWriteError(
                 refusals_text(body),
-                status=answer.status,
+                status=response.status,
                 problem=body,
                 outcome="applied" if matched > refused else "not_applied",
-                node=answer.fields.get("Raftdoc-Node"),
-                idempotency_key=answer.idempotency_key,
+                node=response.fields.get("Raftdoc-Node"),
+                idempotency_key=response.idempotency_key,
             )
         return UpdateResult(matched, modified, self._read(body.get("upserted_id")))
 
@@ -670,12 +672,12 @@ class AsyncCollection(PymongoNames, Generic[DocumentT]):
     ) -> DocumentT | None:
         chosen_by(members["filter"])
         shown = {"projection": projection_document(projection), "sort": optional_sort(sort)}
-        body = (answer := await self._write("find-and-modify", {**members, **shown})).object()
+        body = (response := await self._write("find-and-modify", {**members, **shown})).object()
         if "document" in body and body["document"] is None:
             return None
-        return cast("DocumentT", self._read(answer.checked(body, "document", dict)))
+        return cast("DocumentT", self._read(response.checked(body, "document", dict)))
 
-    async def _query(self, name: str, body: Mapping[str, Any]) -> Answer:
+    async def _query(self, name: str, body: Mapping[str, Any]) -> Response:
         return await self._call("POST", f"{self._path}/{name}", body=self._encode(body))
 
     def _document_path(self, id: DocumentId) -> str:
@@ -706,4 +708,4 @@ def _key_of_request(call_key: str, number: int) -> str:
     """Return the key of a request of a bulk, from 0 on. A UUIDv7 yields UUIDv7s, which a cluster may forget early."""
     if number == 0:
         return call_key
-    return derived_uuid7(call_key, number) or key_of_part(call_key, number)
+    return derived_uuid7(call_key, number) or key_of_request(call_key, number)

@@ -23,7 +23,7 @@ BODY_BYTES_WAITING_MAX: Final = 512 * 1024
 """How much of a response is buffered while the caller does not read. After that, the node has to wait."""
 
 
-class AnswerFields(Mapping[str, str]):
+class ResponseFields(Mapping[str, str]):
     """Header fields; names are looked up without regard to case."""
 
     __slots__ = ("_fields",)
@@ -45,7 +45,7 @@ class Head(NamedTuple):
     """A response whose body may still be arriving."""
 
     status: int
-    fields: AnswerFields
+    fields: ResponseFields
     payload: Body
 
     def field(self, name: str) -> str | None:
@@ -135,17 +135,17 @@ class Connection(asyncio.Protocol):
             self.abort(Lost("the node sent bytes that nobody asked for"))
             return
         try:
-            answer = self._parser.feed(data)
+            response = self._parser.feed(data)
         except protocol_errors.RaftdocError as error:
             self.abort(InvalidAnswer(f"what answers speaks no HTTP: {error.detail[:200]}"))
             return
-        if answer is not None:
-            head, self._payload = answer
+        if response is not None:
+            head, self._payload = response
             self.doubt = ""
             self._is_kept = not head.is_last
             self._waiter = None
             if waiter is not None and not waiter.done():
-                waiter.set_result(Head(head.status, AnswerFields(head.header.fields), self._payload))
+                waiter.set_result(Head(head.status, ResponseFields(head.header.fields), self._payload))
         if self._parser.has_more:
             self._is_kept = False
 

@@ -16,11 +16,11 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import IO, Any, NamedTuple
 
-from raftdoc.client.answers import ABOUT_THE_CALLER, NODE_FIELD, PROBLEM_JSON
 from raftdoc.client.cluster_view import view_of
 from raftdoc.client.errors import InvalidUse, RaftdocError, error_of_problem
 from raftdoc.client.nodes import parse_node, parse_nodes, stays_here
 from raftdoc.client.options import ClientOptions
+from raftdoc.client.responses import ABOUT_THE_CALLER, NODE_FIELD, PROBLEM_JSON
 from raftdoc.client.trust import Trust, untrusted, warn_of_clear_text
 from raftdoc.tls.failures import CLOSED
 
@@ -88,10 +88,10 @@ class NodeUntrusted(NodeUnreachable):
 class NodeFailed(NodeUnreachable):
     """A node responded, but with an error."""
 
-    def __init__(self, url: str, answer: ControlResponse) -> None:
-        is_problem = answer.headers.get("content-type") == PROBLEM_JSON
-        said = answer.json().get("detail") if is_problem else answer.body[:200].decode(errors="replace")
-        ConnectionError.__init__(self, f"{url} answers with status {answer.status}: {said}")
+    def __init__(self, url: str, response: ControlResponse) -> None:
+        is_problem = response.headers.get("content-type") == PROBLEM_JSON
+        said = response.json().get("detail") if is_problem else response.body[:200].decode(errors="replace")
+        ConnectionError.__init__(self, f"{url} answers with status {response.status}: {said}")
         self.url = url
 
 
@@ -138,22 +138,22 @@ def _lower(headers: Iterable[tuple[str, str]]) -> dict[str, str]:
     return {name.lower(): value for name, value in headers}
 
 
-def _is_unavailable(answer: ControlResponse) -> bool:
+def _is_unavailable(response: ControlResponse) -> bool:
     """Return whether a node has done nothing, for a reason that another node may not have."""
     # A node that is cut off waits for a leader until the deadline.
     statuses = http.HTTPStatus.SERVICE_UNAVAILABLE, http.HTTPStatus.GATEWAY_TIMEOUT
-    return answer.status in statuses and _is_refusal(answer)
+    return response.status in statuses and _is_refusal(response)
 
 
-def _is_refusal(answer: ControlResponse) -> bool:
-    return answer.headers.get("content-type") == PROBLEM_JSON and answer.json().get("outcome") == "not_applied"
+def _is_refusal(response: ControlResponse) -> bool:
+    return response.headers.get("content-type") == PROBLEM_JSON and response.json().get("outcome") == "not_applied"
 
 
-def _with_doubt(answer: ControlResponse, failure: NodeUnreachable | None) -> ControlResponse:
+def _with_doubt(response: ControlResponse, failure: NodeUnreachable | None) -> ControlResponse:
     """Return a response with the outcome of all attempts: a node that refuses speaks only of its own."""
-    if failure is None or not failure.is_in_doubt or not _is_refusal(answer):
-        return answer
-    return answer._replace(body=json.dumps(answer.json() | {"outcome": "unknown"}).encode())
+    if failure is None or not failure.is_in_doubt or not _is_refusal(response):
+        return response
+    return response._replace(body=json.dumps(response.json() | {"outcome": "unknown"}).encode())
 
 
 class Control:
@@ -178,14 +178,16 @@ class Control:
         """
         if self._authorization:
             headers[AUTHORIZATION] = self._authorization
-        answer = call(method, url, body, timeout_s=timeout_s, tls=self.tls_for(url), hint=self._trust.doubt, **headers)
-        if NODE_FIELD.lower() not in answer.headers:
-            reason = f"a proxy or another server answered, not a raftdoc node: status {answer.status}"
+        response = call(
+            method, url, body, timeout_s=timeout_s, tls=self.tls_for(url), hint=self._trust.doubt, **headers
+        )
+        if NODE_FIELD.lower() not in response.headers:
+            reason = f"a proxy or another server answered, not a raftdoc node: status {response.status}"
             # A proxy may have passed the request on.
             raise NodeUnreachable(url, reason, is_in_doubt=method not in READS)
-        if answer.status in ABOUT_THE_CALLER and answer.headers.get("content-type") == PROBLEM_JSON:
-            raise error_of_problem(answer.status, answer.json())
-        return answer
+        if response.status in ABOUT_THE_CALLER and response.headers.get("content-type") == PROBLEM_JSON:
+            raise error_of_problem(response.status, response.json())
+        return response
 
     def tls_for(self, url: str) -> ssl.SSLContext | None:
         """Return what a connection to this address uses; None: no TLS.
@@ -208,17 +210,17 @@ class Control:
         data = None if body is None else json.dumps(body).encode()
         for url in self._in_turn():
             try:
-                answer = self.call(method, url + path, data, content_type="application/json")
+                response = self.call(method, url + path, data, content_type="application/json")
             except NodeUnreachable as error:
                 if is_dry:
                     error.is_in_doubt = False
                 if failure is None or not failure.is_in_doubt:
                     failure = error
             else:
-                if not _is_unavailable(answer):
+                if not _is_unavailable(response):
                     self._helpful_url = url
-                    return _with_doubt(answer, failure)
-                refusal = refusal or answer
+                    return _with_doubt(response, failure)
+                refusal = refusal or response
         if refusal is not None:
             return _with_doubt(refusal, failure)
         assert failure is not None, "parse_nodes takes no empty list"
@@ -272,10 +274,10 @@ class Control:
         return views[self._helpful_url]
 
     def _get(self, url: str) -> ControlResponse:
-        answer = self.call("GET", url)
-        if answer.status != http.HTTPStatus.OK:
-            raise NodeFailed(url, answer)
-        return answer
+        response = self.call("GET", url)
+        if response.status != http.HTTPStatus.OK:
+            raise NodeFailed(url, response)
+        return response
 
 
 def reaches_majority(cluster: dict[str, Any]) -> bool:
@@ -337,6 +339,6 @@ def leader_urls(cluster: dict[str, Any], database: str) -> list[str]:
     """
     urls = {member["id"]: str(member["http"]).rstrip("/") for member in cluster.get("members", [])}
     groups = [group for group in cluster.get("groups", []) if group.get("database") == database]
-    parts = sorted((group for group in groups if group.get("part")), key=lambda group: int(group["part"]))
-    leaders = [urls.get(group.get("leader")) for group in parts or groups]
+    shards = sorted((group for group in groups if group.get("part")), key=lambda group: int(group["part"]))
+    leaders = [urls.get(group.get("leader")) for group in shards or groups]
     return [url for url in leaders if url is not None] if None not in leaders else []

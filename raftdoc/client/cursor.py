@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeAlias
 
-from raftdoc.client.call import Answer
+from raftdoc.client.call import Response
 from raftdoc.client.caller import Caller
 from raftdoc.client.errors import InvalidUse
 from raftdoc.client.options import CallOptions
@@ -117,6 +117,7 @@ class AsyncCursor(PymongoNames, Generic[DocumentT]):
         return self._with(limit=count)
 
     def skip(self, count: int) -> AsyncCursor[DocumentT]:
+        """Return a cursor that skips this many documents at the start."""
         return self._with(skip=count)
 
     def hint(self, index: str) -> AsyncCursor[DocumentT]:
@@ -140,14 +141,14 @@ class AsyncCursor(PymongoNames, Generic[DocumentT]):
     async def explain(self) -> dict[str, Any]:
         """Return the plan of the query, and its cost."""
         body = self._query.body() | _bounds(min(self._query.limit, PAGE_DOCUMENTS_MAX), self._query.skip)
-        answer = await self._begin_read().call(
+        response = await self._begin_read().call(
             "POST",
             f"{self._path}/explain",
             self._options,
             database=self._database,
             body=encode(body, typed=self._options.typed),
         )
-        return answer.object()
+        return response.object()
 
     async def __aiter__(self) -> AsyncIterator[DocumentT]:
         async for page in self.pages():
@@ -202,7 +203,7 @@ class AsyncCursor(PymongoNames, Generic[DocumentT]):
         """
         has_one_page = self._query.sort is None or (left == limit and cursor is None)
         place = _bounds(limit, skip) | ({} if cursor is None else {"cursor": cursor})
-        answer = await caller.call(
+        response = await caller.call(
             "POST",
             f"{self._path}/query",
             self._options,
@@ -210,9 +211,9 @@ class AsyncCursor(PymongoNames, Generic[DocumentT]):
             body=b"%b,%b" % (query[:-1], encode(place)[1:]),
             conditions=() if has_one_page else [("Prefer", f"read-ahead={left or 'all'}")],
         )
-        page = answer.object()
+        page = response.object()
         self.stats.append(page.get("stats", {}))
-        return _read_page(answer, page, cursor, self._options)
+        return _read_page(response, page, cursor, self._options)
 
     def _with(self, **changes: Any) -> AsyncCursor[DocumentT]:
         if self._is_started:
@@ -231,8 +232,8 @@ async def pipeline_pages(
     cursor: str | None = None
     while True:
         sent = asked if cursor is None else b'%b,"cursor":%b}' % (asked[:-1], encode(cursor))
-        answer = await caller.call("POST", f"{path}/aggregate", options, database=database, body=sent)
-        documents, cursor = _read_page(answer, answer.object(), cursor, options)
+        response = await caller.call("POST", f"{path}/aggregate", options, database=database, body=sent)
+        documents, cursor = _read_page(response, response.object(), cursor, options)
         if documents:
             yield documents
         if cursor is None:
@@ -240,13 +241,13 @@ async def pipeline_pages(
 
 
 def _read_page(
-    answer: Answer, page: dict[str, Any], cursor: str | None, options: CallOptions
+    response: Response, page: dict[str, Any], cursor: str | None, options: CallOptions
 ) -> tuple[list[Any], str | None]:
     """Return the documents of the page behind `cursor`, and its own cursor."""
     following = page.get("cursor")
     if following is not None and (not isinstance(following, str) or following == cursor):
-        raise answer.invalid(f"the answer's cursor leads nowhere: {following!r:.60}")
-    documents = answer.checked(page, "documents", list)
+        raise response.invalid(f"the answer's cursor leads nowhere: {following!r:.60}")
+    documents = response.checked(page, "documents", list)
     return read_typed(documents) if options.typed else documents, following
 
 

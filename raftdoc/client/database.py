@@ -22,6 +22,8 @@ T = TypeVar("T")
 
 
 class AsyncDatabase(PymongoNames):
+    """One database: its collections, transactions, change feed and files. `AsyncClient.database` returns it."""
+
     def __init__(self, caller: Caller, name: str, options: CallOptions) -> None:
         self._caller = caller
         self._options = options
@@ -62,11 +64,13 @@ class AsyncDatabase(PymongoNames):
         return await self.collection(name).drop()
 
     async def collections(self) -> list[CollectionInfo]:
+        """Return the descriptions of the collections."""
         path = path_of("dbs", self.name, "collections")
-        answer = await self._caller.call("GET", path, self._options, database=self.name)
-        return answer.each("collections", collection_info)
+        response = await self._caller.call("GET", path, self._options, database=self.name)
+        return response.each("collections", collection_info)
 
     async def list_collection_names(self) -> list[str]:
+        """Return the names of the collections."""
         return [info.name for info in await self.collections()]
 
     def watch(
@@ -108,8 +112,8 @@ class AsyncDatabase(PymongoNames):
                 raise
             if await attempts.commit(transaction, result):
                 return result
-        answer: T = attempts.answer
-        return answer
+        response: T = attempts.answer
+        return response
 
     def attempts(self) -> Attempts:
         """Return the runs of a transaction, for a caller that runs the function itself, as the blocking client does."""
@@ -201,8 +205,8 @@ class AsyncDatabase(PymongoNames):
 
     async def info(self) -> dict[str, Any]:
         """Return the cluster's description of this database."""
-        answer = await self._caller.call("GET", path_of("dbs", self.name), self._options, database=self.name)
-        return answer.object()
+        response = await self._caller.call("GET", path_of("dbs", self.name), self._options, database=self.name)
+        return response.object()
 
 
 def _awaitable(running: Awaitable[T]) -> Awaitable[T]:

@@ -66,20 +66,28 @@ class RaftdocError(Exception):
 
 
 class InvalidUse(RaftdocError):
+    """The calling code is wrong: an argument is not valid, or the client is closed or in another event loop."""
+
     code = "invalid_use"
 
 
 class Unreachable(RaftdocError):
+    """No node could be reached, and nothing was sent."""
+
     code = "unreachable"
     retryable = True
 
 
 class Untrusted(Unreachable):
+    """A node's certificate is not trusted, or the node has no TLS."""
+
     code = "untrusted"
     retryable = False
 
 
 class InvalidAnswer(RaftdocError):
+    """The response does not follow raftdoc's API. It may come from a proxy or another server."""
+
     code = "invalid_answer"
     outcome = "unknown"
 
@@ -98,15 +106,21 @@ class TimedOut(Lost):
 
 
 class WrongCluster(RaftdocError):
+    """The URLs of the client belong to more than one cluster."""
+
     code = "wrong_cluster"
 
 
 class OutcomeUnknown(RaftdocError):
+    """The write may or may not have been applied. Pass `idempotency_key` to `request_outcome` to find out."""
+
     code = "outcome_unknown"
     outcome = "unknown"
 
 
 class DeadlineExceeded(RaftdocError):
+    """The call timed out. A write was not applied, unless `outcome` says otherwise."""
+
     code = "deadline_exceeded"
     retryable = True
 
@@ -142,6 +156,8 @@ class Refused(RaftdocError):
 
 
 class InvalidRequest(Refused):
+    """The request is not valid (400, 405, 406, 413, 415, 422, ...)."""
+
     statuses = (400, 405, 406, 410, 413, 414, 415, 416, 417, 422, 428, 431)
 
 
@@ -158,6 +174,8 @@ class AccessDenied(Refused):
 
 
 class NotFound(Refused):
+    """The database, collection, document or other resource does not exist (404); `code` says which."""
+
     statuses = (404,)
 
 
@@ -175,6 +193,8 @@ class missing_is_answer:  # noqa: N801  # used as contextlib.suppress is
 
 
 class Conflict(Refused):
+    """The request conflicts with the current state (409)."""
+
     statuses = (409,)
 
 
@@ -183,10 +203,14 @@ class DuplicateKey(Conflict):
 
 
 class PreconditionFailed(Refused):
+    """A condition of the request, such as `if_revision`, does not hold (412)."""
+
     statuses = (412,)
 
 
 class Unavailable(Refused):
+    """The cluster cannot serve the request now (429, 503, 507), and the retries are used up."""
+
     statuses = (429, 503, 507)
 
 

@@ -8,7 +8,7 @@ from typing import Any, Final, TypeAlias, TypeVar
 
 import orjson
 
-from raftdoc.client.call import JSON_PATCH, MERGE_PATCH, Answer, is_replay, segment_of
+from raftdoc.client.call import JSON_PATCH, MERGE_PATCH, Response, is_replay, segment_of
 from raftdoc.client.copies import copied
 from raftdoc.client.errors import BulkWriteError, InvalidUse
 from raftdoc.client.values import DocumentId, Json, OperationResult, WriteResult
@@ -41,7 +41,7 @@ def path_segment(text: str) -> str:
 
 
 def results_of(
-    answer: Answer, count: int | None = None, read: Read = lambda value: value
+    response: Response, count: int | None = None, read: Read = lambda value: value
 ) -> tuple[OperationResult, ...]:
     """Return the results of a response with one JSON line for each of `count` operations; None: of any number.
 
@@ -52,13 +52,13 @@ def results_of(
         InvalidAnswer: the response has other lines.
     """
     try:
-        results = tuple([_result_of(orjson.loads(line), read) for line in answer.body.splitlines() if line])
+        results = tuple([_result_of(orjson.loads(line), read) for line in response.body.splitlines() if line])
     except (ValueError, KeyError, TypeError, AttributeError) as error:
-        raise answer.invalid(f"the answer is not a list of results: {error!r}") from None
+        raise response.invalid(f"the answer is not a list of results: {error!r}") from None
     ends_early = count is not None and 0 < len(results) < count and results[-1].error is not None
     if count is not None and len(results) != count and not ends_early:
-        raise answer.invalid(f"the answer says what became of {len(results)} of {count} operations")
-    if not answer.has_lost_attempt:
+        raise response.invalid(f"the answer says what became of {len(results)} of {count} operations")
+    if not response.has_lost_attempt:
         return results
     if count is not None and ends_early and is_undecided(results[-1]):
         results += (OperationResult(results[-1].status, error=results[-1].error),) * (count - len(results))
@@ -86,9 +86,9 @@ def _result_of(line: Mapping[str, Any], read: Read) -> OperationResult:
 
 
 def bulk_error(
-    detail: str, results: Sequence[OperationResult], answer: Answer | None, *, has_own_key: bool
+    detail: str, results: Sequence[OperationResult], response: Response | None, *, has_own_key: bool
 ) -> BulkWriteError:
-    """Return the error for a write of many operations of which some failed; `answer` is the last that came.
+    """Return the error for a write of many operations of which some failed; `response` is the last that came.
 
     `has_own_key`: the caller chose the key, so that the same call again does what is left.
     """
@@ -99,9 +99,9 @@ def bulk_error(
     if causes := sorted({str(failure.get("code")) for failure in failures if failure.get("retryable") is True}):
         detail += f" ({', '.join(causes)})"
     origin: dict[str, Any] = {}
-    if answer is not None:
-        origin = {"status": answer.status, "idempotency_key": answer.idempotency_key}
-        origin["node"] = answer.fields.get("Raftdoc-Node")
+    if response is not None:
+        origin = {"status": response.status, "idempotency_key": response.idempotency_key}
+        origin["node"] = response.fields.get("Raftdoc-Node")
     return BulkWriteError(
         detail,
         results=tuple(results),
@@ -125,21 +125,21 @@ def if_match(revision: str | None) -> list[tuple[str, str]]:
     return [] if revision is None else [("If-Match", revision)]
 
 
-def revision_of(answer: Answer) -> str:
+def revision_of(response: Response) -> str:
     """Return the revision of a document that was read, the same whether a node or a proxy compressed it."""
-    return _CODING_OF_TAG.sub('"', answer.fields.get("ETag", "")).removeprefix("W/")
+    return _CODING_OF_TAG.sub('"', response.fields.get("ETag", "")).removeprefix("W/")
 
 
-def written(answer: Answer, id: DocumentId, read: Read) -> WriteResult:
-    body = answer.object()
-    is_replayed = is_replay(answer.fields)
-    revision = answer.checked(body, "etag", str)
-    return WriteResult(read(body.get("_id", id)), revision, answer.status == 201, is_replayed, violation_of(answer))
+def written(response: Response, id: DocumentId, read: Read) -> WriteResult:
+    body = response.object()
+    is_replayed = is_replay(response.fields)
+    revision = response.checked(body, "etag", str)
+    return WriteResult(read(body.get("_id", id)), revision, response.status == 201, is_replayed, violation_of(response))
 
 
-def violation_of(answer: Answer) -> str | None:
+def violation_of(response: Response) -> str | None:
     """Return how a written document violates its schema, or None."""
-    return answer.fields.get("Raftdoc-Violation")
+    return response.fields.get("Raftdoc-Violation")
 
 
 def projection_document(projection: Projection | None) -> dict[str, Any] | None:

@@ -18,7 +18,7 @@ from threading import Lock
 from typing import Any, Final, Protocol, TypeAlias, TypeGuard, cast
 
 from raftdoc.client.backoff import final_error, may_repeat, wait_s
-from raftdoc.client.call import Answer, path_of, query_of, segment_of
+from raftdoc.client.call import Response, path_of, query_of, segment_of
 from raftdoc.client.caller import Caller
 from raftdoc.client.connection import Head
 from raftdoc.client.cursor import check_count
@@ -295,7 +295,7 @@ async def upload(
     async with _body_of(content) as body:
         for attempt in range(ATTEMPTS_MAX):
             try:
-                answer = await caller.call(
+                response = await caller.call(
                     "PUT",
                     path,
                     options,
@@ -317,15 +317,15 @@ async def upload(
                 was_unknown = was_unknown or error.outcome == "unknown"
                 await asyncio.sleep(wait_s(attempt + 1, error, random))
             else:
-                return _read_info(answer)
+                return _read_info(response)
     raise AssertionError("the last attempt neither returned nor raised")
 
 
-def _read_info(answer: Answer) -> FileInfo:
+def _read_info(response: Response) -> FileInfo:
     try:
-        return file_info(answer.object())
+        return file_info(response.object())
     except KeyError as error:
-        raise answer.invalid(f"the answer has no {error}") from None
+        raise response.invalid(f"the answer has no {error}") from None
 
 
 class AsyncDownload:
@@ -447,9 +447,9 @@ async def files(caller: Caller, database: str, options: CallOptions, prefix: str
     cursor: str | None = None
     while True:
         query = query_of({"prefix": prefix or None, "limit": PAGE, "cursor": cursor})
-        answer = await caller.call("GET", path_of("dbs", database, "files") + query, options, database=database)
-        yield answer.each("files", file_info)
-        cursor = answer.object().get("cursor")
+        response = await caller.call("GET", path_of("dbs", database, "files") + query, options, database=database)
+        yield response.each("files", file_info)
+        cursor = response.object().get("cursor")
         if cursor is None:
             return
 
@@ -458,8 +458,8 @@ async def one_file(caller: Caller, database: str, options: CallOptions, name: st
     """Return the description of a file, or None if it does not exist."""
     file_path(database, name)
     path = path_of("dbs", database, "files") + query_of({"prefix": name, "limit": 1})
-    answer = await caller.call("GET", path, options, database=database)
-    found = answer.each("files", file_info)
+    response = await caller.call("GET", path, options, database=database)
+    found = response.each("files", file_info)
     return found[0] if found and found[0].name == name else None
 
 

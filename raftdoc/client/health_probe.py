@@ -11,14 +11,14 @@ import asyncio
 import http
 from typing import Final, TypeAlias
 
-from raftdoc.client.call import Answer, Call, make_call
+from raftdoc.client.call import Call, Response, make_call
 from raftdoc.client.checkout import Checkout
 from raftdoc.client.cluster_view import ClusterView, view_of
 from raftdoc.client.errors import RaftdocError
 from raftdoc.client.options import CallOptions
 from raftdoc.client.pool import Pool
 
-QUESTION_TIMEOUT_S: Final = 2.0
+PROBE_TIMEOUT_S: Final = 2.0
 FRESH_S: Final = 0.2
 """How long the result of a probe is reused for other calls that wait."""
 
@@ -31,21 +31,21 @@ class HealthProbe:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._questions: dict[Pool, asyncio.Task[Health]] = {}
+        self._probes: dict[Pool, asyncio.Task[Health]] = {}
         self._told: dict[Pool, tuple[float, Health]] = {}
         """When each node was probed last, and the result."""
 
-    async def is_felt(self, pool: Pool, database: str | None, patience_s: float) -> bool:
+    async def is_ready(self, pool: Pool, database: str | None, patience_s: float) -> bool:
         """Return whether the node says within this time that it can answer for a database, or has just said so."""
         told_s, health = self._told.get(pool, (float("-inf"), False))
         if self._loop.time() - told_s < FRESH_S:
             return _can_answer(health, database)
-        question = self._questions.get(pool)
+        task = self._probes.get(pool)
         # An eager task may have ended before it was noted here.
-        if question is None or question.done():
-            question = self._questions[pool] = self._loop.create_task(self._ask(pool))
-        done, _ = await asyncio.wait([question], timeout=patience_s)
-        health = question.result() if done and not question.cancelled() else False
+        if task is None or task.done():
+            task = self._probes[pool] = self._loop.create_task(self._ask(pool))
+        done, _ = await asyncio.wait([task], timeout=patience_s)
+        health = task.result() if done and not task.cancelled() else False
         return _can_answer(health, database)
 
     def has_declined(self, pool: Pool) -> bool:
@@ -59,20 +59,20 @@ class HealthProbe:
         except RaftdocError:
             health = False  # whatever the reason, it does not say that it can answer
         finally:
-            self._questions.pop(pool, None)
+            self._probes.pop(pool, None)
         self._told[pool] = self._loop.time(), health
         return health
 
     async def close(self) -> None:
-        questions = list(self._questions.values())
-        for question in questions:
-            question.cancel()
+        questions = list(self._probes.values())
+        for task in questions:
+            task.cancel()
         if questions:
             await asyncio.wait(questions)
 
 
 async def _health_of(pool: Pool) -> Health:
-    options = CallOptions(timeout_s=QUESTION_TIMEOUT_S)
+    options = CallOptions(timeout_s=PROBE_TIMEOUT_S)
     if (await probe(pool, make_call("GET", "/readyz", options))).status == http.HTTPStatus.OK:
         return True
     view = view_of((await probe(pool, make_call("GET", "/v1/cluster", options))).object())
@@ -83,7 +83,7 @@ def _can_answer(health: Health, database: str | None) -> bool:
     return health if isinstance(health, bool) else health.can_answer(database)
 
 
-async def probe(pool: Pool, call: Call) -> Answer:
+async def probe(pool: Pool, call: Call) -> Response:
     """Return what one node answers, without a second attempt.
 
     Raises:
@@ -94,4 +94,4 @@ async def probe(pool: Pool, call: Call) -> Answer:
     # The calls that caused the probe may hold all connections of the pool.
     lease = Checkout(pool, await pool.acquire(call.options.timeout_s, is_bounded=False), call)
     head = await lease.ask(deadline_s)
-    return Answer(head.status, head.fields, await lease.read(head))
+    return Response(head.status, head.fields, await lease.read(head))

@@ -25,7 +25,7 @@ def patience_s(timeout_s: float) -> float:
     return min(PATIENCE_S_MAX, max(PATIENCE_S_MIN, timeout_s * PATIENCE_SHARE))
 
 
-class Errand(Protocol[T]):
+class HedgedCall(Protocol[T]):
     """What a `HedgedRequest` needs of a call."""
 
     async def silence(self, lease: Checkout) -> None:
@@ -42,10 +42,10 @@ class Errand(Protocol[T]):
 class HedgedRequest(Generic[T]):
     """Watches one attempt. `begin` is called when the attempt has to wait; most never do."""
 
-    __slots__ = ("_errand", "_is_used", "_task", "has_relief")
+    __slots__ = ("_call", "_is_used", "_task", "has_relief")
 
-    def __init__(self, errand: Errand[T]) -> None:
-        self._errand = errand
+    def __init__(self, call: HedgedCall[T]) -> None:
+        self._call = call
         self._task: asyncio.Task[T] | None = None
         self._is_used = False
         self.has_relief = False
@@ -55,10 +55,10 @@ class HedgedRequest(Generic[T]):
         self._task = asyncio.get_running_loop().create_task(self._keep(lease))
 
     async def _keep(self, lease: Checkout) -> T:
-        await self._errand.silence(lease)
+        await self._call.silence(lease)
         self.has_relief = True
         try:
-            found = await self._errand.ask_another()
+            found = await self._call.ask_another()
         except Refused as error:
             if not error.retryable:
                 lease.overtake()
@@ -88,4 +88,4 @@ class HedgedRequest(Generic[T]):
 
     def _let_go(self, task: asyncio.Task[T]) -> None:
         if not task.cancelled() and not isinstance(task.exception(), RaftdocError) and not self._is_used:
-            self._errand.discard(task.result())
+            self._call.discard(task.result())

@@ -34,6 +34,8 @@ class Request:
 
 @dataclass(frozen=True, slots=True)
 class InsertOne:
+    """For `bulk_write`: create a document."""
+
     document: Mapping[str, Any]
 
     def request(self) -> Request:
@@ -42,6 +44,8 @@ class InsertOne:
 
 @dataclass(frozen=True, slots=True)
 class ReplaceOne:
+    """For `bulk_write`: replace the first matching document."""
+
     filter: Mapping[str, Any]
     replacement: Mapping[str, Any]
     upsert: bool = False
@@ -61,6 +65,8 @@ class ReplaceOne:
 
 @dataclass(frozen=True, slots=True)
 class UpdateOne:
+    """For `bulk_write`: update the first matching document."""
+
     filter: Mapping[str, Any]
     update: Update
     upsert: bool = False
@@ -78,6 +84,8 @@ class UpdateOne:
 
 @dataclass(frozen=True, slots=True)
 class UpdateMany:
+    """For `bulk_write`: update all matching documents."""
+
     filter: Mapping[str, Any]
     update: Update
     upsert: bool = False
@@ -92,6 +100,8 @@ class UpdateMany:
 
 @dataclass(frozen=True, slots=True)
 class DeleteOne:
+    """For `bulk_write`: delete the first matching document."""
+
     filter: Mapping[str, Any]
 
     def request(self) -> Request:
@@ -102,6 +112,8 @@ class DeleteOne:
 
 @dataclass(frozen=True, slots=True)
 class DeleteMany:
+    """For `bulk_write`: delete all matching documents."""
+
     filter: Mapping[str, Any]
 
     def request(self) -> Request:

@@ -17,7 +17,7 @@ Consistency = Literal["linearizable", "snapshot", "stale"]
 Balance = Literal["round_robin", "random", "least_connections", "leader", "nearest"]
 BALANCES: Final[tuple[Balance, ...]] = ("round_robin", "random", "least_connections", "leader", "nearest")
 
-ANSWER_BYTES_MAX: Final = 256 * 1024 * 1024
+RESPONSE_BYTES_MAX: Final = 256 * 1024 * 1024
 """The limit for a response that is read at once; streams are read piece by piece."""
 
 

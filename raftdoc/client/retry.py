@@ -12,16 +12,16 @@ from http import HTTPStatus
 from random import Random
 from typing import Final, Generic, Protocol, TypeVar
 
-from raftdoc.client.answers import problem_of
 from raftdoc.client.backoff import RetryBudget, backoff_s, final_error, is_move, may_repeat, wait_s
 from raftdoc.client.bulk_attempts import BulkAttempts
-from raftdoc.client.call import Answer, Call
+from raftdoc.client.call import Call, Response
 from raftdoc.client.checkout import IN_UPLOAD, Checkout, Overtaken
 from raftdoc.client.connection import Head
 from raftdoc.client.errors import DeadlineExceeded, InvalidAnswer, RaftdocError, TimedOut, Unreachable, Untrusted
 from raftdoc.client.hedging import HedgedRequest, patience_s
 from raftdoc.client.nodes import Balancer, NodeState
 from raftdoc.client.pool import Pool
+from raftdoc.client.responses import problem_of
 
 
 class Cluster(Protocol):
@@ -73,22 +73,24 @@ class Retrier:
         self.loop = asyncio.get_running_loop()
         self._balancer = balancer
 
-    async def run(self, call: Call, deadline_s: float) -> Answer:
+    async def run(self, call: Call, deadline_s: float) -> Response:
         """Return the response of a call that succeeded. The deadline is one of the loop's time.
 
         Raises:
             RaftdocError: see the tree of `errors`.
         """
         self.budget.on_call()
-        journey = Journey(self, call, deadline_s, _read, _forget)
-        answer = await journey.go()
-        if call.is_bulk and call.is_safe and answer.status == HTTPStatus.MULTI_STATUS:
-            answer = await self._finish_bulk(journey, answer, call.body.count(b"\n") + 1, deadline_s)
-        if journey.has_lost_attempt:
-            return answer._replace(has_lost_attempt=True)
-        return answer
+        in_flight = InFlightCall(self, call, deadline_s, _read, _forget)
+        response = await in_flight.go()
+        if call.is_bulk and call.is_safe and response.status == HTTPStatus.MULTI_STATUS:
+            response = await self._finish_bulk(in_flight, response, call.body.count(b"\n") + 1, deadline_s)
+        if in_flight.has_lost_attempt:
+            return response._replace(has_lost_attempt=True)
+        return response
 
-    async def _finish_bulk(self, journey: Journey[Answer], first: Answer, line_count: int, deadline_s: float) -> Answer:
+    async def _finish_bulk(
+        self, in_flight: InFlightCall[Response], first: Response, line_count: int, deadline_s: float
+    ) -> Response:
         """Send a bulk again while some of its lines are refused for now. Return one response for all attempts."""
         attempts, retry_count = BulkAttempts(first, line_count), 0
         while attempts.may_go_on():
@@ -98,7 +100,7 @@ class Retrier:
             await asyncio.sleep(delay_s)
             retry_count += 1
             try:
-                attempts.take(await journey.go())
+                attempts.take(await in_flight.go())
             except RaftdocError as error:
                 attempts.end(error)
         return attempts.joined() if retry_count else first
@@ -121,7 +123,7 @@ class Retrier:
             InvalidAnswer: the body ended early.
         """
         self.budget.on_call()
-        head, lease = await self.journey(call, deadline_s).go()
+        head, lease = await self.start(call, deadline_s).go()
         if is_endless:
             lease.set_aside()
         if on_head is not None:
@@ -129,9 +131,9 @@ class Retrier:
         async for piece in lease.pieces(head, silence_s=silence_s):
             yield piece
 
-    def journey(self, call: Call, deadline_s: float) -> Journey[Begun]:
+    def start(self, call: Call, deadline_s: float) -> InFlightCall[Begun]:
         """Return a call to be sent, whose response the caller reads itself."""
-        return Journey(self, call, deadline_s, _begin, _drop)
+        return InFlightCall(self, call, deadline_s, _begin, _drop)
 
     def choose(self, call: Call, tried: Sequence[NodeState]) -> NodeState:
         """Return the node to ask next."""
@@ -196,12 +198,12 @@ class Retrier:
             self.cluster.pool(node).send_away()
 
 
-async def _read(begun: Begun, call: Call) -> Answer:
+async def _read(begun: Begun, call: Call) -> Response:
     head, lease = begun
-    return Answer(head.status, head.fields, await lease.read(head), call.idempotency_key)
+    return Response(head.status, head.fields, await lease.read(head), call.idempotency_key)
 
 
-def _forget(answer: Answer) -> None:
+def _forget(response: Response) -> None:
     """Do nothing: a response that was read holds no connection."""
 
 
@@ -229,7 +231,7 @@ def _says_less(error: RaftdocError, before: RaftdocError, had_s: float) -> bool:
     return type(before) is InvalidAnswer and isinstance(error, Unreachable | TimedOut)
 
 
-class Journey(Generic[T]):
+class InFlightCall(Generic[T]):
     """One call in flight. Its attempts follow each other, and overlap if a node seems dead."""
 
     __slots__ = (
@@ -358,8 +360,8 @@ class Journey(Generic[T]):
             await lease.read(head)
             return await self._attempt(on_wait)
         if head.status >= 300:
-            answer = Answer(head.status, head.fields, await lease.read(head))
-            problem = problem_of(answer, node, is_bare=call.method == "HEAD")
+            response = Response(head.status, head.fields, await lease.read(head))
+            problem = problem_of(response, node, is_bare=call.method == "HEAD")
             if isinstance(problem, Untrusted):
                 retrier.note_failure(node)
             self._refuser = node

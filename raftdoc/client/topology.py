@@ -9,8 +9,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from copy import copy
 
-from raftdoc.client.answers import ABOUT_THE_CALLER, problem_of
-from raftdoc.client.call import Answer, Call, make_call
+from raftdoc.client.call import Call, Response, make_call
 from raftdoc.client.cluster_view import ClusterView, view_of
 from raftdoc.client.connection import Head
 from raftdoc.client.errors import InvalidUse, LoginRequired, Lost, RaftdocError, TimedOut, Unreachable, WrongCluster
@@ -18,6 +17,7 @@ from raftdoc.client.health_probe import HealthProbe, probe
 from raftdoc.client.nodes import BREAK_AFTER, NodeState
 from raftdoc.client.options import CallOptions, ClientOptions
 from raftdoc.client.pool import Pool
+from raftdoc.client.responses import ABOUT_THE_CALLER, problem_of
 from raftdoc.client.timeouts import timeout_at
 from raftdoc.client.trust import warn_of_clear_text
 
@@ -35,7 +35,7 @@ class Topology:
         """No I/O. `nodes` are those that the caller has named."""
         self._options = options
         self._loop = loop
-        self._pulse = HealthProbe(loop)
+        self._probe = HealthProbe(loop)
         self._pools: dict[tuple[str, int, str], Pool] = {}
         self._nodes: list[NodeState] = []
         self._has_warned = False
@@ -140,11 +140,11 @@ class Topology:
 
     async def is_well(self, node: NodeState, database: str | None, timeout_s: float) -> bool:
         """Return whether a node says within this time that it can answer for a database."""
-        return await self._pulse.is_felt(self.pool(node), database, timeout_s)
+        return await self._probe.is_ready(self.pool(node), database, timeout_s)
 
     def has_declined(self, node: NodeState) -> bool:
         """Return whether a node has just said that it is not ready."""
-        return self._pulse.has_declined(self.pool(node))
+        return self._probe.has_declined(self.pool(node))
 
     def _raise_fault(self) -> None:
         if self._fault is not None:
@@ -202,7 +202,7 @@ class Topology:
         return None
 
     async def _follow_if_replaced(self, node: NodeState, view: ClusterView) -> None:
-        """Continue with a cluster that was set up again at a given address, unless a node of the old one still answers."""
+        """Continue with a cluster that was recreated at a given address, unless a node of the old one still answers."""
         node.is_checked = False
         answers = await asyncio.gather(*[self._is_ours(each) for each in self._nodes if each is not node])
         if not any(answers) and view.is_apart_from(self._stores[view.cluster_id]):
@@ -219,36 +219,36 @@ class Topology:
 
     async def _ask(self, node: NodeState) -> ClusterView:
         call = make_call("GET", "/v1/cluster", CallOptions(timeout_s=PROBE_TIMEOUT_S))
-        answer = await probe(self.pool(node), call)
-        if self._has_got_tls(node, answer):
-            answer = await self._try_tls(node, call) or answer
-        if answer.status != http.HTTPStatus.OK:
-            raise problem_of(answer, node)
-        view = view_of(answer.object())
+        response = await probe(self.pool(node), call)
+        if self._has_got_tls(node, response):
+            response = await self._try_tls(node, call) or response
+        if response.status != http.HTTPStatus.OK:
+            raise problem_of(response, node)
+        view = view_of(response.object())
         if view is None:
-            raise answer.invalid("it answered GET /v1/cluster without the id of a cluster")
+            raise response.invalid("it answered GET /v1/cluster without the id of a cluster")
         return view
 
-    def _has_got_tls(self, node: NodeState, answer: Answer) -> bool:
+    def _has_got_tls(self, node: NodeState, response: Response) -> bool:
         """Return whether a node has begun to require HTTPS. A URL that was wrong from the start stays an error."""
-        if node.is_tls or self.cluster_id is None or answer.status != http.HTTPStatus.BAD_REQUEST:
+        if node.is_tls or self.cluster_id is None or response.status != http.HTTPStatus.BAD_REQUEST:
             return False
-        return problem_of(answer, node).code == "tls_required"
+        return problem_of(response, node).code == "tls_required"
 
-    async def _try_tls(self, node: NodeState, call: Call) -> Answer | None:
+    async def _try_tls(self, node: NodeState, call: Call) -> Response | None:
         """Ask a node by HTTPS, and stay with that if it responds. There may be no node left that reports its URL by
         HTTP.
         """
         # A pool has no way back, and a proxy without TLS may only have passed the refusal on.
         trial = Pool(NodeState(node.host, node.port, is_tls=True, prefix=node.prefix), self._options, self._loop)
         try:
-            answer = await probe(trial, call)
+            response = await probe(trial, call)
         except RaftdocError:
             return None
         finally:
             trial.close()
         self.pool(node).use_tls()
-        return answer
+        return response
 
     def _hear(self, node: NodeState, view: ClusterView) -> None:
         """Accept a node's view, unless nodes contradict each other about which cluster this is."""
@@ -322,6 +322,6 @@ class Topology:
             task.cancel()
         if tasks:
             await asyncio.wait(tasks)
-        await self._pulse.close()
+        await self._probe.close()
         for pool in self._pools.values():
             pool.close()

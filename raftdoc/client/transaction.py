@@ -29,7 +29,7 @@ from typing import Any, Final
 import orjson
 
 from raftdoc.client.backoff import wait_s
-from raftdoc.client.call import Answer, key_of_run, outcome_path, path_of
+from raftdoc.client.call import Response, key_of_run, outcome_path, path_of
 from raftdoc.client.caller import Caller
 from raftdoc.client.collection import AsyncCollection, Filter
 from raftdoc.client.copies import copied
@@ -206,7 +206,7 @@ def _is_range(condition: Json) -> bool:
     return isinstance(condition, dict) and set() < condition.keys() <= RANGES and None not in condition.values()
 
 
-class Question:
+class TransactionRead:
     """One read of a run, and the `Caller` for it: all its pages see the writes that were buffered when it began."""
 
     def __init__(self, run: Run, *, sees_writes: bool = True, is_checked: bool = True) -> None:
@@ -222,7 +222,7 @@ class Question:
 
     async def call(
         self, method: str, path: str, options: CallOptions, *, is_write: bool = False, **details: Any
-    ) -> Answer:
+    ) -> Response:
         if is_write:
             raise InvalidUse("a pipeline in a transaction cannot write by $out or $merge: use the methods of txn")
         run = self._run
@@ -273,21 +273,21 @@ class Question:
         run = self._run
         path = path_of("dbs", run.database, "collections", collection, "query")
         body = orjson.dumps({"filter": filter, "projection": {"_id": 1}, "limit": PROBED_MAX})
-        probe = Question(run, sees_writes=False, is_checked=False)
+        probe = TransactionRead(run, sees_writes=False, is_checked=False)
         try:
-            answer = await probe.call("POST", path, run.options, database=run.database, body=body)
+            response = await probe.call("POST", path, run.options, database=run.database, body=body)
         except (NotFound, InvalidRequest) as error:
             if error.code != "collection_not_found" or not error.as_of:
                 return None
             self._probed[collection] = error.as_of
             return set()
-        page = answer.object()
+        page = response.object()
         if page.get("cursor") is not None:
             return None
-        self._probed[collection] = answer.fields.get("Raftdoc-Index", "")
+        self._probed[collection] = response.fields.get("Raftdoc-Index", "")
         return {key_of(document["_id"]) or b"" for document in page["documents"]}
 
-    async def _send(self, method: str, path: str, details: dict[str, Any], *, is_final: bool = True) -> Answer:
+    async def _send(self, method: str, path: str, details: dict[str, Any], *, is_final: bool = True) -> Response:
         """Send a read with its writes. Unless it `is_final`, the refusal of one of them does not end the run."""
         run = self._run
         _refuse_late_read(run)
@@ -295,7 +295,7 @@ class Question:
         if self._pending:
             details = details | {"body": orjson.dumps(orjson.loads(details["body"]) | {"pending": self._pending})}
         try:
-            answer = await run.caller.call(method, path, run.left(), **details)
+            response = await run.caller.call(method, path, run.left(), **details)
         except RaftdocError as error:
             run.is_cancelled |= error.code == "cancelled"
             is_of_write = bool(self._pending) and _is_of_held_write(error)
@@ -309,11 +309,11 @@ class Question:
                 # document.
                 self._check(path, details, error.as_of)
             raise
-        index = answer.fields.get("Raftdoc-Index", "")
+        index = response.fields.get("Raftdoc-Index", "")
         # Each further group has responded at another point in time.
         run.moment_count += max(len(indexes_of_documents(index)) - 1, 0)
         self._check(path, details, index)
-        return answer
+        return response
 
     def _has_lost_source(self, error: RaftdocError) -> bool:
         """Return whether the database is missing, or the collection of the earlier pages.
@@ -403,7 +403,7 @@ class AsyncTransactionCollection:
         """Return a cursor. The transaction commits only if no matching document was added, removed or changed since."""
         cursor = self._ask().find(filter, projection, **options)
         # Safety: a second `first()` must see the writes since the first one.
-        separate_reads(cursor, lambda: Question(self._run))
+        separate_reads(cursor, lambda: TransactionRead(self._run))
         return cursor
 
     async def find_one(
@@ -459,8 +459,8 @@ class AsyncTransactionCollection:
         self._run.hold(self.name, DeleteOne(filter))
 
     def _ask(self, *, sees_writes: bool = True, is_checked: bool = True) -> AsyncCollection[Document]:
-        """Return the collection for one read; see `Question`."""
-        question = Question(self._run, sees_writes=sees_writes, is_checked=is_checked)
+        """Return the collection for one read; see `TransactionRead`."""
+        question = TransactionRead(self._run, sees_writes=sees_writes, is_checked=is_checked)
         return AsyncCollection(question, self._run.database, self.name, self._run.options)
 
 
@@ -481,6 +481,7 @@ class AsyncTransaction:
         self.run = run
 
     def collection(self, name: str) -> AsyncTransactionCollection:
+        """Return a collection whose reads and writes belong to this transaction."""
         return AsyncTransactionCollection(self.run, name)
 
     def __getitem__(self, name: str) -> AsyncTransactionCollection:
@@ -678,7 +679,7 @@ class Attempts:
 
 
 def _refuse_nested(caller: Caller, database: str, key: str) -> None:
-    """Refuse a nested transaction. Safety: the outer one would take the inner commit for its own, and drop its writes."""
+    """Refuse nesting. Safety: the outer transaction would take the inner commit for its own, and drop its writes."""
     for run in _OUTER_RUNS.get():
         if not run.is_over and (run.caller, run.database, run.options.idempotency_key) == (caller, database, key):
             raise InvalidUse(

@@ -48,6 +48,8 @@ class WriteResult:
 
 @dataclass(frozen=True, slots=True)
 class InsertOneResult:
+    """The result of `insert_one`."""
+
     inserted_id: DocumentId
     revision: str
     violation: str | None = None
@@ -56,11 +58,15 @@ class InsertOneResult:
 
 @dataclass(frozen=True, slots=True)
 class InsertManyResult:
+    """The result of `insert_many`."""
+
     inserted_ids: tuple[DocumentId, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class UpdateResult:
+    """The result of `update_one`, `update_many` and `replace_one`."""
+
     matched_count: int
     modified_count: int
     upserted_id: DocumentId | None
@@ -68,6 +74,8 @@ class UpdateResult:
 
 @dataclass(frozen=True, slots=True)
 class DeleteResult:
+    """The result of `delete_one` and `delete_many`."""
+
     deleted_count: int
 
 
@@ -85,6 +93,8 @@ class OperationResult:
 
 @dataclass(frozen=True, slots=True)
 class BulkWriteResult:
+    """The result of `bulk_write`."""
+
     results: tuple[OperationResult, ...]
     inserted_count: int
     matched_count: int
@@ -107,6 +117,8 @@ class Violation:
 
 @dataclass(frozen=True, slots=True)
 class CollectionInfo:
+    """The description of a collection."""
+
     name: str
     created_ms: int
     document_count: int
@@ -116,6 +128,8 @@ class CollectionInfo:
 
 @dataclass(frozen=True, slots=True)
 class DatabaseInfo:
+    """The description of a database."""
+
     name: str
     group: int
     created_ms: int

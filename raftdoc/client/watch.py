@@ -144,7 +144,7 @@ class AsyncWatch(Generic[DocumentT]):
         if self._warning_due_s is None:
             self._warning_due_s = now_s + OUTAGE_S
         if now_s >= self._warning_due_s:
-            log.warning("the watch of %s cannot go on, and keeps trying: %s", self._path, error)
+            log.warning("the watch of %s cannot continue, and keeps trying: %s", self._path, error)
             self._warning_due_s = math.inf
 
     async def _lines(self) -> AsyncIterator[dict[str, Any]]:

@@ -51,10 +51,10 @@ def ask(
 
 def require_database(control: Control, database: str) -> None:
     """Raise a `RaftdocError` if the database does not exist, or is hidden from the user: its list is empty too."""
-    answer = control.ask("GET", f"/v1/dbs/{quote(database, safe='')}")
+    response = control.ask("GET", f"/v1/dbs/{quote(database, safe='')}")
     # Diagnostics must work without a leader, and this question needs one.
-    if HTTPStatus.BAD_REQUEST <= answer.status < HTTPStatus.INTERNAL_SERVER_ERROR:
-        raise error_of_problem(answer.status, answer.json())
+    if HTTPStatus.BAD_REQUEST <= response.status < HTTPStatus.INTERNAL_SERVER_ERROR:
+        raise error_of_problem(response.status, response.json())
 
 
 def describe_health(health: Mapping[str, Any]) -> str:

@@ -30,15 +30,15 @@ def await_member(control: Control, node: str, wait_s: int, *, must_answer: bool 
     shown: list[str] = []
 
     def is_over() -> bool:
-        answer = ask(control, "GET", f"{MEMBERS}/{quote(node, safe='')}")
-        if answer.status >= HTTPStatus.BAD_REQUEST and answer.status != HTTPStatus.NOT_FOUND:
+        response = ask(control, "GET", f"{MEMBERS}/{quote(node, safe='')}")
+        if response.status >= HTTPStatus.BAD_REQUEST and response.status != HTTPStatus.NOT_FOUND:
             # The cluster may be electing a leader.
             if shown[-1:] != [NO_ANSWER]:
-                refused(answer)
+                refused(response)
                 shown.append(NO_ANSWER)
             return False
-        state = str(answer.json()["state"]) if answer.status < HTTPStatus.BAD_REQUEST else UNKNOWN
-        if must_answer and state == "member" and not answer.json()["alive"]:
+        state = str(response.json()["state"]) if response.status < HTTPStatus.BAD_REQUEST else UNKNOWN
+        if must_answer and state == "member" and not response.json()["alive"]:
             state = DOWN
         if shown[-1:] != [state]:
             show(f"node {node} is {state}")
@@ -66,14 +66,14 @@ def _poll(deadline: float, is_over: Callable[[], bool]) -> bool:
 
 def change(control: Control, method: str, path: str, body: dict[str, Any] | None = None, *, wait_s: int | None) -> int:
     """Start a change, and follow its operation to the end. With a `wait_s` of None, the change has no operation."""
-    answer = ask(control, method, path, body)
-    if answer.status >= HTTPStatus.BAD_REQUEST:
-        return refused(answer)
-    return 0 if wait_s is None else follow(control, answer.json()["operation"], wait_s)
+    response = ask(control, method, path, body)
+    if response.status >= HTTPStatus.BAD_REQUEST:
+        return refused(response)
+    return 0 if wait_s is None else follow(control, response.json()["operation"], wait_s)
 
 
-def refused(answer: ControlResponse) -> int:
-    problem = answer.json()
+def refused(response: ControlResponse) -> int:
+    problem = response.json()
     complain(f"{problem['code']}: {problem['detail']}", *outcome_lines(problem.get("outcome")))
     return EXIT_BAD_NEWS
 
@@ -87,8 +87,8 @@ def follow(control: Control, operation: str, wait_s: int) -> int:
 
     def is_over() -> bool:
         nonlocal fault
-        answer = ask(control, "GET", f"/v1/operations/{quote(operation, safe='')}")
-        progress = answer.json()
+        response = ask(control, "GET", f"/v1/operations/{quote(operation, safe='')}")
+        progress = response.json()
         if progress.get("code") == "operation_not_found":
             fault = f"{operation} does not run any more: another request has undone it"
             return True
@@ -96,7 +96,7 @@ def follow(control: Control, operation: str, wait_s: int) -> int:
         if shown[-1:] != [text]:
             show(text)
             shown.append(text)
-        if answer.status >= HTTPStatus.BAD_REQUEST or progress["state"] != "done":
+        if response.status >= HTTPStatus.BAD_REQUEST or progress["state"] != "done":
             return False
         if progress["done"] < progress["total"]:
             fault = f"{operation} has ended with steps left: see `raftdoc status`, then run the command again"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Final
 
-from raftdoc.client.call import Answer
+from raftdoc.client.call import Response
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.options import CallOptions
 from raftdoc.tools.console import complain
@@ -25,7 +25,7 @@ class ReportingClient(AsyncClient):
 
     async def call(
         self, method: str, path: str, options: CallOptions, *, is_write: bool = False, **details: Any
-    ) -> Answer:
+    ) -> Response:
         if not is_write:
             return await super().call(method, path, options, **details)
         timer = asyncio.get_running_loop().call_later(SILENCE_S_MAX, self._tell)

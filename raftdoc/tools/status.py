@@ -71,7 +71,7 @@ def _busy(groups: list[dict[str, Any]]) -> list[str]:
     loads = [(group["id"], (group.get("load") or {}).get("leader", 0)) for group in groups]
     return [
         f"\ngroup {id} takes {load:.0%} of a core on its leader, and moving it does not help: its documents need more "
-        "parts, or fewer requests for the same ones"
+        "shards, or fewer requests for the same ones"
         for id, load in loads
         if load >= BUSY_SHARE
     ]
@@ -91,12 +91,12 @@ def _level(cluster: dict[str, Any]) -> str:
     """Return the cluster version, and what to do about it."""
     if "level" not in cluster:
         return ""
-    level, upgrade = f", level {cluster['level']}", cluster["upgrade"]
+    level, upgrade = f", cluster version {cluster['level']}", cluster["upgrade"]
     if upgrade is None:
         return level
     if upgrade["waits_for"]:
-        return f"{level}; the upgrade to level {upgrade['level']} waits: {'; '.join(upgrade['waits_for'])}"
-    return f"{level}; every node is ready for level {upgrade['level']}: run raftdoc cluster finish-upgrade"
+        return f"{level}; the upgrade to version {upgrade['level']} waits: {'; '.join(upgrade['waits_for'])}"
+    return f"{level}; every node is ready for version {upgrade['level']}: run raftdoc cluster finish-upgrade"
 
 
 def _group_row(group: dict[str, Any]) -> tuple[object, ...]:
@@ -105,7 +105,7 @@ def _group_row(group: dict[str, Any]) -> tuple[object, ...]:
     database = group["database"] or ("-" if group["id"] else "(catalog)")
     # A node of an older release reports neither shards nor sizes.
     if group.get("part") is not None:
-        database += f", part {group['part']}"
+        database += f", shard {group['part']}"
     size, load = group.get("document_bytes"), group.get("load")
     return (
         group["id"],

@@ -33,11 +33,11 @@ REPORT = LoadReport(
 def test_report_names_file_system_fsyncs_and_what_a_node_does_not_tell() -> None:
     lines = describe(REPORT).splitlines()
     assert "errors     503: 4" in lines
-    assert "generator  95% of one processor: it may be the bottleneck" in lines
+    assert "generator  95% of one CPU core: it may be the bottleneck" in lines
     first, second = lines[-2:]
     assert first.split() == ["http://127.0.0.1:8101", "68%", "8500", "20.0", "<=", "5", "ms", "ext4"]
     assert second.count("not reported by the node") == 3
-    assert "cost       40 us of processor time for a request, of all nodes together" in lines
+    assert "cost       40 us of CPU time for a request, of all nodes together" in lines
     assert "over the last bucket" in second
 
 

@@ -15,8 +15,8 @@ from raftdoc.server.config import Layer, parse_settings
 @pytest.mark.parametrize(
     ("command", "reason"),
     [
-        ("backup restore shop {here} --only orders/1 --as before", "living database"),
-        ("backup restore shop {here} --only orders/1 --parts 2", "living database"),
+        ("backup restore shop {here} --only orders/1 --as before", "live database"),
+        ("backup restore shop {here} --only orders/1 --parts 2", "live database"),
         ("backup schedule shop --drill 1d --off", "ends all backups"),
         ("diagnostics slow --set 5 --node n1", "all nodes"),
         ("files put shop {here} -r --content-type text/plain", "one file"),

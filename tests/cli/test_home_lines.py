@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import aclosing
 from typing import Any, cast
 
-from raftdoc.client.call import Answer
+from raftdoc.client.call import Response
 from raftdoc.client.client import AsyncClient
 from raftdoc.tools.backup.take import Taking
 from raftdoc.tools.transfer.files.notes import Notes
@@ -35,8 +35,8 @@ class SlowFeed:
 
     is_asked = False
 
-    async def call(self, *_: Any) -> Answer:
-        return Answer(200, {}, b'{"groups":[]}')
+    async def call(self, *_: Any) -> Response:
+        return Response(200, {}, b'{"groups":[]}')
 
     async def stream(self, *_: Any, **__: Any) -> AsyncIterator[bytes]:
         assert not self.is_asked, "the backup began again"

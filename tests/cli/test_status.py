@@ -73,15 +73,15 @@ def test_a_group_that_takes_a_whole_core_is_named() -> None:
 @pytest.mark.parametrize(
     ("upgrade", "shown"),
     [
-        (None, "cluster shop, level 2"),
+        (None, "cluster shop, cluster version 2"),
         (
             {"level": 2, "waits_for": ["node n2 runs raftdoc 0.1.0", "node n3 has not been heard from"]},
-            "cluster shop, level 1; the upgrade to level 2 waits: node n2 runs raftdoc 0.1.0; "
+            "cluster shop, cluster version 1; the upgrade to version 2 waits: node n2 runs raftdoc 0.1.0; "
             "node n3 has not been heard from",
         ),
         (
             {"level": 2, "waits_for": []},
-            "cluster shop, level 1; every node is ready for level 2: run raftdoc cluster finish-upgrade",
+            "cluster shop, cluster version 1; every node is ready for version 2: run raftdoc cluster finish-upgrade",
         ),
     ],
 )

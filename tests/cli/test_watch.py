@@ -65,7 +65,7 @@ def test_a_change_that_nobody_took_comes_again(capsys: pytest.CaptureFixture[str
 
     with pytest.raises(KeyboardInterrupt):
         print_changes(cast("Any", Changes()), show)
-    assert capsys.readouterr() == ("enter\n", "raftdoc: go on with --since=t1\n")
+    assert capsys.readouterr() == ("enter\n", "raftdoc: resume with --since=t1\n")
 
 
 def test_a_filter_that_names_a_field_twice_is_refused(capsys: pytest.CaptureFixture[str]) -> None:

@@ -42,7 +42,7 @@ async def repeat(name: str, call: Callable[[int], Awaitable[object]], tasks: int
 
     await asyncio.gather(*[one(number) for number in range(tasks)])
     cpu_us = (time.process_time() - cpu_s) / count * 1e6
-    print(f"{name:12} {count / seconds:8.0f} calls/s  {cpu_us:6.0f} us of processor time each")
+    print(f"{name:12} {count / seconds:8.0f} calls/s  {cpu_us:6.0f} us of CPU time each")
 
 
 async def seconds_of(call: Awaitable[object]) -> float:
@@ -70,7 +70,7 @@ async def bulks(client: AsyncClient, docs: AsyncCollection[Document]) -> None:
     cpu_us = cpu_s / BULK_ROUNDS / BULK_DOCUMENTS * 1e6
     print(
         f"bulk_write   {BULK_DOCUMENTS / client_s:8.0f} documents/s, {client_s / hand_s:.2f} times the raw request,"
-        f" {cpu_us:.1f} us of processor time each"
+        f" {cpu_us:.1f} us of CPU time each"
     )
 
 

@@ -42,4 +42,4 @@ async def test_a_node_whose_connection_fails_at_once_has_no_pulse() -> None:
     async with running(ScriptedServer(found)) as (url,):
         pool = Pool(NodeState("127.0.0.1", int(url.rpartition(":")[2]), is_tls=False), ClientOptions(), loop)
         with no_descriptors_left():
-            assert not await HealthProbe(loop).is_felt(pool, None, 10)
+            assert not await HealthProbe(loop).is_ready(pool, None, 10)

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from raftdoc.client import errors
 from raftdoc.client.checkout import GRACE_S
 from raftdoc.client.client import AsyncClient
-from raftdoc.client.health_probe import QUESTION_TIMEOUT_S
+from raftdoc.client.health_probe import PROBE_TIMEOUT_S
 from raftdoc.client.hedging import patience_s
 from raftdoc.client.options import CallOptions, ClientOptions
 from tests.client.virtual import Cluster, Health, Node, until
@@ -30,7 +30,7 @@ async def check_at_rest(client: AsyncClient) -> None:
     """Check that no connection is held once the questions about nodes have ended too."""
     assert client._topology is not None
     pools = client._topology._pools.values()
-    await until(lambda: all(pool.node.in_flight == 0 for pool in pools), QUESTION_TIMEOUT_S + GRACE_S)
+    await until(lambda: all(pool.node.in_flight == 0 for pool in pools), PROBE_TIMEOUT_S + GRACE_S)
     assert [(pool.node.in_flight, pool._open_count) for pool in pools] == [(0, len(pool._resting)) for pool in pools]
 
 

@@ -110,7 +110,7 @@ async def test_each_long_outage_of_a_watch_is_logged_once(
         [HEAD, chunk(insert(3))],
     )
     await read(script, 3, lambda docs: docs.watch())
-    assert caplog.text.count("cannot go on, and keeps trying") == count
+    assert caplog.text.count("cannot continue, and keeps trying") == count
 
 
 async def test_what_a_watch_is_asked_for_is_asked_again_each_time() -> None:

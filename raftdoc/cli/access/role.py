@@ -33,7 +33,9 @@ def add_parser(commands: Subparsers) -> None:
     add = add_action(parsers, "add", _add, "create or change a role", ADD_DESCRIPTION)
     add_action(parsers, "list", _list, "list the roles", "Needs the right to administrate the cluster.")
     show = add_action(parsers, "show", _show, "show a role as JSON", "Needs the right to administrate the cluster.")
-    drop = add_action(parsers, "drop", _drop, "delete a role", "The cluster refuses this while somebody has the role.")
+    drop = add_action(
+        parsers, "drop", _drop, "delete a role", "The cluster refuses this while a user or a token has the role."
+    )
     for each in (add, show, drop):
         each.add_argument("name", metavar="NAME")
     add_grants(add, "a right; can be repeated")

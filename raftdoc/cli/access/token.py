@@ -28,7 +28,7 @@ def add_parser(commands: Subparsers) -> None:
     parsers = add_group(commands, "token", summary="create and delete tokens for programs", description=DESCRIPTION)
     create = add_action(parsers, "create", _create, "create a token", CREATE_DESCRIPTION)
     add_action(parsers, "list", _list, "list the tokens", "Your own, or all if you may administrate the cluster.")
-    drop = add_action(parsers, "drop", _drop, "delete a token", "It lets nobody in any more, and ends its feeds.")
+    drop = add_action(parsers, "drop", _drop, "delete a token", "The cluster no longer accepts it, and ends its feeds.")
     for each in (create, drop):
         each.add_argument("name", metavar="NAME")
     create.add_argument("--role", dest="roles", action="append", metavar="ROLE", help="a role; can be repeated")

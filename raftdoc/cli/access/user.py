@@ -25,8 +25,8 @@ at once.
   raftdoc user add ada --role root            create a user; asks for the password
   raftdoc user add bob --role read@shop       bob may read the database shop
   raftdoc user change bob --role write@shop   give him other roles
-  raftdoc user password bob                   give him a new password; everybody can change his own
-  raftdoc user drop bob                       delete him and his tokens
+  raftdoc user password bob                   set a new password; all users can change their own
+  raftdoc user drop bob                       delete the user and the user's tokens
 
 If nobody knows a password any more, run this on the machine of a node:
   raftdoc user password ada --secret-file /etc/raftdoc/secret
@@ -43,11 +43,11 @@ Exit code 0: the user was created. 1: there is one of this name, or the cluster 
 77: a login or a right is missing.
 """
 CHANGE_DESCRIPTION = f"""\
-The given roles replace all roles of the user, and the given grants all his grants. What is not given stays as it is.
+The given roles replace all roles of the user, and the given grants all grants. What is not given stays as it is.
 
 {ROLES}"""
 PASSWORD_DESCRIPTION = """\
-Asks twice for the new password. All sessions of the user end; his tokens stay valid.
+Asks twice for the new password. All sessions of the user end; the tokens stay valid.
 
 If you may not administrate the cluster, you can only change your own password, and are asked for the old one first.
 """
@@ -60,7 +60,7 @@ def add_parser(commands: Subparsers) -> None:
     listing = add_action(parsers, "list", _list, "list the users", "Needs the right to administrate the cluster.")
     show = add_action(parsers, "show", _show, "show a user as JSON", "Needs the right to administrate the cluster.")
     password = add_action(parsers, "password", _password, "change a password", PASSWORD_DESCRIPTION)
-    drop = add_action(parsers, "drop", _drop, "delete a user with his tokens", "He is locked out at once.")
+    drop = add_action(parsers, "drop", _drop, "delete a user and the user's tokens", "The user is locked out at once.")
     for each in (add, change, show, password, drop):
         each.add_argument("name", metavar="NAME")
     for each in (add, change):
@@ -92,7 +92,7 @@ def _add(arguments: argparse.Namespace) -> int:
     _show_generated(arguments, password)
     if not was_locked:
         print("The cluster is locked now: it answers only users and tokens.")
-        print(f"Go on with: {login_command(arguments, name)}")
+        print(f"Continue with: {login_command(arguments, name)}")
     tell_pending(change.pending)
     return 0
 
@@ -176,7 +176,7 @@ def _password(arguments: argparse.Namespace) -> int:
                     change = himself.change_user(name, password=password)
             else:
                 change = client.change_user(name, password=password)
-    print(f"changed the password of {name}; his sessions have ended. To log in again: {login_command(arguments, name)}")
+    print(f"changed the password of {name}; all sessions have ended. To log in again: {login_command(arguments, name)}")
     _show_generated(arguments, password)
     tell_pending(change.pending)
     return 0

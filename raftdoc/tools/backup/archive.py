@@ -30,9 +30,9 @@ from raftdoc.tools.backup.chains import (
     rivals,
 )
 from raftdoc.tools.backup.manifest import (
-    HOME,
     MANIFEST,
     NAME,
+    PRIMARY,
     ArchiveFault,
     Damaged,
     Locked,
@@ -105,7 +105,7 @@ class Listing(NamedTuple):
             return None
         return (
             f"the newest backup, {last}, has no {MANIFEST} and does not count. It is still being written, or was "
-            "broken off. If this place is a copy, check that the copy is complete"
+            "interrupted. If this destination is a copy, check that the copy is complete"
         )
 
     def ends_in(self, chain: Chain) -> list[Manifest]:
@@ -123,7 +123,9 @@ class Listing(NamedTuple):
             if (each.base_name, each.positions, each.until_ms) == (base, positions, time_ms):
                 return moment_of(self.backups, each)
         chain = chain_to(self.backups, base, positions)
-        return None if chain is None else RestorePoint(chain, time_ms, positions, None if HOME in positions else at_ms)
+        return (
+            None if chain is None else RestorePoint(chain, time_ms, positions, None if PRIMARY in positions else at_ms)
+        )
 
     def lost_near(self, moment: RestorePoint, time_ms: int) -> str | None:
         """Return why a backup cannot be used, if it may be nearer to a time than the point in time that was found."""
@@ -196,7 +198,7 @@ class Archive:
                 if backup.name not in by_name:
                     unusable[backup.name] = (
                         f"{self.database}/{folder} has the backup {backup.name}: give the folder that name, or move it "
-                        "out of this place"
+                        "out of here"
                     )
                     broken.append(backup.name)
                 continue
@@ -241,7 +243,7 @@ class Archive:
         """
         found = self.listing()
         if found.locked is not None:
-            raise Locked(f"{found.locked}, or write backups without a key to another place")
+            raise Locked(f"{found.locked}, or write backups without a key elsewhere")
         chain = newest(found.chains) if found.chains else None
         if chain is not None and chain.backups[0].cuts and found.unread and found.lost_behind(chain) is not None:
             # Safety: the next backup would replace all that follow this chain, without their consistent snapshots.
@@ -292,7 +294,7 @@ class Archive:
             if NAME.fullmatch(name.split("/")[-2]):
                 return Unopened(str(error))
             return Unopened(
-                f"{error}. If its folder was renamed or copied, give it its first name, or move it out of this place"
+                f"{error}. If its folder was renamed or copied, give it its first name, or move it out of here"
             )
         except OSError as error:
             return Unread(f"{name} cannot be read: {error.strerror or error}")
@@ -421,11 +423,11 @@ class Archive:
             yield from self._parsed(backup, file, lines)
 
     def _parsed(self, backup: Manifest, file: StoredFile, lines: Iterable[bytes]) -> Iterator[Record]:
-        places = backup.positions
+        shards = backup.positions
         try:
             for record in map(parse_record, lines):
-                if record.place not in places:
-                    raise ValueError(f"the backup has no shard {record.place[:30]!r}")
+                if record.shard not in shards:
+                    raise ValueError(f"the backup has no shard {record.shard[:30]!r}")
                 yield record
         except (ValueError, KeyError) as error:
             raise BadContents(f"{self._path(backup, file)} holds no record: {error}", backup) from None

@@ -115,9 +115,9 @@ def _follow(backups: Iterable[Manifest]) -> tuple[list[Chain], list[Manifest]]:
                 loose.append(backup)
                 continue
         way = _Way(backup, before, 1 if before is None else before.length + 1)
-        place = backup.base_name, _positions(backup.positions)
-        if place not in ways or way.rank > ways[place].rank:
-            ways[place] = way
+        end = backup.base_name, _positions(backup.positions)
+        if end not in ways or way.rank > ways[end].rank:
+            ways[end] = way
             ends[backup.base_name] = max(ends.get(backup.base_name, way), way, key=lambda each: each.rank)
     return sorted((way.chain() for way in ends.values()), key=lambda chain: chain.from_ms), loose
 
@@ -168,7 +168,7 @@ def rivals(chains: Sequence[Chain]) -> list[str]:
         f"two clusters with the id {one}" if one == other else f"the clusters {one} and {other}"
         for one, other in sorted(names)
     ]
-    return [f"{each} write to one place: give each its own" for each in writers]
+    return [f"{each} write to one destination: give each its own" for each in writers]
 
 
 def _taking_turns(chains: Sequence[Chain]) -> set[tuple[str, ...]]:
@@ -212,10 +212,10 @@ class RestorePoint(NamedTuple):
 
     def has(self, record: Record, backup: Manifest) -> bool:
         """Return whether a record of a backup counts."""
-        return self._reaches(record.place, record.position, record.time_ms, backup)
+        return self._reaches(record.shard, record.position, record.time_ms, backup)
 
-    def _reaches(self, place: str, position: int, time_ms: int, backup: Manifest) -> bool:
-        if position > self.positions[place]:
+    def _reaches(self, shard: str, position: int, time_ms: int, backup: Manifest) -> bool:
+        if position > self.positions[shard]:
             return False
         # The documents of a base are of the point in time at which it was complete, whenever they were written.
         return self.until_ms is None or time_ms <= self.until_ms or time_ms <= backup.from_ms

@@ -55,7 +55,7 @@ def difference(backup: Manifest, totals: Mapping[str, Totals]) -> str | None:
 
 
 def temporary_store(table: str) -> sqlite3.Connection:
-    """Return a database in a temporary file, with one table. It needs no durability: nothing reads it after a failure."""
+    """Return a database in a temporary file, with one table. It need not be durable: a failure discards it."""
     # An empty name is a temporary file, which SQLite deletes.
     store = sqlite3.connect("", isolation_level=None)
     store.execute("PRAGMA journal_mode = OFF")
@@ -177,7 +177,7 @@ class Contents:
                 self._store.execute("DELETE FROM documents WHERE collection = ? AND id = ?", (number, key))
             return
         # Not for a deletion: it can be far ahead of a snapshot, whose documents would then be added one by one.
-        place = number, record.place
+        place = number, record.shard
         self._highest[place] = max(self._highest.get(place, b""), key)
         share = self._share(key, record, record.document)
         self._store.execute(

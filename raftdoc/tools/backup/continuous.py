@@ -18,7 +18,7 @@ from raftdoc.tools.backup.compaction import merge, mergeable, prune
 from raftdoc.tools.backup.manifest import MANIFEST, ArchiveFault, Manifest, Unread
 from raftdoc.tools.backup.new_database import NewDatabase, name_with
 from raftdoc.tools.backup.restore import restore
-from raftdoc.tools.backup.take import Taking
+from raftdoc.tools.backup.take import BackupReader
 from raftdoc.tools.backup.verify import verify
 from raftdoc.tools.backup.writer import time_in
 from raftdoc.tools.progress import Progress
@@ -136,7 +136,7 @@ class ContinuousBackup:
                 # The report of a crash may have replaced the fault that the last writer had found.
                 self._owes_proof |= bool(listing.faults) and not self._has_begun.is_set()
                 if chain is None:
-                    await self._check_place(was_empty=not listing.files)
+                    await self._check_destination(was_empty=not listing.files)
                     self._check_withheld(listing, withheld_ms)
                 self._is_overtaken = chain is not None and listing.lost_behind(chain) is not None
                 verified = self._status.verified_name
@@ -170,7 +170,7 @@ class ContinuousBackup:
             if abs(now_ms - self._withheld_ms) < RETRY_MS:
                 raise Unread(listing.unusable[name])
 
-    async def _check_place(self, *, was_empty: bool = False) -> None:
+    async def _check_destination(self, *, was_empty: bool = False) -> None:
         """Raise ArchiveFault if backups were written, and the destination has none of their files, or had none just
         now.
 
@@ -183,7 +183,7 @@ class ContinuousBackup:
         if was_empty or not await asyncio.to_thread(target.files, f"{database}/"):
             raise ArchiveFault(
                 f"the backups of {database} are gone from {target}, so no new ones are written. If that is a share, "
-                f"mount it again. To begin anew, run `raftdoc backup schedule {database} --off` and set the schedule "
+                f"mount it again. To start over, run `raftdoc backup schedule {database} --off` and set the schedule "
                 "again, or restart `raftdoc backup keep`"
             )
 
@@ -191,7 +191,7 @@ class ContinuousBackup:
         # Both at once: the users may change while the destination is slow.
         access, now_ms = self._access(), _now_ms()
         if access is not None and access is not self._stored_access:
-            await self._check_place()
+            await self._check_destination()
             await asyncio.to_thread(store_access, self._archive.target, access, now_ms)
             self._stored_access = access
 
@@ -232,15 +232,17 @@ class ContinuousBackup:
 
     async def _take_news(self, chain: Chain) -> tuple[Manifest | None, int]:
         """Return the next backup of a chain, if one is needed, and the last point in time that is in the backups."""
-        taking = Taking(self._client, self._archive.database, self._note_read)
+        reader = BackupReader(self._client, self._archive.database, self._note_read)
         if not self._is_overtaken:
-            return await taking.take_news(self._archive.target, chain.backups[-1])
-        backup = await taking.take(self._archive.target, chain.backups[-1])
+            return await reader.take_news(self._archive.target, chain.backups[-1])
+        backup = await reader.take(self._archive.target, chain.backups[-1])
         self._is_overtaken = False
         return backup, backup.until_ms
 
     async def _take_all(self) -> Manifest:
-        return await Taking(self._client, self._archive.database, self._note_read).take(self._archive.target, None)
+        return await BackupReader(self._client, self._archive.database, self._note_read).take(
+            self._archive.target, None
+        )
 
     def _note_read(self, _count: int = 0) -> None:
         self._read_s = time.monotonic()

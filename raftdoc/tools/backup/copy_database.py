@@ -14,10 +14,10 @@ from raftdoc.client.options import CallOptions
 from raftdoc.ids import REVISION_ORDINAL_BITS
 from raftdoc.statemachine.checksum import SEPARATOR
 from raftdoc.tools.backup.chains import digests_of
-from raftdoc.tools.backup.manifest import HOME, have_same_forms, shown_time
+from raftdoc.tools.backup.manifest import PRIMARY, have_same_forms, shown_time
 from raftdoc.tools.backup.new_database import CannotFollow, NewDatabase
 from raftdoc.tools.backup.records import Record
-from raftdoc.tools.backup.take import End, Taking, read_checksums
+from raftdoc.tools.backup.take import BackupReader, End, read_checksums
 from raftdoc.tools.console import complain, counted, tell
 from raftdoc.tools.progress import Progress
 
@@ -108,7 +108,7 @@ async def fill(
         try:
             await follow(copy, ended)
             progress.say("")
-            tell("the copy gets the last changes and is compared. Another Ctrl-C breaks that off")
+            tell("the copy gets the last changes and is compared. Another Ctrl-C interrupts that")
             await copy.make_equal()
         except BaseException:
             progress.say("")
@@ -135,8 +135,8 @@ async def _first_copy(
     An interrupted attempt resumes if the changes since then are still kept. A sharded copy starts again when a
     collection is renamed. An attempt that has all documents is replaced only by a copy of the same database.
     """
-    note, taking = await new.left(), Taking(client, database)
-    state = State(await taking.cluster_id(), database, parts)
+    note, reader = await new.left(), BackupReader(client, database)
+    state = State(await reader.cluster_id(), database, parts)
     left = None
     if note is not None and note.keys() == set(State._fields) and note["token"]:
         found = State(**note)
@@ -150,8 +150,8 @@ async def _first_copy(
         # An attempt that continues has all documents, or has got them in order.
         is_in_order = True
         if left is None:
-            end = await taking.end()
-            is_in_order = HOME not in end.positions
+            end = await reader.end()
+            is_in_order = PRIMARY not in end.positions
             count = max(1, len(end.positions) - 1) if parts is None else parts
             highest = max(end.positions.values())
             await new.create(highest >> REVISION_ORDINAL_BITS, state._asdict(), end.collections, count)
@@ -172,7 +172,7 @@ async def _first_copy(
             if copy.has_all and error.code != COMPACTED:
                 new.refuse_to_replace(f"{database} was created again or restored, or has lost changes")
             reason = error.detail
-        complain(f"{reason}: the copy begins anew")
+        complain(f"{reason}: the copy starts again")
         left = None
 
 
@@ -190,7 +190,7 @@ class Copy:
         self.progress = progress
         self._noted = state
         self._noted_s = time.monotonic()
-        self.taking = self._read_anew()
+        self.reader = self._read_anew()
         self.record_count = 0
         self.document_count = 0
         """The number of documents in the state that was compared last."""
@@ -203,10 +203,10 @@ class Copy:
     def has_all(self) -> bool:
         return self._state.has_all
 
-    def _read_anew(self) -> Taking:
-        taking = Taking(self._client, self._state.database, token=self._state.token)
-        self.new.options_of = taking.options_in_shards if (self._state.parts or 1) > 1 else taking.options_of
-        return taking
+    def _read_anew(self) -> BackupReader:
+        reader = BackupReader(self._client, self._state.database, token=self._state.token)
+        self.new.options_of = reader.options_in_shards if (self._state.parts or 1) > 1 else reader.options_of
+        return reader
 
     async def make_equal(self) -> None:
         """Bring the copy to the state that the database has now, and compare the documents of both.
@@ -216,14 +216,14 @@ class Copy:
         """
         checksums: dict[str, str] = {}
         # It asks only once for the settings of the change log.
-        self.taking = self._read_anew()
+        self.reader = self._read_anew()
 
         async def find_end() -> End:
             nonlocal checksums
-            end = await self.taking.end()
-            answer = await read_checksums(self._client, self._state.database, is_live=True)
-            checksums = answer.member("checksums", dict)
-            return end._replace(state=answer.fields["Raftdoc-Index"])
+            end = await self.reader.end()
+            response = await read_checksums(self._client, self._state.database, is_live=True)
+            checksums = response.member("checksums", dict)
+            return end._replace(state=response.fields["Raftdoc-Index"])
 
         end = await self.take_until(await find_end() if self._state.has_all else None, find_end)
         self.progress.say("comparing")
@@ -244,11 +244,11 @@ class Copy:
         """
         database, options = self._state.database, CallOptions(timeout_s=LAST_LOOK_S, consistency="linearizable")
         try:
-            answer = await self._client.call("GET", f"/v1/dbs/{database}/collections", options, database=database)
+            response = await self._client.call("GET", f"/v1/dbs/{database}/collections", options, database=database)
         except RaftdocError as error:
-            complain(f"the copy is done, but {database} does not tell whether it has changed since: {error.detail}")
+            complain(f"the copy is done, but {database} does not say whether it has changed since: {error.detail}")
             return
-        digests = {info["name"]: info["digest"] for info in answer.member("collections", list)}
+        digests = {info["name"]: info["digest"] for info in response.member("collections", list)}
         if changed := sorted({name for name, _ in digests.items() ^ self._digests.items()}):
             complain(
                 f"the copy may lack changes: {', '.join(changed)} of {database} changed during the last step. "
@@ -256,9 +256,9 @@ class Copy:
             )
 
     async def take_until(self, end: End | None, find_end: Callable[[], Awaitable[End]] | None = None) -> End:
-        """Apply the records of the feed up to an end, and return that end: see `Taking.records_until`."""
+        """Apply the records of the feed up to an end, and return that end: see `BackupReader.records_until`."""
         batch = Batch()
-        async for record in self.taking.records_until(end, find_end):
+        async for record in self.reader.records_until(end, find_end):
             # Everything else may be done twice. So there is a note before a rename, and one behind it.
             is_rename = not isinstance(record, End) and record.operation == RENAME
             if isinstance(record, End) or batch.is_full or is_rename or batch.ends_with_rename:
@@ -283,7 +283,7 @@ class Copy:
             self.progress.show(self.record_count)
         told = [each for each in batch if each.is_of_snapshot]
         last = (told[-1].collection, told[-1].id) if told else self._state.last
-        self._state = self._state._replace(token=self.taking.token, last=None if has_all else last, has_all=has_all)
+        self._state = self._state._replace(token=self.reader.token, last=None if has_all else last, has_all=has_all)
         # The documents of several shards are interleaved, so a note could not say which ones follow it.
         is_in_order = has_all or (bool(batch) and self._is_in_order)
         if is_before_rename or batch.ends_with_rename or (is_in_order and time.monotonic() - self._noted_s >= NOTE_S):
@@ -301,7 +301,7 @@ def _remade(end: End, record: Record) -> End:
 
     They are listed a moment before the checksums are read, which say where the copy ends.
     """
-    if record.position <= end.positions[record.place]:
+    if record.position <= end.positions[record.shard]:
         return end
     named = {each.name: each for each in end.collections}
     collection = named.pop(record.collection, None)
@@ -319,7 +319,7 @@ async def follow(copy: Copy, ended: asyncio.Event) -> None:
     is_built, is_told = True, False
     while not ended.is_set():
         count = copy.record_count
-        end = await copy.take_until(await copy.taking.end(known))
+        end = await copy.take_until(await copy.reader.end(known))
         if known is None or not have_same_forms(known.collections, end.collections) or copy.new.has_lifted:
             await copy.new.align(end.collections)
             is_built = False

@@ -14,7 +14,7 @@ from raftdoc.tools.backup.target import Folder, Target
 URL: Final = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*://")
 
 
-def open_destination(place: str, key_file: Path | None = None, *, is_new: bool = False) -> Target:
+def open_destination(destination: str, key_file: Path | None = None, *, is_new: bool = False) -> Target:
     """Return the target for a folder or an object store. `is_new` creates a missing folder.
 
     Raises:
@@ -24,16 +24,16 @@ def open_destination(place: str, key_file: Path | None = None, *, is_new: bool =
     from raftdoc.tools.backup.stores import SCHEMES, ObjectStore
 
     target: Target
-    if place.startswith(SCHEMES):
-        target = ObjectStore(place)
-    elif URL.match(place):
-        scheme = place.partition(":")[0]
+    if destination.startswith(SCHEMES):
+        target = ObjectStore(destination)
+    elif URL.match(destination):
+        scheme = destination.partition(":")[0]
         raise InvalidRequest(f"the place must be {PLACES}, not {scheme}://")
-    elif is_new and (not place or place.startswith(tuple(f"{store}:" for store in STORES))):
+    elif is_new and (not destination or destination.startswith(tuple(f"{store}:" for store in STORES))):
         # A script has an unset variable, or has taken the URL for a path, which loses a slash.
-        raise InvalidRequest(f"the place must be {PLACES}, not {place!r}")
+        raise InvalidRequest(f"the place must be {PLACES}, not {destination!r}")
     else:
-        folder = Path(place)
+        folder = Path(destination)
         if is_new:
             make_folder(folder)
         elif not folder.is_dir():

@@ -44,7 +44,7 @@ class Sealed:
         if not data.startswith(MAGIC):
             raise Undecrypted(
                 f"{name} is not encrypted, or is damaged. To read a backup without encryption, leave out --key-file. "
-                "If this place is for encrypted backups, move it out"
+                "If this destination is for encrypted backups, move it out"
             )
         nonce, sealed = data[len(MAGIC) :][:NONCE_BYTES], data[len(MAGIC) + NONCE_BYTES :]
         try:

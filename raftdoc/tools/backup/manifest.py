@@ -18,9 +18,9 @@ FORMAT: Final = 1
 MANIFEST: Final = "manifest.json"
 NAME: Final = re.compile(r"\d{8}T\d{9}Z-[0-9a-f]{6}-(base|more)")
 """The pattern of the name of a backup's folder."""
-HOME: Final = "home"
+PRIMARY: Final = "home"
 WHOLE: Final = "0"
-"""The `Record.place` of a database without shards."""
+"""The `Record.shard` of a database without shards."""
 TIME_STOP_MS: Final = 253_402_300_800_000
 """The year 10000, which has no date in Python."""
 COLLECTION_ID_STOP: Final = 1 << 32
@@ -105,7 +105,7 @@ class ConsistentSnapshot(NamedTuple):
 
     time_ms: int
     positions: dict[str, int]
-    """By shard: see `Record.place`."""
+    """By shard: see `Record.shard`."""
 
 
 class Manifest(NamedTuple):
@@ -172,7 +172,7 @@ class Manifest(NamedTuple):
     @property
     def start(self) -> dict[str, int]:
         """The position in each shard behind which it has what changed."""
-        return self.behind or {HOME if self.cuts else WHOLE: self.after}
+        return self.behind or {PRIMARY if self.cuts else WHOLE: self.after}
 
     @property
     def base_name(self) -> str:
@@ -272,7 +272,7 @@ def _check(manifest: Manifest) -> None:
     if manifest.base is None and manifest.cuts and manifest.cuts[0].time_ms > manifest.from_ms:
         raise ValueError("a full backup must not begin before its first consistent snapshot")
     shards = manifest.positions.keys()
-    if WHOLE not in shards or (manifest.cuts and HOME not in shards):
+    if WHOLE not in shards or (manifest.cuts and PRIMARY not in shards):
         raise ValueError("the position of a shard is missing")
     starts_alike = manifest.base is None or manifest.start.keys() == shards
     if not starts_alike or any(cut.positions.keys() != shards for cut in manifest.cuts):

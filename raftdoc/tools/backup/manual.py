@@ -17,7 +17,7 @@ from raftdoc.tools.backup.maintenance import ways_around
 from raftdoc.tools.backup.manifest import Manifest, shown_time
 from raftdoc.tools.backup.new_database import NewDatabase
 from raftdoc.tools.backup.restore import Restored, newest_of, put_back, restore, tell_of_doubts
-from raftdoc.tools.backup.take import Taking
+from raftdoc.tools.backup.take import BackupReader
 from raftdoc.tools.console import EXIT_BAD_NEWS, complain, counted, show
 from raftdoc.tools.progress import Progress
 
@@ -31,7 +31,7 @@ def create_backup(connect: Connect, archive: Archive, *, is_full: bool) -> int:
     follows = None if is_full or chain is None else chain.backups[-1]
     with Progress("records") as progress:
         # Where a shard has no leader, this takes until it has one.
-        progress.say("waiting for the state of all parts")
+        progress.say("waiting for the state of all shards")
         backup = asyncio.run(_take(connect, archive, listing.backups, follows, progress.show))
         if chain is not None and backup.base is not None and not archive.has(chain):
             complain("the backups that this one follows were deleted meanwhile: all documents are read again")
@@ -52,7 +52,7 @@ async def _take(
     """Write the next backup of a database, beside the `others` that are there."""
     async with connect() as client:
         try:
-            return await Taking(client, archive.database, on_progress, manual_beside=others).take(
+            return await BackupReader(client, archive.database, on_progress, manual_beside=others).take(
                 archive.target, follows
             )
         except RaftdocError as error:
@@ -60,7 +60,9 @@ async def _take(
             if error.code not in ({"compacted"} if follows is None else NEW_BASE):
                 raise
             complain(f"{error.detail}: all documents are read again")
-            return await Taking(client, archive.database, on_progress, manual_beside=others).take(archive.target, None)
+            return await BackupReader(client, archive.database, on_progress, manual_beside=others).take(
+                archive.target, None
+            )
 
 
 def restore_backup(
@@ -78,7 +80,7 @@ def restore_backup(
         return EXIT_BAD_NEWS
     moment = shown_time(restored.time_ms)
     show(f"{name}: {counted(restored.document_count, 'document')}, as {archive.database} was at {moment}")
-    show("what idempotency keys did is not known here, and feeds have to begin anew")
+    show("the outcomes of idempotency keys are not restored, and feeds have to start again")
     show(f"no backups of {name} are scheduled yet: raftdoc backup schedule {name} PLACE --keep TIME")
     return 0
 
@@ -118,7 +120,7 @@ def _restore_documents(connect: Connect, archive: Archive, at_ms: int | None, on
                     await put_back(client, archive.database, record)
                 except (RaftdocError, asyncio.CancelledError, KeyboardInterrupt) as error:
                     if not isinstance(error, RaftdocError) or error.outcome != "not_applied":
-                        complain(f"{name} may have been written: its request was under way")
+                        complain(f"{name} may have been written: its request was in flight")
                     raise
                 written.append(name)
 

@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple, NoReturn, Self
 
 import orjson
 
-from raftdoc.client.call import NDJSON, Answer
+from raftdoc.client.call import NDJSON, Response
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import (
     AccessDenied,
@@ -107,14 +107,14 @@ class NewDatabase:
         """The attempt that had the database when this one last heard of it. Each write names it. None: not known."""
         self._last_note: Mapping[str, Any] | None = None
         """What `left` has found, or what this attempt has noted since."""
-        self._under_way: set[asyncio.Task[None]] = set()
+        self._in_flight: set[asyncio.Task[None]] = set()
         """Documents that are being created."""
         self.options_of: Callable[[str], Awaitable[Mapping[str, Any]]] | None = None
         """Returns the options of a collection in the database that is copied. None: `create` is given all collections.
         """
         self._made: set[str] = set()
         """The collections that are known to be there."""
-        self._not_spread: set[str] = set()
+        self._unsharded: set[str] = set()
         """The collections that are `whole` only here, for their unique indexes."""
         self._may_have_name = False
         """The rename was sent."""
@@ -130,7 +130,7 @@ class NewDatabase:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        left, self._under_way = self._under_way, set()
+        left, self._in_flight = self._in_flight, set()
         for task in left:
             task.cancel()
         # One may still fail. Its error is retrieved, or asyncio would print it.
@@ -147,8 +147,8 @@ class NewDatabase:
             raise Conflict(f"there is a database {self.name}: choose another name for the new one")
         self._holder = NO_ATTEMPT
         with suppress(NotFound), self._naming_roles():
-            answer = await self._client.call("GET", self._path, self._options)
-            info = answer.object()
+            response = await self._client.call("GET", self._path, self._options)
+            info = response.object()
             self._created_ms = info.get("created_ms")
             self._has_shards = info["options"].get("parts", 1) > 1
             note: dict[str, Any] | None = info["options"].get("restoring")
@@ -197,7 +197,7 @@ class NewDatabase:
         raise ArchiveFault(
             f"{self.stored_name} is a copy with all documents, and may be the only one that is left. It stays as it "
             f"is, because {reason}. To use it, send POST {self._path}/rename with "
-            f'{{"to": "{self.name}"}} and the header {": ".join(RESTORING)}. To begin anew, delete it'
+            f'{{"to": "{self.name}"}} and the header {": ".join(RESTORING)}. To start over, delete it'
         )
 
     async def create(
@@ -217,7 +217,7 @@ class NewDatabase:
         await self._send_note({}, above=str(index + 1))
         self._created_ms, self._has_shards = created_ms, parts > 1
         self._made.clear()
-        self._not_spread.clear()
+        self._unsharded.clear()
         for collection in collections:
             await self._make_like(collection)
         await self._send_note(note)
@@ -226,7 +226,7 @@ class NewDatabase:
         """Create a collection, if it is not there. With shards, only a `whole` one can have a unique index."""
         is_whole = self._has_shards and needs_whole(collection.indexes)
         if is_whole and not collection.options.get("whole"):
-            self._not_spread.add(collection.name)
+            self._unsharded.add(collection.name)
         await self._make(collection.name, {"whole": True} if is_whole else collection.options)
 
     async def _make(self, collection: str, options: Mapping[str, Any]) -> None:
@@ -272,7 +272,7 @@ class NewDatabase:
                 self._give_way()
 
     def _give_way(self) -> NoReturn:
-        raise ArchiveFault(f"somebody else restores or copies a database as {self.name}: this command ends")
+        raise ArchiveFault(f"another command restores or copies a database as {self.name}: this command ends")
 
     async def publish(self) -> None:
         """Give the database its name.
@@ -291,10 +291,10 @@ class NewDatabase:
             self._give_way()
         self.stored_name = self.name
         self._path = f"/v1/dbs/{self.name}"
-        if self._not_spread:
+        if self._unsharded:
             complain(
-                f"not spread over the parts of {self.name}, but in one group, because of a unique index: "
-                f"{', '.join(sorted(self._not_spread))}"
+                f"not distributed over the shards of {self.name}, but in one group, because of a unique index: "
+                f"{', '.join(sorted(self._unsharded))}"
             )
 
     async def give_up(self) -> None:
@@ -312,14 +312,14 @@ class NewDatabase:
             for collection, chosen in groupby(records[start : start + CREATED_AT_ONCE], key=attrgetter("collection")):
                 await self._make_before_documents(collection)
                 await self.settle(BATCHES_IN_FLIGHT - 1)
-                self._under_way.add(asyncio.create_task(self._create(collection, list(chosen))))
+                self._in_flight.add(asyncio.create_task(self._create(collection, list(chosen))))
 
     async def _create(self, collection: str, records: list[Record]) -> None:
         body = b"".join([record.document + b"\n" for record in records if record.document is not None])
         with naming_too_large(collection, records):
-            answer = await self._send_call("POST", f"/collections/{collection}/docs", body, media=NDJSON)
+            response = await self._send_call("POST", f"/collections/{collection}/docs", body, media=NDJSON)
         there = []
-        for record, text in zip(records, answer.splitlines(), strict=True):
+        for record, text in zip(records, response.splitlines(), strict=True):
             if b'"error":' not in text or "error" not in (line := orjson.loads(text)):
                 continue
             if line["error"]["code"] != DuplicateKey.code and line["status"] not in PASSING:
@@ -331,8 +331,8 @@ class NewDatabase:
 
     async def settle(self, left: int = 0) -> None:
         """Wait until all documents are stored, or until no more than `left` requests are in flight."""
-        while len(self._under_way) > left:
-            done, self._under_way = await asyncio.wait(self._under_way, return_when=asyncio.FIRST_COMPLETED)
+        while len(self._in_flight) > left:
+            done, self._in_flight = await asyncio.wait(self._in_flight, return_when=asyncio.FIRST_COMPLETED)
             # It retrieves the errors of all, and raises the first.
             await asyncio.gather(*done)
 
@@ -424,10 +424,10 @@ class NewDatabase:
         body = b"".join([bulk_line(record) for record in records])
         path = f"/collections/{collection}/bulk?ordered=false"
         with naming_too_large(collection, records):
-            answer = await self._send_call("POST", path, body, media=NDJSON)
+            response = await self._send_call("POST", path, body, media=NDJSON)
         return [
             (record, line)
-            for record, line in zip(records, map(orjson.loads, answer.splitlines()), strict=True)
+            for record, line in zip(records, map(orjson.loads, response.splitlines()), strict=True)
             if line["status"] >= HTTPStatus.BAD_REQUEST and line["error"]["code"] != "document_not_found"
         ]
 
@@ -444,16 +444,16 @@ class NewDatabase:
                 await self._drop(name)
         key = id_key(check_id(id))
         deletion = Record(
-            "delete", collection, id, time_ms=0, place="", position=0, revision=0, document=None, line=b""
+            "delete", collection, id, time_ms=0, shard="", position=0, revision=0, document=None, line=b""
         )
         is_more = collection in names
         while is_more:
             body = orjson.dumps({"sort": {"_id": -1}, "projection": {"_id": 1}, "limit": CREATED_AT_ONCE})
             path = f"{self._path}/collections/{collection}/query"
-            answer = await self._client.call(
+            response = await self._client.call(
                 "POST", path, self._options, body=body, database=self.stored_name, conditions=[RESTORING]
             )
-            last = [document["_id"] for document in answer.member("documents", list)]
+            last = [document["_id"] for document in response.member("documents", list)]
             behind = [deletion._replace(id=each) for each in last if id_key(check_id(each)) > key]
             if behind:
                 _check(await self._write(collection, behind))
@@ -487,7 +487,7 @@ class NewDatabase:
         except Conflict as error:
             if error.code != ONE_PART_ONLY:
                 raise
-            detail = f"{collection} was renamed to {to}, which a copy with several parts cannot follow"
+            detail = f"{collection} was renamed to {to}, which a copy with several shards cannot follow"
             raise CannotFollow(detail) from None
 
     # The end ----------------------------------------------------------------------------------------
@@ -570,7 +570,7 @@ class NewDatabase:
             except Conflict as error:
                 if error.code != ONE_PART_ONLY:
                     raise
-                detail = f"{collection.name} has got a unique index, which a copy with several parts cannot have"
+                detail = f"{collection.name} has got a unique index, which a copy with several shards cannot have"
                 raise CannotFollow(detail) from None
         self.has_lifted = False
         return differing
@@ -590,10 +590,10 @@ class NewDatabase:
 
     async def _indexes(self, collection: str) -> list[dict[str, Any]]:
         path = f"{self._path}/collections/{collection}/indexes"
-        answer = await self._read(path)
-        return answer.member("indexes", list)
+        response = await self._read(path)
+        return response.member("indexes", list)
 
-    async def _read(self, path: str) -> Answer:
+    async def _read(self, path: str) -> Response:
         """Ask the leader of the database first: a node that does not reach it keeps a read until its deadline."""
         return await self._client.call("GET", path, self._options, database=self.stored_name, conditions=[RESTORING])
 
@@ -608,7 +608,9 @@ class NewDatabase:
         terms: dict[str, Any] = {"is_write": True, "key": None, "is_repeatable": True, "conditions": [fence]}
         terms["database"] = self.stored_name
         try:
-            answer = await self._client.call(method, self._path + path, self._options, body=body, media=media, **terms)
+            response = await self._client.call(
+                method, self._path + path, self._options, body=body, media=media, **terms
+            )
         except NotFound as error:
             await self._explain(error.code)
             raise
@@ -618,7 +620,7 @@ class NewDatabase:
             refusal = error_of_problem(error.status, error.problem)
             await self._explain(refusal.code)
             raise refusal from None
-        return answer.body
+        return response.body
 
 
 def _check(refused: Sequence[tuple[Record, Mapping[str, Any]]]) -> None:

@@ -31,7 +31,7 @@ class Record(NamedTuple):
     collection: str
     id: Any
     time_ms: int
-    place: str
+    shard: str
     """The shard that sent it: `home` for the primary shard, or the first hash of the shard. Without shards it is 0."""
     position: int
     """The position in the history of that shard."""
@@ -88,13 +88,13 @@ def parse_record(line: bytes) -> Record:
 
 def _record_of(line: bytes) -> Record:
     members, document = _cut(line)
-    place, _, position = members["at"].partition(":")
+    shard, _, position = members["at"].partition(":")
     return Record(
         members["op"],
         members.get("collection", ""),
         members.get("_id"),
         members.get("time_ms", 0),
-        place,
+        shard,
         int(position),
         int(members.get("etag", '"0"').strip('"'), 16),
         document,

@@ -138,8 +138,8 @@ async def restore(
     elif not is_drill:
         # That attempt may be long ago, and a user who asks for the last point in time does not expect an earlier one.
         complain(
-            f"the restore that was broken off goes on, with {archive.database} as it was at "
-            f"{shown_time(goal.time_ms)}: to begin anew, delete {new.stored_name}"
+            f"the interrupted restore resumes, with {archive.database} as it was at "
+            f"{shown_time(goal.time_ms)}: to start over, delete {new.stored_name}"
         )
     async with new:
         totals = await _fill(archive, moment, goal, new, progress, is_drill=is_drill)
@@ -233,13 +233,13 @@ async def _fill(
                     totals.setdefault(record.collection, Checksum()).add(record.document)
                     digests.add(record, record.document)
                 if not is_base:
-                    documents = [record for record in documents if record.position < goal.changes[record.place]]
+                    documents = [record for record in documents if record.position < goal.changes[record.shard]]
                 if not is_base or files > goal.files:
                     await new.add(documents)
                 count += len(batch)
                 if not is_base:
                     # An earlier attempt may have come further.
-                    reached |= {each.place: min(reached[each.place], each.position) for each in batch}
+                    reached |= {each.shard: min(reached[each.shard], each.position) for each in batch}
                 progress.show(count, bytes_done / byte_count)
             bytes_done += file.byte_count
             goal = goal._replace(files=max(goal.files, files), changes=reached)
@@ -265,20 +265,20 @@ def newest_of(backups: Iterable[tuple[Manifest, Iterator[Record]]], names: Seque
 
     An id is text, or the JSON of another one where no document has the text as its id.
     """
-    places: dict[str, list[tuple[str, bytes]]] = {}
+    addresses: dict[str, list[tuple[str, bytes]]] = {}
     for name in names:
         collection, _, id = name.partition("/")
-        places[name] = [(collection, id_key(id))]
+        addresses[name] = [(collection, id_key(id))]
         with suppress(ValueError, InvalidId):
-            places[name].append((collection, id_key(check_id(orjson.loads(id)))))
-    wanted = {key for found in places.values() for _, key in found}
+            addresses[name].append((collection, id_key(check_id(orjson.loads(id)))))
+    wanted = {key for found in addresses.values() for _, key in found}
     # In all collections, because another one may get the name later.
     newest: dict[tuple[str, bytes], Record] = {}
     for _, records in backups:
         for record in records:
             if record.operation in ("drop", "rename"):
-                gone = [place for place in newest if place[0] == record.collection]
-                moved = {(record.to, place[1]): newest.pop(place) for place in gone}
+                gone = [address for address in newest if address[0] == record.collection]
+                moved = {(record.to, address[1]): newest.pop(address) for address in gone}
                 if record.operation == "rename":
                     newest |= moved
             elif (key := id_key(record.id)) not in wanted:
@@ -288,8 +288,8 @@ def newest_of(backups: Iterable[tuple[Manifest, Iterator[Record]]], names: Seque
             else:
                 newest[record.collection, key] = record
     return {
-        name: next((newest[place]._replace(collection=place[0]) for place in found if place in newest), None)
-        for name, found in places.items()
+        name: next((newest[address]._replace(collection=address[0]) for address in found if address in newest), None)
+        for name, found in addresses.items()
     }
 
 
@@ -299,9 +299,9 @@ async def put_back(client: AsyncClient, database: str, record: Record) -> None:
     options = CallOptions(timeout_s=WRITE_TIMEOUT_S)
     path = f"/v1/dbs/{database}/collections/{record.collection}/bulk"
     with naming_too_large(record.collection, [record]):
-        answer = await client.call(
+        response = await client.call(
             "POST", path, options, body=bulk_line(record), media=NDJSON, is_write=True, database=database
         )
-    line = orjson.loads(answer.body)
+    line = orjson.loads(response.body)
     if line["status"] >= HTTPStatus.BAD_REQUEST:
         raise ArchiveFault(f"document {line['_id']} of {record.collection}: {line['error']['detail']}")

@@ -37,7 +37,7 @@ def show_schedules(client: Client, database: str | None) -> int:
 
 
 def _first_news(client: Client, begun: dict[str, Any]) -> dict[str, Any]:
-    """Return a schedule when its backups work or fail, or after some seconds. Only the nodes can try the destination."""
+    """Return a schedule when its backups work or fail, or after some seconds. Only nodes can try the destination."""
     backup = begun
     # The schedule is set, also if the cluster does not say more.
     with suppress(RaftdocError):
@@ -51,7 +51,7 @@ def _first_news(client: Client, begun: dict[str, Any]) -> dict[str, Any]:
     return backup
 
 
-def _tell_start(backup: dict[str, Any], place: str) -> int:
+def _tell_start(backup: dict[str, Any], destination: str) -> int:
     database = backup["database"]
     if backup["fault"]:
         complain(
@@ -59,7 +59,7 @@ def _tell_start(backup: dict[str, Any], place: str) -> int:
             "the cluster tries again by itself: `raftdoc backup schedule` shows when they work",
         )
         return EXIT_BAD_NEWS
-    show(f"{database}: the cluster writes backups to {place}")
+    show(f"{database}: the cluster writes backups to {destination}")
     if not backup["until_ms"]:
         show("the first one is not complete yet: `raftdoc backup schedule` shows how far they have come")
     return 0

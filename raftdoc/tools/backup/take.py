@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 import orjson
 
 import raftdoc
-from raftdoc.client.call import Answer
+from raftdoc.client.call import Response
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import InvalidRequest, NotFound, RaftdocError, TimedOut, error_of_problem, missing_is_answer
 from raftdoc.client.options import CallOptions, indexes_of_documents
@@ -23,7 +23,7 @@ from raftdoc.query.validation.rules import SPREADING, needs_whole
 from raftdoc.tools.backup.archive import Archive, Listing
 from raftdoc.tools.backup.chains import digests_of, earliest_end_behind, manual_end, rank_of_base
 from raftdoc.tools.backup.manifest import (
-    HOME,
+    PRIMARY,
     WHOLE,
     ConsistentSnapshot,
     Manifest,
@@ -70,7 +70,7 @@ class End(NamedTuple):
     state: str
     """Its `Raftdoc-Index`."""
     positions: dict[str, int]
-    """The last position in each shard: see `Record.place`."""
+    """The last position in each shard: see `Record.shard`."""
     time_ms: int
     collections: tuple[StoredCollection, ...]
     changes: dict[str, Any] | None = None
@@ -79,10 +79,10 @@ class End(NamedTuple):
     @property
     def position(self) -> int:
         """The position that distinguishes this end from others."""
-        return self.positions[HOME if HOME in self.positions else WHOLE]
+        return self.positions[PRIMARY if PRIMARY in self.positions else WHOLE]
 
 
-async def read_checksums(client: AsyncClient, database: str, *, is_live: bool = False) -> Answer:
+async def read_checksums(client: AsyncClient, database: str, *, is_live: bool = False) -> Response:
     """Return the response with the checksums of a database, which may be one that is being restored.
 
     `is_live`: it is written to, so the checksums of all shards come from a consistent snapshot.
@@ -132,11 +132,11 @@ def _now_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-def _date_of(answer: Answer) -> int:
-    return int(parsedate_to_datetime(answer.fields["Date"]).timestamp() * 1000)
+def _date_of(response: Response) -> int:
+    return int(parsedate_to_datetime(response.fields["Date"]).timestamp() * 1000)
 
 
-def _time_of(answer: Answer, asked_ms: int) -> int:
+def _time_of(response: Response, asked_ms: int) -> int:
     """Return the time of the state in a response that has just come. `asked_ms` is by the clock of this machine.
 
     The `Date` of the response names only the second, and a busy node sets it late. It must not stand for the state: a
@@ -146,7 +146,7 @@ def _time_of(answer: Answer, asked_ms: int) -> int:
     Safety: the state can be much older than the response, which may have waited for a link between nodes. It is only
     sure to have what was written before the question. Later records move the end of a backup by their own times.
     """
-    date_ms = _date_of(answer)
+    date_ms = _date_of(response)
     fits = date_ms <= _now_ms() and asked_ms < date_ms + 2 * SECOND_MS
     return asked_ms if fits else date_ms + SECOND_MS
 
@@ -164,7 +164,7 @@ def _has_gone_back(end: End, backup: Manifest) -> bool:
     return any(position < backup.positions.get(part, 0) for part, position in end.positions.items())
 
 
-class Taking:
+class BackupReader:
     """Reads the documents and the changes of a database from its feed."""
 
     def __init__(
@@ -189,7 +189,7 @@ class Taking:
         self._is_chosen = False
         self.token = token
         """The feed resumes after this token."""
-        self._places: dict[str, str] = {}
+        self._shards: dict[str, str] = {}
         self._created_ms = 0
         """When the database was created; known once its shards are."""
         self._origin = ""
@@ -288,7 +288,7 @@ class Taking:
         until_ms = max(last_ms, end.time_ms, 0 if follows is None else earliest_end_behind(follows))
         if self._manual_beside is not None:
             until_ms = manual_end(until_ms, self._manual_beside)
-        cuts = (ConsistentSnapshot(until_ms, end.positions),) if HOME in end.positions else ()
+        cuts = (ConsistentSnapshot(until_ms, end.positions),) if PRIMARY in end.positions else ()
         cluster = await self.cluster_id()
         if follows is None:
             assert earlier is not None
@@ -427,7 +427,7 @@ class Taking:
                 problem = orjson.loads(lines[-1])["$error"]
                 raise error_of_problem(int(problem["status"]), problem)
 
-    async def _get(self, path: str, options: CallOptions) -> Answer:
+    async def _get(self, path: str, options: CallOptions) -> Response:
         """Ask the leader of the database first: a node that is behind keeps a read until its deadline."""
         return await self._client.call("GET", path, options, database=self._database)
 
@@ -461,7 +461,7 @@ class Taking:
                 # It was dropped since it was listed. In a later state it is not there any more.
         return await self._end(known)
 
-    async def _state(self) -> tuple[Answer, int]:
+    async def _state(self) -> tuple[Response, int]:
         """Return the list of collections, and the time of the question.
 
         Ask once more after a slow response: it may have schemas and indexes that are later than the request, and no
@@ -469,19 +469,19 @@ class Taking:
         """
         for _ in range(2):
             asked_ms = _now_ms()
-            answer = await self._get(f"{self._path}/collections", self._options_of_end)
+            response = await self._get(f"{self._path}/collections", self._options_of_end)
             answered_ms = _now_ms()
             if answered_ms - asked_ms <= SECOND_MS:
-                return answer, _time_of(answer, asked_ms)
+                return response, _time_of(response, asked_ms)
         # Only a quick response shows whether the clock of this machine fits. This one waits for no other node.
         quick = await self._get("/livez", self._options)
-        return answer, _time_of(quick, answered_ms) - (answered_ms - asked_ms)
+        return response, _time_of(quick, answered_ms) - (answered_ms - asked_ms)
 
     async def _end(self, known: Manifest | End | None) -> End:
-        answer, time_ms = await self._state()
-        positions = await self.positions_of(answer)
-        found = orjson.loads(answer.body)["collections"]
-        state, digests = answer.fields["Raftdoc-Index"], [(info["id"], info["digest"]) for info in found]
+        response, time_ms = await self._state()
+        positions = await self.positions_of(response)
+        found = orjson.loads(response.body)["collections"]
+        state, digests = response.fields["Raftdoc-Index"], [(info["id"], info["digest"]) for info in found]
         if known is not None and (known.positions, [(each.id, each.digest) for each in known.collections]) == (
             positions,
             digests,
@@ -492,7 +492,7 @@ class Taking:
         stored = await self._stored(by_age[:YOUNG_COLLECTIONS]) | await self._stored(by_age[YOUNG_COLLECTIONS:])
         # No record reports a new collection.
         created = [each.created_ms for each in stored.values()]
-        time_ms = max(time_ms, min(max(created, default=0), _date_of(answer)))
+        time_ms = max(time_ms, min(max(created, default=0), _date_of(response)))
         shared = SharedCollections(() if known is None else known.collections)
         return End(state, positions, time_ms, shared.share(stored[info["name"]] for info in found), self._changes)
 
@@ -509,19 +509,19 @@ class Taking:
 
     async def _check_names(self, collections: list[StoredCollection]) -> None:
         """Raise NotFound if another collection has taken one of these names: the indexes may be that one's."""
-        answer = await self._get(f"{self._path}/collections", self._options)
-        ids = {info["name"]: info["id"] for info in answer.member("collections", list)}
+        response = await self._get(f"{self._path}/collections", self._options)
+        ids = {info["name"]: info["id"] for info in response.member("collections", list)}
         for each in collections:
             if ids.get(each.name, each.id) != each.id:
                 raise NotFound(f"{each.name} was replaced while its indexes were read", code="collection_not_found")
 
-    async def positions_of(self, answer: Answer) -> dict[str, int]:
+    async def positions_of(self, response: Response) -> dict[str, int]:
         """Return the last position of each shard in the state that a response is of.
 
         Raises:
             InvalidRequest: `database_replaced`: the response is of another database than the earlier ones.
         """
-        if not self._places:
+        if not self._shards:
             info = await self._whole_info()
             self._created_ms = info["created_ms"]
             self._origin = f"{info['group']}:{self._created_ms}"
@@ -529,26 +529,26 @@ class Taking:
             # Without `always`, readers have switched it on, and will again.
             self._changes = {name: changes[name] for name in ("keep", "old")} if changes and changes["always"] else None
             parts = [part["group"] for part in info.get("parts", ())]
-            places = [HOME, *[str(span.lo) for span in spans(len(parts))]] if parts else [WHOLE]
-            self._places = dict(zip(map(str, [info["group"], *parts]), places, strict=True))
-        indexes = indexes_of_documents(answer.fields["Raftdoc-Index"]).items()
-        if any(group not in self._places for group, _ in indexes):
+            shards = [PRIMARY, *[str(span.lo) for span in spans(len(parts))]] if parts else [WHOLE]
+            self._shards = dict(zip(map(str, [info["group"], *parts]), shards, strict=True))
+        indexes = indexes_of_documents(response.fields["Raftdoc-Index"]).items()
+        if any(group not in self._shards for group, _ in indexes):
             raise InvalidRequest(f"another database has got the name {self._database}", code="database_replaced")
-        return {self._places[group]: ((int(index) + 1) << REVISION_ORDINAL_BITS) - 1 for group, index in indexes}
+        return {self._shards[group]: ((int(index) + 1) << REVISION_ORDINAL_BITS) - 1 for group, index in indexes}
 
     async def _whole_info(self) -> dict[str, Any]:
         """Return what the database is. A node leaves `changes` out after a second: a restore would lose them."""
         node = None
         for attempt in range(INFOS_MAX):
-            answer = await self._client.call("GET", self._path, self._options, database=self._database, node=node)
-            info = answer.object()
+            response = await self._client.call("GET", self._path, self._options, database=self._database, node=node)
+            info = response.object()
             if "changes" in info:
                 return info
             # This node may not reach the leader of the database, so the replicas take turns.
             if replicas := info.get("replicas"):
                 node = replicas[attempt % len(replicas)]
         # The documents matter more.
-        complain(f"{self._database} is too slow to tell the settings of its change log: they are left out")
+        complain(f"{self._database} is too slow to report the settings of its change log: they are left out")
         return info
 
     async def cluster_id(self) -> str:
@@ -557,8 +557,8 @@ class Taking:
     async def options_of(self, collection: str) -> dict[str, Any]:
         """Return the options of the collection that has a name where the feed is; none if it is gone."""
         with missing_is_answer("collection_not_found"):
-            answer = await self._get(f"{self._path}/collections/{collection}", self._options)
-            return answer.member("options", dict)
+            response = await self._get(f"{self._path}/collections/{collection}", self._options)
+            return response.member("options", dict)
         return await self._options_of_renamed(collection)
 
     async def options_in_shards(self, collection: str) -> dict[str, Any]:
@@ -570,15 +570,15 @@ class Taking:
 
     async def _options_of_renamed(self, collection: str) -> dict[str, Any]:
         """Read ahead in the feed for what a collection is called now, and return its options; none if it is dropped."""
-        answer = await self._get(f"{self._path}/collections", self._options_of_end)
+        response = await self._get(f"{self._path}/collections", self._options_of_end)
         options: dict[str, dict[str, Any]] = {
-            each["name"]: each["options"] for each in answer.member("collections", list)
+            each["name"]: each["options"] for each in response.member("collections", list)
         }
-        positions = await self.positions_of(answer)
+        positions = await self.positions_of(response)
         # With shards nothing is renamed. All options but those for sharding can be set later.
-        if HOME in positions or not any(name in each for each in options.values() for name in SPREADING):
+        if PRIMARY in positions or not any(name in each for each in options.values() for name in SPREADING):
             return {}
-        ahead = Taking(self._client, self._database, token=self.token)
+        ahead = BackupReader(self._client, self._database, token=self.token)
         # Not with `until`: the feed refuses that while it has documents to send.
         async with aclosing(ahead.records(patience_s=PAUSE_S)) as records:
             async for record in records:
@@ -593,6 +593,6 @@ class Taking:
     async def _indexes(self, collection: str) -> list[dict[str, object]]:
         """Return the cluster's description of the indexes of a collection."""
         path = f"{self._path}/collections/{collection}/indexes"
-        answer = await self._get(path, self._options)
-        indexes: list[dict[str, object]] = orjson.loads(answer.body)["indexes"]
+        response = await self._get(path, self._options)
+        indexes: list[dict[str, object]] = orjson.loads(response.body)["indexes"]
         return indexes

@@ -107,10 +107,10 @@ async def _keep_telling(task: dict[str, Any], news: News, status: Status, tell: 
     if is_key_new:
         # Safety: the first backup may take hours, or fail, and a node without a key may become the leader meanwhile.
         tell(status)
-    place = None
-    while place is None:
+    destination = None
+    while destination is None:
         try:
-            place = open_destination(task["place"], None if key_file is None else Path(key_file))
+            destination = open_destination(task["place"], None if key_file is None else Path(key_file))
         except (OSError, InvalidRequest) as error:
             status = status._replace(fault=str(error))
             tell(status)
@@ -120,7 +120,7 @@ async def _keep_telling(task: dict[str, Any], news: News, status: Status, tell: 
             await asyncio.sleep(FOLDER_LOOK_S)
     options = ClientOptions(tls_ca=tls_ca, credentials=credentials_of(token=task["token"]))
     async with AsyncClient(task["urls"], options) as client:
-        archive, schedule = Archive(place, task["database"]), Schedule(**task["schedule"])
+        archive, schedule = Archive(destination, task["database"]), Schedule(**task["schedule"])
         await ContinuousBackup(
             client, archive, schedule, status, tell, lambda: news.state, since_ms=task["since_ms"]
         ).run()

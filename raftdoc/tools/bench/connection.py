@@ -25,11 +25,11 @@ class LoadConnection(asyncio.Protocol):
     def __init__(
         self,
         next_request: Callable[[], bytes | None],
-        on_answer: Callable[[int, int, int], float],
+        on_response: Callable[[int, int, int], float],
         on_lost: Callable[[LoadConnection], None],
     ) -> None:
         self._next_request = next_request
-        self._on_answer = on_answer
+        self._on_response = on_response
         self._on_lost = on_lost
         self._transport: asyncio.Transport | None = None
         self._sent_ns = 0
@@ -57,7 +57,7 @@ class LoadConnection(asyncio.Protocol):
         if self._buffer:
             data = self._buffer + data
         try:
-            parsed = parse_answer(data)
+            parsed = parse_response(data)
         except ValueError:
             self.abort()
             return
@@ -67,7 +67,7 @@ class LoadConnection(asyncio.Protocol):
         self._buffer = b""
         now_ns = perf_counter_ns()
         self.is_waiting = False
-        wait_s = self._on_answer(parsed, now_ns - self._sent_ns, now_ns)
+        wait_s = self._on_response(parsed, now_ns - self._sent_ns, now_ns)
         if wait_s:
             asyncio.get_running_loop().call_later(wait_s, self._send)
         else:
@@ -82,7 +82,7 @@ class LoadConnection(asyncio.Protocol):
             self._transport.abort()
 
 
-def parse_answer(data: bytes) -> int | None:
+def parse_response(data: bytes) -> int | None:
     """Return the status of the response once data holds all of it, else None.
 
     Raises:

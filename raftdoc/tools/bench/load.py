@@ -42,7 +42,7 @@ def run_load(plan: LoadPlan, on_progress: Callable[[Progress], None], *, watch: 
         LoadFailed: the database cannot be prepared.
     """
     control = Control(plan.urls, plan.options)
-    part_count = _create(plan, control)
+    shard_count = _create(plan, control)
     requests = Requests(
         plan.workload,
         plan.database,
@@ -50,20 +50,20 @@ def run_load(plan: LoadPlan, on_progress: Callable[[Progress], None], *, watch: 
         document_bytes=plan.document_bytes,
         batch=plan.batch,
         seed=plan.seed or time.time_ns(),
-        part_count=part_count,
+        shard_count=shard_count,
     )
-    nodes, leaders = _find_leaders(plan, part_count, control)
+    nodes, leaders = _find_leaders(plan, shard_count, control)
     _fill(plan, requests, control, leaders[0])
     authorization = plan.options.credentials.fields
     if plan.any_node:
         targets = [Target.of(url, authorization, control.tls_for(url)) for url in plan.urls]
     else:
         targets = [
-            Target.of(url, authorization, control.tls_for(url), part if part_count > 1 else None)
-            for part, url in enumerate(leaders)
+            Target.of(url, authorization, control.tls_for(url), shard if shard_count > 1 else None)
+            for shard, url in enumerate(leaders)
         ]
     before = [_metrics(url, control) for url in nodes]
-    target = "any node" if plan.any_node else leaders[0] if part_count == 1 else "the leaders of the parts"
+    target = "any node" if plan.any_node else leaders[0] if shard_count == 1 else "the leaders of the shards"
     if watch is not None:
         watch.start()
     fallback = [Target.of(url, authorization, control.tls_for(url)) for url in nodes]
@@ -74,7 +74,7 @@ def run_load(plan: LoadPlan, on_progress: Callable[[Progress], None], *, watch: 
         uvloop.run(run.drive())
         report = run.report(target)
     after = [_metrics(url, control) for url in nodes]
-    report.parts = part_count
+    report.parts = shard_count
     report.nodes = [_node_report(*parts) for parts in zip(nodes, before, after, strict=True)]
     return report
 
@@ -108,11 +108,11 @@ def _beside_scans(
 def _create(plan: LoadPlan, control: Control) -> int:
     """Create the database if it does not exist; return how many shards it has."""
     path = f"/v1/dbs/{plan.database}"
-    if plan.parts is None and (answer := control.ask("GET", path)).status == http.HTTPStatus.OK:
-        return int(answer.json()["options"].get("parts", 1))
+    if plan.parts is None and (response := control.ask("GET", path)).status == http.HTTPStatus.OK:
+        return int(response.json()["options"].get("parts", 1))
     # A node of 0.1.0 refuses this option, also for one shard.
-    answer = control.ask("PUT", path, {} if plan.parts in (None, 1) else {"parts": plan.parts})
-    _expect(answer, {200, 201}, f"database {plan.database!r} cannot be created")
+    response = control.ask("PUT", path, {} if plan.parts in (None, 1) else {"parts": plan.parts})
+    _expect(response, {200, 201}, f"database {plan.database!r} cannot be created")
     return plan.parts or 1
 
 
@@ -121,27 +121,27 @@ def _fill(plan: LoadPlan, requests: Requests, control: Control, url: str) -> Non
     if not plan.fill or plan.workload in {"put", "bulk"}:
         return
     for body in requests.fill(FILL_BATCH):
-        answer = control.call(
+        response = control.call(
             "POST", f"{url}{requests.path}", body, timeout_s=60.0, content_type="application/x-ndjson"
         )
         # 207: some of the documents are there from an earlier run, which is as good.
-        _expect(answer, {200, 207}, "documents to read cannot be created")
+        _expect(response, {200, 207}, "documents to read cannot be created")
     if plan.workload == "query":
         _build_index(requests, control)
 
 
 def _build_index(requests: Requests, control: Control) -> None:
     path = f"{requests.collection_path}/indexes"
-    answer = control.ask("POST", path, {"fields": {"a": 1}})
-    _expect(answer, {200, 201}, "the index cannot be created")
-    name = answer.json()["name"]
+    response = control.ask("POST", path, {"fields": {"a": 1}})
+    _expect(response, {200, 201}, "the index cannot be created")
+    name = response.json()["name"]
     while (state := control.ask("GET", f"{path}/{name}").json()["state"]) != "ready":
         if state == "failed":
             raise LoadFailed("the index cannot be built")
         time.sleep(LEADER_POLL_S)
 
 
-def _find_leaders(plan: LoadPlan, part_count: int, control: Control) -> tuple[list[str], list[str]]:
+def _find_leaders(plan: LoadPlan, shard_count: int, control: Control) -> tuple[list[str], list[str]]:
     """Return the URLs of all nodes, and those of the leaders: of the database, or of each of its shards."""
     deadline = time.monotonic() + LEADER_TIMEOUT_S
     while True:
@@ -149,7 +149,7 @@ def _find_leaders(plan: LoadPlan, part_count: int, control: Control) -> tuple[li
         nodes = member_urls(cluster, plan.urls) or list(plan.urls)
         leaders = leader_urls(cluster, plan.database)
         far = next((url for url in dict.fromkeys(leaders) if not control.reaches(cluster, url)), None)
-        if len(leaders) == part_count and far is None:
+        if len(leaders) == shard_count and far is None:
             return nodes, leaders
         if plan.any_node:
             return nodes if far is None else list(plan.urls), [plan.urls[0]]
@@ -160,9 +160,9 @@ def _find_leaders(plan: LoadPlan, part_count: int, control: Control) -> tuple[li
         time.sleep(LEADER_POLL_S)
 
 
-def _expect(answer: ControlResponse, statuses: set[int], what: str) -> None:
-    if answer.status not in statuses:
-        raise LoadFailed(f"{what}: status {answer.status}: {_detail(answer.body)}")
+def _expect(response: ControlResponse, statuses: set[int], what: str) -> None:
+    if response.status not in statuses:
+        raise LoadFailed(f"{what}: status {response.status}: {_detail(response.body)}")
 
 
 def _detail(body: bytes) -> str:
@@ -175,10 +175,10 @@ def _detail(body: bytes) -> str:
 def _metrics(url: str, control: Control) -> Metrics:
     """Return the metrics of a node; none if it does not answer, or the user may not see them: the load needs none."""
     try:
-        answer = control.call("GET", f"{url}/metrics")
+        response = control.call("GET", f"{url}/metrics")
     except (NodeUnreachable, AccessDenied):
         return {}
-    return exposition.parse_metrics(answer.body.decode(errors="replace")) if answer.status == 200 else {}
+    return exposition.parse_metrics(response.body.decode(errors="replace")) if response.status == 200 else {}
 
 
 def _node_report(url: str, before: Metrics, after: Metrics) -> NodeReport:

@@ -18,7 +18,7 @@ class Sample(NamedTuple):
     node: str
     second: float
     """Since the watch began."""
-    processor: float
+    cpu: float
     """The share of a core that the node took since the sample before."""
     replicas: int
     leads: int
@@ -58,11 +58,11 @@ class LoadWatch:
         for member in cluster["members"]:
             node, url = str(member["id"]), str(member["http"]).rstrip("/")
             try:
-                answer = self._control.call("GET", f"{url}/metrics")
+                response = self._control.call("GET", f"{url}/metrics")
             except NodeUnreachable:
                 continue
             now_s = time.monotonic()
-            metrics = exposition.parse_metrics(answer.body.decode(errors="replace"))
+            metrics = exposition.parse_metrics(response.body.decode(errors="replace"))
             spent_s = exposition.total(metrics, "raftdoc_processor_seconds_total")
             if spent_s is None:
                 continue

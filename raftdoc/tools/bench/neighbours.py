@@ -31,7 +31,7 @@ WATCHED_S_MIN: Final = 1.0
 REQUEST_TIMEOUT_S: Final = 120
 SMALL_KEYS: Final = 100
 OTHERS_MAX: Final = 8
-STANDSTILL_NS: Final = 200_000_000
+PAUSE_NS: Final = 200_000_000
 """A timer of this process that is so late was held up by the machine, not by a node."""
 READY_POLL_S: Final = 0.05
 STATEMENT_BYTES: Final = 120
@@ -39,7 +39,7 @@ QUIET: Final = "nothing"
 """The first row: the small clients alone."""
 
 
-class Felt(NamedTuple):
+class Latencies(NamedTuple):
     """The latencies of one small client during one heavy request."""
 
     who: str
@@ -58,7 +58,7 @@ class Row(NamedTuple):
     refusal: str
     """What a status of 400 or more says."""
     took_ms: float
-    felt: tuple[Felt, ...]
+    felt: tuple[Latencies, ...]
     leaders_changed: bool
 
 
@@ -79,13 +79,13 @@ class PauseDetector:
         while True:
             await asyncio.sleep(PERIOD_S / 2)
             now_ns = time.perf_counter_ns()
-            if now_ns - self._last_ns > STANDSTILL_NS:
+            if now_ns - self._last_ns > PAUSE_NS:
                 self._late_ns = now_ns
             self._last_ns = now_ns
 
     def was_steady(self, since_ns: int, now_ns: int) -> bool:
         """Return whether this process ran all the time; the nodes may have stood still a moment longer."""
-        return now_ns - self._last_ns <= STANDSTILL_NS and since_ns > self._late_ns + STANDSTILL_NS
+        return now_ns - self._last_ns <= PAUSE_NS and since_ns > self._late_ns + PAUSE_NS
 
 
 class SmallClient:
@@ -93,7 +93,7 @@ class SmallClient:
 
     def __init__(self, who: str, workload: Workload, database: str, target: Target, pulse: PauseDetector) -> None:
         self.who = who
-        self._pulse = pulse
+        self._probe = pulse
         self._target = target
         requests = Requests(workload, database, key_count=SMALL_KEYS, document_bytes=200, batch=1, seed=1)
         self._make = requests.source(target)
@@ -107,13 +107,13 @@ class SmallClient:
         self._silence_ns = 0
         self._last_good_ns = time.perf_counter_ns()
 
-    def felt(self) -> Felt:
+    def felt(self) -> Latencies:
         """Return what was measured since the last reset."""
         now_ns = time.perf_counter_ns()
         silence_ns = self._silence_ns
-        if self._pulse.was_steady(self._last_good_ns, now_ns):
+        if self._probe.was_steady(self._last_good_ns, now_ns):
             silence_ns = max(silence_ns, now_ns - self._last_good_ns)
-        return Felt(self.who, self._histogram.quantile(0.99) / 1e6, silence_ns / 1e6, self._errors)
+        return Latencies(self.who, self._histogram.quantile(0.99) / 1e6, silence_ns / 1e6, self._errors)
 
     async def run(self) -> None:
         """Send requests until `stop`, over a new connection where one is lost."""
@@ -139,7 +139,7 @@ class SmallClient:
             self._errors += 1
             return PERIOD_S
         # The request may have been sent before the last reset.
-        is_steady = self._pulse.was_steady(min(self._last_good_ns, now_ns - latency_ns), now_ns)
+        is_steady = self._probe.was_steady(min(self._last_good_ns, now_ns - latency_ns), now_ns)
         silence_ns, self._last_good_ns = now_ns - self._last_good_ns, now_ns
         if not is_steady:
             return PERIOD_S
@@ -249,12 +249,12 @@ def _send(control: Control, url: str, database: str, heavy: Heavy, body: bytes) 
     address = f"{url}/v1/dbs/{database}/collections/{heavy.collection}/{heavy.path}"
     headers = {"content_type": heavy.content_type, "raftdoc_timeout": f"{REQUEST_TIMEOUT_S - 10}s"}
     try:
-        answer = control.call(heavy.method, address, body, timeout_s=REQUEST_TIMEOUT_S, **headers)
+        response = control.call(heavy.method, address, body, timeout_s=REQUEST_TIMEOUT_S, **headers)
     except NodeUnreachable as error:
         return 0, str(error)[:STATEMENT_BYTES]
-    if answer.status < http.HTTPStatus.BAD_REQUEST:
-        return answer.status, ""
-    return answer.status, str(answer.json().get("detail", ""))[:STATEMENT_BYTES]
+    if response.status < http.HTTPStatus.BAD_REQUEST:
+        return response.status, ""
+    return response.status, str(response.json().get("detail", ""))[:STATEMENT_BYTES]
 
 
 def _leaders(control: Control, url: str) -> dict[int, tuple[str | None, int]]:
@@ -266,11 +266,11 @@ def _check_unused(control: Control, database: str, wanted: Sequence[Fill]) -> No
     """Raise NeighboursFailed if one of the collections exists before the first run, which leaves other databases."""
     if control.ask("GET", f"/v1/dbs/{_others(database)[0]}").status == http.HTTPStatus.OK:
         return
-    answer = control.ask("GET", f"/v1/dbs/{database}/collections")
-    if answer.status == http.HTTPStatus.NOT_FOUND:
+    response = control.ask("GET", f"/v1/dbs/{database}/collections")
+    if response.status == http.HTTPStatus.NOT_FOUND:
         return
-    _expect(answer)
-    if taken := {info["name"] for info in answer.json()["collections"]} & {fill.collection for fill in wanted}:
+    _expect(response)
+    if taken := {info["name"] for info in response.json()["collections"]} & {fill.collection for fill in wanted}:
         raise NeighboursFailed(
             f"{database} already has the collection {min(taken)}, and this workload may change or delete its "
             "documents: choose another --database"
@@ -279,9 +279,9 @@ def _check_unused(control: Control, database: str, wanted: Sequence[Fill]) -> No
 
 def _create(control: Control, database: str) -> None:
     """Create a database, unless it exists with any options, such as `parts`."""
-    answer = control.ask("PUT", f"/v1/dbs/{database}", {})
-    if answer.status != http.HTTPStatus.CONFLICT or answer.json().get("code") != "conflict":
-        _expect(answer)
+    response = control.ask("PUT", f"/v1/dbs/{database}", {})
+    if response.status != http.HTTPStatus.CONFLICT or response.json().get("code") != "conflict":
+        _expect(response)
 
 
 def _others(database: str) -> list[str]:
@@ -312,12 +312,12 @@ def _make(control: Control, url: str, database: str, fill: Fill) -> None:
         body = json.dumps(index).encode()
         _expect(control.call("POST", f"{address}/indexes", body, content_type="application/json"))
     for documents in fill.bodies():
-        answer = control.call(
+        response = control.call(
             "POST", f"{address}/docs", documents, timeout_s=REQUEST_TIMEOUT_S, content_type="application/x-ndjson"
         )
-        _expect(answer)
+        _expect(response)
 
 
-def _expect(answer: ControlResponse) -> None:
-    if answer.status >= http.HTTPStatus.BAD_REQUEST:
-        raise NeighboursFailed(f"status {answer.status}: {answer.body[:200].decode(errors='replace')}")
+def _expect(response: ControlResponse) -> None:
+    if response.status >= http.HTTPStatus.BAD_REQUEST:
+        raise NeighboursFailed(f"status {response.status}: {response.body[:200].decode(errors='replace')}")

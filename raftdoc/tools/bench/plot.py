@@ -46,7 +46,7 @@ def plot(progress: Sequence[Progress], samples: Sequence[Sample]) -> str:
     rate = [Line("", "#333333", [(each.second, each.documents) for each in progress])]
     panels = [
         ("Documents per second, all clients", rate),
-        ("Processor of each node, % of a core", of_nodes(lambda sample: 100 * sample.processor)),
+        ("CPU of each node, % of a core", of_nodes(lambda sample: 100 * sample.cpu)),
         ("Replicas on each node", of_nodes(lambda sample: sample.replicas)),
         ("Groups that each node leads", of_nodes(lambda sample: sample.leads)),
     ]

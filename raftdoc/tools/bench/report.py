@@ -34,18 +34,18 @@ def describe(report: LoadReport) -> str:
     errors = errors or ("none" if report.requests else "no request has ended in this time: try more --seconds")
     lines = [
         f"{report.workload}, {report.connections} {report.callers} {report.target}, {report.seconds:.1f} s, documents "
-        f"of {report.document_bytes} bytes" + (f" in {report.parts} parts" if report.parts > 1 else ""),
+        f"of {report.document_bytes} bytes" + (f" in {report.parts} shards" if report.parts > 1 else ""),
         f"rate       {report.documents_per_s:,.0f} documents/s ({report.requests_per_s:,.0f} requests/s)",
         f"latency    {latency} ms",
         *_scan_lines(report),
         f"errors     {errors}",
-        f"silence    {report.longest_silence_ms} ms at most between two good answers",
+        f"silence    {report.longest_silence_ms} ms at most between two good responses",
         *_cpu_lines(report),
-        f"generator  {report.client_cpu_share:.0%} of one processor" + _warning(report),
+        f"generator  {report.client_cpu_share:.0%} of one CPU core" + _warning(report),
         *([f"python     {REMEDY}"] if is_unoptimised() else []),
         "",
         table(
-            ("NODE", "PROCESSOR", "FSYNCS", "REQUESTS PER FSYNC", "LOOP LAG P99.9", "FILE SYSTEM"),
+            ("NODE", "CPU", "FSYNCS", "REQUESTS PER FSYNC", "LOOP LAG P99.9", "FILE SYSTEM"),
             [_row(report, n) for n in report.nodes],
         ),
     ]
@@ -58,7 +58,7 @@ def _cpu_lines(report: LoadReport) -> list[str]:
     if not spent or not report.requests:
         return []
     each_us = sum(spent) / report.requests * 1e6
-    return [f"cost       {each_us:.0f} us of processor time for a request, of all nodes together"]
+    return [f"cost       {each_us:.0f} us of CPU time for a request, of all nodes together"]
 
 
 def _scan_lines(report: LoadReport) -> list[str]:
@@ -113,7 +113,7 @@ def describe_neighbours(rows: Sequence[Row]) -> str:
     lines += [f"{row.name}: {row.refusal}" for row in rows if row.refusal]
     lines += [f"{row.name}: A LEADER CHANGED" for row in rows if row.leaders_changed]
     lines += [
-        f"{row.name}: {felt.errors} bad answers to {felt.who}" for row in rows for felt in row.felt if felt.errors
+        f"{row.name}: {felt.errors} bad responses to {felt.who}" for row in rows for felt in row.felt if felt.errors
     ]
     return "\n".join(lines)
 

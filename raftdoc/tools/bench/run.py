@@ -27,7 +27,7 @@ CONNECT_TIMEOUT_S = 2.0
 RECONNECT_S = 0.05
 REFUSED_PAUSE_S = 0.01
 """After a response of 429 or 5xx: a client that hammers a node that says "not now" measures nothing."""
-LAST_ANSWERS_TIMEOUT_S = 5.0
+LAST_RESPONSES_TIMEOUT_S = 5.0
 TIMER_ERROR_S = 0.02
 """A timer may fire this much early."""
 CANNOT_CONNECT = "cannot connect"
@@ -92,7 +92,7 @@ class LoadRun:
             self._is_over = True
             self._longest_silence_ns = max(self._longest_silence_ns, time.perf_counter_ns() - self._last_good_ns)
             self._elapsed_s, self._cpu_s = time.perf_counter() - started, _cpu_s() - cpu_started
-            await asyncio.wait(connected, timeout=LAST_ANSWERS_TIMEOUT_S)
+            await asyncio.wait(connected, timeout=LAST_RESPONSES_TIMEOUT_S)
             for connection in tuple(self._open):
                 connection.abort()
 

@@ -33,13 +33,13 @@ class Target(NamedTuple):
     fields: str = ""
     """Header lines that every request there has."""
     tls: ssl.SSLContext | None = None
-    part: int | None = None
+    shard: int | None = None
     """The shard of the database whose documents the requests are about. None: all."""
     prefix: str = ""
     """Stands before the path of each request."""
 
     @classmethod
-    def of(cls, url: str, fields: str = "", tls: ssl.SSLContext | None = None, part: int | None = None) -> Target:
+    def of(cls, url: str, fields: str = "", tls: ssl.SSLContext | None = None, shard: int | None = None) -> Target:
         """Return the target of a URL; `tls` is needed for https."""
         try:
             parts = parse_url(url)
@@ -47,7 +47,7 @@ class Target(NamedTuple):
             raise ValueError(f"the address is not a URL of a node: it must be {error}") from None
         if parts.is_tls != (tls is not None):
             raise ValueError(f"{url!r} is not a URL such as http://127.0.0.1:8101")
-        return cls(parts.host, parts.port, fields, tls, part, parts.prefix)
+        return cls(parts.host, parts.port, fields, tls, shard, parts.prefix)
 
     def prefixed(self, make: Callable[[], bytes]) -> Callable[[], bytes]:
         """Return a function that makes the same requests, with the prefix before their paths."""
@@ -72,7 +72,7 @@ class Requests:
         document_bytes: int,
         batch: int,
         seed: int,
-        part_count: int = 1,
+        shard_count: int = 1,
     ):
         self.workload = workload
         self.documents_per_request = batch if workload == "bulk" else 1
@@ -86,12 +86,12 @@ class Requests:
         self._value_count = max(1, key_count // FOUND_BY_QUERY)
         self._keys_of: list[list[bytes]] = [self._keys]
         """By shard."""
-        if part_count > 1:
-            self._keys_of = [[] for _ in range(part_count)]
+        if shard_count > 1:
+            self._keys_of = [[] for _ in range(shard_count)]
             for key in self._keys:
-                self._keys_of[shard_of_key(key.decode(), part_count)].append(key)
+                self._keys_of[shard_of_key(key.decode(), shard_count)].append(key)
             if not all(self._keys_of):
-                raise ValueError(f"{key_count} keys are too few for {part_count} parts: each needs some")
+                raise ValueError(f"{key_count} keys are too few for {shard_count} shards: each needs some")
         self._document = document(document_bytes)
         self._run = b"%016x" % self._random.getrandbits(64)
         self._bulk_count = 0
@@ -102,7 +102,7 @@ class Requests:
 
     def _source(self, target: Target) -> Callable[[], bytes]:
         host = f" HTTP/1.1\r\nHost: {target.host}:{target.port}\r\n{target.fields}".encode()
-        keys = self._keys if target.part is None else self._keys_of[target.part]
+        keys = self._keys if target.shard is None else self._keys_of[target.shard]
         put = self._keyed(b"PUT ", host + self._entity(b"application/json", len(self._document)) + self._document, keys)
         get = self._keyed(b"GET ", host + b"\r\n", keys)
         chance = self._random.random
@@ -118,7 +118,7 @@ class Requests:
             case "query":
                 return lambda: self._query(host)
             case "txn":
-                return lambda: self._transaction(host, target.part)
+                return lambda: self._transaction(host, target.shard)
 
     def calls(self, collection: AsyncCollection[Document]) -> Callable[[], Awaitable[object]]:
         """Return a function that makes the next call of the client, as `source` makes requests."""
@@ -157,10 +157,10 @@ class Requests:
         path = self.collection_path.encode() + b"/query"
         return b"POST " + path + host + self._entity(b"application/json", len(body)) + body
 
-    def _transaction(self, host: bytes, part: int | None) -> bytes:
+    def _transaction(self, host: bytes, shard: int | None) -> bytes:
         """Return a transaction that changes two documents: in two shards, if there are several."""
         count = len(self._keys_of)
-        first = int(self._random.random() * count) if part is None else part
+        first = int(self._random.random() * count) if shard is None else shard
         second = (first + 1 + int(self._random.random() * (count - 1))) % count
         keys = [self._random.choice(self._keys_of[each]) for each in (first, second)]
         writes = b",".join(
@@ -194,6 +194,6 @@ class Requests:
         return [b"".join(lines[start : start + batch]) for start in starts]
 
 
-def shard_of_key(key: str, part_count: int) -> int:
+def shard_of_key(key: str, shard_count: int) -> int:
     """Return the shard that has a document, from 0 on."""
-    return shard_of(hash_of(id_key(key)), part_count)
+    return shard_of(hash_of(id_key(key)), shard_count)

@@ -30,11 +30,11 @@ LOG_LINE_START = b"time="
 class DevCluster:
     """Runs all nodes of a directory until a signal comes, or until none is left."""
 
-    def __init__(self, place: DevDirectory, default_url: str) -> None:
+    def __init__(self, directory: DevDirectory, default_url: str) -> None:
         """`default_url` is the node that other commands ask when they are given none."""
         self._default_url = default_url
-        self._place = place
-        self._tls = None if place.ca is None else client_context(place.ca)
+        self._directory = directory
+        self._tls = None if directory.ca is None else client_context(directory.ca)
         self._processes: dict[NodeDirectory, asyncio.subprocess.Process] = {}
         self._ended = asyncio.Event()
         """A signal came, or a node ended before all were ready, or all have ended."""
@@ -55,12 +55,12 @@ class DevCluster:
             loop.add_signal_handler(number, self._stop_asked)
         try:
             async with asyncio.TaskGroup() as tasks:
-                for node in self._place.nodes:
+                for node in self._directory.nodes:
                     self._processes[node] = process = await self._spawn(node)
                     tasks.create_task(self._follow(node, process))
                 self._is_ready = await self._until_ready()
                 if self._is_ready:
-                    self._introduce(is_locked=await asyncio.to_thread(_is_locked, self._place.nodes[0], self._tls))
+                    self._introduce(is_locked=await asyncio.to_thread(_is_locked, self._directory.nodes[0], self._tls))
                     await self._ended.wait()
                 await self._stop_all()
         finally:
@@ -71,7 +71,7 @@ class DevCluster:
     async def _spawn(self, node: NodeDirectory) -> asyncio.subprocess.Process:
         # A session of its own: Ctrl-C in the terminal reaches this process only, which then stops the nodes in order.
         return await asyncio.create_subprocess_exec(
-            *self._place.command(node),
+            *self._directory.command(node),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -104,7 +104,7 @@ class DevCluster:
     def _report_end(self, node: NodeDirectory, pid: int, code: int) -> None:
         how = f"was ended by {signal.Signals(-code).name}" if code < 0 else f"ended with exit code {code}"
         if self._is_ready:
-            by_hand = self._place.shell_command(node)
+            by_hand = self._directory.shell_command(node)
             complain(f"node {node.name} (pid {pid}) {how}; it is not started again. By hand:", by_hand)
         else:
             words = self._last_words.get(node.name)
@@ -119,7 +119,7 @@ class DevCluster:
         """Return True when every node is ready; False if a node ends before, or if nothing moves any more."""
         waiting = Waiting(time.monotonic())
         while not self._ended.is_set():
-            found = await asyncio.gather(*(_what_is_missing(node, self._tls) for node in self._place.nodes))
+            found = await asyncio.gather(*(_what_is_missing(node, self._tls) for node in self._directory.nodes))
             missing = [each for each in found if each is not None]
             if not missing:
                 return True
@@ -136,27 +136,31 @@ class DevCluster:
         return False
 
     def _introduce(self, *, is_locked: bool) -> None:
-        first, last = self._place.nodes[0].url, self._place.nodes[-1].url
-        count = len(self._place.nodes)
-        ca = "" if self._place.ca is None else shlex.quote(str(self._place.ca))
+        first, last = self._directory.nodes[0].url, self._directory.nodes[-1].url
+        count = len(self._directory.nodes)
+        ca = "" if self._directory.ca is None else shlex.quote(str(self._directory.ca))
         curl = "curl" + (f" --cacert {ca}" if ca else "") + (" -u USER" if is_locked else "")
         reached = f"--url {first}" + (f" --tls-ca {ca}" if ca else "")
         exports = [] if first == self._default_url else [f"  export {URL_VARIABLE}={first}"]
         exports += [f"  export {BY_NAME['tls_ca'].variable}={ca}"] if ca else []
         lines = (
-            f"\n{count} node{'s are' if count > 1 else ' is'} ready, data in {self._place.data}\n",
-            *(f"  {node.name}  {node.url}  pid {self._processes[node].pid}" for node in self._place.nodes),
+            f"\n{count} node{'s are' if count > 1 else ' is'} ready, data in {self._directory.data}\n",
+            *(f"  {node.name}  {node.url}  pid {self._processes[node].pid}" for node in self._directory.nodes),
             *([f"\nThe cluster is locked. Log in:\n  {program()} login USER {reached}"] if is_locked else []),
             f"\nIn a browser:\n  {first}/ui/",
             *(["\nFor commands in another terminal:", *exports] if exports else []),
-            *([] if self._place.mongo_uri is None else [f"\nFor clients of MongoDB:\n  {self._place.mongo_uri}"]),
+            *(
+                []
+                if self._directory.mongo_uri is None
+                else [f"\nFor clients of MongoDB:\n  {self._directory.mongo_uri}"]
+            ),
             "\nTry:",
             f"  {curl} -X PUT {first}/v1/dbs/shop",
             f"  {curl} -X PUT {first}/v1/dbs/shop/collections/orders/docs/42 --json '{{\"total\": 9.5}}'",
             f"  {curl} {last}/v1/dbs/shop/collections/orders/docs/42",
             "\nAdd a node, in another terminal" + (", and let one go:" if count > 1 else ":"),
-            f"  {self._place.join_command()}",
-            *([f"  {program()} cluster remove {self._place.nodes[-1].name} {reached}"] if count > 1 else []),
+            f"  {self._directory.join_command()}",
+            *([f"  {program()} cluster remove {self._directory.nodes[-1].name} {reached}"] if count > 1 else []),
             "\nCtrl-C stops all.",
         )
         show("\n".join(lines))
@@ -207,9 +211,11 @@ def _is_locked(node: NodeDirectory, tls: ssl.SSLContext | None) -> bool:
 async def _what_is_missing(node: NodeDirectory, tls: ssl.SSLContext | None) -> Missing | None:
     """Return why the node is not ready, or None if it is."""
     try:
-        answer = await asyncio.to_thread(control.call, "GET", f"{node.url}/readyz", timeout_s=READY_TIMEOUT_S, tls=tls)
+        response = await asyncio.to_thread(
+            control.call, "GET", f"{node.url}/readyz", timeout_s=READY_TIMEOUT_S, tls=tls
+        )
     except control.NodeUnreachable:
         return Missing(node.name, "")
-    if answer.status == http.HTTPStatus.OK:
+    if response.status == http.HTTPStatus.OK:
         return None
-    return Missing(node.name, str(answer.json().get("detail", answer.status)))
+    return Missing(node.name, str(response.json().get("detail", response.status)))

@@ -138,7 +138,7 @@ class DevDirectory(NamedTuple):
         return f"{program()} {shlex.join(['serve', *(part for option in options.items() for part in option)])}"
 
 
-def open_destination(
+def open_directory(
     data: Path,
     *,
     node_count: int | None,
@@ -235,8 +235,7 @@ def _states(path: Path) -> dict[str, str]:
 
 
 def _identity(data: Path, node_count: int) -> Identity:
-    """Read the identity of the cluster, or create it. The secret is written first, so it exists if the identity does.
-    """
+    """Read or create the identity of the cluster. The secret is written first, so it exists if the identity does."""
     file = data / IDENTITY
     if not file.exists():
         (data / SECRET).touch(mode=0o600)
@@ -248,10 +247,10 @@ def _identity(data: Path, node_count: int) -> Identity:
     return Identity(str(identity["cluster_id"]), int(identity["nodes"]))
 
 
-def taken_ports(place: DevDirectory) -> list[str]:
+def taken_ports(directory: DevDirectory) -> list[str]:
     """Return one sentence for each port that cannot be listened on."""
     taken = []
-    for node in place.nodes:
+    for node in directory.nodes:
         for port, use in ((node.http_port, "HTTP"), (node.peer_port, "peers"), (node.mongo_port, "MongoDB's protocol")):
             if port is None:
                 continue

@@ -62,8 +62,9 @@ def refusal_of_reports(own: Report, reports: dict[Path, Report | None], survivor
             return f"{file} is a report of cluster {report.cluster}, but this node belongs to {own.cluster}"
         if report.node == own.node and report != own:
             return (
-                f"node {own.node} has changed since {file} was written. If it was recovered with these reports, go on "
-                "with the other survivors. Else stop all survivors, write ALL reports again, and recover each with them"
+                f"node {own.node} has changed since {file} was written. If it was recovered with these reports, "
+                "continue with the other survivors. Else stop all survivors, write ALL reports again, and "
+                "recover each with them"
             )
     nodes = tuple(sorted(report.node for report in reports.values() if report))
     if reports and nodes != survivors:
@@ -82,7 +83,7 @@ def refusal_of_survivors(cluster: ClusterId, catalog: Catalog, me: NodeId, survi
     if strangers:
         return [
             f"the catalog does not have {', '.join(strangers)}; it has {', '.join(sorted(known)) or 'no nodes'}",
-            "a node that was removed, or had not joined yet, is no survivor: leave it out",
+            "a node that was removed, or had not joined yet, is not a survivor: leave it out",
         ]
     living = [id_ for id_, record in sorted(known.items()) if id_ != me and _answers(cluster, record)]
     if living:

@@ -53,10 +53,10 @@ def recover(path: Path, survivors: tuple[NodeId, ...], files: list[Path], *, is_
     show(_describe(todo, catalog))
     for record in damaged:
         show(
-            f"\n{record.name} loses whole parts, which begin anew, empty. Restore it from a backup under another name, "
-            "and delete this one. If it has a schedule of backups, that ends. If its home group "
+            f"\n{record.name} loses whole shards, which restart empty. Restore it from a backup under another name, "
+            "and delete this one. If it has a schedule of backups, that ends. If its primary shard "
             f"({record.group}) is lost, a client that creates a collection or an index deletes the documents of that "
-            "collection in the other parts: copy this directory first, and save them with `raftdoc copy`."
+            "collection in the other shards: copy this directory first, and save them with `raftdoc copy`."
         )
     if is_guess:
         show(WITHOUT_REPORTS)
@@ -87,14 +87,14 @@ def _plan_name(files: list[Path]) -> str:
 
 def _describe(todo: list[GroupPlan], catalog: Catalog) -> str:
     """Return what is done for each group."""
-    parts = {group: number for each in catalog.databases.values() for number, group in enumerate(each.parts, 1)}
+    shards = {group: number for each in catalog.databases.values() for number, group in enumerate(each.parts, 1)}
     rows = []
     for plan in todo:
         name = plan.database or ("(catalog)" if plan.group == 0 else "-")
-        if plan.group in parts:
-            name += f", part {parts[plan.group]}"
+        if plan.group in shards:
+            name += f", shard {shards[plan.group]}"
         if plan.begins_anew:
-            what = f"LOST: begins anew, empty, with {', '.join(plan.survivors)}"
+            what = f"LOST: restarts empty with {', '.join(plan.survivors)}"
         elif plan.group != CATALOG_GROUP and plan.survivors and not set(plan.survivors) & set(plan.voters):
             what = f"continues with {', '.join(plan.survivors)}, whose copy of it was not complete yet"
         elif plan.is_rewritten:

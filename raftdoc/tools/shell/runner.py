@@ -85,8 +85,8 @@ def run_command(session: ShellSession, line: str) -> bool:
     """
     try:
         # Before the line is cut: what other shells take is not JSON.
-        if answer := hint(line):
-            raise BadLine(answer)
+        if response := hint(line):
+            raise BadLine(response)
         if parts := cut(line):
             show(run_line(session, parts))
             complain(*misread(parts))

@@ -98,7 +98,9 @@ def consistency(session: ShellSession, level: str) -> str:
     if level not in LEVELS:
         raise BadLine(f"the consistency of reads is {' or '.join(LEVELS)}, not {level}")
     session.consistency = level
-    return f"reads are {level} from now on" if level != "snapshot" else "each answer is as of one moment from now on"
+    return (
+        f"reads are {level} from now on" if level != "snapshot" else "each read sees a consistent snapshot from now on"
+    )
 
 
 def dbs(session: ShellSession) -> str:
@@ -289,7 +291,7 @@ COMMANDS: Final[dict[str, Command]] = {
     "dbs": Command("dbs", "list the databases", dbs),
     "use": Command("use NAME", "use this database", use),
     "create": Command(
-        "create NAME [OPTIONS]", 'create a database and use it; over several groups: create shop {"parts": 8}', create
+        "create NAME [OPTIONS]", 'create a database and use it; with shards: create shop {"parts": 8}', create
     ),
     "collections": Command("collections", "list the collections of the database", collections),
     "get": Command("get COLLECTION ID", 'show a document; 7 is the id "7", =7 the number', get),
@@ -317,7 +319,7 @@ COMMANDS: Final[dict[str, Command]] = {
     ),
     "consistency": Command(
         "consistency LEVEL",
-        "of all reads that follow: linearizable, or stale; snapshot: each answer is of one moment, over all parts",
+        "of all reads that follow: linearizable, or stale; snapshot: each read sees all shards at one time",
         consistency,
     ),
     "status": Command("status", "show nodes, groups and leaders", status),

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import orjson
 
-from raftdoc.client.call import NDJSON, Answer, new_key, path_of
+from raftdoc.client.call import NDJSON, Response, new_key, path_of
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import AccessDenied, Conflict, InvalidRequest, NotFound, Unavailable, error_of_problem
 from raftdoc.client.exchange import is_undecided, results_of, violation_of
@@ -269,7 +269,7 @@ class Import:
                 )
 
     def _take_nothing(self, skip: int) -> None:
-        """Note that there is nothing to create. A file that was to be dumped, and was not, is not a reason to delete."""
+        """Note that there is nothing to create. An empty file may be a failed dump, so it must not cause a drop."""
         self._tally.skipped = skip
         if self._is_drop:
             self._tally.is_other = True
@@ -340,22 +340,22 @@ class Import:
         lines = [self._line(record, run.id_of(number + place)) for place, record in enumerate(batch)]
         batch = [*batch]
         key, suffix = run.key(position), ""
-        answer: Answer | None = None
+        response: Response | None = None
         results: Sequence[OperationResult] = ()
 
         async def send() -> list[OperationResult]:
-            nonlocal key, suffix, answer, results
+            nonlocal key, suffix, response, results
             while lines:
                 try:
-                    answer = await self._post(key, b"\n".join(lines), batch)
+                    response = await self._post(key, b"\n".join(lines), batch)
                 except _DocumentTooLarge as error:
                     # Nothing was done, and the key is not used up: the others are sent without it.
                     self._refuse(_refusal(batch[error.position], str(error)))
                     del lines[error.position], batch[error.position]
                     continue
-                results = () if answer is None else results_of(answer)
-                self._tally.note_violations(None if answer is None else violation_of(answer))
-                if answer is not None and all((each.error or {}).get("code") != KeyReused.code for each in results):
+                results = () if response is None else results_of(response)
+                self._tally.note_violations(None if response is None else violation_of(response))
+                if response is not None and all((each.error or {}).get("code") != KeyReused.code for each in results):
                     _check_may_go_on(results)
                     # The next attempt has the same key, so what was decided stays as it is.
                     return [each for each in results if each.error is not None and each.error.get("retryable")]
@@ -371,10 +371,10 @@ class Import:
             raise Unavailable(
                 f"the outcome of the {len(undecided)} documents from {batch[0].place} on is unknown: {detail}"
             )
-        if answer is None or not lines:
+        if response is None or not lines:
             return
         # In a new run it is a response that was lost, and came at the second attempt.
-        is_replayed = run.is_old and answer.fields.get("Idempotency-Replayed") == "true"
+        is_replayed = run.is_old and response.fields.get("Idempotency-Replayed") == "true"
         there = {
             result.id: record.text
             for record, result in zip(batch, results, strict=True)
@@ -427,7 +427,7 @@ class Import:
                 f"has sent them. {REMEDIES}"
             )
 
-    async def _post(self, key: str, body: bytes, batch: list[Record]) -> Answer | None:
+    async def _post(self, key: str, body: bytes, batch: list[Record]) -> Response | None:
         """Return the response to a batch, or None if another batch was sent with its key."""
         path = path_of("dbs", self._database, "collections", self._collection, "bulk" if self._is_upsert else "docs")
         path += "?ordered=false" if self._is_upsert else ""

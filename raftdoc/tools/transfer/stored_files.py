@@ -119,7 +119,7 @@ def _tell_left_out(reason: str, names: Sequence[object]) -> None:
 def _with_paths(infos: Sequence[FileInfo]) -> list[FileInfo]:
     """Return the files whose names are plain paths, and name the others. A driver can give a file any name."""
     odd = {info.name for info in infos if "\0" in info.name or {"", ".", ".."} & {*info.name.split("/")}}
-    _tell_left_out("the name is no plain path; rename the file with a driver", [*map(repr, sorted(odd))])
+    _tell_left_out("the name is not a plain path; rename the file with a driver", [*map(repr, sorted(odd))])
     return [info for info in infos if info.name not in odd]
 
 
@@ -131,7 +131,7 @@ def _check_folder(database: Database, given: str, folder: str) -> None:
     """
     prefix = given.removesuffix("/") + "/"
     if folder and prefix != f"{folder}/" and any(info.name.startswith(prefix) for info in database.files(prefix)):
-        raise CannotRun(f"the folder {given} is no plain path: rename its files with a driver")
+        raise CannotRun(f"the folder {given} is not a plain path: rename its files with a driver")
 
 
 def files_in(folder: Path) -> tuple[list[Path], list[Path]]:
@@ -175,7 +175,7 @@ def get_files(database: Database, given: str, destination: str | None, *, is_rec
     if not name:
         raise CannotRun("/ stands for all files of the database: use --recursive")
     if name != given and any(info.name == given for info in database.files(given)):
-        raise CannotRun(f"the name {given} is no plain path: rename the file with a driver")
+        raise CannotRun(f"the name {given} is not a plain path: rename the file with a driver")
     if destination == STANDARD:
         with open_output(STANDARD) as output:
             output.writelines(database.download(name))
@@ -276,9 +276,9 @@ def _fetch(database: Database, info: FileInfo, path: Path, on_progress: Callable
     Raises:
         CannotRun: another command is fetching it; or other bytes have come than those that were stored.
     """
-    part = beside(path, f".{info.revision.strip(chr(34))}.raftdoc.part")
+    partial = beside(path, f".{info.revision.strip(chr(34))}.raftdoc.part")
     try:
-        opened = open_alone(part)
+        opened = open_alone(partial)
     except BadFile as error:
         raise CannotRun(str(error)) from None
     with opened as file:
@@ -290,13 +290,13 @@ def _fetch(database: Database, info: FileInfo, path: Path, on_progress: Callable
                 at += len(piece)
                 on_progress(at)
         file.flush()
-        if info.sha256 is not None and not _is_same(part, info):
-            part.unlink()
+        if info.sha256 is not None and not _is_same(partial, info):
+            partial.unlink()
             raise CannotRun(f"the bytes of {info.name} that arrived are not those that were stored: try again")
         keep_owner(path, file.fileno())
         os.fsync(file.fileno())
         # Before it is closed: another command would continue writing to the file that has its name by then.
-        part.replace(path)
+        partial.replace(path)
     sync_folder(path.parent)
 
 
@@ -306,10 +306,10 @@ def _delete_old_partial_files(paths: set[Path]) -> None:
         # The files are there. A folder that cannot be listed does not make that a failure.
         with suppress(OSError):
             endings = {found[0] for name in os.listdir(folder) if (found := PARTIAL_ENDING.search(name))}
-            for part in {beside(path, ending) for path in files for ending in endings} - paths:
-                if part.is_file():
-                    with suppress(BadFile), open_alone(part):
-                        part.unlink()
+            for partial in {beside(path, ending) for path in files for ending in endings} - paths:
+                if partial.is_file():
+                    with suppress(BadFile), open_alone(partial):
+                        partial.unlink()
 
 
 def delete_files(database: Database, given: Sequence[str], *, is_recursive: bool = False) -> int:

@@ -326,7 +326,7 @@ def test_a_watch_ends_with_its_token_and_says_how_to_go_on(ada: Terminal) -> Non
         _, errors = watch.communicate(timeout=60)
     assert watch.returncode == NEEDS_LOGIN
     assert b"the token in RAFTDOC_TOKEN is not valid, or has expired" in errors
-    assert b"go on with --since=" in errors
+    assert b"resume with --since=" in errors
 
 
 def test_a_user_without_the_right_to_administrate_changes_his_own_password(ada: Terminal, tmp_path: Path) -> None:

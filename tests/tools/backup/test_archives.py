@@ -445,7 +445,7 @@ def test_clusters_that_write_to_one_place_are_named(archive: SmallArchive) -> No
     assert archive.listing().faults == [], "the second one took the place of the first"
     archive.add(20, 30, base=archive.listing().chains[0].backups[0])
     other.add(21, 40, base=base)
-    assert archive.listing().faults == ["shop: the clusters x and y write to one place: give each its own"]
+    assert archive.listing().faults == ["shop: the clusters x and y write to one destination: give each its own"]
 
 
 def test_the_backups_of_a_place_within_another_one_do_not_count_there(archive: SmallArchive, tmp_path: Path) -> None:
@@ -535,7 +535,9 @@ def test_two_clusters_with_the_same_id_in_one_place_are_a_fault(tmp_path: Path) 
     # So far, production may have ended before, with clocks that were ahead.
     assert production.listing().faults == []
     production.add(8, 10, base=last)
-    assert production.listing().faults == ["shop: two clusters with the id x write to one place: give each its own"]
+    assert production.listing().faults == [
+        "shop: two clusters with the id x write to one destination: give each its own"
+    ]
 
 
 @pytest.mark.parametrize(
@@ -552,7 +554,7 @@ def test_clusters_that_take_turns_in_one_place_are_named(tmp_path: Path, writers
     for until, writer in enumerate(writers.split(), 1):
         SmallArchive(Folder(tmp_path), cluster=writer[0], origin=writer[1], rank_ms=until).add(0, until)
     faults = SmallArchive(Folder(tmp_path)).listing().faults
-    assert faults == ["shop: the clusters x and y write to one place: give each its own"] * is_fault
+    assert faults == ["shop: the clusters x and y write to one destination: give each its own"] * is_fault
 
 
 def test_a_time_in_a_gap_is_refused_with_the_moment_before_it(archive: SmallArchive) -> None:

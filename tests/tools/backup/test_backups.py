@@ -521,7 +521,7 @@ def _forms(database: Database) -> dict[str, object]:
 
 @pytest.mark.parametrize("more", [[], ["--only", "orders/42"]])
 def test_a_restore_refuses_an_empty_name(tmp_path: Path, capsys: pytest.CaptureFixture[str], more: list[str]) -> None:
-    """A script gives it if a variable is not set. It must not stand for the living database."""
+    """A script gives it if a variable is not set. It must not stand for the live database."""
     with pytest.raises(SystemExit, match="2"):
         main(["backup", "restore", "shop", str(tmp_path), "--as", "", *more])
     assert "--as: it is empty" in capsys.readouterr().err

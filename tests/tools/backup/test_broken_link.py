@@ -6,7 +6,7 @@ import asyncio
 
 from raftdoc.client.client import AsyncClient
 from raftdoc.tools.backup.new_database import NewDatabase
-from raftdoc.tools.backup.take import Taking
+from raftdoc.tools.backup.take import BackupReader
 from tests.client.scripted import Received, ScriptedServer, answer, problem, running
 
 
@@ -35,7 +35,7 @@ async def test_a_backup_gets_the_settings_of_its_database_from_a_node_that_reach
     nodes = scripted_node("n1", reaches_shop=False), scripted_node("n2", reaches_catalog=False), scripted_node("n3")
     async with running(*nodes) as urls, AsyncClient(urls) as client:
         for _ in nodes:
-            end = await Taking(client, "shop").end()
+            end = await BackupReader(client, "shop").end()
             assert end.changes == {"keep": "7d", "old": False}
 
 

@@ -25,7 +25,7 @@ from raftdoc.tools.backup.chains import (
     rank_of_base,
     rivals,
 )
-from raftdoc.tools.backup.manifest import HOME, WHOLE, ConsistentSnapshot, Manifest, StoredCollection
+from raftdoc.tools.backup.manifest import PRIMARY, WHOLE, ConsistentSnapshot, Manifest, StoredCollection
 from raftdoc.tools.backup.records import Record
 from raftdoc.tools.backup.renames import Rename
 
@@ -34,7 +34,7 @@ Point = tuple[int, ...]
 
 
 def by_group(point: Point) -> dict[str, int]:
-    return dict(zip((WHOLE, HOME), point, strict=False))
+    return dict(zip((WHOLE, PRIMARY), point, strict=False))
 
 
 def backup(name: str, start: Point | None, end: Point, until_ms: int, **members: Any) -> Manifest:
@@ -153,7 +153,7 @@ def test_two_clusters_are_rivals_if_their_chains_overlap_or_take_turns() -> None
     for one, other in product(SPANS, repeat=2):
         overlaps = one[0] < other[1] and other[0] < one[1]
         told = rivals([span("a", *one, cluster="y"), span("b", *other)])
-        assert told == ["the clusters x and y write to one place: give each its own"] * overlaps
+        assert told == ["the clusters x and y write to one destination: give each its own"] * overlaps
         assert rivals([span("a", *one), span("b", *other)]) == []
         for rank_ms in range(1, 5):
             # A database that goes on behind the rank of its successor is not its predecessor.

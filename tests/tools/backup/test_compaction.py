@@ -20,8 +20,8 @@ from raftdoc.tools.backup.compaction import (
     prune,
 )
 from raftdoc.tools.backup.manifest import (
-    HOME,
     MANIFEST,
+    PRIMARY,
     WHOLE,
     ConsistentSnapshot,
     Manifest,
@@ -110,7 +110,7 @@ def runs_in(chain: Chain, now_ms: int = FOR_EVER_MS) -> list[list[int]]:
 
 def test_the_short_backups_of_an_hour_are_merged_when_it_has_ended_and_over_shards_an_hour_later() -> None:
     chain = line_of(*[(time_ms, 1) for time_ms in (1, HOUR_MS - 1, HOUR_MS, HOUR_MS + 1, 2 * HOUR_MS)])
-    sharded = Chain((chain.backups[0]._replace(cuts=(ConsistentSnapshot(0, {HOME: 0}),)), *chain.backups[1:]))
+    sharded = Chain((chain.backups[0]._replace(cuts=(ConsistentSnapshot(0, {PRIMARY: 0}),)), *chain.backups[1:]))
     for hour, early_ms in product(range(5), (0, 1)):
         ended_count = max(0, hour - early_ms)
         assert runs_in(chain, hour * HOUR_MS - early_ms) == [[1, 2], [3, 4]][:ended_count]
@@ -132,7 +132,7 @@ def test_a_merged_backup_has_all_renames_and_the_last_snapshot_of_each_minute() 
     archive = SmallArchive(Memory())
     base = archive.add(0, 1)
     cuts = [
-        ConsistentSnapshot(time_ms, {HOME: number, WHOLE: number})
+        ConsistentSnapshot(time_ms, {PRIMARY: number, WHOLE: number})
         for number, time_ms in enumerate((1, 2, 3, MINUTE_MS, MINUTE_MS - 1))
     ]
     renames = [Rename(number, 0, "a", "b") for number in range(5)]

@@ -190,7 +190,7 @@ class Growing:
 async def _keep(archive: SmallArchive, monkeypatch: pytest.MonkeyPatch) -> list[Status]:
     """Write, merge, verify, prune and write again, as a schedule does. Return what it tells."""
     database, told = Growing(archive), list[Status]()
-    monkeypatch.setattr(continuous, "Taking", lambda *_: database)
+    monkeypatch.setattr(continuous, "BackupReader", lambda *_: database)
     monkeypatch.setattr(continuous, "_now_ms", lambda: NOW * STEP_MS)
     keeping = ContinuousBackup(cast(AsyncClient, None), archive, Schedule(keep_ms=KEEP_MS), tell=told.append)
     for what, step in ((NEWS, keeping._write), (PROOF, keeping._verify), (NEWS, keeping._write)):

@@ -13,7 +13,7 @@ import orjson
 import pytest
 
 from raftdoc.cli.main import main
-from raftdoc.client.call import Answer
+from raftdoc.client.call import Response
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import InvalidRequest, LoginRequired, NotFound, Unreachable
 from raftdoc.tools import batches
@@ -23,7 +23,7 @@ from raftdoc.tools.backup.manifest import ArchiveFault, StoredCollection, shown_
 from raftdoc.tools.backup.new_database import NewDatabase, Refused
 from raftdoc.tools.backup.records import ORDINAL_MAX, Record, parse_record
 from raftdoc.tools.backup.restore import restore
-from raftdoc.tools.backup.take import Taking
+from raftdoc.tools.backup.take import BackupReader
 from raftdoc.tools.backup.target import Folder
 from raftdoc.tools.progress import Progress
 
@@ -47,7 +47,7 @@ class Source:
         self.round = 0
         self.ended = asyncio.Event()
 
-    async def call(self, method: str, path: str, options: Any, *_: Any, **__: Any) -> Answer:
+    async def call(self, method: str, path: str, options: Any, *_: Any, **__: Any) -> Response:
         if path.endswith("/collections") and options.consistency == "snapshot":
             self.round += 1
             if self.round == len(self.rounds) - 1:
@@ -67,7 +67,7 @@ class Source:
             "checksums": {},
         }
         fields = {"Raftdoc-Index": state, "Date": f"Thu, 01 Jan 1970 00:00:{self.round:02} GMT"}
-        return Answer(200, fields, orjson.dumps(info))
+        return Response(200, fields, orjson.dumps(info))
 
     async def stream(self, method: str, path: str, *_: Any, **__: Any) -> AsyncIterator[bytes]:
         assert "until=" in path, "without an end, the feed does not say when every part has told all"
@@ -137,7 +137,7 @@ async def test_a_copy_that_loses_its_database_gets_no_name_and_can_go_on(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     class Lost(Source):
-        async def call(self, *others: Any, **named: Any) -> Answer:
+        async def call(self, *others: Any, **named: Any) -> Response:
             if self.ended.is_set() and others[1].endswith("/checksums"):
                 raise Unreachable("no node answers")
             return await super().call(*others, **named)
@@ -152,9 +152,9 @@ async def test_a_copy_that_loses_its_database_gets_no_name_and_can_go_on(
 
 async def test_a_copy_that_follows_says_that_its_database_was_replaced() -> None:
     class Replaced(Source):
-        async def call(self, *others: Any, **named: Any) -> Answer:
+        async def call(self, *others: Any, **named: Any) -> Response:
             answer = await super().call(*others, **named)
-            return Answer(200, {**answer.fields, "Raftdoc-Index": "9:1"}, answer.body) if self.round > 1 else answer
+            return Response(200, {**answer.fields, "Raftdoc-Index": "9:1"}, answer.body) if self.round > 1 else answer
 
     with pytest.raises(InvalidRequest, match="another database has got the name shop"):
         await _followed(Replaced([], [], [], []))
@@ -286,16 +286,16 @@ async def test_a_copy_does_not_look_for_a_rename_in_a_database_with_parts() -> N
     """It may have read the drop already, and a quiet feed never comes to the position of the first part."""
 
     class Dropped(Source):
-        async def call(self, method: str, path: str, options: Any, *_: Any, **__: Any) -> Answer:
+        async def call(self, method: str, path: str, options: Any, *_: Any, **__: Any) -> Response:
             if path.endswith("/collections/gone"):
                 raise NotFound("there is no collection gone", code="collection_not_found")
             answer = await super().call(method, path, options)
-            return Answer(200, answer.fields, answer.body.replace(b'"options":{}', b'"options":{"whole":true}'))
+            return Response(200, answer.fields, answer.body.replace(b'"options":{}', b'"options":{"whole":true}'))
 
         def stream(self, *_: Any, **__: Any) -> AsyncIterator[bytes]:
             raise AssertionError("the feed is read")
 
-    assert await Taking(cast("AsyncClient", Dropped(parts=2)), "shop").options_of("gone") == {}
+    assert await BackupReader(cast("AsyncClient", Dropped(parts=2)), "shop").options_of("gone") == {}
 
 
 async def test_no_attempt_repeats_a_rename_or_what_came_before_the_rules() -> None:
@@ -343,15 +343,15 @@ class Strict:
         self.errors = list(errors)
         self.changed: list[str] = []
 
-    async def call(self, method: str, path: str, *_: Any, body: bytes = b"", **__: Any) -> Answer:
+    async def call(self, method: str, path: str, *_: Any, body: bytes = b"", **__: Any) -> Response:
         if method == "GET":
-            return Answer(200, {}, b'{"indexes":[{"name":"mail"},{"name":"other"}]}')
+            return Response(200, {}, b'{"indexes":[{"name":"mail"},{"name":"other"}]}')
         if method != "POST":
             self.changed.append(f"{method} {path.partition('/collections/')[2]} {body.decode()}".strip())
             del self.errors[:1]
         if self.errors and b"replace" in body:
-            return Answer(200, {}, orjson.dumps({"status": 422, "error": self.errors[0] | {"title": "refused"}}))
-        return Answer(200, {}, b'{"status":200}')
+            return Response(200, {}, orjson.dumps({"status": 422, "error": self.errors[0] | {"title": "refused"}}))
+        return Response(200, {}, b'{"status":200}')
 
 
 async def test_a_copy_takes_away_only_the_rules_that_refuse_what_its_database_took() -> None:
@@ -399,12 +399,12 @@ class ChangingLeaders:
         self.sent: list[int] = []
         """How many lines each bulk had."""
 
-    async def call(self, *_: Any, body: bytes = b"", **__: Any) -> Answer:
+    async def call(self, *_: Any, body: bytes = b"", **__: Any) -> Response:
         lines = body.splitlines()
         self.sent.append(len(lines))
         lost = {"status": 504, "error": {"code": "outcome_unknown", "title": "The outcome is unknown", "status": 504}}
         results = [lost if b'"_id":1' in line and len(self.sent) <= self.count else {"status": 200} for line in lines]
-        return Answer(200, {}, b"\n".join(map(orjson.dumps, results)))
+        return Response(200, {}, b"\n".join(map(orjson.dumps, results)))
 
 
 async def test_documents_that_a_change_of_the_leader_left_in_doubt_are_sent_again(
@@ -425,10 +425,10 @@ async def test_a_copy_that_goes_on_repeats_the_deletions_that_failed(monkeypatch
     """A document that the source has deleted since would stay, and the whole copy would fail at its end."""
 
     class Filled(ChangingLeaders):
-        async def call(self, *arguments: Any, **details: Any) -> Answer:
+        async def call(self, *arguments: Any, **details: Any) -> Response:
             if "/bulk" in arguments[1]:
                 return await super().call(**details)
-            return Answer(200, {}, b'{"collections":[{"name":"orders"}],"documents":[{"_id":2},{"_id":1},{"_id":0}]}')
+            return Response(200, {}, b'{"collections":[{"name":"orders"}],"documents":[{"_id":2},{"_id":1},{"_id":0}]}')
 
     monkeypatch.setattr(batches, "PAUSE_S_MIN", 0)
     cluster = Filled(1)
@@ -448,7 +448,7 @@ async def test_a_restore_that_fails_takes_the_errors_of_all_its_requests() -> No
     """Else asyncio prints a traceback for each behind the message of the command."""
 
     class Lost:
-        async def call(self, *_: Any, **__: Any) -> Answer:
+        async def call(self, *_: Any, **__: Any) -> Response:
             # A timeout that comes together with the cancellation takes its place.
             with suppress(asyncio.CancelledError):
                 await asyncio.Event().wait()
@@ -458,7 +458,7 @@ async def test_a_restore_that_fails_takes_the_errors_of_all_its_requests() -> No
     asyncio.get_running_loop().set_exception_handler(lambda _, context: unheard.append(context["message"]))
     async with NewDatabase(cast("AsyncClient", Lost()), "shop") as new:
         await new.add(DOCUMENTS)
-        (task,) = new._under_way
+        (task,) = new._in_flight
         await asyncio.sleep(0)
     # That is what happens when it is collected.
     task.__del__()
@@ -475,12 +475,12 @@ async def test_a_copy_tells_if_its_database_has_changed_before_it_got_its_name(
     target = Target()
 
     class Written(Source):
-        async def call(self, *others: Any, **named: Any) -> Answer:
+        async def call(self, *others: Any, **named: Any) -> Response:
             if not target.steps("publish"):
                 return await super().call(*others, **named)
             if digest is None:
                 raise Unreachable("no node answers")
-            return Answer(200, {}, orjson.dumps({"collections": [{"name": "orders", "digest": digest}]}))
+            return Response(200, {}, orjson.dumps({"collections": [{"name": "orders", "digest": digest}]}))
 
     await _followed(Written([], [], []), target)
     said = capsys.readouterr().err

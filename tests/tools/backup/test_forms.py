@@ -10,14 +10,14 @@ from typing import Any, cast
 import orjson
 import pytest
 
-from raftdoc.client.call import Answer
+from raftdoc.client.call import Response
 from raftdoc.client.client import AsyncClient
 from raftdoc.tools.backup import copy_database
 from raftdoc.tools.backup.chains import Chain
 from raftdoc.tools.backup.compaction import HOUR_MS, mergeable
 from raftdoc.tools.backup.manifest import StoredCollection
 from raftdoc.tools.backup.new_database import NewDatabase
-from raftdoc.tools.backup.take import Taking
+from raftdoc.tools.backup.take import BackupReader
 from raftdoc.tools.backup.target import Folder
 from raftdoc.tools.progress import Progress
 
@@ -52,7 +52,7 @@ class Cluster:
         self._count = 0
         self.ended = asyncio.Event()
 
-    async def call(self, method: str, path: str, options: Any, *_: Any, **__: Any) -> Answer:
+    async def call(self, method: str, path: str, options: Any, *_: Any, **__: Any) -> Response:
         if path.endswith("/collections") and options.consistency == "snapshot":
             self._count += 1
             if self._count == len(self._states):
@@ -60,7 +60,7 @@ class Cluster:
         state = self._states[self._count - 1]
         info = {"cluster_id": "x", "groups": [], "group": 1, "created_ms": 0, "changes": False}
         fields = {"Raftdoc-Index": f"1:{self._count}", "Date": "Thu, 01 Jan 1970 00:00:01 GMT"}
-        return Answer(200, fields, orjson.dumps({**info, "collections": [state._asdict()], "indexes": state.indexes}))
+        return Response(200, fields, orjson.dumps({**info, "collections": [state._asdict()], "indexes": state.indexes}))
 
     async def stream(self, *_: Any, **__: Any) -> AsyncIterator[bytes]:
         yield b'{"op":"end","at":"0:1","token":"2"}\n'
@@ -71,7 +71,7 @@ async def test_a_schedule_writes_a_backup_for_the_change(
 ) -> None:
     place = Folder(tmp_path)
     last = SmallArchive(place).add(0, 1)._replace(collections=(before,))
-    taking = Taking(cast(AsyncClient, Cluster(before, after)), "shop")
+    taking = BackupReader(cast(AsyncClient, Cluster(before, after)), "shop")
     assert (await taking.take_news(place, last))[0] is None
     assert (await taking.take_news(place, last))[0] is not None
 
@@ -105,7 +105,7 @@ async def test_manifests_share_the_memory_of_a_form_until_it_changes(
 ) -> None:
     archive = SmallArchive(Folder(tmp_path))
     states = (before, before._replace(document_count=1), after)
-    taking = Taking(cast(AsyncClient, Cluster(*states)), "shop")
+    taking = BackupReader(cast(AsyncClient, Cluster(*states)), "shop")
     written = [archive.add(0, 1)]
     for _ in states:
         backup, _ = await taking.take_news(archive.target, written[-1])

@@ -9,7 +9,7 @@ from typing import Any, cast
 import orjson
 import pytest
 
-from raftdoc.client.call import Answer
+from raftdoc.client.call import Response
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import InvalidRequest, NotFound
 from raftdoc.database.backups.options import DAY_MS, Schedule, Status
@@ -45,7 +45,7 @@ async def test_each_moment_can_be_brought_back_also_where_all_documents_were_wri
         async def take_news(self, _: Target, follows: Manifest) -> tuple[Manifest, int]:
             return archive.add(follows.position, now_ms, base=follows), now_ms
 
-    monkeypatch.setattr(continuous, "Taking", Looking)
+    monkeypatch.setattr(continuous, "BackupReader", Looking)
     monkeypatch.setattr(continuous, "_now_ms", lambda: now_ms)
     keeping = ContinuousBackup(cast(AsyncClient, None), archive, Schedule(base_ms=2 * CHANGES))
     while len(archive.listing().chains) < 2 or len(archive.listing().chains[1].backups) < 2:
@@ -71,7 +71,7 @@ class Resting:
 
 
 def _keeping_at_rest(archive: SmallArchive, monkeypatch: pytest.MonkeyPatch) -> ContinuousBackup:
-    monkeypatch.setattr(continuous, "Taking", lambda *_: Resting(archive))
+    monkeypatch.setattr(continuous, "BackupReader", lambda *_: Resting(archive))
     monkeypatch.setattr(continuous, "_now_ms", lambda: REST + 1)
     return ContinuousBackup(cast(AsyncClient, None), archive, Schedule(verify_ms=1))
 
@@ -184,14 +184,14 @@ async def test_a_drill_that_has_failed_does_not_keep_the_next_ones_from_the_newe
 
         note: dict[str, Any] | None = None
 
-        async def call(self, method: str, path: str, *_: Any, body: bytes = b"", **__: Any) -> Answer:
+        async def call(self, method: str, path: str, *_: Any, body: bytes = b"", **__: Any) -> Response:
             if method == "GET" and (self.note is None or not path.endswith(".restoring")):
                 raise NotFound("there is no such database", code="database_not_found")
             if path.endswith("/docs"):
                 raise ConnectionError
             if path.endswith("/restore"):
                 self.note = orjson.loads(body)["note"]
-            return Answer(200, {}, orjson.dumps({"created_ms": 1, "options": {"restoring": self.note}}))
+            return Response(200, {}, orjson.dumps({"created_ms": 1, "options": {"restoring": self.note}}))
 
     archive = SmallArchive(Folder(tmp_path))
     keeping = ContinuousBackup(cast(AsyncClient, Cluster()), archive, Schedule())
@@ -455,7 +455,7 @@ async def test_a_crash_of_the_writer_does_not_hide_a_missing_file_for_a_day(
     archive.add(0, REST)
     if is_damaged:
         next(tmp_path.glob(f"*/{old.name}/*.zst")).unlink()
-    monkeypatch.setattr(continuous, "Taking", lambda *_: Resting(archive))
+    monkeypatch.setattr(continuous, "BackupReader", lambda *_: Resting(archive))
     monkeypatch.setattr(continuous, "_now_ms", lambda: REST + 1)
     status = Status(verified_ms=REST, fault="node n1: the process that writes the backups has ended")
     keeping = ContinuousBackup(cast(AsyncClient, None), archive, Schedule(), status)

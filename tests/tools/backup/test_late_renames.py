@@ -11,7 +11,7 @@ import pytest
 from raftdoc.cli.main import main
 from raftdoc.client.blocking import Client
 from raftdoc.testing import LocalCluster
-from raftdoc.tools.backup.take import Taking
+from raftdoc.tools.backup.take import BackupReader
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
@@ -19,9 +19,9 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 def test_a_backup_by_hand_begins_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    read = Taking._pieces
+    read = BackupReader._pieces
 
-    async def rename_on_the_way(self: Taking, until: str, node: str | None) -> AsyncGenerator[list[bytes], None]:
+    async def rename_on_the_way(self: BackupReader, until: str, node: str | None) -> AsyncGenerator[list[bytes], None]:
         """End the first stream behind its first document, so that the node cannot have read ahead."""
         monkeypatch.undo()
         async with aclosing(read(self, until, node)) as pieces:
@@ -35,7 +35,7 @@ def test_a_backup_by_hand_begins_again(
         shop = client.create_database("shop")
         shop["orders"].put("42", {})
         shop["tmp"].put("ink", {})
-        monkeypatch.setattr(Taking, "_pieces", rename_on_the_way)
+        monkeypatch.setattr(BackupReader, "_pieces", rename_on_the_way)
         where = ["shop", str(tmp_path), "--url", cluster.urls[0]]
         assert main(["backup", "create", *where]) == 0
         assert "tmp was renamed to articles" in capsys.readouterr().err
@@ -47,7 +47,7 @@ def test_a_backup_by_hand_begins_again(
 def test_documents_do_not_get_the_indexes_of_the_collection_that_takes_their_name(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def rename_first(self: Taking, collection: str) -> list[dict[str, object]]:
+    async def rename_first(self: BackupReader, collection: str) -> list[dict[str, object]]:
         monkeypatch.undo()
         shop = self._client["shop"]
         await shop["tmp"].put("new", {"sku": 1})
@@ -58,7 +58,7 @@ def test_documents_do_not_get_the_indexes_of_the_collection_that_takes_their_nam
 
     with LocalCluster(nodes=1) as cluster, Client(cluster.urls) as client:
         client.create_database("shop")["articles"].insert_many([{"sku": 1}, {"sku": 1}])
-        monkeypatch.setattr(Taking, "_indexes", rename_first)
+        monkeypatch.setattr(BackupReader, "_indexes", rename_first)
         where = ["shop", str(tmp_path), "--url", cluster.urls[0]]
         assert main(["backup", "create", *where]) == 0
         assert main(["backup", "restore", *where, "--as", "back"]) == 0

@@ -139,7 +139,7 @@ async def test_who_restores_from_a_place_of_two_clusters_is_told_whose_documents
     staging.add(6, 11, base=staging.add(0, 6))
     with pytest.raises(Created):
         await backup_restoring.restore(production, None, New(), Progress("records"))
-    assert "write to one place: give each its own. This is what staging had" in capsys.readouterr().err
+    assert "write to one destination: give each its own. This is what staging had" in capsys.readouterr().err
 
 
 async def test_a_restore_that_goes_on_sends_only_what_is_missing(

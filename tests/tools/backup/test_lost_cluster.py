@@ -9,7 +9,7 @@ import pytest
 
 from raftdoc.cli.main import main
 from raftdoc.client.blocking import Client, Database
-from raftdoc.client.call import Answer
+from raftdoc.client.call import Response
 from raftdoc.client.errors import InvalidRequest, OutcomeUnknown, Unreachable
 from raftdoc.testing.cluster import LocalCluster
 from raftdoc.tools.reporting_client import ReportingClient
@@ -31,7 +31,7 @@ def test_a_command_that_loses_its_cluster_says_how_to_go_on(
     really_call = ReportingClient.call
 
     def told_after(ending: str, error: Exception) -> str:
-        async def call(client: ReportingClient, method: str, path: str, *others: Any, **named: Any) -> Answer:
+        async def call(client: ReportingClient, method: str, path: str, *others: Any, **named: Any) -> Response:
             if path.endswith(ending):
                 raise error
             return await really_call(client, method, path, *others, **named)

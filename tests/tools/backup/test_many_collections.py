@@ -10,7 +10,7 @@ import pytest
 from raftdoc.cli.main import main
 from raftdoc.client.blocking import Client
 from raftdoc.testing import LocalCluster
-from raftdoc.tools.backup.take import Taking
+from raftdoc.tools.backup.take import BackupReader
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
@@ -18,10 +18,10 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 def test_a_collection_with_a_short_life_does_not_end_every_backup(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    read, calls = Taking._indexes, count(1)
+    read, calls = BackupReader._indexes, count(1)
     names = [f"c{number}" for number in range(30)]
 
-    async def replace_at_times(self: Taking, collection: str) -> list[dict[str, object]]:
+    async def replace_at_times(self: BackupReader, collection: str) -> list[dict[str, object]]:
         if next(calls) % len(names) == 0:
             await self._client["shop"]["tmp"].drop()
             await self._client["shop"]["tmp"].put("new", {})
@@ -31,7 +31,7 @@ def test_a_collection_with_a_short_life_does_not_end_every_backup(
         shop = client.create_database("shop")
         for name in [*names, "tmp"]:
             shop[name].create_index(name)
-        monkeypatch.setattr(Taking, "_indexes", replace_at_times)
+        monkeypatch.setattr(BackupReader, "_indexes", replace_at_times)
         where = ["shop", str(tmp_path), "--url", cluster.urls[0]]
         assert main(["backup", "create", *where]) == 0
         assert main(["backup", "restore", *where, "--as", "back"]) == 0

@@ -7,7 +7,7 @@ from typing import Any, ClassVar, cast
 import orjson
 import pytest
 
-from raftdoc.client.call import Answer
+from raftdoc.client.call import Response
 from raftdoc.client.client import AsyncClient
 from raftdoc.tools.backup.manifest import StoredCollection
 from raftdoc.tools.backup.new_database import NewDatabase
@@ -19,9 +19,9 @@ async def test_documents_of_collections_that_were_written_in_turns_are_sent_toge
     sent = []
 
     class Cluster:
-        async def call(self, _: str, path: str, *__: Any, body: bytes = b"", **___: Any) -> Answer:
+        async def call(self, _: str, path: str, *__: Any, body: bytes = b"", **___: Any) -> Response:
             sent.append((path.split("/")[-2], [orjson.loads(line)["_id"] for line in body.splitlines()]))
-            return Answer(200, {}, body)
+            return Response(200, {}, body)
 
     records = [
         Record("insert", name, id, 0, "1", id, id, orjson.dumps({"_id": id}), b"", "")
@@ -39,11 +39,11 @@ async def test_an_index_whose_fields_have_another_order_is_another_one() -> None
     class Cluster:
         sent: ClassVar[list[tuple[str, bytes]]] = []
 
-        async def call(self, method: str, path: str, *_: Any, body: bytes = b"", **__: Any) -> Answer:
+        async def call(self, method: str, path: str, *_: Any, body: bytes = b"", **__: Any) -> Response:
             if method != "GET":
                 self.sent.append((method, body))
             index = {"name": "by", "fields": {"day": 1, "customer": 1}, "state": "ready"}
-            return Answer(200, {}, orjson.dumps({"options": {}, "indexes": [index]}))
+            return Response(200, {}, orjson.dumps({"options": {}, "indexes": [index]}))
 
     new = NewDatabase(cast(AsyncClient, Cluster()), "shop")
     for fields in ({"day": 1, "customer": 1}, {"customer": 1, "day": 1}):
@@ -70,8 +70,8 @@ async def test_a_collection_that_is_spread_in_another_way_is_named(
     """Another collection may have had its name when the copy asked for the options."""
 
     class Cluster:
-        async def call(self, *_: Any, **__: Any) -> Answer:
-            return Answer(200, {}, orjson.dumps({"options": there, "indexes": []}))
+        async def call(self, *_: Any, **__: Any) -> Response:
+            return Response(200, {}, orjson.dumps({"options": there, "indexes": []}))
 
     new = NewDatabase(cast(AsyncClient, Cluster()), "shop")
     await new.complete([StoredCollection("lines", 1, wanted, [], 0, 0, "")], Progress("records"))
@@ -83,9 +83,9 @@ async def test_a_schema_for_true_is_not_that_for_1(value: int, *, is_sent: bool)
     methods = []
 
     class Cluster:
-        async def call(self, method: str, *_: Any, **__: Any) -> Answer:
+        async def call(self, method: str, *_: Any, **__: Any) -> Response:
             methods.append(method)
-            return Answer(200, {}, b'{"options":{"schema":{"properties":{"paid":{"const":1}}}},"indexes":[]}')
+            return Response(200, {}, b'{"options":{"schema":{"properties":{"paid":{"const":1}}}},"indexes":[]}')
 
     options = {"schema": {"properties": {"paid": {"const": value}}}}
     new = NewDatabase(cast(AsyncClient, Cluster()), "shop")

@@ -25,7 +25,7 @@ from raftdoc.tools.backup.manifest import MANIFEST, ArchiveFault, StoredCollecti
 from raftdoc.tools.backup.new_database import NewDatabase
 from raftdoc.tools.backup.records import Record, parse_record
 from raftdoc.tools.backup.restore import Restored, restore
-from raftdoc.tools.backup.take import Taking, follower_of
+from raftdoc.tools.backup.take import BackupReader, follower_of
 from raftdoc.tools.backup.target import Folder
 from raftdoc.tools.backup.verify import verify
 from raftdoc.tools.progress import Progress
@@ -136,7 +136,7 @@ def test_a_restore_that_was_broken_off_goes_on(
     assert main(["backup", "create", url, name, str(tmp_path)]) == 0
     capsys.readouterr()
     assert again(COUNT * 9).document_count == COUNT - 500 + 1
-    assert f"to begin anew, delete {copy}.restoring" in capsys.readouterr().err
+    assert f"to start over, delete {copy}.restoring" in capsys.readouterr().err
     assert _contents(client[copy]) == wanted, "the moment is that of the first attempt"
     sent = sum(new.count for new in told)
     assert sent < COUNT * 1.5, "each attempt sent only what was missing, and what came behind the last note"
@@ -153,7 +153,7 @@ def test_a_restore_that_goes_on_tells_that_its_manual_backup_is_damaged(
     base, manual = archive.listing().backups
 
     async def work(client: AsyncClient) -> None:
-        await Taking(client, "torn").take(archive.target, base)
+        await BackupReader(client, "torn").take(archive.target, base)
         with pytest.raises(BrokenOff):
             await restore(archive, manual.until_ms, Filled(client, "mended", 500), Progress("records"))
         archive.target.write(f"torn/{manual.name}/{MANIFEST}", b"")
@@ -180,7 +180,7 @@ def test_a_restore_tells_of_a_manual_backup_that_it_could_not_read_once(
         assert main(["backup", "create", *arguments]) == 0
     orders.insert_one({})
     base, manual = archive.listing().backups
-    _run(cluster, lambda client: Taking(client, name).take(archive.target, base))
+    _run(cluster, lambda client: BackupReader(client, name).take(archive.target, base))
     read, failing = Folder.read, {f"{name}/{manual.name}/{MANIFEST}"}
 
     def fail_once(folder: Folder, file: str) -> bytes:
@@ -225,7 +225,7 @@ def test_a_restore_does_not_give_its_name_to_what_another_one_has_begun(
                 with pytest.raises(BrokenOff):
                     await restore(archive, until_ms, Filled(client, "once", 500), Progress("records"))
 
-        with pytest.raises(ArchiveFault, match="somebody else restores or copies a database as once"):
+        with pytest.raises(ArchiveFault, match="another command restores or copies a database as once"):
             await restore(archive, None, Slow(client, "once"), Progress("records"))
 
     _run(cluster, work)
@@ -251,7 +251,7 @@ def test_an_attempt_writes_nothing_once_another_one_has_its_database(
         async with second:
             await second.check({})
         for write in (lambda: first.send([late]), lambda: first.note({"files": 9}), first.give_up, first.publish):
-            with pytest.raises(ArchiveFault, match=f"somebody else restores or copies a database as {name}"):
+            with pytest.raises(ArchiveFault, match=f"another command restores or copies a database as {name}"):
                 await write()
         await second.publish()
 
@@ -301,7 +301,7 @@ def test_a_request_that_is_under_way_does_nothing_once_another_attempt_has_the_d
             "give_up": first.give_up,
             "publish": first.publish,
         }
-        with pytest.raises(ArchiveFault, match="somebody else restores or copies"):
+        with pytest.raises(ArchiveFault, match="another command restores or copies"):
             await writes[late]()
         await second.publish()
 
@@ -416,7 +416,7 @@ def test_an_attempt_does_not_take_the_database_of_another_one_for_its_success(cl
         await first.create(0, {}, [], 1)
         await second.create(0, {}, [], 1)
         await second.publish()
-        with pytest.raises(ArchiveFault, match="somebody else restores or copies a database as overtaken"):
+        with pytest.raises(ArchiveFault, match="another command restores or copies a database as overtaken"):
             await first.publish()
 
     _run(cluster, work)
@@ -489,9 +489,9 @@ def test_a_copy_that_was_broken_off_goes_on(cluster: LocalCluster, client: Clien
 
 
 def _after_the_first_line(monkeypatch: pytest.MonkeyPatch, act: Callable[[], Any]) -> None:
-    pieces = Taking._pieces
+    pieces = BackupReader._pieces
 
-    async def breaking(taking: Taking, until: str, node: str | None) -> AsyncIterator[list[bytes] | None]:
+    async def breaking(taking: BackupReader, until: str, node: str | None) -> AsyncIterator[list[bytes] | None]:
         """End the first stream after one line."""
         is_first = not taking.token
         async with aclosing(pieces(taking, until, None)) as stream:
@@ -502,7 +502,7 @@ def _after_the_first_line(monkeypatch: pytest.MonkeyPatch, act: Callable[[], Any
                     return
                 yield lines
 
-    monkeypatch.setattr(Taking, "_pieces", breaking)
+    monkeypatch.setattr(BackupReader, "_pieces", breaking)
 
 
 @pytest.mark.parametrize("parts", [1, 3])
@@ -546,7 +546,7 @@ def test_a_copy_ends_the_earlier_attempt_before_it_deletes_documents(cluster: Lo
 
         class Second(NewDatabase):
             async def cut_back(self, collection: str, id: Any) -> None:
-                with pytest.raises(ArchiveFault, match="somebody else restores or copies"):
+                with pytest.raises(ArchiveFault, match="another command restores or copies"):
                     await first.publish()
                 raise BrokenOff
 
@@ -568,7 +568,7 @@ def test_a_copy_with_parts_cannot_follow_a_rename_and_begins_anew(
         await copy_database.fill(client, "plain", new, Progress("records"), 2)
 
     _run(cluster, work)
-    assert "orders was renamed to sales, which a copy with several parts cannot follow" in capsys.readouterr().err
+    assert "orders was renamed to sales, which a copy with several shards cannot follow" in capsys.readouterr().err
     assert _contents(client["spread"]) == _contents(plain)
 
 
@@ -590,7 +590,7 @@ def test_a_copy_spreads_new_collections_as_its_database_does(
             shop["users"].create_index({"mail": 1}, unique=True)
 
     _run(cluster, lambda own: copy_database.fill(own, "growing", Filled(own, "grown", 1, grow), Progress("records")))
-    assert "begins anew" not in capsys.readouterr().err
+    assert "starts again" not in capsys.readouterr().err
     assert _options(client["grown"]) == {"lines": {"near": "/"}, "users": {"whole": True}}
     assert _contents(client["grown"]) == _contents(shop)
 
@@ -681,7 +681,7 @@ def test_a_copy_into_parts_goes_on_if_it_creates_a_collection_with_a_unique_inde
         _after_the_first_line(monkeypatch, lambda: shop["staged"].rename("users", drop_target=True))
     _run(cluster, lambda own: copy_database.fill(own, shop.name, NewDatabase(own, name), Progress(""), 2))
     (told,) = capsys.readouterr().err.splitlines()
-    assert told.startswith(f"raftdoc: not spread over the parts of {name}")
+    assert told.startswith(f"raftdoc: not distributed over the shards of {name}")
     assert _options(client[name]).items() >= {"orders": {}, "users": {"whole": True}}.items()
     assert _contents(client[name]) == _contents(shop)
 
@@ -746,16 +746,16 @@ def test_a_restore_tells_if_its_documents_are_not_what_the_cluster_had(
     orders, archive = client.create_database(name, {"parts": parts})["orders"], Archive(Folder(tmp_path), name)
     orders.insert_one({"_id": 1, "n": 1})
     client[name]["dropped"].insert_one({"_id": 1})
-    base = _run(cluster, lambda client: Taking(client, name).take(archive.target, None))
+    base = _run(cluster, lambda client: BackupReader(client, name).take(archive.target, None))
     arguments = ["backup", "restore", f"--url={cluster.urls[0]}", name, str(tmp_path)]
     assert main([*arguments, f"--as={name}-whole"]) == 0
     assert "differ" not in capsys.readouterr().err
     orders.update_one({"_id": 1}, {"$set": {"n": 2}})
     client[name]["dropped"].drop()
     # A feed skips changes like this after all disks were put back from images.
-    later = _run(cluster, lambda client: Taking(client, name).take(archive.target, base))
+    later = _run(cluster, lambda client: BackupReader(client, name).take(archive.target, base))
     archive.delete(later)
-    _run(cluster, lambda client: Taking(client, name).take(archive.target, base._replace(token=later.token)))
+    _run(cluster, lambda client: BackupReader(client, name).take(archive.target, base._replace(token=later.token)))
     assert main([*arguments, f"--as={name}-mixed"]) == 0
     assert "is not what the cluster had: dropped, orders differ" in capsys.readouterr().err
     drill = partial(restore, archive, None, progress=Progress("records"), is_drill=True)

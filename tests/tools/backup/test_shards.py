@@ -20,7 +20,7 @@ from raftdoc.testing import LocalCluster
 from raftdoc.tools.backup.archive import Archive
 from raftdoc.tools.backup.compaction import SPARE_MS, prune
 from raftdoc.tools.backup.manifest import Manifest, shown_time
-from raftdoc.tools.backup.take import Taking
+from raftdoc.tools.backup.take import BackupReader
 from raftdoc.tools.backup.target import Folder
 from tests.cli.dev_process import wait_until
 
@@ -199,7 +199,7 @@ def test_a_manual_backup_comes_back_without_the_migration_that_a_schedule_has_se
 
     async def scheduled(follows: Manifest | None) -> Manifest:
         async with AsyncClient(cluster.urls) as reader:
-            return await Taking(reader, name).take(archive.target, follows)
+            return await BackupReader(reader, name).take(archive.target, follows)
 
     base = asyncio.run(scheduled(None))
     shop["lines"].insert_many([{"_id": f"{number}/late"} for number in range(9)])
@@ -233,7 +233,7 @@ def test_a_manual_backup_has_a_time_of_its_own_while_the_time_stands_still(
 
     async def scheduled(follows: Manifest) -> None:
         async with AsyncClient(cluster.urls) as reader:
-            await Taking(reader, name).take(archive.target, follows)
+            await BackupReader(reader, name).take(archive.target, follows)
 
     ends: list[Manifest] = []
     for step in ("create", "create", "schedule", "create --full", "create --full", "create"):

@@ -12,7 +12,7 @@ from typing import Any, cast
 import orjson
 import pytest
 
-from raftdoc.client.call import Answer
+from raftdoc.client.call import Response
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import NotFound, RaftdocError
 from raftdoc.client.options import CallOptions
@@ -21,7 +21,7 @@ from raftdoc.tools.backup import take
 from raftdoc.tools.backup.chains import Chain
 from raftdoc.tools.backup.compaction import prune
 from raftdoc.tools.backup.manifest import MANIFEST, ArchiveFault, Manifest
-from raftdoc.tools.backup.take import BEHIND_MAX, End, Taking, follower_of
+from raftdoc.tools.backup.take import BEHIND_MAX, BackupReader, End, follower_of
 from raftdoc.tools.backup.target import Folder
 
 from .archives import Failing, SmallArchive
@@ -64,7 +64,7 @@ class _Another:
     def __init__(self, created_ms: int) -> None:
         self._created_ms = created_ms
 
-    async def call(self, method: str, path: str, *_: Any, **__: Any) -> Answer:
+    async def call(self, method: str, path: str, *_: Any, **__: Any) -> Response:
         fields = {"Raftdoc-Index": "7:0", "Date": "Thu, 01 Jan 1970 00:20:00 GMT"}
         info = {
             "group": 7,
@@ -73,7 +73,7 @@ class _Another:
             "collections": [],
             "groups": [],
         }
-        return Answer(200, fields, orjson.dumps(info))
+        return Response(200, fields, orjson.dumps(info))
 
     async def stream(self, *_: Any, **__: Any) -> AsyncIterator[bytes]:
         yield b'{"$error":{"status":410,"code":"database_replaced","outcome":"not_applied"}}\n'
@@ -83,7 +83,7 @@ class _Another:
 async def test_a_database_that_is_another_one_is_not_taken_for_the_earlier_one(tmp_path: Path, created_ms: int) -> None:
     earlier = SmallArchive(Folder(tmp_path)).add(0, 2)
     earlier = earlier._replace(position=(1 << REVISION_ORDINAL_BITS) - 1, until_ms=1_000_000)
-    taking = Taking(cast(AsyncClient, _Another(created_ms)), "shop")
+    taking = BackupReader(cast(AsyncClient, _Another(created_ms)), "shop")
     with pytest.raises(RaftdocError) as raised:
         await taking.take_news(Folder(tmp_path), earlier)
     assert raised.value.code == "database_replaced"
@@ -97,7 +97,7 @@ class _Ahead:
         self._written_ms = written_ms
         self._count = 0
 
-    async def call(self, method: str, path: str, *_: Any, **__: Any) -> Answer:
+    async def call(self, method: str, path: str, *_: Any, **__: Any) -> Response:
         if path.endswith("/collections"):
             self._count += 1
         ended_s = self._written_ms[self._count - 1] // 1000 + 2
@@ -110,7 +110,7 @@ class _Ahead:
             "groups": [],
             "cluster_id": "x",
         }
-        return Answer(200, fields, orjson.dumps(info))
+        return Response(200, fields, orjson.dumps(info))
 
     async def stream(self, *_: Any, **__: Any) -> AsyncIterator[bytes]:
         at, time_ms = self._count << REVISION_ORDINAL_BITS, self._written_ms[self._count - 1]
@@ -122,7 +122,7 @@ async def test_a_moment_has_all_that_was_written_before_it_whatever_the_clock_of
     tmp_path: Path,
 ) -> None:
     archive = SmallArchive(Folder(tmp_path), step_ms=1_200_000)
-    last, taking = archive.add(0, 1), Taking(cast(AsyncClient, _Ahead(1_210_000, 1_211_500)), "shop")
+    last, taking = archive.add(0, 1), BackupReader(cast(AsyncClient, _Ahead(1_210_000, 1_211_500)), "shop")
     for _ in range(2):
         written, _ = await taking.take_news(archive.target, last)
         assert written is not None
@@ -154,7 +154,7 @@ class _Answering(Folder):
 async def test_a_backup_that_breaks_off_at_its_end_is_whole_or_gone(tmp_path: Path, is_lost: bool) -> None:
     """Else it is a damaged one, and nobody can restore the last moment without `--at`."""
     archive, place = SmallArchive(Folder(tmp_path), step_ms=1_200_000), _Answering(tmp_path, is_lost=is_lost)
-    taking = Taking(cast(AsyncClient, _Ahead(1_210_000)), "shop")
+    taking = BackupReader(cast(AsyncClient, _Ahead(1_210_000)), "shop")
     task = asyncio.create_task(taking.take_news(place, archive.add(0, 1)))
     await asyncio.to_thread(place.is_asked.wait)
     if not is_lost:
@@ -175,7 +175,7 @@ class _Dropping:
         self.names = ["old", "orders"]
         self.index = 0
 
-    async def call(self, method: str, path: str, *_: Any, **__: Any) -> Answer:
+    async def call(self, method: str, path: str, *_: Any, **__: Any) -> Response:
         fields = {"Raftdoc-Index": f"7:{self.index}", "Date": "Thu, 01 Jan 1970 00:20:00 GMT"}
         body: dict[str, Any] = {"group": 7, "created_ms": 1_100_000, "indexes": []}
         if path.endswith("/collections"):
@@ -185,11 +185,11 @@ class _Dropping:
             self.names.remove("old")
             self.index += 1
             raise NotFound("there is no collection old", code="collection_not_found")
-        return Answer(200, fields, orjson.dumps(body))
+        return Response(200, fields, orjson.dumps(body))
 
 
 async def test_a_collection_that_is_dropped_at_the_end_of_a_backup_does_not_break_it() -> None:
-    end = await Taking(cast(AsyncClient, _Dropping()), "shop").end()
+    end = await BackupReader(cast(AsyncClient, _Dropping()), "shop").end()
     assert ([each.name for each in end.collections], end.state) == (["orders"], "7:1")
 
 
@@ -199,21 +199,21 @@ class _Slow:
     def __init__(self, slow_count: int) -> None:
         self._slow_count = slow_count
 
-    async def call(self, method: str, path: str, *_: Any, **__: Any) -> Answer:
+    async def call(self, method: str, path: str, *_: Any, **__: Any) -> Response:
         body: dict[str, Any] = {"group": 7, "created_ms": 1, "collections": []}
         self._slow_count -= path.endswith("/shop")
         if self._slow_count < 0:
             body["changes"] = {"always": True, "keep": "7d", "old": True}
-        return Answer(200, {"Raftdoc-Index": "7:0", "Date": formatdate(1, usegmt=True)}, orjson.dumps(body))
+        return Response(200, {"Raftdoc-Index": "7:0", "Date": formatdate(1, usegmt=True)}, orjson.dumps(body))
 
 
 async def test_a_backup_has_the_settings_of_the_change_log_although_the_database_is_slow_to_tell_them() -> None:
-    end = await Taking(cast(AsyncClient, _Slow(2)), "shop").end()
+    end = await BackupReader(cast(AsyncClient, _Slow(2)), "shop").end()
     assert end.changes == {"keep": "7d", "old": True}
 
 
 async def test_a_backup_goes_on_without_these_settings_and_says_so(capsys: pytest.CaptureFixture[str]) -> None:
-    end = await Taking(cast(AsyncClient, _Slow(take.INFOS_MAX)), "shop").end()
+    end = await BackupReader(cast(AsyncClient, _Slow(take.INFOS_MAX)), "shop").end()
     assert end.changes is None
     assert "change log" in capsys.readouterr().err
 
@@ -224,8 +224,8 @@ class _Interrupted:
     def __init__(self) -> None:
         self.reading: asyncio.Task[None] | None = None
 
-    async def call(self, *_: Any, **__: Any) -> Answer:
-        return Answer(200, {}, orjson.dumps(_cluster()))
+    async def call(self, *_: Any, **__: Any) -> Response:
+        return Response(200, {}, orjson.dumps(_cluster()))
 
     async def stream(self, *_: Any, **__: Any) -> AsyncIterator[bytes]:
         assert self.reading is not None
@@ -239,7 +239,7 @@ async def test_a_reader_that_is_cancelled_while_a_piece_arrives_ends() -> None:
     cluster = _Interrupted()
 
     async def read() -> None:
-        async for _ in Taking(cast(AsyncClient, cluster), "shop").records():
+        async for _ in BackupReader(cast(AsyncClient, cluster), "shop").records():
             pass
 
     cluster.reading = asyncio.create_task(read())
@@ -255,7 +255,7 @@ class _Behind:
         self._now_s = now_s
         self._created_ms = created_ms
 
-    async def call(self, method: str, path: str, *_: Any, **__: Any) -> Answer:
+    async def call(self, method: str, path: str, *_: Any, **__: Any) -> Response:
         fields = {"Raftdoc-Index": f"7:{self._index}", "Date": formatdate(self._now_s, usegmt=True)}
         info = {
             "group": 7,
@@ -265,7 +265,7 @@ class _Behind:
             "groups": [],
             "cluster_id": "x",
         }
-        return Answer(200, fields, orjson.dumps(info))
+        return Response(200, fields, orjson.dumps(info))
 
     async def stream(self, *_: Any, **__: Any) -> AsyncIterator[bytes]:
         yield b'{"op":"ready","at":"0:0","token":"1"}\n{"op":"end","at":"0:0","token":"2"}\n'
@@ -278,7 +278,7 @@ async def test_all_documents_that_were_written_last_come_back_whatever_the_time_
     archive = SmallArchive(Folder(tmp_path), step_ms=1_000_000)
     archive.add(0, 2)
     for index in (5, 6, 3, 2):
-        last = await Taking(cast(AsyncClient, _Behind(index)), "shop").take(archive.target, None)
+        last = await BackupReader(cast(AsyncClient, _Behind(index)), "shop").take(archive.target, None)
         assert archive.moment_at(None).chain.backups == (last,)
 
 
@@ -287,8 +287,8 @@ async def test_an_earlier_chain_that_goes_on_comes_back_also_while_the_time_stan
     archive = SmallArchive(Folder(tmp_path), step_ms=1_000_000)
     base = archive.add(0, 2)._replace(origin="7:0")
     archive.target.write(f"shop/{base.name}/{MANIFEST}", base.encode())
-    await Taking(cast(AsyncClient, _Behind(5)), "shop").take(archive.target, None)
-    last = await Taking(cast(AsyncClient, _Behind(6)), "shop").take(archive.target, base)
+    await BackupReader(cast(AsyncClient, _Behind(5)), "shop").take(archive.target, None)
+    last = await BackupReader(cast(AsyncClient, _Behind(6)), "shop").take(archive.target, base)
     assert archive.moment_at(None).chain.backups == (base, last)
 
 
@@ -303,15 +303,15 @@ async def test_all_documents_do_not_come_back_for_a_time_before_they_were_read(
     """They lack what was deleted in between, and the node names only the second."""
     monkeypatch.setattr(take, "_now_ms", lambda: now_ms)
     archive = SmallArchive(Folder(tmp_path))
-    base = await Taking(cast(AsyncClient, _Behind(5)), "shop").take(archive.target, None)
-    await Taking(cast(AsyncClient, _Behind(6)), "shop").take(archive.target, base)
+    base = await BackupReader(cast(AsyncClient, _Behind(5)), "shop").take(archive.target, None)
+    await BackupReader(cast(AsyncClient, _Behind(6)), "shop").take(archive.target, base)
     with pytest.raises(ArchiveFault, match=rf"the nearest is 1970-01-01T00:00:0{end_ms / 1000:.3f}Z"):
         archive.moment_at(1000)
     assert archive.moment_at(end_ms).time_ms == end_ms
 
 
 async def _take(archive: SmallArchive, cluster: _Behind, follows: Manifest | None = None) -> Manifest:
-    return await Taking(cast(AsyncClient, cluster), "shop").take(archive.target, follows)
+    return await BackupReader(cast(AsyncClient, cluster), "shop").take(archive.target, follows)
 
 
 async def test_a_chain_that_ends_by_a_clock_that_was_ahead_does_not_hide_one_that_goes_on(tmp_path: Path) -> None:
@@ -399,12 +399,12 @@ async def test_a_backup_asks_the_leader_for_the_state_so_that_a_node_that_is_beh
     routes = set()
 
     class Routed(_Another):
-        async def call(self, method: str, path: str, *_: Any, **details: Any) -> Answer:
+        async def call(self, method: str, path: str, *_: Any, **details: Any) -> Response:
             if path.startswith("/v1/dbs/"):
                 routes.add(details.get("database"))
             return await super().call(method, path)
 
-    await Taking(cast(AsyncClient, Routed(0)), "shop").end()
+    await BackupReader(cast(AsyncClient, Routed(0)), "shop").end()
     assert routes == {"shop"}
 
 
@@ -424,18 +424,18 @@ class _Late:
             "indexes": [{"name": "at_1", "expire_after_s": 1, "created_ms": index_ms}],
         }
 
-    async def call(self, _: str, path: str, options: CallOptions, **__: Any) -> Answer:
+    async def call(self, _: str, path: str, options: CallOptions, **__: Any) -> Response:
         if options.consistency == "snapshot":
             self.state_count += 1
             self.now_ms += 8000 if self.state_count <= self._late_count else 0
         elif path.endswith("/indexes"):
             self.now_ms += 1000
         fields = {"Raftdoc-Index": f"7:{self.state_count}", "Date": formatdate(self.now_ms // 1000, usegmt=True)}
-        return Answer(200, fields, orjson.dumps(self._body))
+        return Response(200, fields, orjson.dumps(self._body))
 
     async def end_ms(self, monkeypatch: pytest.MonkeyPatch, ahead_ms: int = 0) -> int:
         monkeypatch.setattr(take, "_now_ms", lambda: self.now_ms + ahead_ms)
-        return (await Taking(cast(AsyncClient, self), "shop").end()).time_ms
+        return (await BackupReader(cast(AsyncClient, self), "shop").end()).time_ms
 
 
 @pytest.mark.parametrize(
@@ -479,8 +479,8 @@ async def test_a_backup_leaves_a_follower_that_comes_no_nearer_to_the_end(tokens
     nodes = []
 
     class CutOff:
-        async def call(self, *_: Any, **__: Any) -> Answer:
-            return Answer(200, {}, orjson.dumps(_cluster(n1=1, n2=1)))
+        async def call(self, *_: Any, **__: Any) -> Response:
+            return Response(200, {}, orjson.dumps(_cluster(n1=1, n2=1)))
 
         async def stream(self, *_: Any, node: str | None, **__: Any) -> AsyncIterator[bytes]:
             nodes.append(node)
@@ -488,7 +488,7 @@ async def test_a_backup_leaves_a_follower_that_comes_no_nearer_to_the_end(tokens
                 yield f'{{"op":"token","at":"0:1","token":"{token}"}}\n'.encode()
             yield b'{"op":"end","at":"0:2","token":"z"}\n'
 
-    taking = Taking(cast(AsyncClient, CutOff()), "shop", token="a")
+    taking = BackupReader(cast(AsyncClient, CutOff()), "shop", token="a")
     assert [each async for each in taking.records_until(End("7:2", {}, 0, ()))] == []
     assert (nodes, taking.token) == (wanted, "z")
 
@@ -500,7 +500,7 @@ async def test_no_backup_follows_a_state_that_the_database_has_lost(tmp_path: Pa
     archive = SmallArchive(Folder(tmp_path))
     last = archive.add(0, 2)._replace(position=(6 << REVISION_ORDINAL_BITS) - 1)
     with pytest.raises(RaftdocError) as raised:
-        await getattr(Taking(cast(AsyncClient, _Behind(index)), "shop"), how)(archive.target, last)
+        await getattr(BackupReader(cast(AsyncClient, _Behind(index)), "shop"), how)(archive.target, last)
     assert raised.value.code == "database_replaced"
     assert len(archive.listing().backups) == 1
 
@@ -513,7 +513,7 @@ async def test_a_schedule_tells_the_end_of_its_backup_unless_that_is_in_the_futu
     archive = SmallArchive(Folder(tmp_path))
     last = archive.add(0, 1)
 
-    class Slow(Taking):
+    class Slow(BackupReader):
         async def end(self, *_: Any, **__: Any) -> End:
             return End("", {}, 2000, ())
 

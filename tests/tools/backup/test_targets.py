@@ -22,7 +22,7 @@ from raftdoc.tools.backup.archive import Archive
 from raftdoc.tools.backup.continuous import ContinuousBackup
 from raftdoc.tools.backup.encryption import make_key
 from raftdoc.tools.backup.manifest import ArchiveFault
-from raftdoc.tools.backup.take import Taking
+from raftdoc.tools.backup.take import BackupReader
 from raftdoc.tools.backup.target import Folder
 from raftdoc.tools.backup.verify import verify
 
@@ -238,7 +238,7 @@ async def test_backups_that_cannot_be_merged_are_verified_and_others_are_written
     await asyncio.to_thread(raftdoc_database["orders"].insert_one, {"_id": 1})
     archive = Archive(Folder(tmp_path), raftdoc_database.name)
     async with AsyncClient(raftdoc_cluster.urls) as client:
-        await Taking(client, archive.database).take(archive.target, None)
+        await BackupReader(client, archive.database).take(archive.target, None)
     async with _kept(raftdoc_cluster, archive) as until:
         told = await until(lambda status: status.verified_until_ms is not None)
     assert told.fault == "merging of short backups: 000001.ndjson.zst is damaged"

@@ -11,14 +11,14 @@ from typing import Any, cast
 
 import pytest
 
-from raftdoc.client.call import Answer
+from raftdoc.client.call import Response
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import DeadlineExceeded, RaftdocError
 from raftdoc.client.options import CallOptions
 from raftdoc.database.backups.options import Schedule
 from raftdoc.tools.backup import continuous
 from raftdoc.tools.backup.continuous import ContinuousBackup
-from raftdoc.tools.backup.take import End, Taking
+from raftdoc.tools.backup.take import BackupReader, End
 from raftdoc.tools.backup.target import Folder
 from raftdoc.tools.batches import BATCH_TIMEOUT_S
 from tests.client.virtual import Cluster
@@ -37,8 +37,8 @@ class Stalling:
         self._wait_s = wait_s
         self._lines = lines
 
-    async def call(self, *_: Any) -> Answer:
-        return Answer(200, {}, b'{"groups":[]}')
+    async def call(self, *_: Any) -> Response:
+        return Response(200, {}, b'{"groups":[]}')
 
     async def stream(self, *_: Any, **__: Any) -> AsyncGenerator[bytes, None]:
         if self._count:
@@ -51,7 +51,7 @@ class Stalling:
         yield b'{"op":"end","at":"0:1","token":"2"}\n'
 
     async def read(self, _: AsyncClient) -> int:
-        records = Taking(cast(AsyncClient, self), "shop").records_until(End("1:1", {}, 0, ()))
+        records = BackupReader(cast(AsyncClient, self), "shop").records_until(End("1:1", {}, 0, ()))
         return len([record async for record in records])
 
 
@@ -86,13 +86,15 @@ def test_a_backup_goes_on_while_each_stream_brings_something() -> None:
 async def test_a_schedule_waits_no_longer_for_a_moment_than_for_another_answer(tmp_path: Path) -> None:
     """It shows no fault while it waits."""
 
-    async def call(method: str, path: str, options: CallOptions, **_: Any) -> Answer:
+    async def call(method: str, path: str, options: CallOptions, **_: Any) -> Response:
         assert (options.consistency, options.timeout_s) == ("snapshot", BATCH_TIMEOUT_S)
         raise DeadlineExceeded("a part does not answer")
 
     archive = SmallArchive(Folder(tmp_path))
     with pytest.raises(DeadlineExceeded):
-        await Taking(cast(AsyncClient, SimpleNamespace(call=call)), "shop").take_news(archive.target, archive.add(0, 1))
+        await BackupReader(cast(AsyncClient, SimpleNamespace(call=call)), "shop").take_news(
+            archive.target, archive.add(0, 1)
+        )
 
 
 @pytest.mark.parametrize("read_s", [0, 100])
@@ -101,7 +103,7 @@ async def test_a_schedule_pauses_for_as_long_as_a_failed_backup_has_read_not_wai
 ) -> None:
     now_s, pauses_s = 0, []
 
-    class Waiting(Taking):
+    class Waiting(BackupReader):
         async def take(self, *_: Any) -> Any:
             nonlocal now_s
             now_s += read_s
@@ -115,7 +117,7 @@ async def test_a_schedule_pauses_for_as_long_as_a_failed_backup_has_read_not_wai
 
     keeping = ContinuousBackup(cast(AsyncClient, None), SmallArchive(Folder(tmp_path)), Schedule())
     with monkeypatch.context() as patch:
-        patch.setattr(continuous, "Taking", Waiting)
+        patch.setattr(continuous, "BackupReader", Waiting)
         patch.setattr(continuous, "time", SimpleNamespace(monotonic=lambda: now_s, time_ns=time.time_ns))
         patch.setattr(asyncio, "sleep", sleep)
         await asyncio.wait({asyncio.create_task(keeping.run())})

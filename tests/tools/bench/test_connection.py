@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from raftdoc.tools.bench.connection import LoadConnection, parse_answer
+from raftdoc.tools.bench.connection import LoadConnection, parse_response
 
 WITH_LENGTH = b'HTTP/1.1 201 Created\r\nETag: "1"\r\nContent-Length: 2\r\nServer: s\r\n\r\n{}'
 LENGTH_LAST = b"HTTP/1.1 200 OK\r\nServer: s\r\ncontent-length: 11\r\n\r\nhello world"
@@ -18,13 +18,13 @@ CHUNKED = b"HTTP/1.1 207 Multi-Status\r\nTransfer-Encoding: chunked\r\n\r\n5\r\n
     ("answer", "status"), [(WITH_LENGTH, 201), (LENGTH_LAST, 200), (NO_CONTENT, 204), (CHUNKED, 207)]
 )
 def test_answer_is_whole_at_its_last_byte_and_not_before(answer: bytes, status: int) -> None:
-    assert parse_answer(answer) == status
-    assert [parse_answer(answer[:length]) for length in range(len(answer))] == [None] * len(answer)
+    assert parse_response(answer) == status
+    assert [parse_response(answer[:length]) for length in range(len(answer))] == [None] * len(answer)
 
 
 def test_what_is_no_answer_is_told() -> None:
     with pytest.raises(ValueError, match="invalid literal"):
-        parse_answer(b"SSH-2.0-OpenSSH_9.2\r\n\r\n")
+        parse_response(b"SSH-2.0-OpenSSH_9.2\r\n\r\n")
 
 
 class Recorder:
@@ -62,7 +62,7 @@ async def test_next_request_leaves_when_the_answer_is_whole(answer: bytes) -> No
         )
         connection = await asyncio.wait_for(lost, 10)
     assert recorder.requests == [b"one", b"two", b"three"]
-    assert recorder.statuses == [parse_answer(answer)] * 3
+    assert recorder.statuses == [parse_response(answer)] * 3
     assert not connection.is_waiting
 
 

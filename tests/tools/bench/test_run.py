@@ -144,7 +144,7 @@ def test_parts_are_loaded_at_their_leaders_and_watched(raftdoc_cluster: LocalClu
     watch = LoadWatch(Control(plan.urls, plan.options))
     report = run_load(plan, lambda _: None, watch=watch)
     samples = watch.stop()
-    assert (report.errors, report.parts, report.target) == ({}, 3, "the leaders of the parts")
+    assert (report.errors, report.parts, report.target) == ({}, 3, "the leaders of the shards")
     assert report.requests > 6
     assert {sample.node for sample in samples} == {"n1", "n2", "n3"}
     # Three parts, their home and the catalog, beside what other tests have left.

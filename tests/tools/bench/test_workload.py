@@ -72,18 +72,18 @@ def test_bulk_never_uses_an_id_twice() -> None:
 
 
 def test_requests_to_the_leader_of_a_part_are_about_its_documents() -> None:
-    requests = requests_of("put", key_count=200, part_count=4)
+    requests = requests_of("put", key_count=200, shard_count=4)
     for part in range(4):
-        make = requests.source(TARGET._replace(part=part))
+        make = requests.source(TARGET._replace(shard=part))
         keys = {split(make())[0].split("/")[-2].split()[0] for _ in range(100)}
         assert {shard_of_key(key, 4) for key in keys} == {part}
-    with pytest.raises(ValueError, match="10 keys are too few for 64 parts"):
-        requests_of("put", part_count=64)
+    with pytest.raises(ValueError, match="10 keys are too few for 64 shards"):
+        requests_of("put", shard_count=64)
 
 
 @pytest.mark.parametrize("part", [None, 2])
 def test_a_transaction_changes_documents_of_two_parts(part: int | None) -> None:
-    make = requests_of("txn", key_count=200, part_count=4).source(TARGET._replace(part=part))
+    make = requests_of("txn", key_count=200, shard_count=4).source(TARGET._replace(shard=part))
     for _ in range(50):
         first, _, body = split(make())
         keys = [write["update"]["_id"] for write in json.loads(body)["writes"]]

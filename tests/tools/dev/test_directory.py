@@ -11,11 +11,11 @@ import pytest
 from raftdoc.cli.main import build_parser
 from raftdoc.cli.serve import _flags
 from raftdoc.server.config import Layer, parse_settings
-from raftdoc.tools.dev.directory import CannotStart, DevDirectory, open_destination, taken_ports
+from raftdoc.tools.dev.directory import CannotStart, DevDirectory, open_directory, taken_ports
 
 
 def place_of(data: Path, node_count: int | None = 3, http_port: int = 8101) -> DevDirectory:
-    return open_destination(data, node_count=node_count, http_port=http_port, peer_offset=1000)
+    return open_directory(data, node_count=node_count, http_port=http_port, peer_offset=1000)
 
 
 def test_same_directory_is_the_same_cluster(tmp_path: Path) -> None:
@@ -79,7 +79,7 @@ def test_command_of_each_node_is_a_valid_call_of_serve(tmp_path: Path) -> None:
 
 
 def test_members_of_a_replica_set_name_each_other(tmp_path: Path) -> None:
-    place = open_destination(
+    place = open_directory(
         tmp_path, node_count=2, http_port=8101, peer_offset=1000, mongo_port=27017, replica_set="rs0"
     )
     assert place.mongo_uri == "mongodb://127.0.0.1:27017,127.0.0.1:27018/?replicaSet=rs0"

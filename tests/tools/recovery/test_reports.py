@@ -397,4 +397,4 @@ def test_inspect_tells_that_the_cluster_has_refused_a_directory(capsys: pytest.C
 def test_a_plan_names_the_number_of_each_part() -> None:
     agreement = agree([report("n1", "1", log(ALL, "1"), on=ALL, part_on="n4 n5")])
     rows = recover._describe(agreement.groups, agreement.catalog).splitlines()[1:]
-    assert [re.split(r"  +", row)[1] for row in rows] == ["(catalog)", "shop", "shop, part 1"]
+    assert [re.split(r"  +", row)[1] for row in rows] == ["(catalog)", "shop", "shop, shard 1"]

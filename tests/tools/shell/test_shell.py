@@ -358,7 +358,7 @@ def test_answers_over_parts_can_be_of_one_moment(raftdoc_cluster: LocalCluster) 
         raftdoc_cluster, 'create wide {"parts": 3}', f"insert c {items}", "consistency snapshot", total, "get c a"
     )
     assert (done.returncode, done.stderr) == (0, "")
-    assert "each answer is as of one moment from now on" in done.stdout
+    assert "each read sees a consistent snapshot from now on" in done.stdout
     assert '{"_id":null,"n":6}' in done.stdout
 
 

@@ -11,7 +11,7 @@ from typing import Any, cast
 import orjson
 import pytest
 
-from raftdoc.client.call import Answer
+from raftdoc.client.call import Response
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import AccessDenied, Conflict, RaftdocError
 from raftdoc.client.values import CollectionInfo
@@ -245,9 +245,9 @@ async def test_an_import_that_goes_on_compares_earlier_documents_as_json(text: b
 @pytest.mark.parametrize("other", [b'{"status":201}', b'{"status":503,"error":{"code":"no_leader","retryable":true}}'])
 async def test_a_batch_that_is_cancelled_halfway_interrupts_the_import(other: bytes) -> None:
     """As refusals, its documents would let the run end. The same command would then create all others again."""
-    answers = [Answer(207, {}, other + b'\n{"status":409,"error":{"code":"cancelled","outcome":"not_applied"}}')]
+    answers = [Response(207, {}, other + b'\n{"status":409,"error":{"code":"cancelled","outcome":"not_applied"}}')]
 
-    async def call(*_: Any, **__: Any) -> Answer:
+    async def call(*_: Any, **__: Any) -> Response:
         return answers.pop()
 
     client, tally = cast(AsyncClient, SimpleNamespace(call=call, database=_Database(1).database)), Tally(Notes())
@@ -261,8 +261,8 @@ async def _refused_count(status: int, code: str, *, retryable: bool = False) -> 
     """Send a batch whose second line always fails in this way."""
     error = {"code": code, "title": "The title", "retryable": retryable, "outcome": "not_applied"}
 
-    async def call(*_: Any, **__: Any) -> Answer:
-        return Answer(207, {}, b'{"status":201}\n' + orjson.dumps({"status": status, "error": error}))
+    async def call(*_: Any, **__: Any) -> Response:
+        return Response(207, {}, b'{"status":201}\n' + orjson.dumps({"status": status, "error": error}))
 
     client, tally = cast(AsyncClient, SimpleNamespace(call=call, database=_Database(1).database)), Tally(Notes())
     sending = Import(client, "shop", "orders", tally, is_upsert=False, is_drop=False, policy=Policy.GO_ON)

@@ -71,21 +71,21 @@ def _typed(column: Column, kind: str, styles: Styles, notes: Notes, guesses: dic
     elif kind == "date":
         style = Style(order=styles.order_of(column))
     read = reader_of(kind, style)
-    for shape, place in column.seen.items():
+    for shape, sample in column.seen.items():
         try:
-            value = read(place.text)
+            value = read(sample.text)
         except BadCell as error:
             # What is asked already needs no second message.
             if not notes.questions:
-                notes.fault(f"line {place.line}, column {column.name}: {error}")
+                notes.fault(f"line {sample.line}, column {column.name}: {error}")
         else:
             if kind == "date" and shape in NUMBERS | {CODE}:
                 day = value["$date"][:ISO_DAY_CHARACTERS]
-                notes.guess(f"column {column.name}: {place.text!r} was read as {day}, as spreadsheets count days")
+                notes.guess(f"column {column.name}: {sample.text!r} was read as {day}, as spreadsheets count days")
             elif kind.startswith("date") and shape == SHORT_YEAR:
                 notes.guess(
-                    f"column {column.name}: {place.text!r} was read as {value['$date'][:ISO_DAY_CHARACTERS]}, as years "
-                    f"with two digits are taken for {1900 + CENTURY_BEGINS} to {1999 + CENTURY_BEGINS}"
+                    f"column {column.name}: {sample.text!r} was read as {value['$date'][:ISO_DAY_CHARACTERS]}, as "
+                    f"years with two digits are taken for {1900 + CENTURY_BEGINS} to {1999 + CENTURY_BEGINS}"
                 )
     return read
 
@@ -125,10 +125,10 @@ def _json_or_word(text: str) -> object:
 def _tell(column: Column, shapes: Collection[str], style: Style, guesses: dict[str, str]) -> None:
     """Put an example of each shape into `guesses`, if cells of this column have it and do not stay as they are."""
     for shape in sorted(column.seen.keys() & shapes):
-        place = column.seen[shape]
-        value = inferred(place.text, shape, style)
-        if value != place.text:
-            guesses.setdefault(shape, f"{place.text!r} as {'null' if value is None else value} ({column.name})")
+        sample = column.seen[shape]
+        value = inferred(sample.text, shape, style)
+        if value != sample.text:
+            guesses.setdefault(shape, f"{sample.text!r} as {'null' if value is None else value} ({column.name})")
 
 
 def _text_or_null(text: str) -> str | None:
@@ -160,10 +160,10 @@ def _hint(
     columns: Collection[Column], example: Callable[[Column], SampleCell | None], kind: str, text: str, effect: str
 ) -> Hint | None:
     """Return a hint at the columns that have such an example, with the type that helps."""
-    found = {column.name: place for column in columns if (place := example(column)) is not None}
+    found = {column.name: sample for column in columns if (sample := example(column)) is not None}
     if not found:
         return None
-    cells = [f"{shown(place.text)} in {name} (line {place.line})" for name, place in found.items()]
+    cells = [f"{shown(sample.text)} in {name} (line {sample.line})" for name, sample in found.items()]
     types = ",".join(f"{name}:{kind}" for name in found)
     # As text, most dates sort as well, and are easier to ask for.
     is_better = example in {_serial, _amount, _boolean}
@@ -184,8 +184,8 @@ def _serial(column: Column) -> SampleCell | None:
 
 
 def _amount(column: Column) -> SampleCell | None:
-    place = column.seen.get(WITH_UNIT) if column.shapes == {WITH_UNIT} and len(column.units) == 1 else None
-    return place if place and not _IDENTIFIER.fullmatch(as_typed(place.text)) else None
+    sample = column.seen.get(WITH_UNIT) if column.shapes == {WITH_UNIT} and len(column.units) == 1 else None
+    return sample if sample and not _IDENTIFIER.fullmatch(as_typed(sample.text)) else None
 
 
 def _boolean(column: Column) -> SampleCell | None:
@@ -205,8 +205,8 @@ def _code(column: Column) -> SampleCell | None:
 
 def _long(column: Column) -> SampleCell | None:
     """Return a cell that the type `number` refuses, because it has too many digits."""
-    place = column.seen.get(CODE) if column.shapes & NUMBERS else None
-    return place if place and all(number_of(as_typed(place.text), mark) is None for mark in ".,") else None
+    sample = column.seen.get(CODE) if column.shapes & NUMBERS else None
+    return sample if sample and all(number_of(as_typed(sample.text), mark) is None for mark in ".,") else None
 
 
 def _stray_text(column: Column, *, is_inferring: bool) -> SampleCell | None:

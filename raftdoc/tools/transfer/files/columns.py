@@ -146,7 +146,7 @@ class Column:
 
     def find(self, forms: Iterable[str]) -> SampleCell | None:
         """Return the first cell with one of these forms, alone or beside a unit."""
-        return next((place for form in forms if (place := self.seen.get(form) or self.inner.get(form))), None)
+        return next((sample for form in forms if (sample := self.seen.get(form) or self.inner.get(form))), None)
 
     def forms(self) -> set[str]:
         return {*self.seen, *self.inner}
@@ -210,26 +210,26 @@ class Styles:
         return Style(self.decimal_of(column), self.order_of(column), unit)
 
     def decimal_of(self, column: Column) -> str:
-        place = column.find((POINT_OR_THOUSAND, COMMA_OR_THOUSAND))
+        sample = column.find((POINT_OR_THOUSAND, COMMA_OR_THOUSAND))
         own = _told(DECIMALS, (column,))
         if self._decimal is not None:
             # A column with a type refuses cells with the other mark.
-            if place is None or not own or self._decimal in own or column.name in self._types:
+            if sample is None or not own or self._decimal in own or column.name in self._types:
                 return self._decimal
             self._notes.guess(
-                f"column {column.name}: {place.text!r} was read with a decimal {'comma' if ',' in own else 'point'} "
+                f"column {column.name}: {sample.text!r} was read with a decimal {'comma' if ',' in own else 'point'} "
                 "despite --decimal, as other cells of it have one"
             )
-        if len(own) == 1 or place is None:
+        if len(own) == 1 or sample is None:
             return "," if own == {","} else "."
-        amount, _ = amount_of(as_typed(place.text))
+        amount, _ = amount_of(as_typed(sample.text))
         is_point = number_form(amount.removeprefix("+")) == POINT_OR_THOUSAND
         if not own and len(self._decimals) == 1:
             (decimal,) = self._decimals
             if is_point == (decimal == ","):
                 read = number_of(amount, decimal)
                 self._notes.guess(
-                    f"column {column.name}: {place.text!r} was read as {read}, as other columns have a decimal "
+                    f"column {column.name}: {sample.text!r} was read as {read}, as other columns have a decimal "
                     f"{'comma' if decimal == ',' else 'point'}"
                 )
             return decimal
@@ -237,31 +237,31 @@ class Styles:
             return "."
         ways = " or ".join(f"{number_of(amount, mark)} (--decimal {mark})" for mark in ",.")
         self._notes.ask(
-            f"line {place.line}, column {column.name}: {place.text} may be {ways}",
+            f"line {sample.line}, column {column.name}: {sample.text} may be {ways}",
             *("--decimal", _proposed(self._seen_decimals, "," if is_point else ".")),
         )
         return "."
 
     def order_of(self, column: Column) -> str | None:
-        place = column.find((EITHER_FIRST,))
-        if place is None or self._order is not None:
+        sample = column.find((EITHER_FIRST,))
+        if sample is None or self._order is not None:
             return self._order
         own = _told(DATE_ORDERS, (column,))
         if len(own) == 1:
             return next(iter(own))
-        date = date_of(as_typed(place.text))
-        assert date is not None, place
+        date = date_of(as_typed(sample.text))
+        assert date is not None, sample
         if not own and len(self._orders) == 1:
             (order,) = self._orders
             self._notes.guess(
-                f"column {column.name}: {place.text!r} was read as {date.in_order(order)}, as dates of other columns "
+                f"column {column.name}: {sample.text!r} was read as {date.in_order(order)}, as dates of other columns "
                 f"begin with the {'day' if order == 'dmy' else 'month'}"
             )
             return order
         ways = " or ".join(f"{date.in_order(order)} (--dates {order})" for order in ORDERS)
         usual = "dmy" if self._is_comma_likely or "," in self._decimals else "mdy"
         self._notes.ask(
-            f"line {place.line}, column {column.name}: {place.text} may be {ways}",
+            f"line {sample.line}, column {column.name}: {sample.text} may be {ways}",
             *("--dates", _proposed(self._seen_orders, usual)),
         )
         return None

@@ -60,7 +60,7 @@ def find_header(rows: Sequence[Row], line: int | None, notes: Notes) -> Header |
     if not rows:
         return None
     if line is None:
-        rows = rows[_guess_place(rows, notes) :]
+        rows = rows[_guess_row(rows, notes) :]
     if any("\0" in cell_text(cell) for cell in rows[0].cells):
         raise BadFile(
             f"line {rows[0].line} has zero bytes in the names of the columns. If the file is an archive, unpack it; "
@@ -69,18 +69,18 @@ def find_header(rows: Sequence[Row], line: int | None, notes: Notes) -> Header |
     return Header(_names(rows[0], rows[1:], notes), rows[0].line)
 
 
-def _guess_place(rows: Sequence[Row], notes: Notes) -> int:
+def _guess_row(rows: Sequence[Row], notes: Notes) -> int:
     """Return which row has the names. Report the rows above it, and ask if the choice is in doubt."""
     comment_count = _preamble_length(rows)
-    place = comment_count + _header_place(rows[comment_count:])
-    if place:
-        texts = [repr(_text_of(row)) for row in rows[:place]]
+    offset = comment_count + _header_row(rows[comment_count:])
+    if offset:
+        texts = [repr(_text_of(row)) for row in rows[:offset]]
         if comment_count > COMMENTS_SHOWN:
             texts[COMMENTS_SHOWN:comment_count] = ["..."]
         shown = ", ".join(texts)
-        notes.guess(f"the names of the columns are in line {rows[place].line}; left out above: {shown}")
-    head = rows[place]
-    is_data = _is_data(head, rows[place + 1 :])
+        notes.guess(f"the names of the columns are in line {rows[offset].line}; left out above: {shown}")
+    head = rows[offset]
+    is_data = _is_data(head, rows[offset + 1 :])
     other = f"--header {head.line - 1} and --columns" if is_data else f"--header {head.line}"
     if rival := _names_among(rows[:comment_count], head):
         text = f"line {rival.line} may be a comment, or have the names of the columns: {_text_of(rival)!r}"
@@ -97,7 +97,7 @@ def _guess_place(rows: Sequence[Row], notes: Notes) -> int:
         notes.guess(
             f"read line {head.line} as the names of the columns: {_text_of(head)!r}. --header names another line"
         )
-    return place
+    return offset
 
 
 def _preamble_length(rows: Sequence[Row]) -> int:
@@ -125,19 +125,21 @@ def _names_among(comments: Sequence[Row], head: Row) -> Row | None:
     return next((row for row in fitting if len(str(row.cells[0]).split()) <= 3), None)
 
 
-def _header_place(rows: Sequence[Row]) -> int:
+def _header_row(rows: Sequence[Row]) -> int:
     """Return which row has the names: the first one, unless it is a title, a comment, or names groups of columns."""
     widths = Counter(map(_width, rows))
     usual = max(widths, key=lambda width: (widths[width], width), default=0)
-    place = 0
-    while place < len(rows) and _width(rows[place]) < usual and (_filled(rows[place]) == 1 or is_comment(rows[place])):
-        place += 1
-    if place == len(rows) - 1:
-        return place
-    below = rows[place + 1]
-    is_group = _filled(rows[place]) * 2 <= usual == _filled(below) and not any(map(_kind, below.cells))
+    offset = 0
+    while (
+        offset < len(rows) and _width(rows[offset]) < usual and (_filled(rows[offset]) == 1 or is_comment(rows[offset]))
+    ):
+        offset += 1
+    if offset == len(rows) - 1:
+        return offset
+    below = rows[offset + 1]
+    is_group = _filled(rows[offset]) * 2 <= usual == _filled(below) and not any(map(_kind, below.cells))
     # Only values further down distinguish names from the first row of texts.
-    return place + (is_group and any(_kind(cell) for row in rows[place + 2 :] for cell in row.cells))
+    return offset + (is_group and any(_kind(cell) for row in rows[offset + 2 :] for cell in row.cells))
 
 
 def is_comment(row: Row) -> bool:
@@ -177,15 +179,15 @@ def _names(head: Row, below: Sequence[Row], notes: Notes) -> list[str]:
     names = ["" if is_blank(cell) else cell_text(cell).strip() for cell in head.cells][:width]
     taken = set(names)
     changed = []
-    for place, name in enumerate(names):
-        if name and name not in names[:place]:
+    for offset, name in enumerate(names):
+        if name and name not in names[:offset]:
             continue
-        stem, number = (name, 2) if name else ("column", place + 1)
+        stem, number = (name, 2) if name else ("column", offset + 1)
         while f"{stem}_{number}" in taken:
             number += 1
-        names[place] = f"{stem}_{number}"
-        taken.add(names[place])
-        changed.append(f"{names[place]} ({f'{name!r} is there twice' if name else 'it has no name'})")
+        names[offset] = f"{stem}_{number}"
+        taken.add(names[offset])
+        changed.append(f"{names[offset]} ({f'{name!r} is there twice' if name else 'it has no name'})")
     if changed:
         notes.guess(f"columns were given new names: {', '.join(changed)}")
     return names

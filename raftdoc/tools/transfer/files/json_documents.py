@@ -43,7 +43,7 @@ _COUCHBACKUP_HEADER: Final = re.compile(rb'\{"name": ?"@cloudant/couchbackup", ?
 _COUCHBACKUP_RESUMED: Final = b'{"marker":"@cloudant/couchbackup:resume"}'
 COUCHBACKUP_NOTE: Final = (
     "left out the header of couchbackup. Unless it ran with --mode shallow, deleted and losing revisions "
-    "become ordinary documents, and can take the place of the winning ones"
+    "become ordinary documents, and can replace the winning ones"
 )
 ONE_OBJECT: Final = (
     "read a file that is one object as one document. If it is a table, write it as a list of its rows "
@@ -237,7 +237,7 @@ class _Values:
             has = ", ".join(names) or "no members"
             raise BadFile(f"line {line}: the object has no list {wanted!r}; it has {has}")
         if self._next() != "}":
-            raise BadFile(f"line {self._here()}: the object must go on or end before {self._shown()}")
+            raise BadFile(f"line {self._here()}: the object must continue or end before {self._shown()}")
         self._at += 1
 
     def _pass_over(self) -> None:

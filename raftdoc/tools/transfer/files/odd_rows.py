@@ -31,11 +31,11 @@ def tell_of_odd_rows(top: Sequence[Row], last: Row | None, notes: Notes) -> None
         return
     if _has_units(top[0], top[1:]):
         notes.guess(
-            f"{_named(top[0], notes)} looks like a row of units, but is read as a document: delete it if it is no data"
+            f"{_named(top[0], notes)} looks like a row of units, but is read as a document: delete it if it is not data"
         )
     if _has_totals(last):
         notes.guess(
-            f"{_named(last, notes)} looks like a row of totals, but is read as a document: delete it if it is no data"
+            f"{_named(last, notes)} looks like a row of totals, but is read as a document: delete it if it is not data"
         )
 
 

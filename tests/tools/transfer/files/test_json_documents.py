@@ -163,7 +163,7 @@ def test_a_list_is_taken_from_every_object_of_a_file(tmp_path: Path) -> None:
     assert read(written(tmp_path, "a.json", pages), member="items") == [{"a": 1}, {"a": 2}, {"a": 3}]
     with pytest.raises(BadFile, match="line 3: the object has no list 'items'; it has error"):
         read(written(tmp_path, "a.json", pages + '{"error": "too many requests"}'), member="items")
-    with pytest.raises(BadFile, match="line 1: the object must go on or end before the end of the file"):
+    with pytest.raises(BadFile, match="line 1: the object must continue or end before the end of the file"):
         read(written(tmp_path, "a.json", '{"items": [{"a": 1}]'), member="items")
 
 

@@ -8,7 +8,7 @@ from typing import Final
 
 import orjson
 
-from raftdoc.client.call import Answer, is_replay
+from raftdoc.client.call import Response, is_replay
 from raftdoc.client.connection import Head
 from raftdoc.client.errors import InvalidAnswer, RaftdocError, error_of_problem
 from raftdoc.client.nodes import NodeState
@@ -35,15 +35,15 @@ def check_origin(head: Head, node: NodeState) -> None:
         raise InvalidAnswer(detail, status=head.status)
 
 
-def problem_of(answer: Answer, node: NodeState, *, is_bare: bool = False) -> RaftdocError:
-    """Return the exception for a response that is not a success. `is_bare`: it answers HEAD, so it has only a status."""
-    status, fields = answer.status, answer.fields
+def problem_of(response: Response, node: NodeState, *, is_bare: bool = False) -> RaftdocError:
+    """Return the exception for a response that is not a success. `is_bare`: it has no body, as for HEAD."""
+    status, fields = response.status, response.fields
     if is_bare:
         bare = {"code": f"status_{status}", "outcome": "not_applied", "retryable": status in RETRIED_STATUSES}
         return error_of_problem(status, bare, retry_after_s=_retry_after_s(fields))
     if fields.get("Content-Type", "").startswith(PROBLEM_JSON):
         try:
-            problem = orjson.loads(answer.body)
+            problem = orjson.loads(response.body)
         except ValueError:
             problem = None
         if isinstance(problem, dict):
