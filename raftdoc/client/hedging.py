@@ -29,7 +29,7 @@ class HedgedCall(Protocol[T]):
     """What a `HedgedRequest` needs of a call."""
 
     async def silence(self, lease: Checkout) -> None:
-        """Return when the node of an attempt shows no life, and another may be asked."""
+        """Return when the node of an attempt seems dead, and another may be asked."""
 
     async def ask_another(self) -> T:
         """Make the same call at another node."""

@@ -404,7 +404,7 @@ class InFlightCall(Generic[T]):
     # What a vigil asks ------------------------------------------------------------------------------
 
     async def silence(self, lease: Checkout) -> None:
-        """Return when the node of an attempt shows no life, and another may be asked."""
+        """Return when the node of an attempt seems dead, and another may be asked."""
         call, retrier = self._call, self._retrier
         cluster, node = retrier.cluster, lease.node
         pause_s = patience_s(call.options.timeout_s)

@@ -116,7 +116,7 @@ async def _hang_up(request: Received, writer: asyncio.StreamWriter) -> None:
 
 @pytest.mark.parametrize("command", [["cluster", "drain", "n1"], ["diagnostics", "slow", "--set", "5"]])
 @pytest.mark.parametrize("status", [None, 409, 503])
-async def test_a_change_without_an_answer_stays_in_doubt_if_the_next_node_refuses(
+async def test_a_change_without_a_response_stays_in_doubt_if_the_next_node_refuses(
     command: list[str], status: int | None, capsys: pytest.CaptureFixture[str]
 ) -> None:
     other = ScriptedServer(echo, refuse=lambda request: problem(status or 500, "conflict", outcome="not_applied"))
@@ -138,7 +138,7 @@ async def test_a_read_or_a_change_that_was_not_sent_leaves_no_doubt(capsys: pyte
 
 @pytest.mark.parametrize("status", [None, 503])
 @pytest.mark.parametrize("flags", [[], ["--dry-run"]])
-async def test_a_dry_run_without_an_answer_leaves_no_doubt(
+async def test_a_dry_run_without_a_response_leaves_no_doubt(
     flags: list[str], status: int | None, capsys: pytest.CaptureFixture[str]
 ) -> None:
     other = ScriptedServer(echo, refuse=lambda request: problem(503, "unavailable"))
@@ -150,7 +150,7 @@ async def test_a_dry_run_without_an_answer_leaves_no_doubt(
 
 @pytest.mark.parametrize("command", ["cluster drain n1 --undo", "diagnostics cancel n1-1", "status"])
 @pytest.mark.parametrize("status", [200, 404, 502])
-async def test_the_page_of_a_proxy_is_not_taken_for_the_answer_of_a_node(
+async def test_the_page_of_a_proxy_is_not_taken_for_the_response_of_a_node(
     command: str, status: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async with running(ScriptedServer(echo, refuse=lambda request: answer(status, b"{}", node=None))) as (url,):

@@ -85,7 +85,7 @@ def test_the_view_of_a_minority_is_shown_as_such_if_there_is_no_other(
 
 
 @pytest.mark.parametrize("command", ["status", "diagnostics health"])
-def test_a_dead_node_does_not_hide_the_refusal_of_a_living_one(
+def test_a_dead_node_does_not_hide_the_refusal_of_a_live_one(
     network: Network, capsys: pytest.CaptureFixture[str], command: str
 ) -> None:
     network.sides, network.refusals = [("n1",)], {"n1": (503, "no_leader")}

@@ -130,7 +130,7 @@ def test_taken_port_is_told_before_anything_starts(cluster: DevProcess, tmp_path
     assert not (tmp_path / "n1").exists()
 
 
-def test_ended_node_is_reported_and_the_others_go_on_and_all_come_back(tmp_path: Path) -> None:
+def test_ended_node_is_reported_and_the_others_continue_and_all_come_back(tmp_path: Path) -> None:
     with DevProcess("--data", str(tmp_path)) as first:
         first.until_ready()
         assert call("PUT", f"{first.urls[0]}/v1/dbs/shop").status == 201

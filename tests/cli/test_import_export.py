@@ -59,7 +59,7 @@ def lines(path: Path, count: int, *, bad: int | None = None) -> Path:
     return path
 
 
-def test_a_finished_import_begins_anew(raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path) -> None:
+def test_a_finished_import_starts_again(raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path) -> None:
     path = lines(tmp_path / "a.ndjson", 2500)
     for number in (1, 2):
         assert imported(raftdoc_cluster, "again", path) == (0, "2500 created")
@@ -69,7 +69,7 @@ def test_a_finished_import_begins_anew(raftdoc_cluster: LocalCluster, client: Cl
     assert [info.name for info in client.database(DATABASE).collections() if "again" in info.name] == ["again"]
 
 
-def test_a_database_with_parts_takes_an_import(raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path) -> None:
+def test_a_database_with_shards_takes_an_import(raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path) -> None:
     spread = client.create_database("spread-files", {"parts": 2})
     path = lines(tmp_path / "a.ndjson", 20)
     assert main(["import", "--url", raftdoc_cluster.urls[0], spread.name, "rows", str(path)]) == 0
@@ -130,7 +130,7 @@ def test_documents_that_break_a_schema_which_only_warns_are_told(
     assert "break rules" not in said.err
 
 
-def test_a_mended_file_goes_on_where_its_bad_line_was(
+def test_a_mended_file_continues_where_its_bad_line_was(
     raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:
     code, said = imported(raftdoc_cluster, "mended", lines(tmp_path / "a.ndjson", 6000, bad=5500))
@@ -180,7 +180,7 @@ def test_an_import_names_every_refused_document_once(
     assert [line.split(": ")[1] for line in refusals] == [f"line {id}" for id in taken]
 
 
-def test_an_import_that_was_killed_goes_on_and_doubles_nothing(
+def test_an_import_that_was_killed_continues_and_doubles_nothing(
     raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:
     path = lines(tmp_path / "a.ndjson", 40_000)

@@ -183,7 +183,7 @@ def test_a_damaged_record_of_the_peers_is_told(data: Path, name: str) -> None:
     assert f"{name} is damaged" in ended.stderr
 
 
-def test_a_group_that_begins_anew_does_not_get_the_incarnation_that_has_left(data: Path) -> None:
+def test_a_group_that_starts_again_does_not_get_the_incarnation_that_has_left(data: Path) -> None:
     append(data, log_record(GroupId(1), tombstone=True, hard_state=HardState()))
     engine = RocksEngine(data / "state")
     engine.write({key: None for key, _ in engine.scan(*group_range(GroupId(1)))})

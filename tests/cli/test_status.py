@@ -85,7 +85,7 @@ def test_a_group_that_takes_a_whole_core_is_named() -> None:
         ),
     ],
 )
-def test_first_line_says_the_level_and_when_an_upgrade_can_be_finished(
+def test_first_line_says_the_cluster_version_and_when_an_upgrade_can_be_finished(
     upgrade: dict[str, Any] | None, shown: str
 ) -> None:
     cluster = CLUSTER | {"level": 2 if upgrade is None else 1, "upgrade": upgrade}

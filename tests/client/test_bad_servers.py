@@ -63,7 +63,7 @@ NO_SHAPE = {
 
 
 @pytest.mark.parametrize("body", NO_SHAPE.values(), ids=NO_SHAPE)
-async def test_an_answer_of_another_shape_is_no_answer(body: bytes) -> None:
+async def test_a_response_of_another_shape_is_no_answer(body: bytes) -> None:
     async def act(request: Received, writer: asyncio.StreamWriter) -> None:
         writer.write(answer(200, body))
 
@@ -109,7 +109,7 @@ def dripping(data: bytes) -> Act:
     return act
 
 
-async def test_an_answer_that_arrives_a_byte_at_a_time_is_an_answer() -> None:
+async def test_a_response_that_arrives_a_byte_at_a_time_is_an_answer() -> None:
     server = ScriptedServer(dripping(answer(200, b'{"_id":"a"}')))
     async with running(server) as urls, AsyncClient(urls, ONE_CONNECTION) as client:
         docs = client.database("d").collection("c")
@@ -149,7 +149,7 @@ async def test_a_reset_in_the_body_is_no_answer(method: str) -> None:
     assert caught.value.outcome == "unknown"
 
 
-async def test_a_length_that_is_too_short_does_not_smuggle_an_answer_to_the_next_call() -> None:
+async def test_a_length_that_is_too_short_does_not_smuggle_a_response_to_the_next_call() -> None:
     evil = answer(200, b'{"_id":"evil"}')
 
     async def act(request: Received, writer: asyncio.StreamWriter) -> None:
@@ -167,7 +167,7 @@ async def test_a_length_that_is_too_short_does_not_smuggle_an_answer_to_the_next
             assert await docs.get(str(n)) == {"_id": str(n)}
 
 
-async def test_an_answer_that_nobody_asked_for_ends_the_connection() -> None:
+async def test_a_response_that_nobody_asked_for_ends_the_connection() -> None:
     async def act(request: Received, writer: asyncio.StreamWriter) -> None:
         await echo(request, writer)
         await writer.drain()
@@ -251,7 +251,7 @@ async def learn(client: AsyncClient) -> None:
 
 
 @pytest.mark.parametrize("had_own_node", [False, True])
-async def test_a_call_under_way_goes_to_no_node_of_another_cluster_that_has_taken_an_address(
+async def test_a_call_in_flight_goes_to_no_node_of_another_cluster_that_has_taken_an_address(
     had_own_node: bool,
 ) -> None:
     """The write was done there, and reported."""
@@ -285,7 +285,7 @@ async def test_a_call_under_way_goes_to_no_node_of_another_cluster_that_has_take
     assert foreign.received == []
 
 
-async def test_calls_go_on_when_a_node_of_another_cluster_has_left_an_address() -> None:
+async def test_calls_continue_when_a_node_of_another_cluster_has_left_an_address() -> None:
     ours, foreign = ScriptedServer(echo), ScriptedServer(echo, cluster_id="c2", node="x1")
     async with running(foreign):
         pass  # its port is known, and nothing listens there now
@@ -329,7 +329,7 @@ async def test_behind_a_tunnel_another_cluster_with_the_same_id_gets_nothing(
     assert len(far.received) + len(here.received) == 8
 
 
-async def test_a_client_goes_on_with_a_cluster_that_was_set_up_anew_at_its_address() -> None:
+async def test_a_client_continues_with_a_cluster_that_was_set_up_anew_at_its_address() -> None:
     server = ScriptedServer(echo, members=[{"id": "n1", "store_id": "old"}])
     async with running(server) as urls, AsyncClient(urls) as client:
         await client["d"]["c"].put("a", {})
@@ -361,7 +361,7 @@ async def test_an_address_leads_to_a_new_cluster_with_the_same_id_only_when_the_
     assert [request.id for request in given.received + told.received] == ["b"]
 
 
-async def test_a_client_goes_on_with_a_cluster_that_was_set_up_anew_at_all_its_addresses() -> None:
+async def test_a_client_continues_with_a_cluster_that_was_set_up_anew_at_all_its_addresses() -> None:
     members = [{"id": "n1", "store_id": "old"}]
     servers = [ScriptedServer(echo, node=node, members=members) for node in ("n1", "n2", "n3")]
     async with running(*servers) as urls, AsyncClient(urls, ClientOptions(balance="round_robin")) as client:

@@ -276,7 +276,7 @@ def test_each_call_ends_by_its_own_deadline() -> None:
         assert isinstance(result, errors.OutcomeUnknown | errors.DeadlineExceeded), result
 
 
-def test_a_refusal_says_nothing_of_the_same_line_that_is_under_way_at_another_node() -> None:
+def test_a_refusal_says_nothing_of_the_same_line_that_is_in_flight_at_another_node() -> None:
     cluster = Cluster(2, level=2)
     refusal = b'{"n":0,"status":401,"error":{"code":"login_required","outcome":"not_applied"}}\n'
     answers = [answer(200, refusal)]

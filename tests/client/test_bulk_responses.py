@@ -136,7 +136,7 @@ async def test_generated_ids_rise_in_the_order_of_the_documents() -> None:
     assert documents[0] == {"n": 0}, "what the caller has stays as it was"
 
 
-async def test_an_id_of_the_caller_s_stays_and_under_his_own_key_the_request_is_the_same_each_time() -> None:
+async def test_an_id_of_the_caller_s_stays_and_under_an_own_key_the_request_is_the_same_each_time() -> None:
     assert await sent_by(lambda docs: docs.insert_many([{"_id": 7}])) == [{"_id": 7}]
     assert await sent_by(lambda docs: docs.insert_many([{"n": 1}]), idempotency_key="k") == [{"n": 1}]
     update = UpdateOne({"_id": 1}, {"$set": {"a": 1}})

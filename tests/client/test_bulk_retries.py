@@ -103,7 +103,7 @@ async def test_the_results_of_a_bulk_follow_from_all_its_attempts(answers: list[
 
 
 @pytest.mark.parametrize("refusal", [BUSY, LOST])
-async def test_an_ordered_bulk_goes_on_behind_a_document_that_its_retry_misses(refusal: dict[str, Any]) -> None:
+async def test_an_ordered_bulk_continues_behind_a_document_that_its_retry_misses(refusal: dict[str, Any]) -> None:
     server = answering(lines(DONE, refusal, refusal), lines(DONE, MISSING), lines(DONE))
     operations: list[Operation] = [InsertOne({}), UpdateOne({"_id": 7}, {"$inc": {"n": 1}}), InsertOne({})]
     async with running(server) as urls, AsyncClient(urls) as client:

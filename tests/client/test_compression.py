@@ -80,7 +80,7 @@ async def test_compressed_answers_are_read_whole_and_as_streams(coding: str) -> 
         assert b"".join([piece async for piece in stream]).count(b"\n") == 501
 
 
-async def test_an_answer_that_is_cut_short_inside_its_coding_is_none() -> None:
+async def test_a_response_that_is_cut_short_inside_its_coding_is_none() -> None:
     async def act(request: Received, writer: asyncio.StreamWriter) -> None:
         writer.write(answer(200, pack("gzip", b'{"_id":"a"}')[:-3], fields="Content-Encoding: gzip\r\n"))
 

@@ -10,8 +10,18 @@ from typing import Any
 import pytest
 
 import raftdoc
-from raftdoc.client import blocking, client, collection, cursor, database, errors, operations, transaction, watch
-from raftdoc.client import pymongo_names as elsewhere
+from raftdoc.client import (
+    blocking,
+    client,
+    collection,
+    cursor,
+    database,
+    errors,
+    operations,
+    pymongo_names,
+    transaction,
+    watch,
+)
 from raftdoc.client.blocking import Database
 
 MANUAL = Path(__file__).parents[2] / "docs" / "reference" / "python-client.md"
@@ -50,9 +60,9 @@ def test_the_operations_of_a_bulk_come_from_raftdoc() -> None:
 
 @pytest.mark.parametrize(("blocked", "asynchronous"), CLASSES)
 def test_names_that_only_pymongo_has_lead_to_methods_that_are_there(blocked: type, asynchronous: type) -> None:
-    assert issubclass(asynchronous, elsewhere.PymongoNames)
+    assert issubclass(asynchronous, pymongo_names.PymongoNames)
     methods = public(blocked) | public(blocking.Collection)
-    for name, instead in elsewhere.INSTEAD[blocked.__name__].items():
+    for name, instead in pymongo_names.INSTEAD[blocked.__name__].items():
         assert instead.split()[0] in methods
         with pytest.raises(AttributeError, match=f"no attribute '{name}': use {instead}"):
             getattr(blocked.__new__(blocked), name)

@@ -29,7 +29,7 @@ async def found(request: Received, writer: asyncio.StreamWriter) -> None:
     writer.write(answer(200, b'{"_id":"a"}'))
 
 
-async def test_a_client_goes_on_after_a_connection_that_failed_at_once() -> None:
+async def test_a_client_continues_after_a_connection_that_failed_at_once() -> None:
     async with running(ScriptedServer(found)) as urls, AsyncClient(urls) as client:
         docs = client["d"]["c"]
         with no_descriptors_left(), pytest.raises(Unreachable):

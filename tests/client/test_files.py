@@ -216,7 +216,7 @@ async def test_an_upload_that_breaks_off_is_sent_again_under_its_key() -> None:
     assert len(received) == 1
 
 
-async def test_an_upload_that_breaks_off_goes_on_with_its_file_though_another_has_the_name(tmp_path: Path) -> None:
+async def test_an_upload_that_breaks_off_continues_with_its_file_though_another_has_the_name(tmp_path: Path) -> None:
     """Of a longer one, a part was stored."""
     path = tmp_path / "file"
     path.write_bytes(CONTENT)
@@ -248,7 +248,7 @@ async def test_an_upload_that_may_have_been_done_is_not_said_to_be_undone_as_no_
     assert caught.value.idempotency_key == server.received[0].fields["idempotency-key"]
 
 
-async def test_the_answer_to_an_upload_that_took_longer_than_the_time_of_a_call_may_come_in_pieces() -> None:
+async def test_the_response_to_an_upload_that_took_longer_than_the_time_of_a_call_may_come_in_pieces() -> None:
     async def act(request: Received, writer: asyncio.StreamWriter) -> None:
         await write_in_pieces(writer, STORED)
 
@@ -302,7 +302,7 @@ def digest_of(content: bytes) -> str:
     return f"Repr-Digest: sha-256=:{base64.b64encode(hashlib.sha256(content).digest()).decode()}:\r\n"
 
 
-async def test_a_download_goes_on_where_it_was() -> None:
+async def test_a_download_continues_where_it_was() -> None:
     asked: list[str | None] = []
 
     async def act(request: Received, writer: asyncio.StreamWriter) -> None:
@@ -348,7 +348,7 @@ async def test_only_the_newest_state_says_that_the_file_of_a_download_is_gone(
     assert [request.fields.get("raftdoc-consistency") for request in server.received] == ["stale", "stale", None]
 
 
-async def test_a_download_finds_its_place_in_an_answer_with_the_whole() -> None:
+async def test_a_download_finds_its_place_in_a_response_with_the_whole() -> None:
     async def act(request: Received, writer: asyncio.StreamWriter) -> None:
         # A driver has written the file, so there is no checksum.
         whole = answer(200, CONTENT, fields='ETag: "1"\r\n')
@@ -362,7 +362,7 @@ async def test_a_download_finds_its_place_in_an_answer_with_the_whole() -> None:
 
 
 @pytest.mark.parametrize("is_chunked", [False, True])
-async def test_a_compressed_download_goes_on_where_it_was(is_chunked: bool) -> None:
+async def test_a_compressed_download_continues_where_it_was(is_chunked: bool) -> None:
     """A proxy may say how long the compressed answer is, and a node does not. Both break off at its end."""
     packed = pack("zstd", CONTENT)
 
@@ -428,7 +428,7 @@ async def test_names_that_no_file_can_have_are_refused_here(name: str) -> None:
             await client.database("d").upload("a", "text")  # type: ignore[arg-type]
 
 
-async def test_an_upload_that_ends_while_the_node_reads_nothing_leaves_the_answer_to_its_reader() -> None:
+async def test_an_upload_that_ends_while_the_node_reads_nothing_leaves_the_response_to_its_reader() -> None:
     connection = Connection(asyncio.get_running_loop())
     connection.pause_writing()
     writing = asyncio.ensure_future(connection.write(b"x"))

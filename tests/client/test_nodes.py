@@ -44,7 +44,7 @@ def test_random_asks_all_alike() -> None:
     assert all(850 < count < 1150 for count in counts.values())
 
 
-def test_least_connections_asks_the_one_with_the_fewest_calls_under_way() -> None:
+def test_least_connections_asks_the_one_with_the_fewest_calls_in_flight() -> None:
     nodes = nodes_of(3)
     nodes[0].in_flight, nodes[1].in_flight, nodes[2].in_flight = 3, 1, 2
     assert chosen("least_connections", nodes, 2) == ["n2", "n2"]
@@ -92,7 +92,7 @@ def test_a_breaker_opens_after_failures_in_a_row_and_closes_after_a_rest(balance
     assert nodes[0] in [balancer.choose(nodes, leader="n1", tried=[], now_s=now_s) for _ in range(30)]
 
 
-def test_a_node_that_fails_on_rests_longer_up_to_a_bound_and_one_answer_ends_it() -> None:
+def test_a_node_that_fails_on_rests_longer_up_to_a_bound_and_one_response_ends_it() -> None:
     node, rests_s = nodes_of(1)[0], []
     for _ in range(12):
         node.failed(0.0)

@@ -40,7 +40,7 @@ async def test_pages_grow_where_each_reads_the_same_entries_again(
     assert len(found) == sum(limits)
 
 
-async def test_who_changes_his_filter_while_he_reads_gets_all_pages_of_the_first_one() -> None:
+async def test_a_caller_that_changes_its_filter_while_it_reads_gets_all_pages_of_the_first_one() -> None:
     """A program may use it for its updates, and a cursor fits one query only."""
 
     async def act(request: Received, writer: asyncio.StreamWriter) -> None:

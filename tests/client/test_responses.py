@@ -64,7 +64,7 @@ async def test_the_error_page_of_a_proxy_does_not_blame_the_address(status: int,
     assert (error.status, error.outcome) == (status, "unknown")
 
 
-async def test_an_answer_that_is_cut_in_its_body_is_no_answer() -> None:
+async def test_a_response_that_is_cut_in_its_body_is_no_answer() -> None:
     cut = answer(200, b'{"_id": "a"}')[:-4]
     assert isinstance(await outcome_of(saying(cut, then_close=True)), errors.InvalidAnswer)
 
@@ -111,7 +111,7 @@ async def test_a_schedule_is_not_sent_again_when_its_answer_is_lost() -> None:
             assert len(server.received) == count
 
 
-async def test_a_lost_answer_is_asked_for_again_under_the_same_key() -> None:
+async def test_a_lost_response_is_asked_for_again_under_the_same_key() -> None:
     server = ScriptedServer(echo)
 
     async def lose_first(request: Received, writer: asyncio.StreamWriter) -> None:

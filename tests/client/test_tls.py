@@ -140,7 +140,7 @@ async def test_a_node_that_is_not_trusted_does_not_end_calls_that_wait_for_anoth
     assert not expired.received
 
 
-async def test_a_client_goes_on_while_the_nodes_begin_to_speak_https(certificates: Certificates) -> None:
+async def test_a_client_continues_while_the_nodes_begin_to_speak_https(certificates: Certificates) -> None:
     before, other = ScriptedServer(echo), ScriptedServer(echo, node="n2")
     options = ClientOptions(tls_ca=str(certificates.ca), topology_interval_s=0.01)
     async with running(other) as others:

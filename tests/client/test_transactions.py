@@ -280,7 +280,7 @@ async def test_a_named_transaction_that_went_on_under_the_key_of_its_error_is_no
         assert await named.transaction(take) == 8
 
 
-async def test_another_transaction_whose_key_goes_on_with_a_number_is_not_taken_for_a_later_run() -> None:
+async def test_another_transaction_whose_key_continues_with_a_number_is_not_taken_for_a_later_run() -> None:
     done = {"outcome": "applied", "answer": {"returned": "theirs"}}
     shop = Remembering({"cart%2F1": done}, problem(409, "transaction_conflict"), DONE)
     async with running(shop.server) as urls, AsyncClient(urls) as client:
@@ -308,7 +308,7 @@ async def test_a_run_that_another_call_with_the_key_forestalled_is_looked_up(the
     assert len(shop.sent) == 1
 
 
-async def test_a_run_that_another_call_forestalled_is_looked_up_also_after_a_lost_answer() -> None:
+async def test_a_run_that_another_call_forestalled_is_looked_up_also_after_a_lost_response() -> None:
     shop = Remembering({}, None, *[problem(422, "key_reused")] * 2)
 
     async def late(txn: AsyncTransaction) -> int:

@@ -63,7 +63,7 @@ async def read(script: Script, count: int, watch: Callable[[Any], AsyncWatch[Any
     return changes
 
 
-async def test_a_broken_stream_goes_on_behind_the_last_whole_change() -> None:
+async def test_a_broken_stream_continues_behind_the_last_whole_change() -> None:
     script = Script(
         [HEAD, chunk({"op": "token", "token": "t0"}), chunk(insert(1), '{"op":"ins'), None],
         [None],
@@ -77,7 +77,7 @@ async def test_a_broken_stream_goes_on_behind_the_last_whole_change() -> None:
     assert script.asked == ["", "?since=t1", "?since=t1", "?since=t2", "?since=t9"]
 
 
-async def test_a_watch_goes_on_at_a_node_that_has_joined_during_its_stream() -> None:
+async def test_a_watch_continues_at_a_node_that_has_joined_during_its_stream() -> None:
     async def serve_until_replaced(request: Received, writer: asyncio.StreamWriter) -> None:
         writer.write(HEAD + chunk(insert(1)))
         old.members = [{"id": "n2", "http": new.url}]
@@ -227,7 +227,7 @@ async def test_the_blocking_client_watches_too() -> None:
 
 
 @pytest.mark.parametrize(("interrupted", "token"), [(1, "t0"), (2, "t1")])
-async def test_after_ctrl_c_a_watch_goes_on_with_the_change_that_its_reader_did_not_get(
+async def test_after_ctrl_c_a_watch_continues_with_the_change_that_its_reader_did_not_get(
     interrupted: int, token: str
 ) -> None:
     class CtrlC(Portal):

@@ -1,4 +1,4 @@
-"""The common parts of the commands that administrate users, roles and tokens."""
+"""What the commands for users, roles and tokens share."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`raftdoc user`: who may use the cluster."""
+"""`raftdoc user`: creates, changes and deletes users."""
 
 from __future__ import annotations
 

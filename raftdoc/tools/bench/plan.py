@@ -27,7 +27,6 @@ class LoadPlan:
     database: str = "bench"
     parts: int | None = None
     """The number of shards. None: as many as the database has, or one if it is created."""
-    """Needed for a sharded database."""
     any_node: bool = False
     """Spread the connections over `urls`; else each goes to the leader of the database, or of one of its shards."""
     fill: bool = True

@@ -15,7 +15,6 @@ from raftdoc.document.shard_hash import hash_of, shard_of
 from raftdoc.http.urls import parse_url
 
 Workload = Literal["put", "get", "mixed", "bulk", "query", "txn", "mixed-scan"]
-"""The shard of a key in a database with so many shards, from 0 on."""
 COLLECTION = "c"
 INDEXED = "indexed"
 """The collection of the workload query: its documents have different values."""

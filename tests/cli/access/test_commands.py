@@ -252,7 +252,7 @@ def test_an_export_says_if_it_cannot_ask_for_its_grants(
     assert "did not say whether a grant hides documents" in capsys.readouterr().err
 
 
-def test_a_user_is_asked_for_his_password_and_it_is_no_argument(terminal: Terminal) -> None:
+def test_a_user_is_asked_for_the_password_and_it_is_no_argument(terminal: Terminal) -> None:
     asked = terminal.run("status", "--user", "ada", typed=(PASSWORD,))
     assert (asked.code, asked.errors.strip()) == (0, "Password of ada:")
     wrong = terminal.run("status", "--user", "ada", typed=("wrong",))
@@ -281,7 +281,7 @@ def test_a_token_is_the_only_output_and_ends_when_it_is_dropped(ada: Terminal) -
 @pytest.mark.parametrize(
     ("role", "lack"), [("monitor", "has no right in shop"), ("read@shop", "needs the right write in shop")]
 )
-def test_a_refusal_does_not_blame_a_user_for_the_roles_of_his_token(ada: Terminal, role: str, lack: str) -> None:
+def test_a_refusal_does_not_blame_a_user_for_the_roles_of_a_token(ada: Terminal, role: str, lack: str) -> None:
     token = ada.run("token", "create", "narrow", "--role", role).output.strip()
     denied = ada.run("shell", "shop", "-c", "put orders 2 {}", token=token)
     assert ada.run("token", "drop", "narrow").code == 0
@@ -316,7 +316,7 @@ def test_a_user_that_is_added_while_the_password_is_typed_stays(
     assert "read@first" in ada.run("user", "show", "eve").output
 
 
-def test_a_watch_ends_with_its_token_and_says_how_to_go_on(ada: Terminal) -> None:
+def test_a_watch_ends_with_its_token_and_says_how_to_continue(ada: Terminal) -> None:
     token = ada.run("token", "create", "feed").output.strip()
     with ada.start("watch", "shop", "--snapshot", token=token) as watch:
         assert watch.stdout is not None
@@ -329,7 +329,7 @@ def test_a_watch_ends_with_its_token_and_says_how_to_go_on(ada: Terminal) -> Non
     assert b"resume with --since=" in errors
 
 
-def test_a_user_without_the_right_to_administrate_changes_his_own_password(ada: Terminal, tmp_path: Path) -> None:
+def test_a_user_without_the_right_to_administrate_changes_their_own_password(ada: Terminal, tmp_path: Path) -> None:
     added = ada.run("user", "add", "bob", "--role", "read@shop", "--generate")
     old = added.output.splitlines()[1].removeprefix("password: ")
     assert "bob   read@shop" in ada.run("user", "list").output

@@ -353,7 +353,7 @@ def test_an_encrypted_manifest_that_ends_in_its_nonce_does_not_hide_the_others(t
     assert (found.backups, list(found.unusable)) == ([whole], [cut.name])
 
 
-def test_what_was_broken_off_long_ago_is_deleted(archive: SmallArchive) -> None:
+def test_what_was_interrupted_long_ago_is_deleted(archive: SmallArchive) -> None:
     base = archive.add(0, 5)
     archive.target.write("shop/19700101T000000001Z-abc123-more/000001.ndjson.zst", b"x")
     # As a writer leaves it that is killed in the middle of a file.

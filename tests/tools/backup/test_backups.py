@@ -253,7 +253,7 @@ def test_one_damaged_backup_keeps_no_other_from_being_verified(run: Run, shop: D
     assert (code, damaged.parent.name in faults, printed.count("1 backup verified")) == (1, True, 1), (printed, faults)
 
 
-def test_single_documents_come_back_into_the_living_database(run: Run, shop: Database, tmp_path: Path) -> None:
+def test_single_documents_come_back_into_the_live_database(run: Run, shop: Database, tmp_path: Path) -> None:
     assert run("create", shop.name, str(tmp_path))[0] == 0
     wanted = shop["orders"].get(7), shop["notes"].get("ä/1")
     shop["orders"].delete_many({"qty": {"$lt": 10}})

@@ -155,7 +155,7 @@ def pruned(archive: SmallArchive, *, since_ms: int = 0, now_ms: int = 1000, spar
 
 
 @pytest.mark.parametrize("trouble", ["none", "loose", "broken", "unreadable"])
-def test_an_earlier_chain_goes_once_all_that_may_belong_to_it_is_too_old(trouble: str) -> None:
+def test_an_earlier_chain_continuesce_all_that_may_belong_to_it_is_too_old(trouble: str) -> None:
     for since_ms, spared_ms in product((20, 21, 40, 41), (10, 11, 41)):
         archive = SmallArchive(Memory())
         base = archive.add(0, 10)

@@ -59,7 +59,7 @@ def _documents(last: int) -> set[str]:
     return {f"{place}-{second}" for place in ("0", "9") for second in range(1, last + 1)}
 
 
-def test_a_time_means_the_last_moment_over_all_parts_before_it(tmp_path: Path) -> None:
+def test_a_time_means_the_last_moment_over_all_shards_before_it(tmp_path: Path) -> None:
     archive = SpreadArchive(Folder(tmp_path), "shop")
     base = archive.add(1)
     for second in range(2, 6):
@@ -100,7 +100,7 @@ def test_of_the_moments_of_an_hour_one_for_each_minute_is_left(tmp_path: Path) -
     assert archive.at(None) == (199_500, _documents(199))
 
 
-def test_a_backup_that_is_missing_is_noticed_also_if_nothing_was_written_at_home(tmp_path: Path) -> None:
+def test_a_backup_that_is_missing_is_noticed_also_if_nothing_was_written_in_the_primary_shard(tmp_path: Path) -> None:
     archive = SpreadArchive(Folder(tmp_path), "shop")
     archive.home = 7
     base = archive.add(1)
@@ -112,7 +112,7 @@ def test_a_backup_that_is_missing_is_noticed_also_if_nothing_was_written_at_home
     assert "what comes before it is missing" in fault
 
 
-def test_a_restore_goes_on_with_all_that_was_written_also_if_nothing_was_at_home(tmp_path: Path) -> None:
+def test_a_restore_continues_with_all_that_was_written_also_if_the_primary_shard_had_none(tmp_path: Path) -> None:
     archive = SpreadArchive(Folder(tmp_path), "shop")
     archive.home = 7
     base = archive.add(1)
@@ -122,7 +122,7 @@ def test_a_restore_goes_on_with_all_that_was_written_also_if_nothing_was_at_home
     assert chain.backups == (base, *later[:2])
 
 
-def test_the_moment_of_a_base_counts_though_an_earlier_chain_goes_on_past_it(tmp_path: Path) -> None:
+def test_the_moment_of_a_base_counts_though_an_earlier_chain_continues_past_it(tmp_path: Path) -> None:
     archive = SpreadArchive(Folder(tmp_path), "shop")
     archive.origin = "1:1"
     archive.add(9, archive.add(1), after=1)

@@ -133,7 +133,7 @@ async def test_a_copy_gets_its_name_only_when_it_has_the_last_changes_and_indexe
     assert steps == ["check", "complete", "delete", "delete", "check", "complete", "publish"]
 
 
-async def test_a_copy_that_loses_its_database_gets_no_name_and_can_go_on(
+async def test_a_copy_that_loses_its_database_gets_no_name_and_can_continue(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     class Lost(Source):
@@ -255,7 +255,7 @@ async def test_a_note_behind_the_last_document_says_that_the_copy_has_all(monkey
 
 
 @pytest.mark.parametrize(("parts", "noted"), [(1, ["1", "2"]), (2, [])])
-async def test_a_copy_notes_its_last_document_only_if_the_database_has_no_parts(
+async def test_a_copy_notes_its_last_document_only_if_the_database_has_no_shards(
     monkeypatch: pytest.MonkeyPatch, parts: int, noted: list[str]
 ) -> None:
     """The next attempt deletes what is behind that document, and other parts do not send theirs again.
@@ -282,7 +282,7 @@ async def test_a_copy_notes_its_last_document_only_if_the_database_has_no_parts(
     assert target.steps("note") == [f"note {token}" for token in noted]
 
 
-async def test_a_copy_does_not_look_for_a_rename_in_a_database_with_parts() -> None:
+async def test_a_copy_does_not_look_for_a_rename_in_a_database_with_shards() -> None:
     """It may have read the drop already, and a quiet feed never comes to the position of the first part."""
 
     class Dropped(Source):
@@ -325,7 +325,7 @@ async def test_a_rule_that_was_taken_away_comes_back() -> None:
 
 
 @pytest.mark.parametrize("parts", [1, 2])
-async def test_a_copy_is_up_to_date_as_of_a_moment_after_the_last_write_of_every_part(
+async def test_a_copy_is_up_to_date_as_of_a_moment_after_the_last_write_of_every_shard(
     capsys: pytest.CaptureFixture[str], parts: int
 ) -> None:
     """Moments may be whole seconds, and a script waits for a later one. Indexes are built by then."""
@@ -421,7 +421,7 @@ async def test_documents_that_a_change_of_the_leader_left_in_doubt_are_sent_agai
         assert cluster.sent == [1, 1, 1, 1]
 
 
-async def test_a_copy_that_goes_on_repeats_the_deletions_that_failed(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_copy_that_continues_repeats_the_deletions_that_failed(monkeypatch: pytest.MonkeyPatch) -> None:
     """A document that the source has deleted since would stay, and the whole copy would fail at its end."""
 
     class Filled(ChangingLeaders):

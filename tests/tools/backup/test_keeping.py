@@ -254,7 +254,9 @@ async def test_only_a_keep_that_was_named_deletes_backups_from_before_the_schedu
     assert [chain.until_ms for chain in archive.listing().chains] == left
 
 
-async def test_a_slow_schedule_goes_on_behind_backups_by_hand(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_slow_schedule_continues_behind_backups_by_hand(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     archive = SmallArchive(Folder(tmp_path))
     base = archive.add(0, 1)
     keeping = _keeping_at_rest(archive, monkeypatch)
@@ -316,7 +318,7 @@ async def test_a_schedule_writes_nothing_to_the_empty_folder_that_a_share_leaves
     assert archive.restored(3) == [1, 2, 3]
 
 
-def test_a_backup_that_is_under_way_does_not_go_on_in_the_empty_folder_that_a_share_leaves(tmp_path: Path) -> None:
+def test_a_backup_that_is_in_flight_does_not_continue_in_the_empty_folder_that_a_share_leaves(tmp_path: Path) -> None:
     """A schedule would then take that folder for the share."""
     share = tmp_path / "share"
     share.mkdir()

@@ -10,7 +10,7 @@ from typing import Any, cast
 import pytest
 
 from raftdoc.client.client import AsyncClient
-from raftdoc.tools.backup import restore as backup_restoring
+from raftdoc.tools.backup import restore
 from raftdoc.tools.backup.latest import Latest
 from raftdoc.tools.backup.manifest import WHOLE
 from raftdoc.tools.backup.new_database import NewDatabase
@@ -138,22 +138,22 @@ async def test_who_restores_from_a_place_of_two_clusters_is_told_whose_documents
     production.add(5, 10, base=production.add(0, 5))
     staging.add(6, 11, base=staging.add(0, 6))
     with pytest.raises(Created):
-        await backup_restoring.restore(production, None, New(), Progress("records"))
+        await restore.restore(production, None, New(), Progress("records"))
     assert "write to one destination: give each its own. This is what staging had" in capsys.readouterr().err
 
 
-async def test_a_restore_that_goes_on_sends_only_what_is_missing(
+async def test_a_restore_that_continues_sends_only_what_is_missing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It had sent all changes again but those of the newest file."""
-    monkeypatch.setattr(backup_restoring, "NOTE_S", 0)
+    monkeypatch.setattr(restore, "NOTE_S", 0)
     archive = SmallArchive(Folder(tmp_path))
     base = archive.add(0, 5)
     for end in (10, 15, 20):
         archive.add(end - 5, end, base=base)
     moment, new = archive.moment_at(None), Sent()
     goal = Goal("shop", None, base.name, dict(moment.positions), None, moment.time_ms, {WHOLE: 8})
-    await backup_restoring._fill(archive, moment, goal, new, Progress("records"))
+    await restore._fill(archive, moment, goal, new, Progress("records"))
     assert sorted(new.ids) == [1, 2, 3, 4, 5, 6, 7]
     assert new.notes == [8, 8, 6, 6, 6]
 
@@ -169,9 +169,9 @@ async def test_a_restore_that_has_all_documents_sends_none_again(tmp_path: Path)
     base = archive.add(0, 5)
     archive.add(5, 10, base=base)
     moment, again = archive.moment_at(None), Sent()
-    goals = [Goal("shop", None, base.name, dict(moment.positions), None, moment.time_ms, {WHOLE: backup_restoring.END})]
+    goals = [Goal("shop", None, base.name, dict(moment.positions), None, moment.time_ms, {WHOLE: restore.END})]
     for new in (Noting(), again):
-        await backup_restoring._fill(archive, moment, goals[-1], new, Progress("records"))
+        await restore._fill(archive, moment, goals[-1], new, Progress("records"))
     assert again.ids == []
 
 

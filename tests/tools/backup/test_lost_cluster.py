@@ -16,7 +16,7 @@ from raftdoc.tools.reporting_client import ReportingClient
 
 
 @pytest.mark.parametrize("is_copy", [False, True], ids=["restore", "copy"])
-def test_a_command_that_loses_its_cluster_says_how_to_go_on(
+def test_a_command_that_loses_its_cluster_says_how_to_continue(
     raftdoc_cluster: LocalCluster,
     raftdoc_database: Database,
     tmp_path: Path,

@@ -66,7 +66,7 @@ def test_a_manual_backup_keeps_no_short_ones_and_is_shown(tmp_path: Path, capsys
     assert [line.split()[0] for line in capsys.readouterr().out.splitlines() if "yes" in line] == [manual.name]
 
 
-def test_a_manual_backup_goes_with_its_base_and_a_broken_off_prune_leaves_no_fault(tmp_path: Path) -> None:
+def test_a_manual_backup_goes_with_its_base_and_a_interrupted_prune_leaves_no_fault(tmp_path: Path) -> None:
     archive, _ = _passed_by(tmp_path)
     order = dispensable(archive.listing().backups, lambda _: True)
     assert [join(order[count:])[1] for count in range(3)] == [[], [], []]
@@ -85,7 +85,7 @@ def test_a_restore_tells_of_a_damaged_backup_that_may_be_the_one_meant(
 
 
 @pytest.mark.parametrize("home", [5, 3], ids=["passed", "further in one part"])
-def test_with_parts_a_manual_backup_is_one_more_moment(tmp_path: Path, home: int) -> None:
+def test_with_shards_a_manual_backup_is_one_more_moment(tmp_path: Path, home: int) -> None:
     base = SmallArchive(Folder(tmp_path)).add(0, 1)._replace(cuts=(ConsistentSnapshot(1, {"home": 1, "0": 1}),))
     more = base._replace(base=base.name, behind=base.positions)
     manual = more._replace(name="m", until_ms=4, cuts=(ConsistentSnapshot(4, {"home": 4, "0": 4}),), is_manual=True)
@@ -149,12 +149,12 @@ def _with_a_clock_ahead(archive: SmallArchive) -> Chain:
     )
 
 
-def test_a_moment_with_parts_needs_all_earlier_backups_whatever_their_times(tmp_path: Path) -> None:
+def test_a_moment_with_shards_needs_all_earlier_backups_whatever_their_times(tmp_path: Path) -> None:
     chain = _with_a_clock_ahead(SmallArchive(Folder(tmp_path)))
     assert moment_in(chain, 4).chain == chain
 
 
-def test_a_moment_without_parts_needs_all_earlier_backups_whatever_their_times(tmp_path: Path) -> None:
+def test_a_moment_without_shards_needs_all_earlier_backups_whatever_their_times(tmp_path: Path) -> None:
     archive = SmallArchive(Folder(tmp_path))
     base = archive.add(0, 1)
     quiet = archive.add(1, 1, base=base)._replace(from_ms=8, until_ms=9)

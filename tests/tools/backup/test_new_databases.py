@@ -12,7 +12,7 @@ from raftdoc.tools.backup.new_database import NewDatabase
 from tests.client.scripted import Received, ScriptedServer, answer, problem, running
 
 
-async def test_a_database_has_its_name_although_the_answer_to_the_rename_was_lost() -> None:
+async def test_a_database_has_its_name_although_the_response_to_the_rename_was_lost() -> None:
     """The command said that it had failed, and another attempt that there is a database of this name."""
     answers = [b"", problem(404, "database_not_found"), answer(200, b'{"name":"shop"}')]
 

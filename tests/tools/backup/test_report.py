@@ -25,7 +25,7 @@ def test_metrics_do_not_take_the_place_of_a_link(tmp_path: Path) -> None:
     assert sorted(path.name for path in tmp_path.iterdir()) == ["shop.prom", "stdout"]
 
 
-def test_backups_go_on_while_another_command_writes_the_same_metrics(
+def test_backups_continue_while_another_command_writes_the_same_metrics(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     file = tmp_path / "backup.prom"
@@ -34,7 +34,7 @@ def test_backups_go_on_while_another_command_writes_the_same_metrics(
     assert "another command is writing" in capsys.readouterr().err
 
 
-def test_backups_go_on_while_the_disks_of_the_metrics_and_of_the_log_are_full(
+def test_backups_continue_while_the_disks_of_the_metrics_and_of_the_log_are_full(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class Full(io.StringIO):

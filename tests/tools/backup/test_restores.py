@@ -19,7 +19,6 @@ from raftdoc.client.control import call
 from raftdoc.client.errors import Conflict, NotFound
 from raftdoc.testing import LocalCluster
 from raftdoc.tools.backup import copy_database
-from raftdoc.tools.backup import restore as backup_restoring
 from raftdoc.tools.backup.archive import Archive
 from raftdoc.tools.backup.manifest import MANIFEST, ArchiveFault, StoredCollection, shown_time
 from raftdoc.tools.backup.new_database import NewDatabase
@@ -60,7 +59,7 @@ def client(cluster: LocalCluster) -> Iterator[Client]:
 def _small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     """Have many small files, and a note after each."""
     monkeypatch.setattr("raftdoc.tools.backup.writer.FILE_BYTES_MAX", 20_000)
-    monkeypatch.setattr(backup_restoring, "NOTE_S", 0)
+    monkeypatch.setattr("raftdoc.tools.backup.restore.NOTE_S", 0)
     monkeypatch.setattr(copy_database, "NOTE_S", 0)
     monkeypatch.setattr(copy_database, "BATCH_RECORDS", 100)
 
@@ -106,7 +105,7 @@ def _run(cluster: LocalCluster, work: Callable[[AsyncClient], Awaitable[Any]]) -
 
 
 @pytest.mark.parametrize("parts", [1, 3])
-def test_a_restore_that_was_broken_off_goes_on(
+def test_a_restore_that_was_interrupted_continues(
     cluster: LocalCluster, client: Client, tmp_path: Path, capsys: pytest.CaptureFixture[str], parts: int
 ) -> None:
     name, copy = f"shop{parts}", f"copy{parts}"
@@ -143,7 +142,7 @@ def test_a_restore_that_was_broken_off_goes_on(
     assert [index["name"] for index in client[copy]["orders"].indexes()] == ["n_1"]
 
 
-def test_a_restore_that_goes_on_tells_that_its_manual_backup_is_damaged(
+def test_a_restore_that_continues_tells_that_its_manual_backup_is_damaged(
     cluster: LocalCluster, client: Client, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     orders, archive = _made(client, "torn")["orders"], Archive(Folder(tmp_path), "torn")
@@ -194,7 +193,7 @@ def test_a_restore_tells_of_a_manual_backup_that_it_could_not_read_once(
     assert "the share is away. Other backups are used" in capsys.readouterr().err
 
 
-def test_another_moment_begins_anew(cluster: LocalCluster, client: Client, tmp_path: Path) -> None:
+def test_another_moment_starts_again(cluster: LocalCluster, client: Client, tmp_path: Path) -> None:
     _made(client, "books")
     assert main(["backup", "create", f"--url={cluster.urls[0]}", "books", str(tmp_path)]) == 0
     archive = Archive(Folder(tmp_path), "books")
@@ -262,7 +261,7 @@ def test_an_attempt_writes_nothing_once_another_one_has_its_database(
 @pytest.mark.parametrize("parts", [1, 2])
 @pytest.mark.parametrize("begins_anew", [True, False])
 @pytest.mark.parametrize("late", ["add", "delete", "drop", "note", "give_up", "publish"])
-def test_a_request_that_is_under_way_does_nothing_once_another_attempt_has_the_database(
+def test_a_request_that_is_in_flight_does_nothing_once_another_attempt_has_the_database(
     cluster: LocalCluster, client: Client, late: str, parts: int, *, begins_anew: bool
 ) -> None:
     name = f"late-{late}-{parts}-{begins_anew}"
@@ -422,7 +421,7 @@ def test_an_attempt_does_not_take_the_database_of_another_one_for_its_success(cl
     _run(cluster, work)
 
 
-def test_a_restore_that_is_broken_off_before_it_has_its_collections_still_spreads_them_as_they_were(
+def test_a_restore_that_is_interrupted_before_it_has_its_collections_still_spreads_them_as_they_were(
     cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:
     users = client.create_database("early", {"parts": 2}).create_collection("users", {"whole": True})
@@ -462,7 +461,7 @@ def test_nodes_may_restart_meanwhile(cluster: LocalCluster, client: Client, tmp_
     assert _contents(client["notes-again"]) == _contents(notes)
 
 
-def test_a_copy_that_was_broken_off_goes_on(cluster: LocalCluster, client: Client) -> None:
+def test_a_copy_that_was_interrupted_continues(cluster: LocalCluster, client: Client) -> None:
     live = _made(client, "live")
     counts, name = [], "a"
 
@@ -557,7 +556,7 @@ def test_a_copy_ends_the_earlier_attempt_before_it_deletes_documents(cluster: Lo
     _run(cluster, work)
 
 
-def test_a_copy_with_parts_cannot_follow_a_rename_and_begins_anew(
+def test_a_copy_with_shards_cannot_follow_a_rename_and_starts_again(
     cluster: LocalCluster, client: Client, capsys: pytest.CaptureFixture[str]
 ) -> None:
     plain = client.create_database("plain")
@@ -661,7 +660,7 @@ def test_a_copy_has_the_collections_of_its_moment_and_no_others(
 
 
 @pytest.mark.parametrize("event", ["broken", "replaced"])
-def test_a_copy_into_parts_goes_on_if_it_creates_a_collection_with_a_unique_index_again(
+def test_a_copy_into_shards_continues_if_it_creates_a_collection_with_a_unique_index_again(
     cluster: LocalCluster,
     client: Client,
     monkeypatch: pytest.MonkeyPatch,
@@ -687,7 +686,7 @@ def test_a_copy_into_parts_goes_on_if_it_creates_a_collection_with_a_unique_inde
 
 
 @pytest.mark.parametrize("attempt", ["first", "second"])
-def test_a_copy_into_parts_follows_a_collection_that_begins_with_a_unique_index(
+def test_a_copy_into_shards_follows_a_collection_that_begins_with_a_unique_index(
     cluster: LocalCluster, client: Client, attempt: str
 ) -> None:
     shop, name = client.create_database(f"indexed-{attempt}"), f"followed-{attempt}"

@@ -55,7 +55,7 @@ def until(client: Client, database: str, holds: Callable[[dict[str, Any]], bool]
     return found
 
 
-def test_the_next_leader_goes_on_without_a_gap(cluster: LocalCluster, client: Client, folder: Path) -> None:
+def test_the_next_leader_continues_without_a_gap(cluster: LocalCluster, client: Client, folder: Path) -> None:
     shop = client.create_database("shop")
     shop["orders"].insert_many([{"_id": number} for number in range(500)])
     client.schedule_backup("shop", str(folder), every="1s", drill="30d")
@@ -128,7 +128,7 @@ def test_backups_that_are_gone_do_not_count_while_nothing_changes(client: Client
     client.end_backup("quiet")
 
 
-def test_the_backups_of_a_locked_cluster_go_on_if_a_node_leads_for_a_year(tmp_path: Path) -> None:
+def test_the_backups_of_a_locked_cluster_continue_if_a_node_leads_for_a_year(tmp_path: Path) -> None:
     clock = tmp_path / "clock"
     clock.write_text('{"offset_ms": 0, "rate": 1.0}')
     with LocalCluster(nodes=1, settings={"backup-folder": str(tmp_path), "clock-file": str(clock)}) as cluster:

@@ -74,7 +74,7 @@ def _contents(database: Any) -> dict[str, list[Any]]:
     return {name: sorted(database[name].find(), key=str) for name in sorted(database.list_collection_names())}
 
 
-def test_what_was_there_comes_back_in_any_number_of_parts(
+def test_what_was_there_comes_back_in_any_number_of_shards(
     client: Client, run: Callable[..., None], tmp_path: Path
 ) -> None:
     shop, place = _made(client, "shop", 4), str(tmp_path)
@@ -116,7 +116,7 @@ def test_the_token_of_a_renamed_database_serves_backups_copies_and_transactions(
     assert _contents(client[f"{name}-back"]) == _contents(client[f"{name}-copy"]) == _contents(client[name])
 
 
-def test_one_part_becomes_several(client: Client, run: Callable[..., None], tmp_path: Path) -> None:
+def test_one_shard_becomes_several(client: Client, run: Callable[..., None], tmp_path: Path) -> None:
     notes = client.create_database("notes")
     notes["texts"].create_index({"name": 1}, unique=True)
     notes["texts"].insert_many([{"_id": number, "name": str(number)} for number in range(100)])
@@ -145,7 +145,7 @@ def test_a_copy_says_that_it_is_neither_backed_up_nor_spread(
     assert found >= {("not_backed_up", "club-2"), ("not_spread", "club-2")}
 
 
-def test_every_moment_is_one_over_all_parts(
+def test_every_moment_is_one_over_all_shards(
     cluster: LocalCluster, run: Callable[..., None], client: Client, folder: Path
 ) -> None:
     """Money is moved between accounts in any parts all the time: the sum is the same in each backup."""

@@ -212,7 +212,7 @@ async def test_a_backup_has_the_settings_of_the_change_log_although_the_database
     assert end.changes == {"keep": "7d", "old": True}
 
 
-async def test_a_backup_goes_on_without_these_settings_and_says_so(capsys: pytest.CaptureFixture[str]) -> None:
+async def test_a_backup_continues_without_these_settings_and_says_so(capsys: pytest.CaptureFixture[str]) -> None:
     end = await BackupReader(cast(AsyncClient, _Slow(take.INFOS_MAX)), "shop").end()
     assert end.changes is None
     assert "change log" in capsys.readouterr().err
@@ -282,7 +282,7 @@ async def test_all_documents_that_were_written_last_come_back_whatever_the_time_
         assert archive.moment_at(None).chain.backups == (last,)
 
 
-async def test_an_earlier_chain_that_goes_on_comes_back_also_while_the_time_stands_still(tmp_path: Path) -> None:
+async def test_an_earlier_chain_that_continues_comes_back_also_while_the_time_stands_still(tmp_path: Path) -> None:
     """A schedule goes on with its own chain, after somebody has written all documents by hand."""
     archive = SmallArchive(Folder(tmp_path), step_ms=1_000_000)
     base = archive.add(0, 2)._replace(origin="7:0")
@@ -314,7 +314,7 @@ async def _take(archive: SmallArchive, cluster: _Behind, follows: Manifest | Non
     return await BackupReader(cast(AsyncClient, cluster), "shop").take(archive.target, follows)
 
 
-async def test_a_chain_that_ends_by_a_clock_that_was_ahead_does_not_hide_one_that_goes_on(tmp_path: Path) -> None:
+async def test_a_chain_that_ends_by_a_clock_that_was_ahead_does_not_hide_one_that_continues(tmp_path: Path) -> None:
     """Somebody writes all documents by hand, and asks a node whose clock is wrong."""
     archive = SmallArchive(Folder(tmp_path))
     base = await _take(archive, _Behind(5, now_s=10))
@@ -443,7 +443,7 @@ class _Late:
     [(0, 0, 9500), (12_000, 0, 12_000), (0, 13_000, 18_500), (60_000, 0, 17_000)],
     ids=["nothing new", "new collection", "new expiry", "time ahead"],
 )
-async def test_a_backup_does_not_claim_the_time_for_which_its_state_was_under_way(
+async def test_a_backup_does_not_claim_the_time_for_which_its_state_was_in_flight(
     monkeypatch: pytest.MonkeyPatch, collection_ms: int, index_ms: int, end_ms: int
 ) -> None:
     """It lacks what was written meanwhile. The questions are at 1.5 s, 9.5 s and, for a new expiry, 18.5 s."""

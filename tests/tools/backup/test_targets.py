@@ -150,7 +150,7 @@ async def _kept(cluster: LocalCluster, archive: Archive, schedule: Schedule = SC
                 await task
 
 
-async def test_a_full_target_is_told_and_backups_go_on_when_there_is_room(
+async def test_a_full_target_is_told_and_backups_continue_when_there_is_room(
     raftdoc_cluster: LocalCluster, raftdoc_database: Database, tmp_path: Path
 ) -> None:
     orders, name = raftdoc_database["orders"], raftdoc_database.name
@@ -264,7 +264,7 @@ async def test_writes_do_not_wait_for_a_target_that_stands_still(
 
 
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EDQUOT])
-def test_a_folder_says_that_it_is_full_and_keeps_no_part(
+def test_a_folder_says_that_it_is_full_and_keeps_no_partial_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int
 ) -> None:
     def full(file: int) -> None:

@@ -75,11 +75,11 @@ def test_a_backup_fails_if_its_feed_always_begins_and_gets_no_further(lines: byt
         Cluster(1).run(Stalling(1000, 1, lines).read)
 
 
-def test_a_backup_goes_on_after_one_silent_stream() -> None:
+def test_a_backup_continues_after_one_silent_stream() -> None:
     assert Cluster(1).run(Stalling(1, HOUR_S).read) == 0
 
 
-def test_a_backup_goes_on_while_each_stream_brings_something() -> None:
+def test_a_backup_continues_while_each_stream_brings_something() -> None:
     assert Cluster(1).run(Stalling(9, HOUR_S, INSERT).read) == 9
 
 

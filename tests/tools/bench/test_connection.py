@@ -50,7 +50,7 @@ class Recorder:
 
 
 @pytest.mark.parametrize("answer", [WITH_LENGTH, NO_CONTENT, CHUNKED])
-async def test_next_request_leaves_when_the_answer_is_whole(answer: bytes) -> None:
+async def test_next_request_leaves_when_the_response_is_whole(answer: bytes) -> None:
     recorder, loop = Recorder(answer), asyncio.get_running_loop()
     left, lost = [b"one", b"two", b"three"], loop.create_future()
     async with await asyncio.start_server(recorder.serve, "127.0.0.1", 0) as server:

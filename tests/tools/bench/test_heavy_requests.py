@@ -48,7 +48,7 @@ def test_a_name_that_is_unknown_is_told_with_those_there_are() -> None:
         choose(["x"])
 
 
-def test_a_database_that_exists_with_parts_is_used() -> None:
+def test_a_database_that_exists_with_shards_is_used() -> None:
     def refusing(code: str) -> Control:
         answer = SimpleNamespace(status=409, body=code.encode(), json=lambda: {"code": code})
         return cast(Control, SimpleNamespace(ask=lambda *_: answer))

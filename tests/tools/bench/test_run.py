@@ -131,7 +131,7 @@ def test_calls_of_the_client_are_counted_as_requests_are(raftdoc_cluster: LocalC
     assert report.requests > 16
 
 
-def test_parts_are_loaded_at_their_leaders_and_watched(raftdoc_cluster: LocalCluster) -> None:
+def test_shards_are_loaded_at_their_leaders_and_watched(raftdoc_cluster: LocalCluster) -> None:
     plan = LoadPlan(
         urls=tuple(raftdoc_cluster.urls),
         workload="txn",

@@ -71,7 +71,7 @@ def test_bulk_never_uses_an_id_twice() -> None:
     assert requests.documents_per_request == 3
 
 
-def test_requests_to_the_leader_of_a_part_are_about_its_documents() -> None:
+def test_requests_to_the_leader_of_a_shard_are_about_its_documents() -> None:
     requests = requests_of("put", key_count=200, shard_count=4)
     for part in range(4):
         make = requests.source(TARGET._replace(shard=part))
@@ -82,7 +82,7 @@ def test_requests_to_the_leader_of_a_part_are_about_its_documents() -> None:
 
 
 @pytest.mark.parametrize("part", [None, 2])
-def test_a_transaction_changes_documents_of_two_parts(part: int | None) -> None:
+def test_a_transaction_changes_documents_of_two_shards(part: int | None) -> None:
     make = requests_of("txn", key_count=200, shard_count=4).source(TARGET._replace(shard=part))
     for _ in range(50):
         first, _, body = split(make())

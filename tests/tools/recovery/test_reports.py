@@ -66,7 +66,7 @@ def report(node: str, catalog: str, shop: LogReport | None, *, on: str, part_on:
     return Report(ClusterId("c"), NodeId(node), Term(9), logs, CatalogReport(2, known, groups, ()))
 
 
-def test_the_newest_log_goes_on_though_another_survivor_has_missed_a_move() -> None:
+def test_the_newest_log_continues_though_another_survivor_has_missed_a_move() -> None:
     behind = report("n1", "1", log("n1 n2 n3", "11"), on="n1 n2 n3")
     ahead = report("n4", "111", log("n2 n4 n5", "1111"), on="n2 n4 n5")
     for reports in permutations([behind, ahead]):
@@ -107,7 +107,7 @@ def test_a_survivor_that_has_not_made_its_replica_yet_is_fenced() -> None:
     assert agree(reports).groups[SHOP].fenced == ("n2",)
 
 
-def test_a_part_of_which_the_survivors_have_only_an_empty_replica_is_lost() -> None:
+def test_a_shard_of_which_the_survivors_have_only_an_empty_replica_is_lost() -> None:
     agreement = agree([report("n1", "1", log(ALL, "1"), on=ALL, part_on="n1 n4 n5")])
     assert agreement.groups[PART].begins_anew
     assert [record.name for record in damaged_databases(agreement.catalog, nodes("n1"))] == ["shop"]
@@ -129,7 +129,7 @@ def test_a_group_does_not_count_on_the_vote_of_a_node_whose_replica_has_left() -
     assert agree(reports).groups[SHOP].is_rewritten
 
 
-def test_a_part_that_began_anew_counts_as_lost_until_the_catalog_has_the_correction() -> None:
+def test_a_shard_that_began_anew_counts_as_lost_until_the_catalog_has_the_correction() -> None:
     """Else the schedule would go on, and the newest backup would lack the part."""
     runs = ((Index(0), Term(0)), (Index(1), Term(TERM_BLOCK)), (Index(2), Term(2 * TERM_BLOCK)))
     anew = LogReport(Configuration(nodes("n1")), Index(2), Index(2), runs)
@@ -394,7 +394,7 @@ def test_inspect_tells_that_the_cluster_has_refused_a_directory(capsys: pytest.C
     assert main(["inspect", "n2"]) == 0
 
 
-def test_a_plan_names_the_number_of_each_part() -> None:
+def test_a_plan_names_the_number_of_each_shard() -> None:
     agreement = agree([report("n1", "1", log(ALL, "1"), on=ALL, part_on="n4 n5")])
     rows = recover._describe(agreement.groups, agreement.catalog).splitlines()[1:]
     assert [re.split(r"  +", row)[1] for row in rows] == ["(catalog)", "shop", "shop, shard 1"]

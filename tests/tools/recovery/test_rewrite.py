@@ -66,7 +66,7 @@ def recovered(path: Path, correction: bytes = b"") -> tuple[list[Entry], HardSta
     return entries, state.hard_state
 
 
-def test_a_new_entry_names_the_survivors_and_elections_go_on_above_it(tmp_path: Path) -> None:
+def test_a_new_entry_names_the_survivors_and_elections_continue_above_it(tmp_path: Path) -> None:
     make(tmp_path / "n1", NodeId("n1"), term=7, last=5)
     (*_, entry, last), hard_state = recovered(tmp_path / "n1")
     assert (entry.index, entry.kind) == (6, EntryKind.CONFIGURATION)
@@ -121,7 +121,7 @@ def test_an_entry_has_the_same_index_and_term_only_behind_the_same_log(tmp_path:
     assert same == {(index, 1) for index in range(1, 6)}
 
 
-def test_a_second_recovery_goes_on_above_the_first(tmp_path: Path) -> None:
+def test_a_second_recovery_continues_above_the_first(tmp_path: Path) -> None:
     make(tmp_path / "n1", NodeId("n1"), term=7, last=5)
     _, before = recovered(tmp_path / "n1")
     (*_, entry, last), hard_state = recovered(tmp_path / "n1")
@@ -229,7 +229,7 @@ def test_a_database_that_no_survivor_has_is_named_and_taken_out_of_the_catalog()
     assert list(corrected(node).databases) == ["kept"]
 
 
-def test_a_lost_part_of_a_database_begins_anew_so_that_the_database_can_be_deleted(tmp_path: Path) -> None:
+def test_a_lost_shard_of_a_database_starts_again_so_that_the_database_can_be_deleted(tmp_path: Path) -> None:
     node = stopped_node({"shop": [("n1", "n2", "n4"), ("n2", "n4", "n5"), ("n3", "n4", "n5")]})
     assert not lost_databases(node.catalog, SURVIVORS)
     assert [record.name for record in damaged_databases(node.catalog, SURVIVORS)] == ["shop"]
@@ -255,7 +255,7 @@ def test_a_lost_part_of_a_database_begins_anew_so_that_the_database_can_be_delet
     assert machine.has_begun_anew
 
 
-def test_a_lost_part_does_not_begin_anew_on_a_survivor_that_is_joining() -> None:
+def test_a_lost_shard_does_not_begin_anew_on_a_survivor_that_is_joining() -> None:
     """The catalog refuses such a place: the part would stay on the lost nodes, and none of them could be removed."""
     node = stopped_node({"shop": [("n1", "n2", "n4"), ("n2", "n4", "n5")]})
     cluster, joining = ClusterId("c"), NodeId("n6")
@@ -269,7 +269,7 @@ def test_a_lost_part_does_not_begin_anew_on_a_survivor_that_is_joining() -> None
     assert corrected(node, survivors).groups[plan.group].replicas == plan.survivors == ("n1",)
 
 
-def test_a_database_that_has_lost_a_part_is_not_backed_up_any_more() -> None:
+def test_a_database_that_has_lost_a_shard_is_not_backed_up_any_more() -> None:
     """It is to be restored, from its newest backup."""
     node = stopped_node({"shop": [("n1", "n2", "n4"), ("n2", "n4", "n5")], "kept": [("n1", "n2", "n4")]})
     steps = [commands.raise_level(2), commands.open_database("shop", GroupId(1))]
@@ -279,7 +279,7 @@ def test_a_database_that_has_lost_a_part_is_not_backed_up_any_more() -> None:
     assert list(corrected(node).backups) == ["kept"]
 
 
-def test_parts_of_a_restored_database_follow_a_home_that_begins_anew() -> None:
+def test_shards_of_a_restored_database_follow_a_primary_shard_that_starts_again() -> None:
     """Else nodes would try for ever to make them like it."""
     (plan,) = plans(stopped_node({"shop": [("n2", "n4", "n5"), ("n1", "n2", "n4")]}), SURVIVORS)
     home, part = (DatabaseMachine(MemoryEngine(), GroupKeys(GroupId(group), Incarnation(1))) for group in (1, 2))
@@ -295,7 +295,7 @@ def test_parts_of_a_restored_database_follow_a_home_that_begins_anew() -> None:
 
 
 @pytest.mark.parametrize("has_data", [True, False])
-def test_a_group_that_was_moving_goes_on_with_the_only_survivor_though_it_had_no_vote(*, has_data: bool) -> None:
+def test_a_group_that_was_moving_continues_with_the_only_survivor_though_it_had_no_vote(*, has_data: bool) -> None:
     lost = tuple(map(NodeId, ("n2", "n4", "n5")))
     node = stopped_node({"shop": [("n1", "n2", "n4", "n5")]})
     members = Configuration(lost, learners=(NodeId("n1"),)) if has_data else Configuration(())
@@ -312,7 +312,7 @@ def test_a_group_that_was_moving_goes_on_with_the_only_survivor_though_it_had_no
 
 
 @pytest.mark.parametrize("voters", [("n2", "n4", "n5"), ("n2", "n3", "n4")])
-def test_the_catalog_goes_on_with_survivors_that_had_no_vote_in_it(voters: tuple[NodeId, ...]) -> None:
+def test_the_catalog_continues_with_survivors_that_had_no_vote_in_it(voters: tuple[NodeId, ...]) -> None:
     """Of four nodes, one has none. Its copy may be the only one that is left, or the newest."""
     node = stopped_node({})
     members = Configuration(voters, learners=tuple(each for each in LOST.voters if each not in voters))
@@ -363,7 +363,7 @@ def test_a_survivor_that_has_missed_the_end_of_a_move_does_not_count_as_the_newe
     assert (behind.is_rewritten, ahead.is_rewritten) == (True, True)
 
 
-def test_a_learner_does_not_compete_with_a_voter_that_may_go_on_by_itself() -> None:
+def test_a_learner_does_not_compete_with_a_voter_that_may_continue_by_itself() -> None:
     """The move may have ended without it, and its rewritten log would count as the newest."""
     assert not plan_of_shop("n3", configuration("n1 n2 n3"), configuration("n1 n2 n4", "n3")).is_rewritten
 

@@ -44,7 +44,7 @@ def test_words_and_values_come_back_as_they_were_written(one: object, other: obj
 
 
 @pytest.mark.parametrize("line", ['put c 1 {"a": 1', 'find c {"a": [', "[1, 2"])
-def test_a_line_goes_on_while_a_bracket_is_open(line: str) -> None:
+def test_a_line_continues_while_a_bracket_is_open(line: str) -> None:
     assert is_open(line)
 
 
@@ -351,7 +351,7 @@ def test_txn_writes_to_several_collections_or_to_none(raftdoc_cluster: LocalClus
 
 
 @pytest.mark.processes
-def test_answers_over_parts_can_be_of_one_moment(raftdoc_cluster: LocalCluster) -> None:
+def test_answers_over_shards_can_be_of_one_moment(raftdoc_cluster: LocalCluster) -> None:
     items = '[{"_id": "a", "n": 1}, {"_id": "b", "n": 2}, {"_id": "c", "n": 3}]'
     total = 'aggregate c [{"$group": {"_id": null, "n": {"$sum": "$n"}}}]'
     done = shell(
@@ -387,7 +387,7 @@ def test_lines_of_the_standard_input_run_in_order_until_one_fails(raftdoc_cluste
         ("consistency eventual", "linearizable or snapshot or stale, not eventual"),
     ],
 )
-def test_what_is_wrong_is_said_and_how_to_go_on(raftdoc_cluster: LocalCluster, line: str, said: str) -> None:
+def test_what_is_wrong_is_said_and_how_to_continue(raftdoc_cluster: LocalCluster, line: str, said: str) -> None:
     done = shell(raftdoc_cluster, line)
     assert done.returncode == 1
     assert said in done.stderr
@@ -471,7 +471,7 @@ def test_indexes_shows_the_rules_of_each_index(raftdoc_cluster: LocalCluster) ->
 
 
 @pytest.mark.processes
-def test_the_replicas_of_a_database_include_those_of_its_parts() -> None:
+def test_the_replicas_of_a_database_include_those_of_its_shards() -> None:
     with LocalCluster(nodes=3, settings={"replicas": "1"}) as cluster, Client(cluster.urls) as client:
         client.create_database("wide", {"parts": 3})
         assert set(dbs(ShellSession(client)).replace(",", "").split()[-3:]) == {"n1", "n2", "n3"}

@@ -213,7 +213,7 @@ def test_keep_tells_of_lines_whose_id_another_document_has(importer: Importer) -
     assert "line 1101" in said
 
 
-def test_an_import_compares_its_lines_with_more_documents_than_one_answer_holds(importer: Importer) -> None:
+def test_an_import_compares_its_lines_with_more_documents_than_one_response_holds(importer: Importer) -> None:
     importer.rows.insert_many([{"_id": id, "text": "x" * 1_000_000} for id in range(17)])
     table = "_id,n\n" + "".join(f"{id},1\n" for id in range(18))
     assert "with another type" in importer.run(table, "--upsert", name="a.csv")

@@ -45,12 +45,12 @@ def opened(*marks: CollectionInfo, policy: Policy = Policy.GO_ON) -> str | None:
     return run and run.mark
 
 
-def test_without_a_mark_an_import_begins_anew() -> None:
+def test_without_a_mark_an_import_starts_again() -> None:
     assert opened() is None
     assert opened(mark(MINE, target="orders2"), mark(Source("there", "others"))) is None
 
 
-def test_an_import_with_the_same_first_documents_goes_on_wherever_it_began() -> None:
+def test_an_import_with_the_same_first_documents_continues_wherever_it_began() -> None:
     assert opened(mark(MINE)) == mark_of("orders", MINE)
     elsewhere = Source("there", "these")
     assert opened(mark(MINE, 300), mark(elsewhere, 200)) == mark_of("orders", elsewhere)
@@ -135,7 +135,7 @@ class _Database:
         return _Collection(self.documents[name])
 
 
-async def test_an_import_goes_on_with_the_same_ids_in_a_copy_of_its_database() -> None:
+async def test_an_import_continues_with_the_same_ids_in_a_copy_of_its_database() -> None:
     """Else documents without an `_id` would be there twice."""
     first = _Database(1_700_000_000_000)
     begun = await Runs(cast(AsyncClient, first), "shop", "orders").begin(MINE, Policy.GO_ON)
@@ -197,7 +197,7 @@ def _importing(policy: Policy) -> tuple[_Importing, Tally]:
     return _Importing(client, "shop", "orders", tally, is_upsert=False, is_drop=False, policy=policy), tally
 
 
-async def test_an_import_that_begins_anew_counts_what_is_refused_once() -> None:
+async def test_an_import_that_starts_again_counts_what_is_refused_once() -> None:
     work, tally = _importing(Policy.GO_ON)
     work._runs = cast(Runs, _Emptied())
     records = [Record(b'{"_id":1}', 1, line) for line in (1, 2)]
@@ -232,7 +232,7 @@ async def test_all_batches_before_a_file_that_cannot_be_read_are_done_and_counte
 @pytest.mark.parametrize(
     ("text", "is_same"), [(b'{"a":1,"b":2.0}', True), (b'{"a":true,"b":2.0}', False), (b'{"b":2.0,"a":1}', False)]
 )
-async def test_an_import_that_goes_on_compares_earlier_documents_as_json(text: bytes, is_same: bool) -> None:
+async def test_an_import_that_continues_compares_earlier_documents_as_json(text: bytes, is_same: bool) -> None:
     async def get_many(_: list[str]) -> list[dict[str, Any]]:
         return [{"_id": "made", "a": 1, "b": 2.0}]
 

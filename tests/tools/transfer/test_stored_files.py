@@ -238,14 +238,14 @@ def test_what_has_come_of_an_earlier_version_is_deleted_when_the_file_is_there(
     assert set(os.listdir(tmp_path)) == {"a", "a.1.part", busy, of_other}
 
 
-def test_a_part_of_another_program_stays(tmp_path: Path) -> None:
+def test_a_partial_file_of_another_program_stays(tmp_path: Path) -> None:
     other = tmp_path / f"a.{'0' * 32}.part"
     other.touch()
     assert _get_folder(fake("a"), "", tmp_path) == 0
     assert other.exists()
 
 
-def test_a_stored_file_with_the_name_of_a_part_stays(tmp_path: Path) -> None:
+def test_a_stored_file_with_the_name_of_a_partial_file_stays(tmp_path: Path) -> None:
     names = ["a", f"a.{'0' * 32}.raftdoc.part"]
     assert _get_folder(fake(*names), "", tmp_path) == 0
     assert sorted(os.listdir(tmp_path)) == names

@@ -21,7 +21,7 @@ def test_the_rows_behind_many_comments_are_looked_over(tmp_path: Path, count: in
 
 
 @pytest.mark.parametrize("count", [STRAYS_MAX - 1, STRAYS_MAX, STRAYS_MAX + 1])
-def test_many_short_rows_behind_a_gap_are_no_notes_if_the_table_goes_on(tmp_path: Path, count: int) -> None:
+def test_many_short_rows_behind_a_gap_are_no_notes_if_the_table_continues(tmp_path: Path, count: int) -> None:
     path = written(tmp_path, "a.csv", START + "\n" + "77\n" * count + "78,8\n")
     with pytest.raises(Unclear, match="line 43 has 1 cells"):
         read(path)

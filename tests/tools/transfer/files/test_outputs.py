@@ -292,7 +292,7 @@ def test_a_private_file_that_is_written_again_stays_private(tmp_path: Path) -> N
     assert (tmp_path / "a").stat().st_mode & 0o777 == 0o600
 
 
-def test_a_file_that_cannot_be_emptied_leaves_no_part(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_file_that_cannot_be_emptied_leaves_no_partial_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     class Failing(io.FileIO):
         def truncate(self, size: int | None = None) -> int:
             raise OSError("planted")
