@@ -136,7 +136,7 @@ class DatabaseInfo:
     options: Mapping[str, Any]
     replicas: tuple[str, ...]
     """The nodes of its `group`. In a sharded database, that is only the primary shard."""
-    shard_replicas: tuple[tuple[str, ...], ...] = ()
+    part_replicas: tuple[tuple[str, ...], ...] = ()
     """The nodes of each shard."""
 
 

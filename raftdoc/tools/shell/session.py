@@ -106,7 +106,7 @@ def consistency(session: ShellSession, level: str) -> str:
 def dbs(session: ShellSession) -> str:
     rows = []
     for info in session.client.databases():
-        nodes = dict.fromkeys([node for group in (info.replicas, *info.shard_replicas) for node in group])
+        nodes = dict.fromkeys([node for group in (info.replicas, *info.part_replicas) for node in group])
         rows.append((info.name, info.group, info.options.get("parts", 1), ", ".join(nodes)))
     return table(("DATABASE", "GROUP", "PARTS", "REPLICAS"), rows)
 
