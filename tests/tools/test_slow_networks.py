@@ -9,7 +9,7 @@ from typing import Any, cast
 
 from raftdoc.client.call import Response
 from raftdoc.client.client import AsyncClient
-from raftdoc.tools.backup.take import Taking
+from raftdoc.tools.backup.take import BackupReader
 from raftdoc.tools.transfer.files.notes import Notes
 from raftdoc.tools.transfer.import_runs import Policy
 from raftdoc.tools.transfer.import_sending import BATCH_BYTES, BATCHES_IN_FLIGHT, Import, Tally
@@ -50,7 +50,7 @@ class SlowFeed:
 
 def test_backup_waits_for_a_document_while_its_bytes_arrive() -> None:
     async def read(_: AsyncClient) -> str:
-        async with aclosing(Taking(cast(AsyncClient, SlowFeed()), "shop").records()) as records:
+        async with aclosing(BackupReader(cast(AsyncClient, SlowFeed()), "shop").records()) as records:
             record = await anext(records)
             await asyncio.get_running_loop().shutdown_asyncgens()
         return record.operation
