@@ -1,4 +1,4 @@
-"""Who sends a request, once it is known."""
+"""The authenticated sender of a request."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ CredentialKind = Literal["password", "token", "session", "certificate", "secret"
 
 
 class Identity(NamedTuple):
-    """What a credential proved. What its owner may do is looked up anew wherever access has changed since."""
+    """What a credential proved. What its owner may do is looked up again wherever access has changed since."""
 
     user: str
     credential: CredentialKind
     epoch: int | bytes = 0
-    """Of the password (`UserRecord.epoch`), or the hash of the token: another one is another identity."""
+    """The epoch of the password (`UserRecord.epoch`), or the hash of the token: another one is another identity."""
     token: str = ""
     """Name of the token."""
     expires_ms: int | None = None
@@ -29,11 +29,11 @@ class Caller:
     identity: Identity
     rights: Rights
     number: int
-    """Of the change of access that the rights are of."""
+    """The number of the change of access that the rights were computed from."""
     is_narrowed: bool = False
     """The token may do less than its user: so it makes and deletes no other tokens."""
     trusted_until_ns: int = field(default=0, compare=False)
-    """On this node's clock: until then, only a change of access can shut him out."""
+    """On this node's clock: until then, only a change of access can shut the caller out."""
 
     @property
     def name(self) -> str:

@@ -5,7 +5,7 @@
     {"verbs": ["monitor"]}                                             of the cluster: it has no database
 
 In a pattern `*` stands for any characters. A grant without a collection is for all of the database. With a filter, only
-the documents that match it can be read or written; `$user.name` in it is the name of the user who asks.
+the documents that match it can be read or written; `$user.name` in it is the name of the user that sends the request.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from raftdoc.errors import InvalidRequest, UnknownOption, escaped, shown
 
 GRANTS_MAX: Final = 100
-"""Of one user or role."""
+"""The grants of one user or role."""
 PATTERN_CHARS_MAX: Final = 120
 USER_NAME: Final = "$user.name"
 
@@ -30,13 +30,13 @@ Filter: TypeAlias = "Any"
 class Verb(StrEnum):
     READ = "read"
     WRITE = "write"
-    """Of documents. A collection may come into being by it."""
+    """Writing documents. A write may create a collection."""
     SCHEMA = "schema"
-    """Databases, collections, indexes and rules: to create, change and delete them."""
+    """Databases, collections, indexes and schemas: to create, change and delete them."""
     MONITOR = "monitor"
-    """Of the cluster: its state and its metrics."""
+    """A verb of the cluster: its state and its metrics."""
     ADMIN = "admin"
-    """Of the cluster: members, users, roles."""
+    """A verb of the cluster: members, users, roles."""
 
 
 CLUSTER_VERBS: Final = frozenset({Verb.MONITOR, Verb.ADMIN})
@@ -69,7 +69,7 @@ def parse_grants(value: object, pointer: str = "/grants") -> tuple[Grant, ...]:
     """Return the grants of a list. Filters are not looked into: they are of the query language.
 
     Raises:
-        InvalidRequest: names the place and what must be there.
+        InvalidRequest: names the member and what must be there.
     """
     if not isinstance(value, list):
         raise InvalidRequest(f"grants must be a list, not {shown(value)}", pointer=pointer)
@@ -149,7 +149,7 @@ def check_variables(grants: Sequence[Grant]) -> None:
     """Refuse a text in a filter that looks like a variable but would not be filled in.
 
     Raises:
-        InvalidRequest: names its place.
+        InvalidRequest: it has a pointer to the text.
     """
     for position, grant in enumerate(grants):
         for verb, filter_ in grant.verbs.items():
@@ -160,7 +160,7 @@ def check_variables(grants: Sequence[Grant]) -> None:
 
 
 def _literal_texts(value: object, pointer: str) -> Iterator[tuple[str, str]]:
-    """Iterate over the names and texts of a filter that stay as they are, each with its place."""
+    """Iterate over the names and texts of a filter that stay as they are, each with its pointer."""
     if isinstance(value, dict):
         for name, member in value.items():
             member_pointer = f"{pointer}/{escaped(name)}"

@@ -15,7 +15,7 @@ from raftdoc.errors import AccessDenied
 
 PERMITS_KEPT: Final = 1024
 INDEXED_PLACES_MIN: Final = 16
-"""The grants of a caller who has asked about fewer places are not worth the memory of an index."""
+"""The grants of a caller that has asked about fewer collections are not worth the memory of an index."""
 
 
 class Everything(NamedTuple):
@@ -38,7 +38,7 @@ class Rights:
         self.name = name
         self.grants = tuple(grants)
         self.within = within
-        """Those of the user, if these are of a token that may do less."""
+        """The rights of the user, if these are the rights of a token that may do less."""
         self.has_filters: bool = any(filter_ is not None for grant in grants for filter_ in grant.verbs.values()) or (
             within is not None and within.has_filters
         )
@@ -60,7 +60,7 @@ class Rights:
         return self.within.are_those_of(other.within)
 
     def permit(self, verb: Verb, database: str = "", collection: str = "") -> Permit:
-        """Return what the caller may do with a verb in a collection; for verbs of the cluster, without a place."""
+        """Return what the caller may do with a verb in a collection; for verbs of the cluster, without a database."""
         key = verb, database, collection
         try:
             return self._known[key]
@@ -86,14 +86,14 @@ class Rights:
         return permit
 
     def denied(self, verb: Verb, database: str = "", collection: str = "") -> AccessDenied:
-        """Return the error for a caller who may not do something; it says what is missing."""
+        """Return the error for a caller that may not do something; it says what is missing."""
         where = f" in {database}.{collection}" if collection else f" in {database}" if database else ""
         if verb in CLUSTER_VERBS:
             where = " of the cluster"
         return self.refusal(f"needs the right {verb}{where} for this")
 
     def refusal(self, lack: str) -> AccessDenied:
-        """Return an error that names the caller before `lack`. A user may have the right that his token lacks."""
+        """Return an error that names the caller before `lack`. A user may have the right that the token lacks."""
         if self.within is None:
             return AccessDenied(f"{self.name} {lack}")
         return AccessDenied(f"this token of {self.name} {lack}. It may do only what both its roles and its user allow")
@@ -110,7 +110,8 @@ class Rights:
             return is_seen
 
     def _candidates(self, database: str, collection: str | None) -> Sequence[Grant]:
-        """Return the grants that may be for a place, in their order. A list asks this for each of its collections."""
+        """Return the grants that may be for a database and a collection, in their order. A list asks this for each of
+        its collections."""
         if not collection or len(self._known) + len(self._seen) < INDEXED_PLACES_MIN:
             return self.grants
         index = self._index

@@ -1,4 +1,4 @@
-"""Roles: grants with a name. Some come with the product, others are made by those who administrate the cluster.
+"""Roles: grants with a name. Some come with the product, others are made by the administrators of the cluster.
 
 root                            everything
 monitor                         the state of the cluster and its metrics, but no data
@@ -18,7 +18,7 @@ from raftdoc.access.grants import PATTERN_CHARS_MAX, Grant, Verb
 from raftdoc.errors import InvalidName, InvalidRequest, shown
 
 ROLES_MAX: Final = 100
-"""Of one user."""
+"""The roles of one user."""
 
 _DATA: Final[Mapping[str, tuple[Verb, ...]]] = MappingProxyType(
     {
@@ -53,7 +53,7 @@ def parse_roles(value: object, pointer: str = "/roles") -> tuple[str, ...]:
     """Return the names in a list of roles, each once. Whether the cluster has them is looked at when they are given.
 
     Raises:
-        InvalidRequest: names the place.
+        InvalidRequest: it has a pointer to the name.
     """
     if not isinstance(value, list):
         raise InvalidRequest(f"roles must be a list of names, not {shown(value)}", pointer=pointer)
@@ -87,7 +87,7 @@ def grants_of_role(name: str, own: Mapping[str, Sequence[Grant]]) -> Sequence[Gr
 
 
 def grants_of(roles: Sequence[str], grants: Sequence[Grant], own: Mapping[str, Sequence[Grant]]) -> tuple[Grant, ...]:
-    """Return all grants of somebody with these roles and own grants. A role that is gone grants nothing."""
+    """Return all grants of a user with these roles and own grants. A role that is gone grants nothing."""
     return (*grants, *(grant for role in roles for grant in grants_of_role(role, own) or ()))
 
 

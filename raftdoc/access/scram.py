@@ -60,7 +60,7 @@ class Exchange:
         self._header = first.header
         self._nonce = first.nonce + nonce
         self.answer = f"r={self._nonce},s={b64encode(keys.salt).decode()},i={keys.iterations}".encode()
-        """To the first message."""
+        """The response to the first message."""
         self._begin = first.bare.encode() + b"," + self.answer
 
     def finish(self, message: bytes) -> bytes | None:

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 _NAME: Final = re.compile(r"(.+)\.out-([1-9][0-9]*)-([0-9a-f]{8})[0-9a-f]{8}")
 EVERYTHING: Final = "0" * 8
-"""The scope of a caller who may write all documents."""
+"""The scope of a caller that may write all documents."""
 
 
 class Staged(NamedTuple):

@@ -3,7 +3,7 @@
     rdt_...   a token: random, shown once, kept as a hash in the catalog until it is deleted; one that has expired may
               also go to make room
     rds_...   a session: signed with a key that every node of the cluster has, and stored nowhere
-    rdc_...   proof that somebody has the cluster's secret: how nodes join a locked cluster, and how an operator gets
+    rdc_...   proof that the sender has the cluster's secret: how nodes join a locked cluster, and how an operator gets
               in who has lost every password
 
 Signed ones say who they are for and until when. The kind is signed as well, so that none passes for another.
@@ -36,7 +36,7 @@ class Claims(NamedTuple):
     expires_ms: int
     """Wall time."""
     epoch: int = 0
-    """Of the user's credentials: see `UserRecord.epoch`."""
+    """The epoch of the user's credentials: see `UserRecord.epoch`."""
 
 
 def token_text(secret: bytes) -> str:

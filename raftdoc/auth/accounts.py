@@ -38,7 +38,7 @@ from raftdoc.statemachine.commands import AccessKind
 from raftdoc.threads import finished
 
 ACCESS_SINCE: Final = 2
-"""The level of the cluster from which on there are users."""
+"""The cluster version from which on there are users."""
 DISK_LOOK_MS: Final = 2_000
 """A node that has waited this long for its own copy of a change checks whether its disk hangs."""
 
@@ -58,7 +58,7 @@ class UserChange(NamedTuple):
 
     password: str | None = None
     keys: PasswordKeys | None = None
-    """Of a password that only its user knows."""
+    """The keys of a password that only its user knows."""
     roles: tuple[str, ...] | None = None
     grants: tuple[Grant, ...] | None = None
 
@@ -163,7 +163,7 @@ class Accounts:
         expires_ms: int | None,
         hash: bytes | None = None,
     ) -> tuple[str | None, AccessChange]:
-        """Create a token, and return it: it is not kept. With the `hash` of one that somebody has, there is no other.
+        """Create a token, and return it: it is not kept. With the `hash` of an existing token, no new secret is made.
 
         Raises:
             Conflict: there is one of this name.
@@ -219,7 +219,7 @@ class Accounts:
         """Commit a change of access, and wait until the nodes know it.
 
         `is_repeatable`: the command has a key, and is sent again if its outcome is unknown. Without the key, the second
-        copy would bring back what somebody has revoked in between.
+        copy would bring back what was revoked in between.
         """
         outcome = await self._router.write(
             CATALOG_GROUP, command, request.deadline_ns, has_key=is_repeatable, request=request
@@ -259,7 +259,7 @@ class Accounts:
 
 
 def _own_epoch(request: Request, user: str) -> int | bytes | None:
-    """Return the life of the password that the caller has used, if he changes his own user.
+    """Return the epoch of the password that the caller has used, if it changes its own user.
 
     Safety: a new password may be in the log already. A request with the old password must not replace it.
     """
@@ -270,10 +270,10 @@ def _own_epoch(request: Request, user: str) -> int | bytes | None:
 
 
 def check_filters(grants: Sequence[Grant]) -> None:
-    """Refuse a filter that apply could not judge alike everywhere.
+    """Refuse a filter that apply could not evaluate alike everywhere.
 
     Raises:
-        InvalidQuery: names its place.
+        InvalidQuery: it has a pointer to the filter.
     """
     for position, grant in enumerate(grants):
         for verb, filter_ in grant.verbs.items():

@@ -1,11 +1,11 @@
-"""The audit: who did what, as JSON lines in a file of this node.
+"""The audit log: the actions of users, as JSON lines in a file of this node.
 
 What changes access, schema or members, and every failed login, is always in it; reads and writes of documents where the
 operator asks for them. No document, filter, password or token is.
 
 Lines are written in a thread, in their order. If the disk does not take them they are kept, and nothing more is done
-that has to be in the audit until it does: so the audit never has a gap, and all else goes on. Refused requests can come
-without an end meanwhile. When too many lines wait, these are only counted.
+that has to be in the audit until it does: so the audit never has a gap, and all else continues. Refused requests can
+come without an end meanwhile. When too many lines wait, these are only counted.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ FILE_BYTES_MAX: Final = 64 << 20
 FILES_KEPT: Final = 10
 """Older ones, beside the one that is written."""
 WAITING_BYTES_MAX: Final = 64 << 20
-"""Of the lines in memory. Beyond it, only operations that have begun add theirs."""
+"""The size of the lines in memory. Beyond it, only operations that have begun add theirs."""
 LINES_AT_ONCE: Final = 4096
 DATA_VERBS: Final = frozenset({Verb.READ, Verb.WRITE})
 
@@ -53,7 +53,7 @@ class Audit:
         self._lines: list[bytes] = []
         """Not written yet."""
         self._byte_count = 0
-        """Of these lines."""
+        """The size of these lines."""
         self._left_out_count = 0
         self._writing: asyncio.Future[None] | None = None
         self._is_stuck = False
@@ -74,7 +74,7 @@ class Audit:
             raise DiskFull(f"the audit file {self._path} cannot be written, and this has to be in it")
 
     def note(self, caller: Caller | None, address: str, certificate: str, **what: object) -> None:
-        """Take note of what somebody did, or tried."""
+        """Take note of what a caller did, or tried."""
         line = {
             "time": datetime.fromtimestamp(time.time(), UTC).isoformat(timespec="milliseconds"),
             "user": None if caller is None else caller.name,

@@ -1,6 +1,6 @@
-"""Tells who sends a request, by what it brings: the one place where credentials are compared with the catalog.
+"""Authenticates the sender of a request: the one place where credentials are compared with the catalog.
 
-A cluster without users is open: there is nobody to tell apart. It is locked as soon as it has one, on every node.
+A cluster without users is open: it needs no credentials. It is locked as soon as it has one, on every node.
 
 What was found out is remembered until access changes, so that a token costs a look-up, and a password is hashed once in
 a few minutes.
@@ -39,7 +39,7 @@ HASHING_MAX: Final = 200
 """Passwords that wait to be hashed. One takes some 12 ms."""
 SESSION_MS: Final = 12 * 3600 * 1000
 FIRST_WITH_USERS: Final = 2
-"""The first level of a cluster that has them."""
+"""The first cluster version that has users."""
 
 
 class Credential(NamedTuple):
@@ -68,8 +68,8 @@ class Authenticator:
     ) -> None:
         """`secret` is the cluster's; empty: it has none, and only nodes get in by a proof.
 
-        A node that has not heard from a majority of the catalog for `grace_ms` lets nobody in: it may not know who was
-        locked out.
+        A node that has not heard from a majority of the catalog for `grace_ms` lets nobody in: it may not know which
+        users were locked out.
         """
         self._node = node
         self._directory = directory
@@ -80,7 +80,7 @@ class Authenticator:
         self._now_ns = node.clock.now_ns
         self._wall_ms = node.clock.wall_ms
         self._key = random.randbytes(32)
-        """Passwords in memory are told apart by this key, and not kept."""
+        """Passwords in memory are only kept as hashes under this key."""
         self._nobody = PasswordKeys(random.randbytes(SALT_BYTES), ITERATIONS, random.randbytes(32), b"")
         """Takes the place of the keys of a user that does not exist: it is as slow to refuse."""
         self._slowdown = LoginBackoff()
@@ -98,7 +98,7 @@ class Authenticator:
 
     @property
     def is_open(self) -> bool:
-        """Whether there is nobody to tell apart."""
+        """Whether the cluster has no users, and so admits every client."""
         return self._directory.is_open
 
     @property
@@ -112,7 +112,7 @@ class Authenticator:
         return f"raftdoc-{sha256(str(self._directory.catalog.cluster_id).encode()).hexdigest()[:12]}"
 
     def admit(self, credential: Credential, address: str, deadline_ns: int) -> Caller | Awaitable[Caller | None] | None:
-        """Return who sends a request, at once if that is known; None: the cluster turns out to be open.
+        """Return the sender of a request, at once if that is known; None: the cluster turns out to be open.
 
         Raises:
             LoginRequired: the cluster does not know the caller.
@@ -120,14 +120,14 @@ class Authenticator:
             NoLeader: this node may not know the newest state of access.
         """
         if self._secret and credential.secret.startswith(CLUSTER):
-            # Nobody can be locked out who has the secret of the cluster: what this node missed does not matter.
+            # A caller with the secret of the cluster cannot be locked out: what this node missed does not matter.
             return self._admit(credential, address)
         if not self.is_informed():
             return self._admit_later(credential, address, deadline_ns)
         return self._admit(credential, address)
 
     def still_admits(self, caller: Caller, now_ns: int) -> bool:
-        """Return whether somebody who was let in before would be again, with the same credential and rights.
+        """Return whether a caller that was admitted before would be again, with the same credential and rights.
 
         It is asked for nearly every request, so what only time changes is looked at ten times a second.
         """
@@ -149,7 +149,7 @@ class Authenticator:
         return caller if isinstance(caller, Caller) else await caller
 
     async def inform(self, deadline_ns: int) -> None:
-        """Ask a majority for what has changed of access, if nobody has told this node anything lately.
+        """Ask a majority for what has changed of access, if this node has not heard from a leader recently.
 
         Raises:
             NoLeader: it may not know the newest state of access.
@@ -171,7 +171,7 @@ class Authenticator:
         """Return whether this node knows the state of access; False: `inform` finds out.
 
         Raises:
-            NoLeader: leaders told it, and have not for too long.
+            NoLeader: leaders used to keep it informed, and have been silent for too long.
         """
         age_ms = self._catalog_age_ms()
         if age_ms is not None and age_ms > self._grace_ms:
@@ -198,10 +198,10 @@ class Authenticator:
         return self._callers.renewed(caller)
 
     def still(self, caller: Caller) -> Caller:
-        """Return who sends one more request on a connection after his login, with the rights that he has now.
+        """Return the sender of a further request on a connection after its login, with its present rights.
 
         Raises:
-            LoginRequired: he would not get in any more.
+            LoginRequired: it would not be admitted any more.
             NoLeader: this node may not know the newest state of access.
         """
         if self.still_admits(caller, self._now_ns()):
@@ -210,7 +210,7 @@ class Authenticator:
         return self._callers.of(caller.identity, caller.number)
 
     def open_session(self, caller: Caller) -> tuple[str, int]:
-        """Return a secret for a caller who has logged in, and the wall time of its end in ms."""
+        """Return a secret for a caller that has logged in, and the wall time of its end in ms."""
         catalog = self._directory.catalog
         expires_ms = self._wall_ms() + SESSION_MS
         assert catalog.cursor_key is not None, "a user without a cluster"
@@ -218,14 +218,15 @@ class Authenticator:
         return sign(SESSION, claims, catalog.cursor_key), expires_ms
 
     def prove(self, valid_ms: int) -> str:
-        """Return a secret by which a process of this node gets in everywhere, whoever is locked out."""
+        """Return a secret by which a process of this node gets in everywhere, even if all users are locked out."""
         return sign(CLUSTER, Claims(CLUSTER_USER, self._wall_ms() + valid_ms), self._proof_key())
 
     def _proof_key(self) -> bytes:
         return self._secret or self._directory.catalog.cursor_key or b""
 
     def _catalog_age_ms(self) -> int | None:
-        """Return how long ago the leader told this node the state of access; None: it tells nothing by itself."""
+        """Return how long ago the leader confirmed this node's state of access; None: the leader confirms nothing by
+        itself."""
         return self._node.staleness.staleness_ms(self._node.replicas[CATALOG_GROUP], self._now_ns())
 
     def _is_recent(self, age_ms: int | None) -> bool:
@@ -236,7 +237,7 @@ class Authenticator:
         return asked_ns is not None and (self._now_ns() - asked_ns) // NS_PER_MS <= self._grace_ms
 
     def _current(self) -> AccessState:
-        """Return the state of access; what was worked out of an earlier one is forgotten."""
+        """Return the state of access; what was computed of an earlier one is forgotten."""
         access = self._directory.catalog.access
         if access.number != self._number:
             self._number = access.number
@@ -298,7 +299,7 @@ class Authenticator:
     def keys_of(self, name: str, address: str) -> PasswordKeys:
         """Return the keys by which a user proves to know the password without sending it (`access.scram`).
 
-        Somebody who does not exist has keys as well, with the same salt on every node: nobody learns which users there
+        A user that does not exist has keys as well, with the same salt on every node: nobody learns which users there
         are.
 
         Raises:

@@ -1,7 +1,7 @@
 """Rights below the collection that a request's path names: on others that it names too, and on single documents.
 
 A grant with a filter makes a collection look as if it had only the documents that match. Reads are given the filter as
-their `row_filter`; writes are judged where they are applied (`statemachine.documents.guards`), before and after.
+their `row_filter`; writes are checked where they are applied (`statemachine.documents.guards`), before and after.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def filter_of(request: Request, verb: Verb, database: str, collection: str) -> J
     """Return the filter of the documents that the caller of a request may use a verb for; None: all.
 
     Raises:
-        AccessDenied: he may not use it there at all.
+        AccessDenied: the caller may not use it there at all.
     """
     caller = request.caller
     if caller is None:
@@ -66,10 +66,10 @@ def scope_of(writable: object) -> str:
 
 
 def row_filter_of(request: Request, database: str, collection: str) -> Filter | None:
-    """Return the filter of the documents that there are for the caller of a request; None: all.
+    """Return the filter of the documents that are visible to the caller of a request; None: all.
 
     Raises:
-        AccessDenied: he may not read the collection.
+        AccessDenied: the caller may not read the collection.
     """
     filter_ = filter_of(request, Verb.READ, database, collection)
     return None if filter_ is None else filter_of_grants(encode_json(filter_))
@@ -78,11 +78,11 @@ def row_filter_of(request: Request, database: str, collection: str) -> Filter | 
 def narrowed(request: Request, database: str, collection: str, filter: JsonValue, *, reveals: bool) -> JsonValue:
     """Return the filter of an update or a deletion, for the documents that its caller may write.
 
-    `reveals`: the response shows the document, so the caller needs the right to read it as well. So it is also
-    if the filter does more than to name an id: else he could find that out by what it matches.
+    `reveals`: the response shows the document, so the caller needs the right to read it as well. It also needs that
+    right if the filter does more than name an id: else it could learn the content from what matches.
 
     Raises:
-        AccessDenied: he may not.
+        AccessDenied: the caller lacks a right.
         InvalidQuery: the filters are too large together.
     """
     filters = [filter_of(request, Verb.WRITE, database, collection)]
@@ -108,7 +108,7 @@ def guarded_by_row_filter(request: Request, database: str, collection: str, chan
     those that the caller of a request may read, as in `narrowed`.
 
     Raises:
-        AccessDenied: he may read none.
+        AccessDenied: the caller may read none.
     """
     if reads_all(request, database, collection) or not has_conditions(change):
         return change
@@ -116,7 +116,7 @@ def guarded_by_row_filter(request: Request, database: str, collection: str, chan
 
 
 def within_row_filter(request: Request, database: str, collection: str, change: EncodedChange) -> EncodedChange:
-    """Return a change that means only the documents that the caller may read. His right `read` has a filter."""
+    """Return a change that means only the documents that the caller may read. Its right `read` has a filter."""
     kind, body, array_filters, guard = change
     readable = filter_of(request, Verb.READ, database, collection)
     if is_narrowed_by(guard, readable):
@@ -130,8 +130,8 @@ def guarded(request: Request, database: str, command: bytes) -> bytes:
     """Return a command as the caller of a request may send it.
 
     Raises:
-        AccessDenied: he may not write in one of its collections.
-        InvalidQuery: the filters of his grants are too large together. His reads are refused as well.
+        AccessDenied: the caller may not write in one of its collections.
+        InvalidQuery: the filters of its grants are too large together. Its reads are refused as well.
     """
     caller = request.caller
     if caller is None or not caller.rights.has_filters or not commands.writes_documents(command):
@@ -152,7 +152,7 @@ def permitted(request: Request, database: str, pending: bytes) -> bytes:
     """Return the command that does the writes of a read, as its caller could do them.
 
     Raises:
-        AccessDenied: he could not.
+        AccessDenied: the caller could not.
     """
     if request.caller is None:
         return pending
@@ -185,7 +185,8 @@ def redacted_outcome(
 ) -> Outcome:
     """Return the outcome of a write without what it quotes of documents that the caller may not read.
 
-    `is_sent_whole`: what breaks a rule is a document that he has sent himself, and not what became of a stored one.
+    `is_sent_whole`: what violates the schema is a document that the caller has sent, and not what became of a stored
+    one.
     """
     if may_read_own_writes(request, database, collection):
         return outcome
@@ -240,7 +241,7 @@ class PermittedDocuments:
         """Iterate over what the caller may read of a collection.
 
         Raises:
-            AccessDenied: nothing.
+            AccessDenied: it may read nothing.
         """
         row_filter = row_filter_of(self._request, self._database, collection)
         hidden = 0
@@ -258,21 +259,21 @@ class PermittedDocuments:
 
 
 def require_whole(caller: Caller, verb: Verb, database: str, what: str) -> None:
-    """Refuse a caller who may not use a verb for all documents of a database.
+    """Refuse a caller that may not use a verb for all documents of a database.
 
     Raises:
-        AccessDenied: he may not.
+        AccessDenied: the caller lacks this right.
     """
     if not isinstance(caller.rights.require(verb, database), Everything):
         raise caller.rights.refusal(f"may {verb} some documents of {database} only: {what} one of its collections")
 
 
 def require_rename(caller: Caller, database: str, name: str, to: str) -> None:
-    """Refuse a caller who may not change collections of both names, or who could read more under the new one, or would
-    put documents there that he could not write.
+    """Refuse a caller that may not change collections of both names, or that could read more under the new one, or
+    would put documents there that it could not write.
 
     Raises:
-        AccessDenied: he may not.
+        AccessDenied: the caller lacks a right.
     """
     for collection in (name, to):
         caller.rights.require(Verb.SCHEMA, database, collection)
@@ -287,11 +288,11 @@ def require_rename(caller: Caller, database: str, name: str, to: str) -> None:
 
 
 def require_database_rename(caller: Caller, name: str, to: str) -> None:
-    """Refuse a caller who may not change databases of both names, could read more under the new one, or would put
-    documents there that he could not write.
+    """Refuse a caller that may not change databases of both names, could read more under the new one, or would put
+    documents there that it could not write.
 
     Raises:
-        AccessDenied: he may not.
+        AccessDenied: the caller lacks a right.
     """
     for verb, database in ((Verb.SCHEMA, name), (Verb.READ, name), (Verb.SCHEMA, to), (Verb.WRITE, to)):
         if not isinstance(caller.rights.require(verb, database), Everything):

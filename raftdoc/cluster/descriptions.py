@@ -27,7 +27,7 @@ class GroupStatus(NamedTuple):
     commit_index: Index
     replicas: tuple[ReplicaStatus, ...]
     part: int | None = None
-    """The number of the part that it serves, from 1 on. None: it serves none."""
+    """The number of the shard that it serves, from 1 on. None: it serves none."""
     document_bytes: int | None = None
     """The size of all its documents. None: this node has no replica, and has not heard of it yet."""
     load: Load | None = None
@@ -57,7 +57,7 @@ class MembershipInfo(NamedTuple):
     alive: bool
     """Whether the node that answered hears from it."""
     groups: tuple[GroupId, ...]
-    """Of databases with a replica there."""
+    """The groups of databases that have a replica there."""
     version: str | None
     """The release of the node; None if the answering node does not know it."""
 
@@ -72,7 +72,7 @@ class JoiningNode(NamedTuple):
     peer: str
     host: str
     level_max: int = LEVEL_MIN
-    """The highest level that it knows; the first release does not say."""
+    """The highest cluster version that it knows; the first release does not say."""
 
 
 class OperationInfo(NamedTuple):
@@ -84,7 +84,7 @@ class OperationInfo(NamedTuple):
     detail: str
     done: int
     total: int
-    """Of documents, replicas, or whatever the operation goes through; `done` of them are done with."""
+    """The number of documents, replicas, or whatever the operation goes through; `done` of them are done with."""
 
 
 class RebalancingStep(NamedTuple):
@@ -95,9 +95,9 @@ class RebalancingStep(NamedTuple):
     """None: it has just been dropped."""
     kind: Literal["replica", "leadership"]
     source: NodeId | None
-    """None: a replica more."""
+    """None: a replica is added."""
     target: NodeId | None
-    """None: a replica less."""
+    """None: a replica is removed."""
     why: str
 
 
@@ -110,7 +110,7 @@ class RebalancingInfo(NamedTuple):
 
 class UpgradeInfo(NamedTuple):
     level: int
-    """That the cluster is at."""
+    """The cluster version."""
     is_raised: bool
     """It was lower before."""
 
@@ -119,7 +119,7 @@ class UpgradeStatus(NamedTuple):
     """An upgrade that can be finished, or could be finished except for some nodes."""
 
     level: int
-    """That the cluster would come to."""
+    """The cluster version after the upgrade."""
     waits_for: tuple[str, ...]
     """The obstacles, node by node; none: the upgrade can be finished."""
 
@@ -132,4 +132,4 @@ class ClusterStatus(NamedTuple):
     limits: dict[str, int]
     level: int
     upgrade: UpgradeStatus | None
-    """None: the cluster is at the highest level that this node knows."""
+    """None: the cluster is at the highest cluster version that this node knows."""

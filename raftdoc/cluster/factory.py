@@ -99,8 +99,8 @@ class ReplicaFactory:
     def new(self, group: GroupId, configuration: Configuration) -> tuple[Replica, LogRecord]:
         """Return a new replica of a group on this node, and the record that makes it durable.
 
-        Safety: where another one was here before, it keeps to what that one promised and acknowledged, and learns who
-        belongs to the group from its log, whatever the catalog of this moment says.
+        Safety: where another one was here before, it keeps to what that one promised and acknowledged, and learns the
+        members of the group from its log, whatever the catalog says now.
         """
         before = self._log.group(group)
         hard_state, floor = HardState(), (Term(0), Index(0))

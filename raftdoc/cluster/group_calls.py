@@ -1,6 +1,6 @@
-"""Questions to the leader of a group on any node: the state of the group, a change of its members, a hand-over.
+"""Small RPCs to the leader of a group on any node: the state of the group, a change of its members, a hand-over.
 
-One question, one answer, both small; nothing is retried here. A question that was lost, or whose answer was, may
+Nothing is retried here. A request that was lost, or whose response was, may
 have been carried out: the caller must look again, and continue from the state that it finds.
 """
 
@@ -40,7 +40,7 @@ class GroupAct(IntEnum):
 
 
 class GroupCalls:
-    """Both sides: sends the questions of this node, and answers questions about its replicas."""
+    """Both sides: sends the requests of this node, and answers those about its replicas."""
 
     def __init__(self, node: Node, leaders: Leaders, random: Random) -> None:
         self._node = node
@@ -59,7 +59,7 @@ class GroupCalls:
         return await self._ask(group, hosts, GroupAct.LOOK)
 
     async def change(self, group: GroupId, hosts: Iterable[NodeId], change: MembershipChange) -> GroupAnswer:
-        """Begin to change who belongs to a group; `code` says whether the leader took it. Raises as `look` does."""
+        """Begin to change the members of a group; `code` says whether the leader took it. Raises as `look` does."""
         return await self._ask(group, hosts, GroupAct.CHANGE, change=change)
 
     async def transfer(self, group: GroupId, hosts: Iterable[NodeId], target: NodeId | None) -> GroupAnswer:

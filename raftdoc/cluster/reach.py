@@ -12,7 +12,8 @@ REACH_TIMEOUT_S: Final = 2.0
 
 
 async def reaches(address: str) -> bool:
-    """Return whether something takes connections at `host:port`. Who it is, the handshake of the peers will tell."""
+    """Return whether something takes connections at `host:port`. The handshake of the peers finds out later which node
+    it is."""
     try:
         host, port = parse_address(address)
         async with asyncio.timeout(REACH_TIMEOUT_S):

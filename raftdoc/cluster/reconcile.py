@@ -74,8 +74,8 @@ class Reconciler:
             self._set_peers(addresses)
 
     def _create(self, record: GroupRecord) -> None:
-        # Safety: who comes later begins without a configuration, and learns it from the log. It could otherwise take
-        # part by one that is long gone, having forgotten what it did under it.
+        # Safety: a replica that comes later begins without a configuration, and learns it from the log. It could
+        # otherwise take part by one that is long gone, having forgotten what it did under it.
         founders = tuple(sorted(record.replicas)) if record.generation == 0 else ()
         replica, first_record = self._factory.new(record.group, Configuration(founders))
         self._node.add_replica(replica, first_record)
@@ -86,7 +86,7 @@ class Reconciler:
         log.info("group created group=%d database=%s replicas=%s", record.group, database, ",".join(record.replicas))
 
     def _drop(self, group: GroupId, error: RaftdocError, *, is_gone: bool) -> None:
-        """Stop having a replica; who waits for it is told by error. `is_gone`: the whole group is, everywhere."""
+        """Remove a replica. Requests that wait for it get an error. `is_gone`: the whole group is, everywhere."""
         replica = self._node.replicas[group]
         self._node.remove_replica(group, error, is_gone=is_gone)
         self._factory.incarnations.drop(GroupKeys(group, replica.incarnation))

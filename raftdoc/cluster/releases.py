@@ -1,10 +1,11 @@
-"""The release of each node, and the preparation for the level of a newer one. See `raftdoc.levels`.
+"""The release of each node, and the preparation for a higher cluster version. See `raftdoc.levels`.
 
 Nodes ask each other over their links, and keep the answers in memory: an older node would stop at a command that says
-more than it knows, so nothing of this is in the catalog. The first release does not know the question. It is told by
-the wire version of its link, and is never asked.
+more than it knows, so nothing of this is in the catalog. The first release does not know the question. It is recognized
+by the wire version of its link, and is never asked.
 
-A node is ready for a level once its data directory has the level's format: from then on no older release opens it.
+A node is ready for a cluster version once its data directory has the format of that version: from then on no older
+release opens it.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ ASKING_SINCE: Final = 2
 
 
 class Store(Protocol):
-    """Whose format keeps older releases out: `DataDirectory`."""
+    """The data directory (`DataDirectory`). Its format keeps older releases out."""
 
     @property
     def format(self) -> int: ...
@@ -46,7 +47,7 @@ class Store(Protocol):
 class Release(NamedTuple):
     version: str
     level_max: int
-    """The highest level that the node knows."""
+    """The highest cluster version that the node knows."""
 
 
 THIS_RELEASE: Final = Release(raftdoc.__version__, LEVEL_MAX)
@@ -68,7 +69,7 @@ class Releases:
         self._next_id = random.getrandbits(62)
         self._waiting: dict[int, asyncio.Future[LevelAnswer]] = {}
         self._known: dict[NodeId, tuple[BootId | None, Release]] = {}
-        """By peer: which of its lives said so."""
+        """By peer: its release, and which of its starts has reported it."""
         self._preparing: set[asyncio.Task[None]] = set()
         self._lock = asyncio.Lock()
         if own.level_max >= ASKING_SINCE:
@@ -88,7 +89,7 @@ class Releases:
         return release if boot_id == self._transport.peer_boot_id(node) else None
 
     def hindrance(self, node: NodeId, level: int) -> str | None:
-        """Return why the cluster cannot come to a level because of this node, as far as it is known here."""
+        """Return why the cluster cannot come to a cluster version because of this node, as far as it is known here."""
         release = self.of(node)
         if release is None:
             return f"node {node} has not been heard from"
@@ -102,7 +103,8 @@ class Releases:
         await asyncio.gather(*(self.ask(node) for node in unknown))
 
     async def ask(self, node: NodeId, level: int = 0) -> LevelAnswer | None:
-        """Have a node say what it runs, and get ready for a level first where one is given; None: no answer came."""
+        """Have a node say what it runs, and get ready for a cluster version first where one is given; None: no answer
+        came."""
         self._next_id += 1
         call = LevelCall(self._next_id, level)
         if node == self._node.node:
@@ -126,7 +128,8 @@ class Releases:
         return answer
 
     async def get_ready(self, level: int) -> None:
-        """Put this node's directory into a level's format, unless that is done or the level is not known here.
+        """Put this node's directory into the format of a cluster version, unless that is done or the version is not
+        known here.
 
         A disk that does not take it, full as it may be, is logged; the format stays what it was.
         """

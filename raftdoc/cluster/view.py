@@ -38,9 +38,9 @@ class ClusterView:
         """Return the cluster as it is now.
 
         Args:
-            settled: who votes in the groups that move; where it is not given, all that have a replica.
+            settled: the voters of the groups that move; where it is not given, all that have a replica.
             is_alive: instead of answering now.
-            left: the nodes that groups have left lately.
+            left: the nodes that groups have left recently.
             chosen: the leader that an operator wants for a group; None: the one that it has.
         """
         is_alive = is_alive or self._is_alive

@@ -2,8 +2,8 @@
 
     platform -> node, directory, replicas -> database -> caretakers
 
-The server, the simulation and the tests use the same parts in the same order. What differs is the platform: clock,
-disk, network and randomness. A new part of a node belongs here, so that the simulation has it too.
+The server, the simulation and the tests use the same components in the same order. What differs is the platform: clock,
+disk, network and randomness. A new component of a node belongs here, so that the simulation has it too.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from raftdoc.storage.keyspace import GroupKeys
 
 
 class Assembly:
-    """Every part of one node, from its start to its end.
+    """Every component of one node, from its start to its end.
 
     1. `host_groups` once, before anything else.
     2. `connect`. If the node does not host the catalog then, `create_catalog`.
@@ -146,7 +146,7 @@ class Assembly:
         for replica in replicas:
             self.node.add_replica(replica, None)
         if CATALOG_GROUP in groups:
-            # Peers are let in by it, and may have commands for this node before anything is applied.
+            # Peers are admitted by the cluster version, and may have commands for this node before anything is applied.
             self.node.level = self.directory.catalog.level
 
     async def connect(self) -> None:
@@ -194,6 +194,7 @@ def _reporting_machine(platform: Platform, engine: Engine, keys: GroupKeys) -> S
     """Load a machine that stops the node when it reads a damaged document."""
     machine = platform.make_machine(engine, keys)
     if isinstance(machine, DatabaseMachine):
-        # Safety: many readers catch an error to tell it as that of one line or statement, and the node would go on.
+        # Safety: many readers catch an error to report it as that of one line or statement, and the node would
+        # continue.
         machine.report_to(platform.on_fatal)
     return machine

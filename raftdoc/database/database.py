@@ -53,7 +53,7 @@ class Database(Store):
         return await self.components.catalog.create(request, name, options)
 
     def checksums(self, request: Request, database: str) -> Awaitable[dict[str, str]]:
-        """Return the checksum of the documents of each collection, as of one moment."""
+        """Return the checksum of the documents of each collection, from one point in time."""
         return self._dispatcher.do(rpcs.CHECKSUMS, request, database)
 
     async def drop_database(self, request: Request, name: str) -> Outcome:
@@ -100,9 +100,9 @@ class Database(Store):
             return outcome, await self._describe(replace(request), name)
 
     def elsewhere(self, database: str) -> tuple[str, ...]:
-        """Return the URLs to which a request about a database has to be handed on, the best first; else nothing.
+        """Return the URLs to which a request about a database has to be forwarded, the best first; else nothing.
 
-        That is only in a cluster of a level at which nodes do not know calls, and where this node has no replica.
+        That is only at cluster version 1, which has no RPCs, and if this node has no replica.
         """
         if self._directory.level >= CALLS_SINCE or self._directory.replica(database) is not None:
             return ()

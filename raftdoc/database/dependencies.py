@@ -1,4 +1,4 @@
-"""What the database needs of the process around it: links, the reconciler, the network, a few settings."""
+"""What a node needs of the process around it: a platform, and settings."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from raftdoc.transport.transport import Transport
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Platform:
-    """What a node runs on. These parts are real in a server, and simulated in a test."""
+    """What a node runs on. Its members are real in a server, and simulated in a test."""
 
     boot_id: BootId
     random: Random
@@ -55,7 +55,7 @@ class Platform:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeSettings:
-    """What a node was told: who it is, which peers it has, and what its operator may tune."""
+    """The settings of a node: its identity, its peers, and what its operator may tune."""
 
     cluster_id: ClusterId
     me: NodeRecord
@@ -72,7 +72,7 @@ class NodeSettings:
     replica_count: int = REPLICAS
     """The number of replicas of a new database."""
     node_groups_max: int = NODE_GROUPS_MAX
-    """The number of groups on one node above which no database with parts is created."""
+    """The number of groups on one node above which no sharded database is created."""
     memory_bytes_max: int = 0
     """See `MemoryBreaker`."""
     secret: bytes = b""

@@ -21,14 +21,14 @@ UNFINISHED: Final = "outcome_unknown"
 
 
 class ShardInfo(NamedTuple):
-    """Where a part of a database is."""
+    """Where a shard of a database is."""
 
     group: GroupId
     replicas: tuple[NodeId, ...]
     leader: NodeId | None
     """None: this node does not know it."""
     document_count: int | None = None
-    """None: not asked for, or the part does not answer now. The same of `document_bytes`."""
+    """None: not asked for, or the shard does not answer now. The same of `document_bytes`."""
     document_bytes: int | None = None
     load: Load | None = None
     """None: this node has not heard of it yet."""
@@ -41,7 +41,7 @@ class DatabaseInfo(NamedTuple):
     options: dict[str, object]
     replicas: tuple[NodeId, ...]
     parts: tuple[ShardInfo, ...] = ()
-    """In the order of their places. None: the home group has everything."""
+    """The shards, in the order of their hash ranges. Empty: the database is not sharded."""
     changes: ChangesInfo | None = None
     """None: not asked for, or the database's own group does not answer now."""
 
@@ -50,7 +50,7 @@ class IndexStatus(NamedTuple):
     info: IndexInfo
     operation: str
     documents_total: int
-    """Of the collection, as of now."""
+    """The number of documents that the collection has now."""
 
 
 class RequestStatus(NamedTuple):
@@ -58,20 +58,20 @@ class RequestStatus(NamedTuple):
 
     key: str
     outcome: Outcome
-    """Of the whole: its code is UNFINISHED where commands are missing."""
+    """The outcome of the whole request. Its code is UNFINISHED if commands are missing."""
     expires_ms: int
     refused: int = 0
     """Documents that were refused, of an answer that names them one by one."""
     done: int | None = None
     """Documents that were changed, of a request that may mean many."""
     total: int | None = None
-    """How many it means, about."""
+    """About how many documents the request concerns."""
     groups: int | None = None
-    """How many groups do it, of a key that home remembers for them."""
+    """How many groups do the request, if the primary shard has claimed its key for them."""
     entry: Index | None = None
     """The log index of the write, if a revision tells it."""
     fingerprint: bytes = b""
-    """Of the request. Empty if several groups do it, or the catalog."""
+    """The fingerprint of the request. Empty if several groups do it, or the catalog."""
 
     @property
     def is_finished(self) -> bool:

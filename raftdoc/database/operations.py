@@ -1,11 +1,11 @@
-"""What takes its time, by id: the first word of the id says who knows how far it is.
+"""The progress of long operations, by id. The first word of the id says which state holds the progress.
 
     join-n4 · drain-n4 · remove-n4      a node, by the catalog
     index-7-1-2                         a build, by the state of its group
     rebalance-3                         a pass, by the catalog
     update-7-018bcfe5                   an update in chunks, by what is remembered under its idempotency key
 
-Nothing is remembered here: what is told follows from replicated state, so any node tells it, after any failover.
+Nothing is remembered here: the progress follows from replicated state, so any node reports it, after any failover.
 """
 
 from __future__ import annotations

@@ -1,13 +1,13 @@
-"""What became of a whole request, told from what is remembered of its commands. Any node tells it, after any failover.
+"""The status of a whole request, computed from the records of its commands. Any node can report it, after any failover.
 
 A request of one command has one record, under its key K. Of several commands the first has K, and the others have keys
 derived from it (`chunk_key`). Two kinds:
 
-    a change by filter    its commands follow each other; each records how far those before it came: the newest tells
+    a change by filter    its commands follow each other; each records how far those before it came: the newest counts
     a bulk                the first records how many commands there are; the others may be there or not, in any order
 
 A change of a file is one command. If another one comes before it, that is remembered as refused, and the next attempt
-has a key derived from K (`attempt_key`): the last attempt tells.
+has a key derived from K (`attempt_key`): the last attempt counts.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class RequestStatuses:
     async def get(self, request: Request, database: str | None, key: str) -> RequestStatus:
         """Return the outcome of the write with this idempotency key; without a database, of a write to the catalog.
 
-        It is told to who has sent the write, and to those who may know all that there is.
+        Only the sender of the write gets it, and callers that may read everything.
 
         Raises:
             NotFound: nothing was decided under it, or it is a caller's own key that is free again.
@@ -87,7 +87,7 @@ class RequestStatuses:
             # An idle group forgets it only with its next entry, and that may be of another request with this key.
             raise NotFound("request", key)
         if is_claim(record.outcome.data):
-            # The groups that do the write tell more.
+            # The groups that do the write know more.
             total, groups = (None, None) if record.whole is None else (record.whole.documents, record.whole.commands)
             return RequestStatus(record.key, record.outcome, record.expires_ms, total=total, groups=groups)
         if not isinstance(machine, DatabaseMachine):
@@ -137,7 +137,8 @@ def _visible(request: Request, database: str | None, record: RequestRecord | Non
 
 
 def _with_found_revision(request_status: RequestStatus) -> RequestStatus:
-    """Return the outcome of a change that home has decided for a part with the revision of its document."""
+    """Return the outcome of a change that the primary shard has decided for a shard with the revision of its
+    document."""
     data = request_status.outcome.data
     if not isinstance(data, dict) or not data.get("answer", b"").startswith(OWN_ANSWER) or not data["results"]:
         return request_status
@@ -252,7 +253,7 @@ def status_of_chunks(record: RequestRecord, last: RequestRecord) -> RequestStatu
 
 
 def status_of_shards(claim: RequestStatus, statuses: Sequence[RequestStatus]) -> RequestStatus:
-    """Return what became of a request that several groups do. `claim` is what home remembers of it."""
+    """Return what became of a request that several groups do. `claim` is what the primary shard remembers of it."""
     assert claim.groups is not None, claim
     done, refused = (
         sum(counts)
@@ -269,7 +270,7 @@ def status_of_shards(claim: RequestStatus, statuses: Sequence[RequestStatus]) ->
         outcome = outcome._replace(code=UNFINISHED)
     elif done:
         outcome = outcome._replace(code=OK)
-        # If all documents of a part have refused an update, that part tells it as one refusal of the whole.
+        # If all documents of a shard have refused an update, that shard reports it as one refusal of the whole.
         refused += sum(
             request_status.total or 0
             for request_status in statuses

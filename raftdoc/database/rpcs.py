@@ -1,29 +1,29 @@
-"""Operations of a database as values: what is asked and what is answered, in msgpack's own types.
+"""The kinds of RPC, and how their arguments and results are encoded. `rpc_handlers` says which code does each.
 
-    kind            arguments, after the database                     result
-    GET             collection, id                                    the document, or None
-    QUERY           collection, what is asked, max_time_ms            documents or members of an answer
-    RESULT_PAGE     a kept result, an offset, the size of a page      its documents from there on
-    CLOSE_RESULT    a kept result                                     -
-    CHANGE          collection, what is wanted                        what became of an update or a deletion
-    COLLECTION, ... names and options                                 what is told of them
-    FOLLOW          what a feed is of, since when, for how long       what comes next in it
-    CHECKSUMS       -                                                 the checksum of each collection
-    DECISIONS       transactions                                      what home has decided about them
-    OUTDATED        what a transaction has read, and when             whether it has changed since
-    INTEND          an open transaction, and its documents            whether no other one has them
-    ARE_WRITING     open transactions                                 whether the node still has one of them
-    UNSETTLED       -                                                 collections of home that parts do not have yet
-    DIAGNOSE        topic, and what it needs                          what a node tells about itself
-    SHARES          collection, what parts are asked, how the         what each part answers for a query over them
-                    collection is spread, groups and their terms
-    CUT             -                                                 one moment over all groups, as home has taken it
-    HOLD, PIN       the name of a cut, ...                            the steps of a cut in one group: see `cuts`
-    IS_SETTLED      -                                                 whether parts have home's collections as of a cut
-    LET_GO          the name of a cut, and maybe a request of it      -
+    kind            arguments, after the database                result
+    GET             collection, id                               the document, or None
+    QUERY           collection, the read, max_time_ms            documents or values
+    SHARES          collection, the read, its distribution,      the result of each shard
+                    the shards and their terms
+    RESULT_PAGE     a kept result, an offset, a page size        its documents from there on
+    CLOSE_RESULT    a kept result                                -
+    COLLECTION ...  names and options                            descriptions of collections or indexes
+    CHECKSUMS       -                                            the checksum of each collection
+    DECISIONS       transactions                                 the decisions of the primary shard
+    OUTDATED        what a transaction has read, and when        whether it has changed since
+    INTEND          an open transaction, and its documents       whether no other one has them
+    ARE_WRITING     open transactions                            whether the node still has one of them
+    UNSETTLED       -                                            the collections that shards have yet to follow
+    TAKE_SNAPSHOT   -                                            a consistent snapshot
+    HOLD, PIN       the name of a snapshot, ...                  see `consistent_snapshots`
+    IS_SETTLED      -                                            whether all shards had followed, as of a snapshot
+    LET_GO          the name of a snapshot, maybe a ticket       -
 
-Documents written by their ids are no calls: their commands go to the leader of the group by themselves (`Router`).
-A kind that a later release adds, or another form of one, needs a level of its own (`raftdoc.levels`).
+A kind that carries the types of one folder is declared there: in `database.updates.rpcs`, `database.changes.rpcs` and
+`cluster.diagnostics.nodes`.
+
+A write of documents by their ids is no RPC: `Router` sends its command to the leader of the group. A new kind, or a new
+form of one, needs a new cluster version (`raftdoc.levels`).
 """
 
 from __future__ import annotations
@@ -54,10 +54,11 @@ from raftdoc.statemachine.outcome import ChangesInfo, CollectionInfo, Outcome, S
 from raftdoc.statemachine.shards.service import Distribution
 
 ShareOfShard: TypeAlias = tuple[GroupId, int, Terms, Sequence[Any] | None]
-"""What a group does for a query: it serves the part with this number, and has these terms. Last, the writes that the
-query is to see there (`parts.pending.PendingShare`)."""
+"""What a group does for a query: it serves the shard with this number, and has these terms. Last, the writes that the
+query is to see there (`database.shards.pending.PendingShare`)."""
 Unsettled: TypeAlias = tuple[Index, Sequence[tuple[str, commands.Described | None]], int]
-"""Collections that parts may still have in another form than home, and the index of home as of which that is so."""
+"""Collections that shards may still have in another form than the primary shard, and the index of the primary shard as
+of which that is so."""
 
 
 # Results ------------------------------------------------------------------------------------------
@@ -67,7 +68,7 @@ def _encode_found(answer: FindAnswer | ValuesAnswer) -> Plain:
     if isinstance(answer, ValuesAnswer):
         return answer.members, answer.stats
     after = None if answer.after is None else answer.after.encode()
-    # Nodes of level 2 take no bookmark, and ask for none.
+    # Nodes of cluster version 2 take no bookmark, and ask for none.
     return answer.documents, after, answer.stats, *(() if answer.rest is None else (answer.rest,))
 
 
@@ -190,4 +191,4 @@ IS_SETTLED: Final[Kind[bool]] = Kind("is_settled", unchanged, unchanged)
 CHECKSUMS: Final[Kind[dict[str, str]]] = Kind("checksums", unchanged, unchanged)
 
 
-# Calls and answers --------------------------------------------------------------------------------
+# Calls and responses --------------------------------------------------------------------------------

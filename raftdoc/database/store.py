@@ -135,7 +135,7 @@ class QueryStore(Protocol):
 
     @property
     def level(self) -> int:
-        """The level of the cluster."""
+        """The cluster version."""
 
     @property
     def results(self) -> Results:
@@ -257,7 +257,7 @@ class Store:
 
     @property
     def level(self) -> int:
-        """The level of the cluster (`raftdoc.levels`) that this node knows. It may have been raised since, but never
+        """The cluster version (`raftdoc.levels`) that this node knows. It may have been raised since, but never
         lowered."""
         return self._directory.level
 
@@ -364,7 +364,7 @@ class Store:
         node.
 
         Raises:
-            UpgradeUnfinished: it has pending writes, and the cluster is at level 1.
+            UpgradeUnfinished: it has pending writes, and the cluster version is 1.
         """
         if isinstance(work, PreparedRead) and work.value.pending is not None:
             commands.refuse_early(work.value.pending, self._directory.level)
@@ -404,7 +404,7 @@ class Store:
         """Change options of a collection.
 
         Raises:
-            UnknownOption, InvalidRequest: they cannot be so.
+            UnknownOption, InvalidRequest: the options are not valid.
         """
         check_options(changes)
         return await self._dispatcher.do(rpcs.SET_COLLECTION, request, database, name, changes)
@@ -420,8 +420,8 @@ class Store:
 
         Raises:
             Conflict: there is a collection of the new name.
-            InvalidRequest: this collection cannot be called so.
-            OnePartOnly: the database has several parts.
+            InvalidRequest: this collection cannot have this name.
+            OnePartOnly: the database is sharded.
         """
         if request.caller is not None:
             require_rename(request.caller, database, name, to)
@@ -495,7 +495,8 @@ class Store:
         return await self._placements.bound_to_newest(do)(request, database)
 
     def primary_of(self, database: str) -> GroupId | None:
-        """Return the home group of a database, as this node knows it. A later database of this name has another one."""
+        """Return the primary shard of a database, as this node knows it. A later database of this name has another
+        one."""
         record = self._directory.database(database)
         return None if record is None else record.group
 
@@ -540,7 +541,7 @@ async def get(store: Store, request: Request, database: str, collection: str, id
     """Return a document; None also where its collection is missing.
 
     Raises:
-        NotFound: the database is.
+        NotFound: the database is missing.
     """
     with unless_missing():
         found = store.get_document(request, database, collection, id)
@@ -554,7 +555,7 @@ async def find(
     """Return the first documents of a query, and whether there may be more; none where the collection is missing.
 
     Raises:
-        NotFound: the database is.
+        NotFound: the database is missing.
     """
     texts, is_more = await find_texts(store, request, database, collection, body)
     return [orjson.loads(text) for text in texts], is_more
@@ -589,9 +590,9 @@ async def ensure_collection(
 
 
 async def status_of_request(store: Store, request: Request, database: str, key: str) -> RequestStatus | None:
-    """Return what home has decided under the key of a transaction, also for another user; None: nothing.
+    """Return what the primary shard has decided under the key of a transaction, also for another user; None: nothing.
 
-    If there is something, `request` takes in the state that has told it.
+    If there is something, `request` takes in the state that it was read from.
 
     Raises:
         KeyExpired: something may have been, and is forgotten.

@@ -1,4 +1,4 @@
-"""What somebody may do whose credential was accepted, by the newest change of access that this node knows."""
+"""The rights of an authenticated caller, by the newest change of access that this node knows."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Callers:
         self._directory = directory
         self._wall_ms = wall_ms
         self._in_use = WeakValueDictionary[object, Rights]()
-        """The rights that callers hold, by all that they were made of."""
+        """A cache of rights, keyed by the grants and roles that they were made of."""
 
     def of(self, identity: Identity, number: int = 0) -> Caller:
         """Return what an identity may do now; `number` is that of the newest change of access that the caller knows.
@@ -43,7 +43,7 @@ class Callers:
         user = access.users.get(identity.user)
         if user is None:
             if identity.credential == "certificate":
-                # Its holder learns only of the name that a CA has given it.
+                # The holder of the certificate learns only the name that a CA has given it.
                 raise LoginRequired(f"the certificate names {identity.user!r}, but there is no such user")
             raise LoginRequired("the user or the password is wrong")
         rights = self._rights(access, user.name, user.roles, user.grants_json)
@@ -75,10 +75,10 @@ class Callers:
         return self.of(Identity(CLUSTER_USER, "secret"))
 
     def renewed(self, caller: Caller | None) -> Caller | None:
-        """Return a caller whose request goes on for long with the rights that he has now.
+        """Return a caller with its present rights, for a request that runs long.
 
         Raises:
-            LoginRequired: he would not get in any more.
+            LoginRequired: the caller would not be admitted any more.
         """
         if caller is None:
             if not self._directory.is_open and self._directory.catalog.access.users:
@@ -87,7 +87,8 @@ class Callers:
         return caller if self.is_current(caller) else self.of(caller.identity, caller.number)
 
     def is_current(self, caller: Caller) -> bool:
-        """Return whether access has not changed since a caller was told apart, and his credential has not expired."""
+        """Return whether access has not changed since a caller was authenticated, and its credential has not
+        expired."""
         end_ms = caller.identity.expires_ms
         return caller.number == self._directory.access_number and (end_ms is None or self._wall_ms() < end_ms)
 
@@ -95,8 +96,8 @@ class Callers:
         """Refuse a write that was let in by rights that its sender does not have any more.
 
         Raises:
-            LoginRequired: he would not get in now.
-            Unavailable: he would, with other rights.
+            LoginRequired: the sender would not be admitted now.
+            Unavailable: the sender would be admitted, but with other rights.
         """
         before = request.caller
         now = self.renewed(before)

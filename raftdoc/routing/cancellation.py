@@ -1,7 +1,7 @@
-"""How a request ends that somebody has cancelled, on whatever nodes it is done.
+"""How a cancelled request ends, on all nodes that work on it.
 
-A read ends with its task. A write does not: what is in the log is done anyway, and its client has to be told how far it
-came. So a write in steps checks before each one whether it is still wanted.
+A read ends with its task. A write does not: what is in the log is done anyway, and its client has to learn how far it
+came. So a write in steps checks before each one whether it was cancelled.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ WHY: Final = "somebody with the right admin has cancelled this"
 
 
 class Cancellation:
-    """Of one request: all of its copies have the same."""
+    """The cancellation state of one request. All copies of the request share it."""
 
     __slots__ = ("_callbacks", "is_requested")
 
@@ -52,8 +52,8 @@ async def report_cancellation(work: Awaitable[T], is_cancelled: Callable[[], boo
     """Return the result of a read, or of a part of it.
 
     Raises:
-        Cancelled: somebody has ended the read. Its client has to be told, or would only send it again; a client that
-            has gone ends it as well, and is told nothing.
+        Cancelled: an administrator has cancelled the read. Its client needs this error, or it would send the read
+            again. A client that disconnects ends the read too, and gets no error.
     """
     try:
         return await work

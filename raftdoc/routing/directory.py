@@ -31,7 +31,7 @@ class Directory:
         self._chosen: dict[NodeId, str] = {}
         """Where a peer is dialled now, if it has moved or was lost."""
         self._routes: dict[str, Replica] = {}
-        """Open databases with one part whose group is hosted here, by name: what every request looks up."""
+        """Open unsharded databases whose group is hosted here, by name: what every request looks up."""
         self._names: dict[GroupId, str] = {}
         """The names of the databases by group, as they were last seen here, for requests about a group that is gone."""
         self.unfinished: frozenset[str] = frozenset()
@@ -40,9 +40,9 @@ class Directory:
         """Whether the catalog of this process was ever as new as the cluster's. Before that, a restart may have
         taken it back in time, and nothing may be dropped because of it."""
         self.is_open = False
-        """Whether the cluster has no users: then nobody has to say who he is."""
+        """Whether the cluster has no users: then no request needs a credential."""
         self.access_number = -1
-        """Of the newest change of access that this node knows."""
+        """The number of the newest change of access that this node knows."""
 
     @property
     def catalog(self) -> CatalogMachine:
@@ -52,7 +52,7 @@ class Directory:
 
     @property
     def level(self) -> int:
-        """The level of the cluster (`raftdoc.levels`) that this node knows. It may have been raised since, but never
+        """The cluster version (`raftdoc.levels`) that this node knows. It may have been raised since, but never
         lowered."""
         return self._node.level
 
@@ -62,7 +62,7 @@ class Directory:
         return record if record is not None and record.state == "open" else None
 
     def replica(self, name: str) -> Replica | None:
-        """Return this node's replica of a database with one part; None when it is not here (yet), or does not serve."""
+        """Return this node's replica of an unsharded database; None when it is not here (yet), or does not serve."""
         replica = self._routes.get(name)
         return replica if replica is None or self.serves(replica) else None
 
@@ -158,7 +158,7 @@ class Directory:
     def hear(self, node: NodeId, address: str) -> bool:
         """Note where a peer that has just dialled in says it is dialled; return whether that is news.
 
-        A node that moved cannot be told of by the catalog as long as its vote is needed to commit there.
+        The catalog cannot announce that a node has moved as long as its vote is needed to commit there.
         """
         if not address:
             return False

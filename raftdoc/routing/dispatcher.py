@@ -1,16 +1,15 @@
-"""Brings an operation to the data: `places` says which group has them, and `dispatcher` finds the node that does the
-operation.
+"""Brings an operation to the data: `Placements` says which group has it, and the dispatcher finds a node of that group.
 
-A replica on this node answers itself. Else the operation is sent to a node that has one, the leader if it is known.
+A replica on this node does the operation itself. Else it goes by RPC to a node that has one, the leader if it is known.
 This loop repeats what certainly did not happen, as that of `router` does for commands; there is no third.
 
-    await road.do(QUERY, request, "shop", ...)                  in the database's group, or see `open_over_shards`
-    await road.do_in(group, QUERY, request, "shop", ...)        in one group of a database with parts
-    await road.do_in_each(groups, QUERY, request, "shop", ...)  in several of them, at the same time
-    await road.do_on_primary(REQUEST, request, "shop", ...)        in its home group
-    await road.do_at_leader(group, QUERY, request, "shop", ...) in one group, by the node that leads it
-    await road.do_on(node, DIAGNOSE, request, ...)              by one node, about itself
-    await road.do_at(node, group, QUERY, request, "shop", ...)  in one group, by this node or none
+    do(QUERY, request, "shop", ...)                     in the database's group, or by `Handlers.over_shards`
+    do_in(group, QUERY, request, "shop", ...)           in one group of a sharded database
+    do_in_each(groups, QUERY, request, "shop", ...)     in several of them, at the same time
+    do_on_primary(REQUEST, request, "shop", ...)        in its primary shard
+    do_at_leader(group, QUERY, request, "shop", ...)    in one group, by its leader
+    do_at(node, group, QUERY, request, "shop", ...)     in one group, by the given node only
+    do_on(node, DIAGNOSE, request, ...)                 by one node, about itself
 """
 
 from __future__ import annotations
@@ -98,11 +97,11 @@ class RpcDispatcher:
                 self._lacks[kind.name] = handlers.lack_of
 
     def _bound(self, kind: Kind[Any], handler: Handler) -> Handler:
-        """Keep all steps of a write in one database, also those that read its answer."""
+        """Keep all steps of a write in one database, also those that read its response."""
         return self._placements.bound(handler) if kind.is_write else handler
 
     def own_request(self, deadline_ns: int) -> Request:
-        """Return a request for what no user has asked for, and the node itself needs to know."""
+        """Return a request that the node makes for itself, with its own rights."""
         return Request(deadline_ns, caller=self._callers.own())
 
     def own_step(self, request: Request) -> Request:
@@ -113,8 +112,8 @@ class RpcDispatcher:
         """Return the result of an operation, done by a node that has the data.
 
         Raises:
-            OnePartOnly: the database has parts, and the operation is not possible there.
-            OutcomeUnknown: a write was sent, and its answer is lost: it is not sent again.
+            OnePartOnly: the database has shards, and the operation is not possible there.
+            OutcomeUnknown: a write was sent, and its response is lost: it is not sent again.
             RaftdocError: whatever the operation raises, wherever it was done.
         """
         act = partial(self._do_in_database, kind, request, database, arguments)
@@ -147,7 +146,7 @@ class RpcDispatcher:
     async def do_in(
         self, group: GroupId, kind: Kind[Result], request: Request, database: str, *arguments: Any
     ) -> Result:
-        """Return the result of an operation in one group of a database with parts. Raises as `do` does."""
+        """Return the result of an operation in one group of a sharded database. Raises as `do` does."""
         subrequest = request.in_shard(group)
         try:
             return await self._do(kind, subrequest, database, arguments)
@@ -155,7 +154,7 @@ class RpcDispatcher:
             request.take_in(subrequest)
 
     async def do_on_primary(self, kind: Kind[Result], request: Request, database: str, *arguments: Any) -> Result:
-        """Return the result of an operation in the home group, or in the only group. Raises as `do` does."""
+        """Return the result of an operation in the primary shard, or in the only group. Raises as `do` does."""
 
         async def act() -> Result:
             record = await self._placements.record(database, deadline_ns=request.deadline_ns)
@@ -265,7 +264,8 @@ class RpcDispatcher:
                 pause_count += 1
 
     def _stand_in(self, kind: Kind[Any], replica: Replica, attempts: Attempts) -> NodeId | None:
-        """Return the peer to ask in place of the replica here; None if that is fit, or if no peer is left."""
+        """Return the peer to ask in place of the replica here; None if that replica lacks nothing, or if no peer is
+        left."""
         lack_of = self._lacks.get(kind.name)
         if lack_of is None or self._directory.level < CALLS_SINCE or not lack_of(replica):
             return None
@@ -339,7 +339,7 @@ class RpcDispatcher:
         return self._for_peers[call.kind.name](call.request, call.database, *arguments)
 
     def _know_sender(self, call: Call) -> None:
-        # A node that still takes the cluster for open sends nobody.
+        # A node that still takes the cluster for open names no caller.
         call.request.caller = self._callers.renewed(None) if call.sender is None else self._callers.of(*call.sender)
 
     async def _perform_large(self, call: Call) -> Any:

@@ -25,7 +25,7 @@ async def fan_out(work: Iterable[Awaitable[T]]) -> list[T]:
 
 
 def check_answers(answers: Iterable[object]) -> None:
-    """Raise the errors that are no matter of the moment, of work that others do if it was not done."""
+    """Raise the errors that are not transient. The others do no harm: background work makes up for what has failed."""
     for answer in answers:
         if isinstance(answer, BaseException) and not isinstance(answer, (*NOT_NOW, NotFound)):
             raise answer

@@ -1,4 +1,4 @@
-"""Fingerprints: what makes a retry under an idempotency key the same request as the first, and whose it is."""
+"""Fingerprints: they decide whether a retry under an idempotency key is the same request, from the same user."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from raftdoc.ids import UUID_REST_BITS, timed_uuid
 from raftdoc.statemachine.outcome import Idempotency
 
 OWNER_AT: Final = 8
-"""In a locked cluster, this is where the user stands in a fingerprint. In an open one, all of it is of the content."""
+"""The offset of the user's hash in a fingerprint, in a locked cluster. In an open one, all bytes hash the content."""
 NO_FINGERPRINT: Final = bytes(16)
-"""Of a key that only the node knows which has made it."""
+"""The fingerprint of a key that a node has made, and that only this node knows."""
 
 
 def node_key(time_ms: int, random: Random) -> Idempotency:
@@ -25,10 +25,10 @@ def node_key(time_ms: int, random: Random) -> Idempotency:
 
 
 class Fingerprint:
-    """The fingerprint of parts, of who sends them, and of a content that may come piece by piece."""
+    """The fingerprint of some byte strings, of their sender, and of a content that may come piece by piece."""
 
     def __init__(self, pieces: Sequence[bytes], caller: Caller | None) -> None:
-        # Each part is added with its length, so that different parts never give the same bytes.
+        # Each string is added with its length, so that different strings never give the same bytes.
         self._hash = xxhash.xxh3_128(b"".join([b"%d:%b" % (len(piece), piece) for piece in pieces]))
         self._owner = None if caller is None else _owner(caller)
 
@@ -42,7 +42,7 @@ class Fingerprint:
 
 
 def is_of(fingerprint: bytes, caller: Caller) -> bool:
-    """Return whether somebody has sent the request of a fingerprint."""
+    """Return whether a caller has sent the request of a fingerprint."""
     return fingerprint[OWNER_AT:] == _owner(caller)
 
 

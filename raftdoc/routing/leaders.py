@@ -10,7 +10,7 @@ from raftdoc.node.loads import INTERVAL_NS
 from raftdoc.node.node import Node
 
 HEARD_NS: Final = 2 * INTERVAL_NS
-"""How long an answer shows who leads. By then the leader has told it itself."""
+"""How long a response counts as news of the leader. By then, the leader has announced itself."""
 
 
 class Leaders:

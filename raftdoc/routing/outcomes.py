@@ -100,7 +100,7 @@ def refuse_claim(outcome: Outcome) -> None:
     """Refuse a replayed answer that only says that other groups did the write with this key.
 
     Raises:
-        KeyExpired: so it is. The collection was created again since then, in another form.
+        KeyExpired: the outcome is of this kind. The collection was created again since then, in another form.
     """
     if is_claim(outcome.data):
         raise KeyExpired(CLAIMED_EARLIER)
@@ -108,7 +108,7 @@ def refuse_claim(outcome: Outcome) -> None:
 
 @contextmanager
 def applied() -> Iterator[None]:
-    """Mark errors that are raised inside: the write before them was done, and only a later part failed."""
+    """Mark errors that are raised inside: the write before them was done, and only a later step failed."""
     try:
         yield
     except RaftdocError as error:

@@ -13,13 +13,13 @@ from raftdoc.limits import KIB, NS_PER_MS
 T = TypeVar("T")
 
 SLICE_BYTES: Final = 64 * KIB
-"""Of documents that are parsed before others have their turn: some milliseconds."""
+"""The bytes of documents that are parsed before other tasks get their turn: some milliseconds."""
 SLICE_COUNT: Final = 500
 """The same where only their ids or their outcomes are looked at."""
 TURN_NS: Final = 5 * NS_PER_MS
 """The time that the tasks of a `Throttle` have together in one turn of the loop."""
 WOKEN_MAX: Final = 64
-"""How many of those that wait it wakes in one turn."""
+"""How many waiting tasks a `Throttle` wakes in one turn."""
 
 
 async def paced(items: Iterable[T]) -> AsyncIterator[T]:

@@ -2,8 +2,8 @@
 
 Reads, queries and writes of every kind ask here, and nowhere else.
 
-A database with one part is one group. With parts, the place of a document (`document.shard_hash`) says which group has
-it, and that depends on the options of its collection. This node learns them when a group refuses a document that it
+An unsharded database is one group. In a sharded one, the hash of a document (`document.shard_hash`) says which group
+has it, and that depends on the options of its collection. This node learns them when a group refuses a document that it
 does not have (`Moved`); a collection of which it has learned nothing is an ordinary one.
 """
 
@@ -33,7 +33,7 @@ from raftdoc.statemachine.shards.service import PLAIN, Distribution
 
 LEARNED_MAX: Final = 10_000
 SAMPLE_DOCUMENTS: Final = 100
-"""The mean size of this many documents is good enough, so further parts are left out."""
+"""The mean size of this many documents is good enough, so further shards are left out."""
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -50,10 +50,10 @@ class Placements:
         self._directory = directory
         self._router = router
         self._distributions: dict[tuple[GroupId, str], Distribution] = {}
-        """By home group and name: the collections that are not spread in the ordinary way."""
+        """By primary shard and name: the collections that are not distributed in the ordinary way."""
 
     def known(self, database: str, collection: str = "", id: DocumentId = "") -> Placement | None:
-        """Return the place of a document as this node knows it, or None if it does not know the database.
+        """Return the placement of a document as this node knows it, or None if it does not know the database.
 
         Raises:
             OnePartOnly: without an id, if several groups have the documents.
@@ -62,7 +62,7 @@ class Placements:
         return None if record is None else self.of(self._group(record, self._distribution(record, collection), id))
 
     def of_document(self, database: str, collection: str, id: DocumentId) -> Placement:
-        """Return the place of a document in a database that this node has known.
+        """Return the placement of a document in a database that this node has known.
 
         Raises:
             NotFound: the database was dropped since then.
@@ -85,7 +85,7 @@ class Placements:
         return pieces
 
     def locator(self, database: str, collection: str) -> Callable[[DocumentId], GroupId]:
-        """Return a function that tells the group of a document as this node knows it now. A thread may call it.
+        """Return a function that finds the group of a document as this node knows it now. A thread may call it.
 
         Raises NotFound as `of_document` does.
         """
@@ -95,7 +95,7 @@ class Placements:
         return partial(self._group, record, self._distribution(record, collection))
 
     def replica(self, request: Request, database: str, collection: str, id: DocumentId) -> Replica | None:
-        """Return this node's replica of the group that has a document, in a database with parts.
+        """Return this node's replica of the group that has a document, in a sharded database.
 
         None: it is elsewhere, this node does not know the database, or the request is bound to another one.
         """
@@ -107,7 +107,7 @@ class Placements:
         return self._directory.replica_of(self._group(record, self._distribution(record, collection), id))
 
     def all(self, database: str, collection: str) -> tuple[Placement, ...]:
-        """Return the places of all documents of a collection, in a database that this node has known.
+        """Return the placements of all documents of a collection, in a database that this node has known.
 
         Raises:
             NotFound: the database was dropped since then.
@@ -119,7 +119,7 @@ class Placements:
         return tuple(map(self.of, (record.group,) if is_one else record.parts))
 
     def mean_document_bytes(self, database: str, collection: str) -> int:
-        """Estimate the size of a document by the parts on this node. Return 0 if they have no documents."""
+        """Estimate the size of a document by the shards on this node. Return 0 if they have no documents."""
         record = self._directory.database(database)
         byte_count = count = 0
         for group in () if record is None else record.parts:
@@ -132,17 +132,17 @@ class Placements:
         return byte_count // max(1, count)
 
     def distribution(self, database: str, collection: str) -> Distribution:
-        """Return how a collection is spread, as this node knows it."""
+        """Return how a collection is distributed over shards, as this node knows it."""
         record = self._directory.database(database)
         return PLAIN if record is None else self._distribution(record, collection)
 
     def of(self, group: GroupId) -> Placement:
-        """Return the place of a group."""
+        """Return the placement of a group."""
         record = self._directory.group_record(group)
         return Placement(group, () if record is None else record.replicas)
 
     def primary(self, database: str) -> Placement | None:
-        """Return the place of the group that decides about collections; None: this node does not know the database."""
+        """Return the placement of the primary shard; None: this node does not know the database."""
         record = self._directory.database(database)
         return None if record is None else self.of(record.group)
 
@@ -151,7 +151,7 @@ class Placements:
         return self._directory.database_of(group)
 
     async def find(self, database: str, collection: str = "", id: DocumentId = "", *, deadline_ns: int) -> Placement:
-        """Return the place of a document. If this node does not know the database, it asks the catalog.
+        """Return the placement of a document. If this node does not know the database, it asks the catalog.
 
         Raises:
             NotFound: there is no such database.
@@ -238,7 +238,7 @@ class Placements:
         return bool((await self.record(database, deadline_ns=deadline_ns)).parts)
 
     def learn(self, database: str, collection: str, moved: Moved) -> None:
-        """Take from a refusal how a collection is spread."""
+        """Learn from a refusal how a collection is distributed over shards."""
         record = self._directory.database(database)
         if record is None:
             return
@@ -261,6 +261,6 @@ class Placements:
 
 
 def numbered(placements: Sequence[Placement], distribution: Distribution) -> Shards:
-    """Return the places of a collection as queries know them."""
+    """Return the shards of a collection as queries know them."""
     count = len(placements)
     return Shards(count, lambda id_key: shard_of(hash_of(id_key, distribution.near), count))

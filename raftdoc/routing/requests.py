@@ -1,4 +1,4 @@
-"""Requests to the database and their results: plain values, shared with `api`."""
+"""The context of a request: its deadline, consistency, caller and idempotency key, and the state that answered it."""
 
 from __future__ import annotations
 
@@ -15,41 +15,41 @@ from raftdoc.statemachine.catalog.machine import DatabaseRecord
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 
 Consistency = Literal["linearizable", "stale", "snapshot"]
-"""`snapshot`: linearizable, and in a database with parts all of the answer is as of one moment."""
+"""`snapshot`: linearizable, and in a sharded database all of the answer is from one point in time."""
 UNKNOWN_AGE_MS: Final = 1 << 62
 """The staleness of a state whose age is not known. It exceeds every other, so no fresh part of an answer hides it."""
 
 
 class Pin(NamedTuple):
-    """Names the state of a cut that is kept for one request: see `cuts`."""
+    """Names the state of a consistent snapshot that is kept for one request: see `database.consistent_snapshots`."""
 
     snapshot: str
-    """Its name, which no other has."""
+    """The unique name of the consistent snapshot."""
     ticket: int
-    """Of the request, among those that share the cut."""
+    """The number of the request among those that share the snapshot."""
 
 
 class Pinned(NamedTuple):
-    """Where the state of a group is kept as of a cut."""
+    """Where the state of a group is kept as of a consistent snapshot."""
 
     group: GroupId
     node: NodeId
     index: Index  # type: ignore[assignment]  # the field's word wins over tuple.index
-    """The last entry before the cut."""
+    """The last entry before the consistent snapshot."""
 
 
 class ConsistentSnapshot(NamedTuple):
-    """One moment over all groups of a database: see `cuts`."""
+    """One point in time over all groups of a database: see `database.consistent_snapshots`."""
 
     pin: Pin
     pinned: tuple[Pinned, ...] = ()
-    """Home first, then the parts in their order. Only the node that has the request needs them."""
+    """The primary shard first, then the shards in their order. Only the node that has the request needs them."""
 
     def node_of(self, group: GroupId) -> NodeId:
         """Return the node that keeps the state of a group.
 
         Raises:
-            NoLeader: the cut is of another database, which has got the name since the group was found.
+            NoLeader: the consistent snapshot is of another database, which has got the name since the group was found.
         """
         for each in self.pinned:
             if each.group == group:
@@ -73,11 +73,11 @@ class Request:
     is_key_fresh: bool = False
     """The idempotency key was made for this one request: no other will ever have it."""
     caller: Caller | None = None
-    """Who sends it; None: anybody, in a cluster that is open, or the node itself."""
+    """The sender. None: any client of an open cluster, or the node itself."""
     is_forwarded: bool = False
-    """Another node has sent the request to this one, because the data are here: it cannot be sent on again."""
+    """Another node has sent the request here, because the data is here. It must not be forwarded again."""
     shard: GroupId | None = None
-    """In a database with parts, the one group in which all of this is done; None: that is not decided yet."""
+    """In a sharded database, the one group in which all of this is done; None: that is not decided yet."""
     bound_to: DatabaseRecord | None = None
     """The only database that it may write, and read under that name, even if another one gets the name. None: any."""
     attempt: str | None = None
@@ -85,13 +85,13 @@ class Request:
     lease: tuple[str, int] | None = None
     """A collection, and the epoch that its lease must have to write documents: see `statemachine.fencing`."""
     snapshot: ConsistentSnapshot | None = None
-    """The moment as of which this is read. None: the state as it is now."""
+    """The consistent snapshot to read from. None: the present state."""
     asks_once: bool = False
-    """An answer that no node has now is not waited for: its absence is an error at once."""
+    """If no node can answer now, fail at once instead of retrying."""
     cancellation: Cancellation | None = None
     """Ends a write between its steps. None: it is done as a whole, or is a read that nobody has cancelled."""
     now_ms: int | None = None
-    """The value of `$$NOW` in all its parts and stages. None: each step reads the clock."""
+    """The value of `$$NOW` in all its shards and stages. None: each step reads the clock."""
     barriers: dict[GroupId, object] | None = None
     """The replicas here that have passed a read barrier for one of its steps, and need none for the next ones. So these
     steps may not see each other's writes. None: each step has its own barrier."""
@@ -101,28 +101,28 @@ class Request:
     indexes: tuple[tuple[GroupId, Index], ...] = ()
     """Per group that answered: the applied index the answer includes."""
     oldest: tuple[tuple[GroupId, Index], ...] = ()
-    """The same of the oldest state that was read, where a group was asked more than once: what was read may have
-    changed since. Empty: it is `indexes`."""
+    """Like `indexes`, but of the oldest state that was read, if a group was asked more than once: what was read may
+    have changed since. Empty: the same as `indexes`."""
     leader: NodeId | None = None
     staleness_ms: int | None = None
     work: Budget | None = None
-    """Of the newest query that runs on this node for the request, for those who look what it costs."""
+    """The budget of the newest query that runs on this node for the request. Diagnostics read its costs."""
     violations: tuple[int, str] | None = None
-    """How many documents were written though they break a rule, and what the first one breaks."""
+    """How many documents were written though they violate the schema, and what the first one violates."""
 
     @property
     def is_cancelled(self) -> bool:
-        """Whether somebody has cancelled it; not, if only its client has gone."""
+        """Whether an administrator has cancelled the request. A client that disconnects does not count."""
         return self.cancellation is not None and self.cancellation.is_requested
 
     def cancel(self) -> None:
-        """Have it end before its next step."""
+        """End the request before its next step."""
         if self.cancellation is None:
             self.cancellation = Cancellation()
         self.cancellation.cancel()
 
     def check_not_cancelled(self) -> None:
-        """Raise Cancelled if somebody has cancelled this: nothing more is to be begun for it."""
+        """Raise Cancelled if the request was cancelled: no further step may begin."""
         if self.cancellation is not None:
             self.cancellation.check()
 
@@ -144,13 +144,13 @@ class Request:
         )
 
     def in_shard(self, group: GroupId) -> Request:
-        """Return the request as it is put to one group of a database with parts."""
+        """Return a copy of the request for one group of a sharded database."""
         return replace(
             self, shard=group, group=None, indexes=(), oldest=(), leader=None, staleness_ms=None, violations=None
         )
 
     def take_in(self, other: Request) -> None:
-        """Take in what one group of several has said of its state."""
+        """Merge what the request to one group has learned of the state of that group."""
         is_first = not self.indexes
         self.group, self.leader = (other.group, other.leader) if is_first else (None, None)
         reached, oldest = dict(self.indexes), dict(self.oldest)
@@ -171,12 +171,12 @@ class Request:
         self.take_in(seen)
 
     def take_in_age(self, other: Request) -> None:
-        """Take in only how old the state of a group may be."""
+        """Merge only the staleness."""
         if other.staleness_ms is not None:
             self.staleness_ms = max(other.staleness_ms, self.staleness_ms or 0)
 
     def take_in_all(self, others: Sequence[Request]) -> None:
-        """Do the same for several groups that have been read."""
+        """Do what `take_in` does, for several groups that have been read."""
         if len(others) > 1:
             indexes = tuple([index for other in others for index in other.indexes])
             staleness = [other.staleness_ms for other in others if other.staleness_ms is not None]
@@ -188,7 +188,7 @@ class Request:
             self.take_in(others[0])
 
     def note_violations(self, outcome: Outcome) -> None:
-        """Take in those of one command of several."""
+        """Add the schema violations of one command of several."""
         if outcome.violations is not None:
             self._add_violations(*outcome.violations)
 

@@ -1,6 +1,6 @@
 """Finds the leader of a group and sends it a command, with one deadline for all attempts.
 
-This is the retry loop of commands; `dispatcher` has that of everything else, and there is no third. It repeats what
+This is the retry loop of commands; `dispatcher` has the loop of RPCs, and there is no third. It repeats what
 certainly did not happen (no leader, not the leader, draining, locked), and what is unknown only where an idempotency
 key makes that safe.
 """
@@ -138,7 +138,7 @@ class FirstAttempt:
             self.future.set_exception(error)
 
     def _leave_to(self, retry: asyncio.Future[Outcome], take: Callable[[Outcome], None]) -> None:
-        """Let a task go on with the write; `take` gets its result."""
+        """Let a task continue with the write; `take` gets its result."""
         retry.add_done_callback(partial(self._retried, take))
         # A caller that gives up the future also gives up the retries.
         self.future.add_done_callback(lambda _: retry.cancel())
@@ -229,14 +229,14 @@ class Router:
         """Return the outcome of a command, wherever the group's leader is.
 
         Args:
-            request: whose sender must still be allowed to do this at each attempt. None: the node itself writes.
+            request: its sender must still be allowed to do this at each attempt. None: the node itself writes.
             database: the name that has led the request to the group, if it may differ from the present one.
             after: the error of a first attempt.
             waits: until no transaction has locked its documents. Otherwise, `locked` is an outcome like any other.
 
         Raises:
             DeadlineExceeded: its `outcome` says whether the command may still take effect.
-            OutcomeUnknown: it was sent and lost sight of, and has no idempotency key.
+            OutcomeUnknown: the command was sent, its outcome is lost, and it has no idempotency key.
             Unavailable: no leader took it, and this node cannot follow the catalog because its disk is full.
         """
         attempt, is_unknown, last = 0, isinstance(after, OutcomeUnknown), after
@@ -270,7 +270,7 @@ class Router:
                 last, is_unknown = error, is_unknown or isinstance(error, OutcomeUnknown)
 
     def note_violations(self, request: Request, outcome: Outcome) -> None:
-        """Tell a request of the documents that a command has written against their rules, and count them."""
+        """Note in a request the documents that a command has written against their schema, and count them."""
         if outcome.violations is not None:
             request.note_violations(outcome)
             self._node.metrics.violations.value += outcome.violations[0]
@@ -302,7 +302,7 @@ class Router:
                     return replica
 
     def _admit_read(self) -> bool:
-        """Count a read whose barrier is open. Return whether it may go on in this turn of the loop."""
+        """Count a read whose barrier is open. Return whether it may continue in this turn of the loop."""
         if not self._reads_in_turn:
             self._loop.call_soon(self._forget_reads)
         self._reads_in_turn += 1
@@ -354,8 +354,8 @@ class Router:
         return replica.core.leader, replica.machine.applied_index
 
     def reached(self, group: GroupId) -> Index:
-        """Return an index that is known to be applied in a group, by this node's replica or by what others tell of
-        theirs. It may be a little old. 0: nothing is known."""
+        """Return an index that is known to be applied in a group, by this node's replica or by what other nodes report
+        of theirs. It may be a little old. 0: nothing is known."""
         replica = self._node.replicas.get(group)
         if replica is not None:
             return replica.machine.applied_index
@@ -379,7 +379,7 @@ class Router:
             raise error
 
     def _learn(self, group: GroupId, error: RaftdocError) -> None:
-        """Take from a failure who leads a group that has no replica here."""
+        """Learn from a failure which node leads a group that has no replica here."""
         if isinstance(error, Locked):
             return
         if isinstance(error, NotLeader) and error.leader is not None:

@@ -1,7 +1,7 @@
 """How much each node has, in measures that count alike, and whether a move makes that more even.
 
-A share of UNIT is what a node would have if all had the same. So replicas, bytes and processor time can be compared. A
-move is judged by the sum of the squares of all shares. It must fall: therefore moves end.
+A share of UNIT is what a node would have if all had the same. So replicas, bytes and CPU time can be compared. A
+move is rated by the sum of the squares of all shares. It must fall: therefore moves end.
 
 Loads are measured, so they are never quite the same twice. Nothing moves because of a small difference, and a move
 leaves a gap: to be undone, the loads have to change by more than twice MARGIN.
@@ -24,7 +24,7 @@ MARGIN: Final = UNIT // 10
 """So much more a node must have than another one, after a replica has left it and before the other has it."""
 MEAN_BYTES_MIN: Final = 256 * MIB
 MEAN_WORK_MIN: Final = 50_000
-"""Millionths of a core. If nodes have less than this in the mean, it does not matter who has it."""
+"""Millionths of a core. If nodes have less than this in the mean, it does not matter which node has it."""
 
 NODES_TRIED_MAX: Final = 4
 """Of those that have most and least of a measure: this is done again and again, in a loop that serves requests."""
@@ -37,7 +37,7 @@ class Rating(NamedTuple):
     gain: int
     """By how much the sum of squares falls; 0: nothing is to be moved."""
     measure: int
-    """The one that asks for it."""
+    """The measure that asks for the move."""
 
 
 NOT_BETTER: Final = Rating(0, 0)
@@ -75,7 +75,7 @@ class Balance:
         return [(old, new) for _, _, old, new in sorted(found)]
 
     def filter(self, old: NodeId, new: NodeId) -> Callable[[GroupId], bool]:
-        """Return a quick test that sorts out most groups that `judge` would refuse."""
+        """Return a quick test that sorts out most groups that `rate` would refuse."""
         rows = enumerate(zip(self.held[old], self.held[new], strict=True))
         most = [0 if self.is_even(measure, *row) else row[0] - row[1] for measure, row in rows]
         weights = self.weights
@@ -87,7 +87,7 @@ class Balance:
         rows = zip(self.weights[group], self.held[old], self.held[new], strict=True)
         for measure, (weight, has, would) in enumerate(rows):
             if would + weight > self.worst:
-                # Nobody gets more than the worst node has, in any measure.
+                # No node gets more than the worst node has, in any measure.
                 return NOT_BETTER
             falls = 2 * weight * (has - would - weight)
             gain += falls
@@ -106,7 +106,7 @@ class Balance:
 
 
 def of_replicas(view: View) -> Balance:
-    """Return the balance of all replicas: their number, their bytes, and the processor time that each of them takes."""
+    """Return the balance of all replicas: their number, their bytes, and the CPU time that each of them takes."""
     members = [node.id for node in view.members()]
     hosts = [[node for node in group.replicas if node in view.nodes] for group in view.groups]
     counts = [len(nodes) for nodes in hosts]
@@ -125,7 +125,7 @@ def of_replicas(view: View) -> Balance:
 
 
 def of_leaderships(view: View, leaders: Mapping[GroupId, NodeId]) -> Balance:
-    """Return the balance of who leads: the number of groups, and the processor time that each node takes for its
+    """Return the balance of leaderships: the number of groups, and the CPU time that each node takes for its
     replicas."""
     members = [node.id for node in view.members()]
     work = [group.load.applying * len(group.replicas) + group.load.serving for group in view.groups]

@@ -6,8 +6,8 @@
 3. The replicas of a group are on different hosts if there are enough hosts.
 4. Nodes have about the same number of replicas, the same bytes, and the same work with them (`sharding.balance`).
 
-What nobody asked for (3 and 4, for a group that is complete) happens one replica at a time. A node takes part in one
-such move at a time, whether it gives a replica away or gets it.
+What is only an improvement (3 and 4, for a group that is complete) happens one replica at a time. A node takes part in
+one such move at a time, whether it gives a replica away or gets it.
 """
 
 from __future__ import annotations
@@ -94,9 +94,9 @@ def plan(view: View) -> list[Move]:
 
 
 def catalog_voters(view: View, current: Collection[NodeId]) -> tuple[NodeId, ...]:
-    """Return who is to vote in the catalog's group, sorted: up to five members, an odd number of them from three on.
+    """Return the voters for the catalog's group, sorted: up to five members, an odd number of them from three on.
 
-    `current` are those who vote now; they stay where they may. Every other node follows the catalog without a vote.
+    `current` are the present voters; they stay where they may. Every other node follows the catalog without a vote.
     """
     members = view.members()
     count = min(CATALOG_VOTERS_MAX, len(members))
@@ -181,7 +181,7 @@ def _shift(loads: dict[NodeId, int], before: Iterable[NodeId], after: Iterable[N
 
 
 def _is_in_place(view: View, group: GroupView) -> bool:
-    """Return whether rules 1 and 2 ask for nothing; told without looking at every node."""
+    """Return whether rules 1 and 2 ask for nothing; decided without looking at every node."""
     return len(group.replicas) >= group.replica_count and all(_may_stay(view, group, node) for node in group.replicas)
 
 

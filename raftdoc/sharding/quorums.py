@@ -27,6 +27,6 @@ def _survives(view: View, nodes: set[NodeId], leaving: NodeId) -> bool:
     if 2 * len(living) <= len(nodes):
         return False
     if heirs - left:
-        # Somebody takes its place before it goes.
+        # Another node takes its place before it goes.
         return 2 * (len(living_left) + 1) > len(left) + 1
     return bool(left) and 2 * len(living_left) > len(left)

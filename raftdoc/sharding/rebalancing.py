@@ -24,9 +24,9 @@ class Relocation(NamedTuple):
     group: GroupId
     kind: Literal["replica", "leadership"]
     source: NodeId | None
-    """None: a replica more."""
+    """None: a replica is added."""
     target: NodeId | None
-    """None: a replica less."""
+    """None: a replica is removed."""
     why: str
 
 
@@ -52,7 +52,8 @@ def relocations(view: View) -> Iterator[Relocation]:
 def leaderships(view: View) -> list[Relocation]:
     """Return which groups are better led by another of their nodes, by group, each once.
 
-    Groups that move are left alone: who of them will lead is not known yet. So are those whose leader was chosen.
+    Groups that move are left alone: which of their nodes will lead is not known yet. So are those whose leader was
+    chosen.
     """
     members = {node.id for node in view.members()}
     may_lead = {node.id for node in view.members() if node.is_alive and node.can_lead}
@@ -113,7 +114,7 @@ def _work(view: View) -> Counter[NodeId]:
 
 
 def shown_share(work: int) -> str:
-    """Return processor time in words: `23 % of a core`."""
+    """Return CPU time in words: `23 % of a core`."""
     return f"{work / 10_000:.0f} % of a core"
 
 

@@ -31,7 +31,7 @@ class GroupState(NamedTuple):
     matches: Mapping[NodeId, Index]
     """How much of the log each of the leader's peers has."""
     fitness: Mapping[NodeId, str]
-    """Of learners: CAUGHT_UP, TOO_SLOW, or something else, which is neither yet. Of voters that lag: CATCHING_UP."""
+    """For learners: CAUGHT_UP, TOO_SLOW, or something else, which is neither yet. For voters that lag: CATCHING_UP."""
 
 
 class Wait(NamedTuple):

@@ -17,10 +17,10 @@ ROOM: Final = 3
 
 
 class Load(NamedTuple):
-    """Of one group, as far as it is known; processor time in millionths of a core."""
+    """Of one group, as far as it is known; CPU time in millionths of a core."""
 
     bytes: int = 0
-    """Of its documents."""
+    """The size of its documents."""
     applying: int = 0
     """What each of its replicas takes."""
     serving: int = 0
@@ -35,7 +35,7 @@ class NodeView(NamedTuple):
     is_alive: bool
     """Heard recently. A node that was not keeps its replicas, and gets no new ones."""
     free_bytes: int | None = None
-    """Of its disk. None: not known."""
+    """The free space of its disk. None: not known."""
     can_lead: bool = True
     """Its clock is right, and its disk takes writes. Else it hands over every leadership that it gets."""
     had_room: bool = False
@@ -64,7 +64,7 @@ class GroupView(NamedTuple):
     leader: NodeId | None
     load: Load = Load()
     left: tuple[NodeId, ...] = ()
-    """Nodes that it has left lately. It does not return to them only to make loads more even."""
+    """Nodes that it has left recently. It does not return to them only to make loads more even."""
     is_chosen: bool = False
     """An operator has chosen its leader: another node does not lead it only to make loads more even."""
 

@@ -17,7 +17,7 @@ from raftdoc.routing.requests import Request
 REQUESTS: Final = "requests"
 CANCEL: Final = "cancel"
 SHOWN_MAX: Final = 1000
-"""Of each node, the oldest."""
+"""How many requests of each node are shown, the oldest first."""
 WHOLE: Final = "this write is done as a whole or not at all, and cannot be cancelled any more"
 """Why a request is not cancelled."""
 
@@ -32,10 +32,10 @@ class InFlightRequest(NamedTuple):
     started_ns: int
     """On the clock of the node. No two requests begin at the same time, so it also is the name of the request."""
     request: Request
-    """Who sends it, and what it costs."""
+    """It has the sender and the costs."""
 
     def describe(self, node: NodeId, started_ms: int) -> dict[str, Any]:
-        """Return what is told of it: see `shown_to`. The costs are null where it reads nothing here, or nothing yet."""
+        """Return its description: see `shown_to`. The costs are null where it reads nothing here, or nothing yet."""
         caller, work = self.request.caller, self.request.work
         costs = None if work is None else work.costs
         joined_count = 0 if work is None else work.joined_count
@@ -54,7 +54,7 @@ class InFlightRequest(NamedTuple):
 
 
 def sees(caller: Caller | None, description: dict[str, Any]) -> bool:
-    """Return whether somebody may know where a request is done."""
+    """Return whether a caller may know where a request is done."""
     return (
         caller is None
         or description["database"] is None
@@ -63,8 +63,8 @@ def sees(caller: Caller | None, description: dict[str, Any]) -> bool:
 
 
 def shown_to(caller: Caller | None, description: dict[str, Any]) -> dict[str, Any]:
-    """Return what is told of a request, without names that the one who asks may not know, and without costs that would
-    tell him of documents that he must not see."""
+    """Return the description of a request, without names that the caller may not know, and without costs that would
+    reveal documents that it must not see."""
     if not sees(caller, description):
         return {**description, "database": None, "collection": None}
     return (
@@ -75,7 +75,7 @@ def shown_to(caller: Caller | None, description: dict[str, Any]) -> dict[str, An
 
 
 def reads_some(caller: Caller | None, description: dict[str, Any]) -> bool:
-    """Return whether somebody may read only some documents of the collection of a request."""
+    """Return whether a caller may read only some documents of the collection of a request."""
     if caller is None or description["database"] is None:
         return False
     return isinstance(caller.rights.permit(Verb.READ, description["database"], description["collection"] or ""), dict)

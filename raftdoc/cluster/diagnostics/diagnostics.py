@@ -1,4 +1,4 @@
-"""All that a node tells about itself and the cluster, for `api` and the server."""
+"""All that a node reports about itself and the cluster, for `api` and the server."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Diagnostics:
         self.indexes = IndexOverview(node, directory, self.nodes)
         self.slow = SlowLog(node.node, node.clock, self.nodes)
         self.history = History()
-        """Of this node. The server adds to it, and takes its steps."""
+        """The metrics of this node over time. The server adds to it, and takes its steps."""
         self.nodes.topics = {
             REPORT: Topic(self.health.report_here, is_same_for_all=True),
             HISTORY: Topic(self._history_here, is_same_for_all=True),

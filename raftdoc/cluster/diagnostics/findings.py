@@ -1,6 +1,6 @@
 """What is wrong in a cluster, in words, and what helps. Pure: one function for each rule.
 
-A rule says something only if somebody should do something, or wants to know why a thing is as it is. The alerts of
+A rule says something only if an operator should do something, or wants to know why a thing is as it is. The alerts of
 examples/deploy have the same bounds.
 """
 
@@ -38,7 +38,7 @@ FSYNC_MS_MIN: Final = 50
 LOOP_LAG_MS_MIN: Final = 50
 CERTIFICATE_DAYS_MIN: Final = 7
 PRIMARY_BYTES_MIN: Final = 16 * KIB
-"""Less in a home group is only a small table beside parts that are still empty."""
+"""Less in a primary shard is only a small table beside shards that are still empty."""
 BACKUP_LATE_MS: Final = 10 * 60 * 1000
 """Backups may be so much older than their schedule says."""
 
@@ -64,7 +64,7 @@ class Group(NamedTuple):
     database: str | None = None
     """None: the caller may not know it; or it is the catalog."""
     part: int | None = None
-    """Its number among the parts of the database, from 1 on."""
+    """The number of the group among the shards of the database, from 1 on."""
 
     @property
     def name(self) -> str:
@@ -79,7 +79,7 @@ class Backup(NamedTuple):
     group: Group
     """The database."""
     until_ms: int
-    """The last moment that they have; before the first one: when they began."""
+    """The latest point in time that the backups have; before the first backup: when they began."""
     every_ms: int
     fault: str | None
     has_first: bool = True
@@ -92,7 +92,7 @@ class Cluster:
     now_ms: int
     members: tuple[Member, ...]
     reports: Mapping[NodeId, Report]
-    """Of the nodes that answered."""
+    """The reports of the nodes that answered."""
     faults: Mapping[NodeId, str] = field(default_factory=dict)
     """Why the node that is asked has no link to another."""
     groups: tuple[Group, ...] = ()
@@ -136,7 +136,7 @@ def _group_without_leader(cluster: Cluster) -> Iterator[Finding]:
         voters = set(group.replicas) - _voteless(cluster, group)
         missing = [node for node in voters if node not in cluster.reports]
         if any(group.id not in cluster.reports[node].leaderless for node in voters if node in cluster.reports):
-            # Somebody knows a leader that did not answer this time.
+            # Some node knows a leader that did not answer this time.
             continue
         needed = len(voters) // 2 + 1
         yield Finding(
@@ -160,7 +160,7 @@ def _group_lost(cluster: Cluster) -> Iterator[Finding]:
     lost = {group for report in cluster.reports.values() for group in report.begun_anew}
     for group in cluster.groups:
         if group.id in lost:
-            # The parts of this database may still have their documents.
+            # The shards of this database may still have their documents.
             name = f"The home group of {group.name}" if group.database and group.part is None else group.name
             yield Finding(
                 "critical",
@@ -213,7 +213,7 @@ def _keys_fill(cluster: Cluster) -> Iterator[Finding]:
 
 
 def _not_spread(cluster: Cluster) -> Iterator[Finding]:
-    """A copy or a restore into parts keeps each collection with a unique index in the home group."""
+    """A copy or a restore into shards keeps each collection with a unique index in the primary shard."""
     sizes = {group: size for report in cluster.reports.values() for group, size in report.document_bytes}
     shards = defaultdict[str | None, list[GroupId]](list)
     for group in cluster.groups:
@@ -244,7 +244,7 @@ def _not_spread(cluster: Cluster) -> Iterator[Finding]:
 
 
 def _survivors(cluster: Cluster) -> tuple[NodeId, ...]:
-    """Return the voters of the catalog, if they go on without a majority of the members, as after a recovery."""
+    """Return the voters of the catalog, if they continue without a majority of the members, as after a recovery."""
     voters = next((group.replicas for group in cluster.groups if group.id == CATALOG_GROUP), ())
     is_led = any(CATALOG_GROUP in report.leads for report in cluster.reports.values())
     return voters if is_led and 2 * max(len(voters), len(cluster.reports)) <= len(cluster.members) else ()
@@ -622,7 +622,7 @@ RULES: Final[tuple[Rule, ...]] = (
     _not_spread,
     _interpreter_slow,
 )
-"""In the order in which equally serious things are told."""
+"""The rules, in the order in which equally serious findings are listed."""
 
 
 def _names(nodes: Iterable[str]) -> str:

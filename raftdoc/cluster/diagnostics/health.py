@@ -1,4 +1,4 @@
-"""How the cluster is, as far as the node that is asked can find out."""
+"""The health of the cluster, as far as the node that is asked can find out."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ REPORT: Final = "report"
 class HealthInfo(NamedTuple):
     findings: list[Finding]
     reports: dict[NodeId, Report]
-    """Of the nodes that answered."""
+    """The reports of the nodes that answered."""
     unreachable: tuple[NodeId, ...]
 
 

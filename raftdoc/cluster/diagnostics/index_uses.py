@@ -22,7 +22,7 @@ class IndexUses:
         self._wall_ms = wall_ms
         self.since_ms = wall_ms()
         self.known: dict[tuple[GroupId, int, str], Use] = {}
-        """By the group, the life of the collection, which keeps it under another name, and the name of the index."""
+        """By the group, the epoch of the collection, which keeps it under another name, and the name of the index."""
 
     def note(self, group: GroupId, reader: DocumentReader, budget: Budget) -> None:
         """Note a query that is done."""
@@ -36,7 +36,7 @@ class IndexUses:
         """Note one use of an index, named as in `known`."""
         used = self.known.get(name)
         if used is None and len(self.known) >= KEPT_MAX:
-            # Names of what is long gone. Counting begins anew.
+            # Names of what is long gone. Counting begins again.
             self.known.clear()
             self.since_ms = self._wall_ms()
         self.known[name] = Use(1 if used is None else used.query_count + 1, self._wall_ms())

@@ -33,14 +33,14 @@ class IndexOverview:
         self._directory = directory
         self._nodes = nodes
         self.uses = IndexUses(node.clock.wall_ms)
-        """By queries on this node."""
+        """The uses by queries on this node."""
 
     async def list(self, request: Request, database: str | None) -> tuple[list[Row], tuple[NodeId, ...]]:
         """Return the indexes of one database or of all, and the nodes that did not answer."""
         replies = await self._nodes.ask(request, INDEXES, database)
-        # While a group has no leader, or two nodes take themselves for it, several tell of it.
+        # While a group has no leader, or two nodes take themselves for it, several report it.
         states = sorted((state for answer in replies.answers.values() for state in answer["groups"]), key=itemgetter(1))
-        # A node that lacks a drop, as with a full disk, still tells of that database. The newest catalog decides.
+        # A node that lacks a drop, as with a full disk, still reports that database. The newest catalog decides.
         catalogs = (answer["catalog"] for answer in replies.answers.values())
         existing = set(max(catalogs, key=itemgetter(0), default=(0, ()))[1])
         newest = {group: rows for group, _, rows in states if group in existing}
@@ -58,7 +58,7 @@ class IndexOverview:
         for row in found.values():
             row |= {"use_count": 0, "last_used_ms": None, "since_ms": since_ms}
             if not reads_all(request, row["database"], row["collection"]):
-                # The size of a partial index tells of values.
+                # The size of a partial index reveals something about values.
                 row |= {"entry_count": None, "bytes": None}
         for *name, count, last_ms in (use for answer in replies.answers.values() for use in answer["uses"]):
             used = owners.get(tuple(name))

@@ -24,7 +24,7 @@ from raftdoc.routing.rpc.encoding import (
 DIAGNOSE: Final[Kind[Any]] = Kind("diagnose", unchanged, unchanged, has_lists=True, is_of_node=True)
 
 WAIT_MS: Final = 2_000
-"""For a node that does not answer. The others have answered long before."""
+"""How long to wait for a node that does not answer. The others have answered long before."""
 
 
 class Topic(NamedTuple):
@@ -38,7 +38,7 @@ class Topic(NamedTuple):
 
 class NodeReplies(NamedTuple):
     answers: dict[NodeId, Any]
-    """What each node has told, by its name."""
+    """The reply of each node."""
     unreachable: tuple[NodeId, ...]
     """The nodes that did not answer in time."""
 
@@ -52,7 +52,7 @@ class Nodes:
         """By name. `Diagnostics` sets the table: its handlers need this object."""
 
     async def ask(self, request: Request, topic: str, *arguments: Any, only: str | None = None) -> NodeReplies:
-        """Return what the nodes tell about a topic; `only` one of them, where that is given.
+        """Return what the nodes report about a topic; `only` one of them, where that is given.
 
         Raises:
             NotFound: there is no such node.
@@ -84,7 +84,7 @@ class Nodes:
             if request.caller is None or topic not in self.topics or not self.topics[topic].is_same_for_all:
                 raise
         # A node whose disk is full or hangs can lack the newest change of access, and then refuses the caller. It must
-        # still tell of its disk. This node has checked the caller, so it asks again in its own name.
+        # still report on its disk. This node has checked the caller, so it asks again in its own name.
         own = replace(request.caller, identity=Identity(CLUSTER_USER, "secret"), number=0)
         return await self._dispatcher.do_on(node, DIAGNOSE, replace(request, caller=own), topic, arguments)
 

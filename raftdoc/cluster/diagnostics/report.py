@@ -1,4 +1,4 @@
-"""How one node is, as it says itself."""
+"""The report of a node about itself."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Lag = tuple[GroupId, NodeId, int]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Vitals:
-    """What a process knows of itself and its machine. None: nobody told."""
+    """What a process knows of itself and its machine. None: not known."""
 
     version: str = ""
     started_ms: int | None = None
@@ -33,7 +33,7 @@ class Vitals:
     """What the node has on disk."""
     disk_free_bytes: int | None = None
     disk_size_bytes: int | None = None
-    """Of the file system that the data are on."""
+    """The size of the file system that has the data."""
     fsync_ms: float | None = None
     """How long writes of the log have taken for a minute, at least. The same of `loop_lag_ms`."""
     loop_lag_ms: float | None = None
@@ -41,11 +41,11 @@ class Vitals:
     """Days until the certificates of a setting expire."""
     certificates_refused: int = 0
     is_exposed: bool = False
-    """It is told to answer everybody who reaches it, although it speaks no TLS and there are no users."""
+    """It is set to answer every client that reaches it, although it speaks no TLS and there are no users."""
     is_unoptimised: bool = False
     """Its Python was built without optimisation."""
     backup_lacks: Sequence[tuple[GroupId, str]] = ()
-    """The home groups of databases whose schedule of backups needs a setting that it does not have, and its name."""
+    """The primary shards of databases whose schedule of backups needs a setting that it does not have, and its name."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,7 +67,7 @@ class Report(Vitals):
     ahead: Sequence[tuple[GroupId, int]] = ()
     """Of the groups that this node leads: those whose log time is ahead of its clock, and by how many milliseconds."""
     begun_anew: Sequence[GroupId] = ()
-    """Of the groups that this node leads: those that a recovery has begun anew, empty."""
+    """Of the groups that this node leads: those that a recovery has begun again, empty."""
     kept_keys: Sequence[tuple[GroupId, int]] = ()
     """Of the groups that this node leads: those with little room for idempotency keys, and the bytes that they keep."""
     document_bytes: Sequence[tuple[GroupId, int]] = ()

@@ -1,6 +1,6 @@
 """The requests that took long on a node: the newest ones in memory, and a line of the log for each.
 
-Values of users are shown only to those who may read the whole collection. Others see `?` in their place, and so does
+Values of users are shown only to callers that may read the whole collection. Others see `?` in their place, and so does
 the log.
 """
 

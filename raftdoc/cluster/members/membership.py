@@ -1,7 +1,7 @@
 """The operations on the members of the cluster: checks whether a change is allowed, starts it, and reports its
 progress.
 
-Nothing here moves a replica: a change is a word in the catalog, and the conductor does the rest.
+Nothing here moves a replica: a change is a record in the catalog, and the replica scheduler does the rest.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ Reaches = Callable[[str], Awaitable[bool]]
 
 KINDS: Final = ("join", "drain", "remove")
 KEPT_SINCE: Final = 2
-"""The level from which on the catalog knows which leaders were chosen."""
+"""The cluster version from which on the catalog knows which leaders were chosen."""
 KEEP_TIMEOUT_MS: Final = 2000
 ELECTION_LOOK_S: Final = 0.1
 
@@ -94,7 +94,8 @@ class Membership:
             raise OtherCluster(
                 f"this is cluster {cluster_id}, but the node was started for cluster {joining.cluster_id}"
             )
-        # Safety: this node may have missed the upgrade, and the catalog does not check the level of a new node.
+        # Safety: this node may have missed the upgrade, and the catalog does not check the cluster version of a new
+        # node.
         await self._router.catalog_barrier(request)
         level = self._directory.level
         if joining.level_max < level:
@@ -197,7 +198,7 @@ class Membership:
                     await asyncio.sleep(ELECTION_LOOK_S)
                     answer = await self._calls.transfer(group, hosts, target)
             except NoLeader as error:
-                # The leader may have got the call, and only its answer is lost.
+                # The leader may have got the request, and only its answer is lost.
                 error.outcome = "unknown"
                 raise
             if answer.code == NOT_LEADER:
@@ -210,7 +211,7 @@ class Membership:
     # Inside -----------------------------------------------------------------------------------------
 
     async def _keep(self, group: GroupId, leader: NodeId | None) -> None:
-        """Have the conductor leave the leadership of a group where an operator wants it."""
+        """Have the replica scheduler leave the leadership of a group where an operator wants it."""
         try:
             deadline_ns = self._now_ns() + KEEP_TIMEOUT_MS * NS_PER_MS
             await self._router.write(CATALOG_GROUP, commands.keep_leader(group, leader), deadline_ns, has_key=True)
@@ -334,7 +335,7 @@ def _shortages(view: View, record: NodeRecord, level: int) -> list[str]:
         down = [node.id for node in view.members() if not node.is_alive]
         # A node that answers without any other is its own majority, as after a recovery.
         is_alone = sum(node.is_alive for node in view.nodes.values()) == 1
-        # Only the conductor knows for how long a node has been down.
+        # Only the replica scheduler knows for how long a node has been down.
         nodes = {id: node._replace(is_suspect=not node.is_alive) for id, node in view.nodes.items()}
         if absent := awaited(view._replace(nodes=nodes), record.id):
             found.append(
@@ -342,7 +343,7 @@ def _shortages(view: View, record: NodeRecord, level: int) -> list[str]:
                 "replica: start a node that is down, or drain it to go on without it"
             )
         elif len(living) == 1 and down and not is_alone:
-            # At level 1, no node can join while this one leaves.
+            # At cluster version 1, no node can join while this one leaves.
             join = "add a new node, or " if level >= 2 else ""
             found.append(
                 f"it waits for {' or '.join(down)}, because the nodes that stay have no living majority: start a node "

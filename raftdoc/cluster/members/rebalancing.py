@@ -1,6 +1,6 @@
-"""Rebalancing passes: what is left to be done, one that is begun, how far it is; and the conductor's part of it.
+"""Rebalancing passes: how one is planned, begun and reported, and what the replica scheduler does for it.
 
-Replicas go where they belong without anybody asking, and then leaderships, a few at a time. A pass begins at once what
+Replicas go where they belong automatically, and then leaderships, a few at a time. A pass begins at once what
 was put off or waits. Like every change of the cluster it is recorded in the catalog, so that it continues if the node
 that accepted it dies.
 """
@@ -40,7 +40,7 @@ STEPS_LEFT: Final = "; steps left: "
 
 
 class Rebalancing:
-    """As callers ask for it."""
+    """The operations that an operator calls."""
 
     def __init__(self, directory: Directory, router: Router, views: ClusterView, calls: GroupCalls) -> None:
         self._directory = directory
@@ -60,7 +60,7 @@ class Rebalancing:
         return RebalancingInfo(steps, f"{KIND}-{outcome.data}")
 
     async def operation(self, request: Request, id: str) -> OperationInfo:
-        """Return how far a pass is: `rebalance-3`. Of those before the last only that they are over is known.
+        """Return how far a pass is: `rebalance-3`. Of earlier passes, it is only known that they have ended.
 
         Raises:
             NotFound: there was no such pass.
@@ -116,7 +116,8 @@ def _ended(id: str, record: RebalancingRecord) -> OperationInfo:
 
 
 class LeadershipPass:
-    """The part of a pass after all replicas are in their place. A new conductor starts it from the beginning."""
+    """The part of a pass after all replicas are in their place. A new replica scheduler starts it from the
+    beginning."""
 
     def __init__(self, directory: Directory, calls: GroupCalls) -> None:
         self._directory = directory
@@ -151,7 +152,7 @@ class LeadershipPass:
         if self._begun and now_ns < self._until_ns:
             return None
         notes = []
-        # The pass does not wait for moves that the conductor has put off again.
+        # The pass does not wait for moves that the replica scheduler has put off again.
         unmoved = [step.group for step in await _steps_left(view) if step.kind == "replica"]
         if groups := ", ".join(map(str, sorted(set(unmoved)))):
             notes.append(f"the replicas of these groups could not be moved yet: {groups}")
@@ -173,7 +174,7 @@ class LeadershipPass:
 
 
 class LeadershipCare:
-    """Evens out who leads without being asked: a node that is new, or was restarted, leads nothing at first."""
+    """Evens out leaderships automatically: a node that is new, or was restarted, leads nothing at first."""
 
     def __init__(self, directory: Directory, calls: GroupCalls) -> None:
         self._directory = directory

@@ -2,7 +2,7 @@
 
 Runs on every node and acts on the leader of the catalog's group. Each round looks at what is there, in the catalog
 and at the leaders of the groups that move, and asks for the next step (`sharding.next_step`). So it may stop at any
-point, and another node's conductor goes on.
+point, and another node's replica scheduler continues.
 
     joining node   -> learner of the catalog's group -> caught up -> member, which gets replicas
     leaving node   -> its replicas go elsewhere -> no vote in the catalog's group -> removed -> gets nothing any more
@@ -59,7 +59,7 @@ SUSPECT_MINUTES: Final = 5
 SUSPECT_NS: Final = SUSPECT_MINUTES * 60 * NS_PER_S
 """How long a removal waits for the restart of another node before it gives up a healthy replica."""
 ROOM_GRACE_NS: Final = 60 * NS_PER_S
-"""How long a move waits for a disk that is full or hangs. The copy itself can stall a disk, and would begin anew."""
+"""How long a move waits for a disk that is full or hangs. The copy itself can stall a disk, and would begin again."""
 UNSEEN_RETRY_NS: Final = 5 * NS_PER_S
 """How long to wait before a group whose leader did not answer is asked again whether it can be moved."""
 RETRY_AFTER_NS: Final = 30 * NS_PER_S
@@ -117,7 +117,7 @@ class ReplicaScheduler:
         moving = [record for record in self._directory.catalog.groups.values() if record.wanted]
         states = dict(zip([record.group for record in moving], await self._look(moving), strict=True))
         known = {group: state.voters for group, state in states.items() if state is not None}
-        # Only now: the wait for silent hosts can outlast a sign of life, and then every node would count as dead.
+        # Only now: the wait for silent hosts can outlast a heartbeat, and then every node would count as dead.
         self._note_live_nodes()
         view = self._views.view(settled=known, is_alive=self._is_alive, left=self._left(), chosen=self._chosen())
         view = view._replace(nodes={id: self._with_past(node) for id, node in view.nodes.items()})
@@ -140,7 +140,7 @@ class ReplicaScheduler:
             await self._leaderships.look(view, self._node.clock.now_ns())
 
     def _left(self) -> dict[GroupId, tuple[NodeId, ...]]:
-        """Return the nodes that groups have left lately."""
+        """Return the nodes that groups have left recently."""
         since_ns = self._node.clock.now_ns() - LEFT_NS
         self._left_ns = {left: at_ns for left, at_ns in self._left_ns.items() if at_ns > since_ns}
         found: dict[GroupId, tuple[NodeId, ...]] = {}
@@ -149,7 +149,7 @@ class ReplicaScheduler:
         return found
 
     def _chosen(self) -> dict[GroupId, NodeId | None]:
-        """Return the leaders that an operator has chosen lately."""
+        """Return the leaders that an operator has chosen recently."""
         since_ms = self._node.clock.wall_ms() - CHOSEN_MS
         return {
             each.group: each.node for each in self._directory.catalog.rebalancing.chosen if each.since_ms > since_ms
@@ -191,7 +191,7 @@ class ReplicaScheduler:
     async def _set_state(self, node: NodeId, before: NodeState, state: NodeState) -> None:
         """Bring a node from the state `before` into the next one, if it still has that and this node still leads.
 
-        Safety: the command that admits a node also ends a drain. So it is never sent on, or sent again, to a leader
+        Safety: the command that admits a node also ends a drain. So it is never forwarded, or sent again, to a leader
         that may have admitted the node already.
         """
         deadline_ns = self._node.clock.now_ns() + STEP_TIMEOUT_MS * NS_PER_MS
@@ -237,8 +237,8 @@ class ReplicaScheduler:
 
     async def _begin(self, record: GroupRecord, move: Move) -> bool:
         """Place a group again; return whether that was done."""
-        # Safety: a group is placed anew only when it works. Who hosts it later begins without a configuration: there
-        # have to be others that have one.
+        # Safety: a group is placed again only when it works. A node that hosts it later begins without a configuration:
+        # there have to be others that have one.
         state = await self._look_at(record)
         if state is None:
             # The group may have lost its quorum. The other groups should not wait for it, now or in later rounds.
@@ -331,7 +331,7 @@ class ReplicaScheduler:
     # What is alive ----------------------------------------------------------------------------------
 
     def _note_live_nodes(self) -> None:
-        """Note which nodes answer. Nodes that this conductor has not checked yet count as alive."""
+        """Note which nodes answer. Nodes that this replica scheduler has not checked yet count as alive."""
         now_ns = self._node.clock.now_ns()
         for node in self._directory.nodes():
             if node == self._node.node or self._node.answers(node) or node not in self._seen_ns:
@@ -341,7 +341,8 @@ class ReplicaScheduler:
         return self._node.clock.now_ns() - self._seen_ns.get(node, 0) < ALIVE_GRACE_NS
 
     def _with_past(self, node: NodeView) -> NodeView:
-        """Return a node with `had_room` and `is_suspect`. One that this conductor has not checked yet has had room."""
+        """Return a node with `had_room` and `is_suspect`. One that this replica scheduler has not checked yet has had
+        room."""
         now_ns = self._node.clock.now_ns()
         if not node.is_full or node.id not in self._room_ns:
             self._room_ns[node.id] = now_ns

@@ -147,7 +147,7 @@ class Status:
         return f"group {group} has {lag} entries to apply" if is_behind else ""
 
     def urls_of(self, record: DatabaseRecord | None) -> tuple[str, ...]:
-        """Return the URLs of the nodes that have a database: its leader first, then who answers.
+        """Return the URLs of the nodes that have a database: its leader first, then the nodes that answer.
 
         Nothing where this node is one of them, or knows of no such database.
         """
@@ -214,7 +214,7 @@ class Status:
         return GroupStatus(record.group, database, leader, Term(0), Index(0), replicas, shard, size, load)
 
     def _shard_number(self, group: GroupId) -> int | None:
-        """Return the number of the part that a group serves, from 1 on."""
+        """Return the number of the shard that a group serves, from 1 on."""
         owner = self._directory.owner_of(group)
         return owner.parts.index(group) + 1 if owner is not None and group in owner.parts else None
 

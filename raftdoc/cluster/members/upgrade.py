@@ -1,11 +1,11 @@
-"""Brings the cluster to the level of this release, once every node runs it.
+"""Raises the cluster version to that of this release, once every node runs it.
 
     every node says what it runs              one that is older or silent is named, and nothing was done
     every node raises its format.json         from then on no older release opens the directory
-    the level is committed to the catalog     from then on what is new may be written
+    the version is committed to the catalog     from then on what is new may be written
 
 In this order no older node can meet anything that it does not know. Broken off anywhere, it is begun again from the
-start, on any node: a node that is ready stays so, and the cluster goes on at the old level until then.
+start, on any node: a node that is ready stays so, and the cluster continues at the old version until then.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class Upgrade:
         self._releases = releases
 
     async def finish(self, deadline_ns: int) -> UpgradeInfo:
-        """Raise the cluster's level to the highest that this node knows, unless it is there.
+        """Raise the cluster version to the highest that this node knows, unless it is there.
 
         Raises:
             NodeTooOld: a node runs an older release.
@@ -40,10 +40,10 @@ class Upgrade:
         return await self._raise_to(self._releases.own.level_max, await self._nodes(deadline_ns), deadline_ns)
 
     async def begin(self, deadline_ns: int) -> UpgradeInfo:
-        """Raise a new cluster's level to the highest that all of its nodes know.
+        """Raise the version of a new cluster to the highest that all of its nodes know.
 
         Raises:
-            NodeTooOld: an older node has appeared in the meantime; another try takes its level.
+            NodeTooOld: an older node has appeared in the meantime; another try takes its version.
             NodeUnreachable: a node has not been heard from, or could not get ready.
         """
         nodes = await self._nodes(deadline_ns)
@@ -74,7 +74,7 @@ class Upgrade:
         return {*self._directory.nodes(), *replica.core.configuration.members()}
 
     async def _check(self, nodes: Sequence[NodeId], level: int) -> None:
-        """Refuse if a node does not know the level; this check changes nothing."""
+        """Refuse if a node does not know the cluster version; this check changes nothing."""
         await self._releases.look(nodes)
         found = {node: self._releases.hindrance(node, level) for node in nodes}
         reasons = "; ".join(reason for reason in found.values() if reason is not None)

@@ -1,4 +1,4 @@
-"""What a cluster is asked to do by itself for the backups of a database."""
+"""The schedule and the status of the backups that a cluster takes of a database by itself."""
 
 from __future__ import annotations
 
@@ -12,23 +12,23 @@ SECOND_MS: Final = 1000
 DAY_MS: Final = 24 * 3600 * SECOND_MS
 STORES: Final = ("s3", "gs", "az")
 PLACES: Final = "a folder, or a URL that begins with one of " + ", ".join(f"{scheme}://" for scheme in STORES)
-"""What a place may be, as errors say it."""
+"""What a destination may be, as errors say it."""
 PLACE_CHARS_MAX: Final = 1000
 
 
 class Schedule(NamedTuple):
     every_ms: int = 10 * SECOND_MS
-    """How soon a change is in a file: so much can be lost."""
+    """How soon a change is in a file: the changes of this time can be lost."""
     base_ms: int = 7 * DAY_MS
     """How old a backup of all documents may become before the next one."""
     keep_ms: int = 30 * DAY_MS
-    """How far back one can go."""
+    """How far back a restore can go."""
     verify_ms: int = DAY_MS
     """How often the newest chain is read and compared."""
     drill_ms: int = 0
     """How often the newest backup is restored to a database that is then deleted; 0: never."""
     spares_earlier: bool = False
-    """Nobody has named `keep_ms` for this place, so backups that were there before the schedule began stay."""
+    """`keep_ms` was never set for this destination, so backups from before the schedule are kept."""
 
 
 class Status(NamedTuple):
@@ -37,24 +37,24 @@ class Status(NamedTuple):
     until_ms: int | None = None
     """The backups have all changes up to then. While nothing changes, the last one ends earlier."""
     verified_until_ms: int | None = None
-    """The same, of what was read and compared."""
+    """The same for the backups that were read and verified."""
     verified_ms: int | None = None
-    """When that was."""
+    """When they were verified."""
     drilled_ms: int | None = None
     """When a restore was tried last."""
     fault: str | None = None
     """Why something failed the last time."""
     verified_name: str | None = None
-    """The last backup that was verified. A place without it has other files, which nobody has verified."""
+    """The last backup that was verified. A destination without it has other files, which nobody has verified."""
     is_encrypted: bool | None = None
     """Whether a node with a key has had the schedule. From then on, no node writes its backups without one."""
 
 
 def check_place(destination: str, folder: PurePath | None) -> None:
-    """Refuse a place that the nodes must not write to. `folder` is the one for backups, if there is one.
+    """Refuse a destination that the nodes must not write to. `folder` is the one for backups, if there is one.
 
     Raises:
-        InvalidRequest: says which places there are.
+        InvalidRequest: says which destinations there are.
     """
     if len(destination) > PLACE_CHARS_MAX or not destination.isprintable():
         raise InvalidRequest(f"to must have at most {PLACE_CHARS_MAX} printable characters", pointer="/to")
@@ -74,7 +74,7 @@ def check_place(destination: str, folder: PurePath | None) -> None:
 
 
 def is_allowed(destination: str, folder: PurePath | None) -> bool:
-    """Return whether a node with this folder for backups, or with none, may write to a valid place."""
+    """Return whether a node with this folder for backups, or with none, may write to a valid destination."""
     return "://" in destination or (folder is not None and PurePosixPath(destination).is_relative_to(folder))
 
 
@@ -101,7 +101,7 @@ def fault_of_url(url: str) -> str | None:
     """Return why backups would not go where the URL of a store says. The URL is not quoted: it may have a secret."""
     bucket, _, prefix = url.partition("://")[2].partition("/")
     if "?" in url or "#" in url:
-        # The library would leave out the rest, and two places would be one.
+        # The library would leave out the rest, and two destinations would be one.
         return "the URL of a store cannot have ? or #: settings come from the environment"
     if ":" in bucket:
         # The library would leave out the port, and take the name of the server for that of a bucket.

@@ -38,7 +38,7 @@ class Restores:
         self._queries = queries
 
     async def note(self, request: Request, database: str, note: dict[str, object], above: Index | None) -> None:
-        """Say how far the restore of a database has come; nobody else may use it until it is renamed.
+        """Say how far the restore of a database has come; no other client may use it until it is renamed.
 
         With `above`, an empty database is prepared for the documents of an earlier one: see `commands.begin_restore`.
         A note that names another attempt than the request gives it the database: see `statemachine.fencing.fences`.
@@ -91,7 +91,7 @@ class Restores:
             return await self._queries.finish(steps, Budget(), request.deadline_ns)
 
     async def checksums_over_shards(self, request: Request, database: str) -> dict[str, str]:
-        """Return the checksums of all parts together: with the consistency `snapshot`, as of one moment."""
+        """Return the checksums of all shards together: with the consistency `snapshot`, from one point in time."""
         found = await self._snapshots.read_each(rpcs.CHECKSUMS, request, database)
         names = dict.fromkeys([name for each in found for name in each])
         return {name: added([each[name] for each in found if name in each]) for name in names}

@@ -1,4 +1,4 @@
-"""Schedules of backups: changed through the catalog, which also tells how far the backups have come."""
+"""Schedules of backups: changed through the catalog, which also says how far the backups have come."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ class BackupSchedules:
         await self._write(request, database, commands.set_backup(database, None), is_repeatable=False)
 
     async def note(self, schedule: BackupSchedule, status: dict[str, Any], deadline_ns: int) -> None:
-        """Let every node know how far the backups by a schedule have come.
+        """Record in the catalog how far the backups of a schedule have come.
 
         Raises:
             NotFound: there is another schedule now, or none.

@@ -48,8 +48,8 @@ class Catalog:
         options.
 
         Raises:
-            UnknownOption: `options` has another member than `shards`.
-            InvalidRequest: the number of parts is not possible.
+            UnknownOption: `options` has another member than `parts`.
+            InvalidRequest: the number of shards is not possible.
             Conflict: it is being dropped.
             LimitReached: the cluster has as many databases as it may, or a node would have too many groups.
         """
@@ -83,7 +83,7 @@ class Catalog:
         """
         catalog = self._directory.catalog
         if catalog.cluster_id is None:
-            # Its level is found first: see the steward.
+            # Its cluster version has to be found first: see the janitor.
             return "the cluster is still being created"
         members = self._views.view().members()
         voters = self._node.replicas[CATALOG_GROUP].core.configuration.members()
@@ -97,7 +97,7 @@ class Catalog:
     async def _placements(
         self, name: str, shard_count: int, deadline_ns: int
     ) -> list[tuple[tuple[NodeId, ...], NodeId]]:
-        """Return where each group of a new database belongs, and which node is to lead it: its home group first.
+        """Return where each group of a new database belongs, and which node is to lead it: its primary shard first.
 
         Raises:
             DeadlineExceeded: too few nodes could take it until then.
@@ -114,7 +114,7 @@ class Catalog:
         return choose_all(self._views.view(), self._replica_count, group_count)
 
     async def finish_opening(self, record: DatabaseRecord, deadline_ns: int) -> None:
-        """Tell the groups of a database with parts what they serve, then open it. Safe to repeat."""
+        """Tell the groups of a sharded database what they serve, then open it. Safe to repeat."""
         groups = [(record.group, None), *zip(record.parts, spans(len(record.parts)), strict=True)]
         writes = [self._router.write(group, commands.serve(span), deadline_ns, has_key=True) for group, span in groups]
         outcomes = await fan_out(writes)
@@ -190,7 +190,7 @@ class Catalog:
         return self._info(self._record(name))
 
     async def _until_open(self, request: Request, name: str) -> None:
-        """Complete the creation of a database with parts, if one is under way with this name."""
+        """Complete the creation of a sharded database, if one is under way with this name."""
         await self._router.catalog_barrier(request)
         known = self._directory.catalog.databases.get(name)
         if known is not None and known.state == "opening":
@@ -249,7 +249,7 @@ def checked_options(options: dict[str, Any]) -> dict[str, Any]:
 
     Raises:
         UnknownOption: there is no such option.
-        InvalidRequest: the number of parts is not possible.
+        InvalidRequest: the number of shards is not possible.
     """
     for name in options:
         if name != "parts":

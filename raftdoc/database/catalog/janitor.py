@@ -1,8 +1,8 @@
 """Background maintenance of the catalog: the entry of this node, and databases that are half made or half dropped.
 
-Every node sees that it is registered as it is now. The catalog's leader makes the cluster's first record, and
-finishes what a dead node left half done: databases that were created with parts, or dropped. The leader of a database
-removes what dropped collections left, makes its parts alike, and opens collections that nobody drops any more.
+Every node makes sure that it is registered as it is now. The catalog's leader makes the cluster's first record, and
+finishes what a dead node left half done: databases that were created with shards, or dropped. The leader of a database
+removes what dropped collections left, makes its shards alike, and opens collections that nobody drops any more.
 """
 
 from __future__ import annotations
@@ -37,10 +37,10 @@ STEP_TIMEOUT_MS = 5000
 BARRIER_TIMEOUT_MS = 1000
 SWEEP_DOCUMENTS = 256
 FOUNDING_MS_MAX = 5000
-"""How long a new cluster waits for the last of its first nodes before it takes requests at an older level."""
+"""How long a new cluster waits for the last of its first nodes before it takes requests at an older cluster version."""
 SWEEPS_PER_ROUND = 100
 CLOSED_MS_MAX = 5000
-"""How long somebody may take to have a collection closed in every part."""
+"""How long a drop may take to close a collection in every shard."""
 
 
 class Janitor:
@@ -142,7 +142,7 @@ class Janitor:
                 yield replica, replica.machine
 
     async def _finish_databases(self) -> None:
-        """Go on with what a leader before this one may have begun."""
+        """Continue with what a leader before this one may have begun."""
         for record in list(self._directory.catalog.databases.values()):
             if record.state == "closing":
                 with self._attempt("dropping the database", record.group):
@@ -152,7 +152,8 @@ class Janitor:
                     await self._catalog.finish_opening(record, self._deadline_ns())
 
     async def _begin_level(self) -> None:
-        """Raise a new cluster to the highest level that its first nodes know, if all of them were heard from."""
+        """Raise a new cluster to the highest cluster version that its first nodes know, if all of them were heard
+        from."""
         try:
             begun = await self._upgrade.begin(self._deadline_ns())
         except (NodeTooOld, NodeUnreachable) as error:
@@ -187,13 +188,13 @@ class Janitor:
                 raise NodeRemoved(f"node {peer} says: {refusal.detail}")
 
     async def _settle(self, replica: Replica, machine: DatabaseMachine) -> None:
-        """Finish a change of collections, or of the change log, that did not reach every part of a database."""
+        """Finish a change of collections, or of the change log, that did not reach every shard of a database."""
         owner = self._directory.owner_of(replica.group)
         if owner is None:
             return
         await self._primary.settle(owner, self._deadline_ns())
         if owner.group != replica.group and machine.unsettled():
-            # This part has lost the end of its log, and home does not know what it has lost with that.
+            # This shard has lost the end of its log, and the primary shard does not know what it has lost with that.
             await self._router.write(owner.group, commands.begin_epoch(0), self._deadline_ns(), has_key=True)
             await self._primary.settle(owner, self._deadline_ns())
 
@@ -219,7 +220,7 @@ class Janitor:
         self._check_registered(await self._write(self._registration()))
 
     async def _register_from_outside(self, replica: Replica) -> None:
-        """Have a leader of the catalog enter this node that does not speak to it: then it gets its vote back.
+        """Register this node with a leader of the catalog that does not contact it, so that it gets its vote back.
 
         The first release has left out founders that registered later than others.
         """
@@ -247,7 +248,7 @@ class Janitor:
             raise Fatal(f"the catalog refused to register this node: {code}")
 
     async def _write(self, command: bytes) -> str:
-        # Every command of the steward is idempotent, so it can be repeated if its outcome is unknown.
+        # Every command of the janitor is idempotent, so it can be repeated if its outcome is unknown.
         outcome = await self._router.write(CATALOG_GROUP, command, self._deadline_ns(), has_key=True)
         return outcome.code
 

@@ -1,8 +1,8 @@
-"""Renames a database, and makes sure that no node goes on serving it under its old name.
+"""Renames a database, and makes sure that no node continues serving it under its old name.
 
-Only the catalog has the names, and a group goes on without the catalog. A node that knows of a rename neither serves
-nor elects one that has missed it (`Node._has_old_name`). So the old name is out of use when, in each group, the leader
-knows, and those that do not know are too few to elect another one. A rename succeeds only then.
+Only the catalog has the names, and a group keeps working without the catalog. A node that knows of a rename neither
+serves nor elects one that has missed it (`Node._has_old_name`). So the old name is out of use when, in each group, the
+leader knows, and those that do not know are too few to elect another one. A rename succeeds only then.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""Who waits for which changes of a group, found by the change. Pure.
+"""An index of the feeds that wait in a group: it finds those that a change concerns. Pure.
 
-Feeds that tell the same are one interest: their filter is judged once. If it asks for a value, as `{"customer": "ada"}`
-does, the interest is looked up by that value; all others are asked about every change of their collection.
+Feeds with the same scope are one interest: their filter is evaluated once. If the filter asks for a value, as
+`{"customer": "ada"}` does, the interest is looked up by that value; all others are evaluated for every change of their
+collection.
 """
 
 from __future__ import annotations
@@ -21,11 +22,11 @@ from raftdoc.statemachine.changes.log import Change
 Waiter = TypeVar("Waiter", bound=Hashable)
 Names: TypeAlias = "dict[bytes, Interest[Any]]"
 PATHS_MAX: Final = 8
-"""Of one collection, by whose values interests are looked up; those of further paths are asked."""
+"""The paths of one collection that are indexed. Interests in further paths are evaluated for every change."""
 
 
 class Interest(Generic[Waiter]):
-    """Feeds that tell the same."""
+    """The waiting feeds that have the same scope."""
 
     __slots__ = ("byte_count", "events", "path", "scope", "value", "waiters")
 
@@ -39,17 +40,17 @@ class Interest(Generic[Waiter]):
 
     @property
     def is_full(self) -> bool:
-        """Whether there is more than is told at once."""
+        """Whether there are more events than one batch holds."""
         return self.byte_count >= BATCH_BYTES
 
     def take(self) -> tuple[Event, ...]:
-        """Return what was heard, and forget it."""
+        """Return the collected events, and forget them."""
         events = tuple(self.events)
         self.events, self.byte_count = [], 0
         return events
 
     def hear(self, change: Change, parsed: Parsed) -> bool:
-        """Take a change if the feeds tell of it; return whether they do."""
+        """Collect a change if it is in the scope; return whether it is."""
         try:
             operation = self.scope.operation_of(change, parsed)
         except QueryOverBudget:
@@ -88,12 +89,12 @@ class _Listeners:
                 del self.by_path[path]
 
     def of(self, change: Change, parsed: Parsed) -> Iterator[Interest[Any]]:
-        """Yield those that a change may mean something to."""
+        """Yield the interests that a change may concern."""
         yield from self.unindexed.values()
         if not self.by_path:
             return
         if change.old is None and change.operation != "insert":
-            # What was there before is not known: anybody may have been told of it.
+            # The old document is not known, so any feed may have reported it.
             for _, by_value in self.by_path.values():
                 yield from _all(by_value).values()
             return
@@ -114,7 +115,7 @@ def _all(by_value: dict[bytes, Names]) -> Names:
 
 
 class Parsed:
-    """Parses the documents of one change once for all who look at them."""
+    """Parses the documents of one change once for all interests."""
 
     __slots__ = ("_known",)
 
@@ -145,7 +146,7 @@ class Audience(Generic[Waiter]):
         interest.waiters[waiter] = None
 
     def discard(self, scope: Scope, waiter: Waiter) -> None:
-        """Forget a waiter, who may have been woken already."""
+        """Forget a waiter, which may have been woken already."""
         interest = self._interests.get(scope.name)
         if interest is not None and waiter in interest.waiters:
             del interest.waiters[waiter]
@@ -164,8 +165,8 @@ class Audience(Generic[Waiter]):
         return list(self._interests.values())
 
     def hear(self, change: Change, parsed: Parsed) -> list[Interest[Waiter]]:
-        """Tell a change to all interests that it concerns, and return them."""
-        # What has no collection concerns all of them.
+        """Offer a change to all interests that it concerns, and return them."""
+        # A change without a collection concerns all of them.
         listening: Iterable[_Listeners | None] = self._listeners.values()
         if change.collection:
             names = [change.collection, None]

@@ -1,6 +1,7 @@
-"""What comes next in a feed, read from the change log and the documents as of one moment. Pure, and done in steps.
+"""Reads the next batch of a feed from the change log and the documents of one state. Pure, and done in
+steps.
 
-Outside a snapshot these are the changes of the next entries. Within one, at a moment b: what changed in (a, b] at or
+Outside a snapshot these are the changes of the next entries. Within one, at position b: what changed in (a, b] at or
 below the watermark w and what was removed above it, then the documents in (w, w'] as of b; the feed is at (w', b) then.
 See rule 5 of the package.
 """
@@ -25,22 +26,23 @@ from raftdoc.statemachine.changes.retention import end_of
 from raftdoc.statemachine.outcome import StoredDocument
 
 BATCH_BYTES: Final = 256 * 1024
-"""Of documents, and of what is counted for an event without one: a batch ends with the entry that brings it there."""
+"""The size of a batch: its documents, and a fixed size for each event. It ends with the entry that reaches this."""
 EVENT_BYTES: Final = 256
 POSITION_BYTES: Final = 32
-"""Of each part in the token of each event."""
+"""The size of each shard's position in the token of each event."""
 LOOKED_AT_MAX: Final = 20_000
-"""Changes and documents that one batch goes over, told or not: so a feed that has little to tell says how far it is."""
+"""Changes and documents that one batch examines, reported or not: so a feed that has few events still advances its
+token."""
 LOOKED_AT_BYTES_MAX: Final = 16 * 1024 * 1024
 """The same for their bytes. A feed that cannot read one batch before its deadline never gets further."""
 AT_ONCE_MAX: Final = 64
-"""Those that are gone over on the loop; then a thread goes on."""
+"""The number that are examined on the event loop; then a thread continues."""
 SHARD_BYTES_MIN: Final = 16 * 1024
-"""Of a batch of one part: all parts together have one batch, or this for each."""
+"""The smallest batch of one shard. Above it, all shards share the size of one batch."""
 SNAPSHOTS_AT_ONCE: Final = 2
-"""How many groups tell their documents at the same time: a token names the last document of each of them."""
+"""How many groups report their documents at the same time: a token names the last document of each of them."""
 ABOVE_WATERMARK: Final = frozenset({"delete", "leave", "drop"})
-"""What a snapshot also tells above its watermark. A reader that went back to an older token has documents there."""
+"""What a snapshot also reports above its watermark. A reader that went back to an older token has documents there."""
 UNBOUNDED: Final = 1 << 62
 NOTHING: Final = Index(0)
 EVERYTHING: Final = Index(UNBOUNDED)
@@ -52,7 +54,7 @@ class Event(NamedTuple):
     operation: str
     """See `scope`; `ready`: the snapshot is over."""
     reached: Reached | Joint
-    """How far the feed is when its reader has this."""
+    """The position of the feed after this event."""
     collection: str = ""
     id: bytes = b""
     """JSON."""
@@ -80,13 +82,13 @@ class Batch(NamedTuple):
     reached: Reached | Joint
 
     def up_to(self, end: int) -> Batch:
-        """Return what of it does not lie behind a position."""
+        """Return the events up to a position."""
         if self.reached.position <= end:
             return self
         return Batch(tuple([event for event in self.events if event.reached.position <= end]), Reached(end))
 
     def behind(self, position: int) -> Batch:
-        """Return what of it lies behind a position."""
+        """Return the events after a position."""
         return Batch(tuple([event for event in self.events if event.reached.position > position]), self.reached)
 
     def pieces(self, piece_bytes: int) -> list[Batch]:
@@ -108,15 +110,15 @@ def divide_events(events: Sequence[Event], piece_bytes: int, *, event_bytes: int
 
 
 class FeedBatch(NamedTuple):
-    """What comes next in a feed, and which life of the database it is of."""
+    """The next batch of a feed, and the epoch of the database that it belongs to."""
 
     epoch: bytes
     batch: Batch
     aligned: Index = NOTHING
-    """Of a part, and if nothing follows the batch yet: it is like home was at this index. EVERYTHING: the feed ends
-    here with the batch."""
+    """For a shard with nothing after the batch: it has the collections that the primary shard had at this index.
+    EVERYTHING: the feed ends here with the batch."""
     missing: tuple[GroupId, ...] = ()
-    """Of a database with parts: the groups that have no leader now. Their changes come later."""
+    """Of a sharded database: the groups that have no leader now. Their changes come later."""
     ends: tuple[int, ...] = (0,)
     """The position at which the change log of each group ends now. 0: it is not known."""
 
@@ -128,7 +130,7 @@ class FeedBatch(NamedTuple):
 
 
 class Changes(Protocol):
-    """The change log as of one moment."""
+    """The change log of one state."""
 
     @property
     def applied_index(self) -> Index: ...
@@ -143,12 +145,12 @@ class Changes(Protocol):
 
 
 class Documents(Protocol):
-    """The documents as of the same moment."""
+    """The documents of the same state."""
 
     def after(
         self, start_key: tuple[str, bytes], collection: str | None
     ) -> Iterator[tuple[str, bytes, StoredDocument]]:
-        """Yield (collection, id key, document) behind a place, in this order; of one collection, or of all."""
+        """Yield (collection, id key, document) after a key, in this order; of one collection, or of all."""
         ...
 
 
@@ -165,7 +167,7 @@ def read_batch(
     """
     end = end_of(changes.applied_index)
     if start.position > end:
-        # This replica is behind: it tells nothing before it has come as far.
+        # This replica is behind: it reports nothing until it has caught up.
         yield Batch((), start)
         return
     position, watermark, changed_ms = start
@@ -278,7 +280,8 @@ class _Writer:
             self._add(event_of(change, operation, scope, watermark))
 
     def add_rename(self, change: Change, watermark: tuple[str, bytes]) -> tuple[str, bytes]:
-        """Tell a rename within a snapshot, in which documents come in the order of the names; return its new watermark.
+        """Report a rename within a snapshot, in which documents come in the order of the names; return its new
+        watermark.
 
         The reader has all documents of the collections before that of the watermark, and some of this one. If it
         went back to an older token, it may have any others too.
@@ -291,7 +294,7 @@ class _Writer:
         if self._scope.collection == old or (old < reached and new < reached):
             operation = "rename"
         elif new >= reached:
-            # The snapshot comes to them, or begins the collection anew. What had this name was dropped just before.
+            # The snapshot comes to them, or begins the collection again. What had this name was dropped just before.
             operation = "drop" if self._scope.collection is None else None
             watermark = (new, b"") if new == reached else watermark
         else:
@@ -314,7 +317,7 @@ class _Writer:
 
 
 def event_of(change: Change, operation: str, scope: Scope, watermark: tuple[str, bytes] | None = None) -> Event:
-    """Return what a feed tells of a change that it calls `operation`.
+    """Return the event for a change that the feed calls `operation`.
 
     A document that does not match any more is not shown: the filter may be that of what the reader may see.
     """

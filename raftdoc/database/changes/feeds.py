@@ -42,9 +42,9 @@ from raftdoc.statemachine.outcome import Outcome
 logger = logging.getLogger("raftdoc.database")
 
 MARK_MS: Final = 24 * 3600 * 1000
-"""So often a reader of the log says that it is there."""
+"""A reader of the change log marks it as used this often."""
 MARK_PAUSE_NS: Final = 3600 * NS_PER_S
-"""Between two marks of this node, whatever its clock says, and whatever became of the first."""
+"""The pause between two marks of this node, whatever its clock says, and whatever became of the first."""
 MARK_WAIT_S: Final = 10
 
 SILENT_MS_MAX: Final = 10_000
@@ -54,7 +54,7 @@ LOSS_CHECK_TIMEOUTS: Final = 3
 
 Since: TypeAlias = "Literal['now', 'start', 'documents'] | bytes | Reached"
 """Where a feed begins: with what changes from now on, with the oldest change that is kept, or with the documents as
-they are; else behind a token (see `token`), or where a node that follows several groups has come to in this one."""
+they are; else after a token (see `token`), or where a node that follows several groups has come to in this one."""
 
 
 def has_ended(reached: Reached, end: int) -> bool:
@@ -85,7 +85,7 @@ def redacted_batch(request: Request, database: str, feed_batch: FeedBatch) -> Fe
 
 
 def _ended(scope: Scope, reached: Reached | Joint) -> Batch:
-    """Return the last word of a feed that ends. Of several groups, the node that follows them says it."""
+    """Return the last event of a feed that ends. With several groups, the node that merges them makes it."""
     return Batch(() if scope.subject.shard_count else (Event("end", reached),), reached)
 
 
@@ -106,15 +106,16 @@ class Feeds:
         self._is_ending = False
 
     async def follow(self, request: Request, database: str, scope: Scope, since: Since, wait_ms: int) -> FeedBatch:
-        """Return what comes next in a feed: nothing, if nothing does within the time.
+        """Return what comes next in a feed: nothing, if nothing comes within the time.
 
         Raises:
-            Compacted: it is no longer kept, or does not tell what the reader may see of it.
-            DatabaseReplaced: the token is of another life of the database, or of changes that it has lost.
+            Compacted: it is no longer kept, or does not show what the reader may see of it.
+            DatabaseReplaced: the token is of another epoch of the database, or of changes that it has lost.
             InvalidCursor: it is of another feed.
             InvalidRequest: it is to end with a state of another database, or with one before that of its documents.
             NoLeader: nothing comes, and this node has lost the leader or stays behind: another may have what follows.
-            Unavailable: nothing comes, because the disk of this node is full, or the leader of a part does not hear it.
+            Unavailable: nothing comes, because the disk of this node is full, or the leader of a shard does not hear
+                it.
         """
         until_ns = min(self._now_ns() + wait_ms * NS_PER_MS, request.deadline_ns)
         if isinstance(since, bytes):
@@ -143,12 +144,12 @@ class Feeds:
             # The replica was behind: it has learnt in between that the end of the log was lost.
             raise DatabaseReplaced(REPLACED)
         if batch.events and reached.position < self._first_old(replica) and _is_limited(request, database, scope):
-            # Safety: without the old document, nobody knows whether the reader may learn of its change.
+            # Safety: without the old document, it is unknown whether the reader may learn of its change.
             first = Index(self._first_old(replica) >> REVISION_ORDINAL_BITS)
             detail = "it is not known which of the changes that follow you may see: begin again, without a token"
             raise Compacted(Index(reached.position >> REVISION_ORDINAL_BITS), first, detail)
         if end is not None and reached.watermark is not None and batch.reached.position > end:
-            # Documents are read as they are now: nobody has those of the end any more.
+            # Documents are read as they are now: their state at the end of the feed is gone.
             detail = (
                 "the documents are of a later state than until: read them without it, "
                 "and go on behind `ready` with the Raftdoc-Index of a later answer"
@@ -180,7 +181,7 @@ class Feeds:
         return ""
 
     def end(self) -> None:
-        """Have all who wait go on with nothing, now and from now on: this node stops."""
+        """Wake all waiting feeds with an empty batch, now and from now on: this node stops."""
         self._is_ending = True
         for tail in self._tails.values():
             tail.release()
@@ -188,14 +189,14 @@ class Feeds:
     # Where it begins ------------------------------------------------------------------------------
 
     def _epoch(self, replica: Replica) -> bytes:
-        """Return which life of the database the replica has now."""
+        """Return the present epoch of the database on this replica."""
         created_ms = self._created_ms.get(replica.group, 0)
         if not created_ms and (record := self._directory.owner_of(replica.group)) is not None:
             created_ms = self._created_ms[replica.group] = record.created_ms
         return epoch_of(replica.group, created_ms, database_machine(replica).revisions_above)
 
     async def _open(self, replica: Replica, token: bytes, scope: Scope, deadline_ns: int) -> tuple[bytes, Reached]:
-        """Return the life of the database, and how far the feed of a token is in it."""
+        """Return the epoch of the database, and how far the feed of a token is in it."""
         epoch = self._epoch(replica)
         try:
             return epoch, decode_token(token, epoch, scope.name)
@@ -229,7 +230,7 @@ class Feeds:
                 feed_batch = await tail.wait(scope, reached.position, left_ns / NS_PER_S)
                 if feed_batch is not None:
                     return Batch(feed_batch.events, self._dated(replica, feed_batch.reached))
-            # A large write sends all feeds here at once, and a feed over parts comes for each part.
+            # A large write sends all feeds here at once, and a feed over shards comes for each shard.
             await self._throttle.wait()
             batch = await self._read(replica, scope, reached, deadline_ns)
             if batch.events or self._now_ns() >= until_ns or self._is_ending:
@@ -275,7 +276,7 @@ class Feeds:
         if lack := self.lack_of(replica):
             is_led = replica.core.leader is not None and self._stays_behind(replica)
             is_alone = not any(map(self._node.answers, replica.core.configuration.voters))
-            # After NoLeader, a feed over parts would stay here, and wait for a part that goes on without this node.
+            # After NoLeader, a feed over shards would stay here, and wait for a shard that continues without this node.
             must_leave = is_led and is_alone and request.shard is not None and not request.is_forwarded
             raise (Unavailable if must_leave else NoLeader)(f"{lack}: ask another")
 
@@ -328,7 +329,7 @@ class Feeds:
         if view is None:
             # It was switched off just now.
             return Batch((), reached)
-        # Nothing was applied since the view was made: both are of one moment.
+        # Nothing was applied since the view was made: both are of one state.
         documents = None if reached.watermark is None else machine.reader()
         budget = Budget(on_loop=True)
         try:
@@ -354,8 +355,8 @@ class Feeds:
     async def _change_log(self, replica: Replica, scope: Scope, deadline_ns: int) -> ChangeLog:
         """Return how the change log is now, with all that the feed needs.
 
-        It is switched on where it is off, with old documents for a feed that has a filter; and once a day it is told
-        that somebody reads it.
+        It is switched on where it is off, with old documents for a feed that has a filter; and once a day it is marked
+        as used.
         """
         while True:
             log = database_machine(replica).change_log
@@ -375,9 +376,9 @@ class Feeds:
         return end_of(replica.machine.applied_index) if log is None or log.first_old is None else log.first_old
 
     def _mark(self, replica: Replica, log: ChangeLog) -> None:
-        """Say in the log that somebody reads it, where that was not said for a day: else it goes off some time.
+        """Mark the change log as used, if that was not done for a day: else it is switched off in the end.
 
-        That is by the clock, as the log goes off: where nobody writes, log time stands still.
+        Both go by the wall clock, because log time stands still in an idle group.
         """
         group, now_ns = replica.group, self._now_ns()
         if self._node.clock.wall_ms() - log.read_ms < MARK_MS or group in self._marks:

@@ -1,12 +1,15 @@
-"""Makes one feed of those of home and of all parts. Pure.
+"""Merges the feeds of the primary shard and of all other shards into one. Pure.
 
-Each group tells its changes in their order. Between groups there is one rule: home decides about collections, and a
-part follows a moment later. Its log notes that (`align`), with the index of home as of which it was made like home.
+Each group reports its changes in their order. Between groups there is one rule: the primary shard decides about
+collections, and a shard follows a little later. The shard's log notes that (`align`), with the index of the primary
+shard that it has followed. So the order is:
 
-    what a part has before it follows home   comes before   `drop` of home   comes before   what it has after that
+    1. the changes of a shard before it follows
+    2. the `drop` of the primary shard
+    3. the changes of the shard after it has followed
 
-So a `drop` waits until every part has told what it had of the collection, and what a part has in the next collection of
-that name waits for the `drop`. Everything else comes as soon as it is known, the oldest first.
+So a `drop` waits until every shard has reported its changes of the collection, and a shard's changes of the next
+collection of that name wait for the `drop`. Everything else comes as soon as it is known, the oldest first.
 """
 
 from __future__ import annotations
@@ -22,11 +25,11 @@ from raftdoc.ids import REVISION_ORDINAL_BITS, Index
 from raftdoc.statemachine.changes.retention import end_of
 
 ALIGN = "align"
-"""The operation by which a part says that it follows home. Readers are not told."""
+"""The operation by which a shard says that it follows the primary shard. Readers do not see it."""
 
 
 class _Group:
-    """What one group has told, and how much of that is in the joint feed."""
+    """The batch of one group, and how much of it is in the merged feed."""
 
     __slots__ = ("aligned", "end", "events", "place")
 
@@ -38,20 +41,21 @@ class _Group:
 
     @property
     def reported_before(self) -> int:
-        """The position before which nothing is left to tell."""
+        """The position before which nothing is left to report."""
         return self.events[0].reached.position - 1 if self.events else self.end.position
 
     def follows(self, index: Index) -> bool:
-        """Return whether a part has told everything that it had before it was like home at an index."""
+        """Return whether a shard has reported everything that it had before it followed the primary shard to an
+        index."""
         if not self.events:
             return self.aligned >= index
         return self.events[0].operation == ALIGN and self.events[0].revision >= index
 
 
 def put_off(reached: Sequence[Reached]) -> frozenset[int]:
-    """Return the groups whose documents have to wait until others have told theirs."""
+    """Return the groups whose documents have to wait until others have reported theirs."""
     left = [number for number, each in enumerate(reached) if each.watermark is not None]
-    # Those that have begun go on.
+    # Those that have begun continue.
     left.sort(key=lambda number: reached[number].watermark == BEGINNING)
     return frozenset(left[SNAPSHOTS_AT_ONCE:])
 
@@ -61,13 +65,14 @@ class Joined(NamedTuple):
     reached: tuple[Reached, ...]
     """How far the feed is in each group."""
     is_waiting: bool
-    """Something was told by a group, and waits for another one."""
+    """An event of one group waits for another group."""
 
 
 def join(first_hashes: Sequence[int | None], starts: Sequence[Reached], feed_batches: Sequence[FeedBatch]) -> Joined:
-    """Return what comes next in the feed over home and all parts, in this order; `starts` is how far it was.
+    """Return what comes next in the feed over the primary shard and all shards, in this order; `starts` is how far it
+    was.
 
-    `feed_batches` is what each group has behind that.
+    `feed_batches` is what each group has after that.
     """
     groups = list(map(_Group, first_hashes, feed_batches))
     primary, *shards = groups
@@ -113,7 +118,7 @@ def join(first_hashes: Sequence[int | None], starts: Sequence[Reached], feed_bat
         assert isinstance(event.reached, Reached)
         reached[number] = event.reached
         now = joint(number)
-        # Home alone tells of a drop, and the last group that is through with its documents says `ready`.
+        # The primary shard alone reports a drop, and the last group that is through with its documents says `ready`.
         is_for_primary = event.operation == "drop" and groups[number] is not primary
         if event.operation != ALIGN and not is_for_primary and (event.operation != "ready" or now.watermark is None):
             events.append(event._replace(reached=now))

@@ -1,10 +1,10 @@
-"""What a feed tells of, and what a change is called in it. Pure.
+"""The scope of a feed: which changes it reports, and what it calls them. Pure.
 
     without a filter    insert, update, replace, delete, as they were done; drop, rename
     with one            beside those, `enter`: a change made the document match; `leave`: it matches no longer
 
-Whether a document matched before is told by the old one, which the change log keeps from the first feed with a filter
-on. Where an older record lacks it, a feed says `leave` or `delete` also of what may never have matched.
+Whether a document matched before is decided by the old version, which the change log keeps from the first feed with a
+filter on. Where an older record lacks it, a feed says `leave` or `delete` also of what may never have matched.
 """
 
 from __future__ import annotations
@@ -30,37 +30,37 @@ SCOPE_BYTES: Final = 8
 Parse: TypeAlias = Callable[[bytes], Any]
 WRITES: Final = frozenset({"insert", "update", "replace", "delete"})
 SCHEMA_CHANGES: Final = {"drop_collection": "drop", "rename_collection": "rename"}
-"""What feeds call changes of whole collections. They tell no others."""
+"""What feeds call changes of whole collections. Feeds report no other changes of collections."""
 
 
 class Subject(NamedTuple):
-    """What a feed was asked for: plain values, which travel to the node that has the data."""
+    """The parameters of a feed, as plain values that travel to the node that has the data."""
 
     collection: str | None = None
     """None: all collections of the database."""
     filter: JsonValue = None
     """As it was sent; None: every document."""
     with_old: bool = False
-    """Whether it tells what documents were before, where that is kept."""
+    """Whether events carry the old document, where that is kept."""
     shard_count: int = 0
-    """For one group of a database with so many parts: it also tells where the part became like home. 0: one group has
-    everything."""
+    """For one group of a database with so many shards: the feed also reports where the shard followed the primary
+    shard. 0: one group has everything."""
     until: tuple[tuple[GroupId, Index], ...] = ()
-    """The state with which the feed ends: the indexes of an answer. None: it goes on."""
+    """The state with which the feed ends: the indexes of an answer. None: it continues."""
     is_put_off: bool = False
     """The documents of this group come later, after those of others."""
 
 
 class Scope:
-    """What a feed tells of. `name` is the same for feeds that tell the same."""
+    """Which changes a feed reports. `name` is the same for feeds with the same scope."""
 
     __slots__ = ("_values", "collection", "filter", "name", "needs_old", "subject")
 
     def __init__(self, subject: Subject) -> None:
-        """Read what a feed was asked for.
+        """Parse the parameters of a feed.
 
         Raises:
-            InvalidQuery: the filter is not valid, or needs more than one document to be judged.
+            InvalidQuery: the filter is not valid, or needs more than one document to be evaluated.
         """
         self.subject = subject
         self.collection = subject.collection
@@ -94,15 +94,15 @@ class Scope:
         return self._values
 
     def end(self, group: GroupId) -> int | None:
-        """Return the position in a group with which the feed ends. None: it goes on."""
+        """Return the position in a group with which the feed ends. None: it continues."""
         return next((end_of(index) for its_group, index in self.subject.until if its_group == group), None)
 
     def has(self, collection: str) -> bool:
-        """Return whether the feed may tell changes of a collection; "": of all collections of a part."""
+        """Return whether the feed may report changes of a collection; "": of all collections of a shard."""
         return self.collection is None or self.collection == collection or not collection
 
     def hears(self, change: Change) -> bool:
-        """Return whether the feed may tell a change: a rename is also told to those who follow the new name."""
+        """Return whether the feed may report a change: a rename is also reported to the feeds of the new name."""
         return self.has(change.collection) or (self.collection is not None and change.is_of(self.collection))
 
     def means(self, document: bytes, parse: Parse = orjson.loads) -> bool:
@@ -114,7 +114,7 @@ class Scope:
         return self.filter is None or self.filter.judge(parse(document))[0]
 
     def operation_of(self, change: Change, parse: Parse = orjson.loads) -> str | None:
-        """Return what the feed calls a change of one of its collections. None: the feed does not tell it.
+        """Return what the feed calls a change of one of its collections. None: the feed does not report it.
 
         Raises:
             QueryOverBudget: see `means`.

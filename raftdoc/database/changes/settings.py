@@ -1,6 +1,6 @@
-"""The settings of a database's change log, for those who run it: shown and changed by its name.
+"""The settings of a database's change log: shown and changed by the name of the database.
 
-In a database with parts, each group has a log. Home remembers the key of a change, and the parts do as home.
+In a sharded database, each group has a log. The primary shard remembers the key of a change, and the shards follow it.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from raftdoc.statemachine.commands import ChangesAction
 from raftdoc.statemachine.outcome import ChangesInfo, Outcome
 
 PATIENCE_NS: Final = NS_PER_S
-"""For a group that has no leader: what the catalog knows of the database is told all the same."""
+"""How long to wait for a group without a leader. Then the response has only what the catalog knows."""
 
 
 class ChangeSettings:
@@ -48,7 +48,7 @@ class ChangeSettings:
         """Return the settings as they are; None: the group of the database does not answer now."""
         if self._directory.level < CALLS_SINCE:
             return ChangesInfo(is_on=False)
-        # What the answer says of the state that it is of is the catalog's.
+        # A copy: the response is to name the state of the catalog, not that of this group.
         subrequest = replace(request, deadline_ns=min(request.deadline_ns, self._reads.now_ns() + PATIENCE_NS))
         try:
             info = await self._dispatcher.do(CHANGES, subrequest, database)
@@ -91,7 +91,7 @@ class ChangeSettings:
         try:
             await self._primary.settle(record, request.deadline_ns)
         except RaftdocError as error:
-            # Not `applied`: the caller would rely on changes that a part does not keep yet.
+            # Not `applied`: the caller would rely on changes that a shard does not keep yet.
             error.outcome = "unknown"
             error.detail += "; some parts may not do so yet: send the same request again"
             raise

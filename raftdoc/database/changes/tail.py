@@ -1,8 +1,8 @@
 """The end of a group's change log, where feeds wait: new entries are read once, and wake the feeds that they concern.
 
-One who waits is a future and the position up to which he was told; what comes is handed over as one batch that all who
-wait for the same share. Nothing is kept for anybody who is not there. The last few changes are, for all: a feed that
-comes back a moment after them need not read the log by itself.
+A waiter is a future and the position of its feed. All waiters with the same scope share one batch. Nothing is queued
+for a feed that does not wait. Only the last few changes are kept, for all: a feed that comes back shortly after them
+need not read the log by itself.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ from raftdoc.wire.messages import CommitsAwaited
 REST_S: Final = 0.005
 """Pause after reading entries: in a busy group, several entries are then read together."""
 PATIENCE_NS: Final = NS_PER_S
-"""For the next entry: then it is seen whether somebody still waits for it."""
+"""How long to wait for the next entry, before checking whether a feed still waits."""
 AWAITED_MS: Final = 3000
-"""How long a leader is asked to tell of its commits at once. The question is repeated before that ends."""
+"""How long a leader is asked to report its commits at once. The request is repeated before that ends."""
 FOREVER_NS: Final = 1 << 62
 ALARM_S: Final = 0.05
 """Waits that end within this time of each other end together, so that one timer is enough for them."""
@@ -53,7 +53,7 @@ class Waiter:
 
 
 class Recent:
-    """The last changes that were read: all behind `after`."""
+    """The last changes that were read: all changes after `after`."""
 
     def __init__(self) -> None:
         self.after = 0
@@ -74,7 +74,7 @@ class Recent:
             self.after = oldest.position
 
     def told(self, scope: Scope, start: int) -> tuple[Event, ...]:
-        """Return what a feed that was told up to `start` has missed.
+        """Return what a feed at position `start` has missed.
 
         Raises:
             QueryOverBudget: its filter takes too many tests.
@@ -89,7 +89,7 @@ class Recent:
 
 
 class Tail:
-    """Of one replica."""
+    """The end of the change log of one replica."""
 
     def __init__(self, node: Node, replica: Replica, queries: Queries) -> None:
         self._node = node
@@ -97,19 +97,19 @@ class Tail:
         self._loop = asyncio.get_running_loop()
         self.replica = replica
         self.position = 0
-        """Up to which changes were read, or are being read."""
+        """The position up to which changes were read, or are being read."""
         self._delivered = 0
-        """Up to which all who wait were told."""
+        """The position up to which all waiters have got their events."""
         self._recent = Recent()
         self._audience: Audience[Waiter] = Audience()
         self._is_reading = False
-        """The audience is looked through, maybe by a thread: who comes and goes has to wait."""
+        """The audience is being searched, maybe by a thread: waiters that come or go are queued."""
         self._coming: list[Waiter] = []
         self._going: list[Waiter] = []
         self._alarms: dict[int, dict[Waiter, None]] = {}
-        """By the number of the moment at which they ring."""
+        """The timers, by the number of their time slot."""
         self._notified: tuple[NodeId | None, int] = None, 0
-        """Which leader was asked to tell of its commits at once, and until when that is good."""
+        """Which leader was asked to report its commits at once, and until when that is good."""
         self._task: asyncio.Task[None] | None = None
         self._changed_ms: dict[int, int] = {}
         """By the positions that were asked for last. Thousands of feeds can be at the same one."""
@@ -125,7 +125,7 @@ class Tail:
         return time_ms
 
     def is_before(self, position: int) -> bool:
-        """Return whether all changes behind a position are known here, or still to be read."""
+        """Return whether all changes after a position are known here, or still to be read."""
         if self._task is None:
             return position >= end_of(self.replica.machine.applied_index)
         return position >= (self.position if self._is_reading else self._recent.after)
@@ -163,7 +163,7 @@ class Tail:
             self._leave(waiter)
 
     def release(self) -> None:
-        """Have all who wait go on with nothing."""
+        """Wake all waiters with an empty batch."""
         for interest in self._audience.interests():
             for waiter in interest.waiters:
                 self._expire(waiter)
@@ -196,7 +196,7 @@ class Tail:
             self._audience.discard(waiter.scope, waiter)
 
     async def _follow(self) -> None:
-        """Read what is applied as long as somebody waits."""
+        """Read what is applied as long as a feed waits."""
         while self._audience:
             if not self._node.hosts(self.replica):
                 raise NotHosted(self.replica.group, ())
@@ -205,15 +205,15 @@ class Tail:
             try:
                 await self._node.wait_applied(self.replica, following, self._node.clock.now_ns() + PATIENCE_NS)
             except DeadlineExceeded:
-                # Maybe nobody waits any more.
+                # Maybe no feed waits any more.
                 continue
             await self._read()
             await asyncio.sleep(REST_S)
-        # At once, not when the loop comes to `_ended`: who comes in between would wait for a task that is over.
+        # At once, not when the loop comes to `_ended`: a feed that comes in between would wait for a task that is over.
         self._task = None
 
     def _ask_for_commits(self) -> None:
-        """Have the leader tell this node of its commits at once: else that takes until its next heartbeat."""
+        """Have the leader notify this node of its commits at once: else that takes until its next heartbeat."""
         leader, now_ns = self.replica.core.leader, self._node.clock.now_ns()
         notified, until_ns = self._notified
         if leader in (None, self._node.node) or (leader == notified and now_ns + PATIENCE_NS < until_ns):
@@ -265,7 +265,7 @@ class Tail:
         self._settle()
 
     def _wake(self, interests: list[Interest[Waiter]], reached: Reached | None, after: int = 0) -> None:
-        """Hand over what was heard; without `reached` the feeds have to read it by themselves."""
+        """Hand over the collected events; without `reached` the feeds have to read it by themselves."""
         for interest in interests:
             is_full, events = interest.is_full, interest.take()
             batch = None if reached is None or is_full else Batch(events, reached)
@@ -281,7 +281,7 @@ class Tail:
                 waiter.future.set_result(its_batch)
 
     def _settle(self) -> None:
-        """Let in who came, and out who went, while the audience was looked through."""
+        """Add and remove the waiters that came and went while the audience was searched."""
         coming, self._coming = self._coming, []
         for waiter in coming:
             self._audience.add(waiter.scope, waiter)

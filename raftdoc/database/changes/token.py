@@ -1,10 +1,10 @@
-"""How far a feed is, and the bytes that say so. Pure.
+"""Resume tokens: the position of a feed, and its encoding. Pure.
 
-    msgpack [form, incarnation, scope, [[first place, position, watermark or nil, log time or nil], ...]]
+    msgpack [form, incarnation, scope, [[first hash, position, watermark or nil, log time or nil], ...]]
 
-The bytes name no node and no group. There is a position for each range of places (see `document.shard_hash`): a
-database of one group has one range, from place 0. One with parts has one for each part, after that of home, whose place
-is nil. A client gets them encrypted, behind a digest of what it may read: see `Holder`.
+The bytes name no node and no group. There is a position for each range of hashes (see `document.shard_hash`): a
+database of one group has one range, from hash 0. A sharded one has one for each shard, after that of the primary
+shard, whose hash is nil. A client gets them encrypted, behind a digest of what it may read: see `Holder`.
 """
 
 from __future__ import annotations
@@ -34,31 +34,32 @@ REPLACED: Final = (
 
 
 class Reached(NamedTuple):
-    """How far a feed is: all changes up to `position` were told."""
+    """The position of a feed: all changes up to `position` were reported."""
 
     position: int
     watermark: tuple[str, bytes] | None = None
-    """Of a snapshot that is under way: (collection, id key) up to which documents were told. None: it is over."""
+    """During a snapshot: (collection, id key) up to which documents were reported. None: it is over."""
     changed_ms: int | None = None
-    """The log time of the last change up to `position`, told or not. It tells that change from one that got its
-    position after the end of the log was lost. 0: there is no such change. None: it is not known."""
+    """The log time of the last change up to `position`, reported or not. It distinguishes that change from one that got
+    its position after the end of the log was lost. 0: there is no such change. None: it is not known."""
 
 
 class Joint(NamedTuple):
-    """How far a feed over several groups is."""
+    """The position of a feed over several groups."""
 
     position: int
-    """That of an event in its own group."""
+    """The position of an event in its own group."""
     watermark: tuple[str, bytes] | None
     """Not None: some group is still within the snapshot."""
     place: int | None
-    """The first place of the group of the event. None: it is home."""
+    """The first hash of the group of the event. None: it is the primary shard."""
     groups: tuple[Reached, ...]
-    """Of home, then of each part."""
+    """The position in the primary shard, then in each shard."""
 
 
 class Holder(NamedTuple):
-    """Who can use a token: readers of one database whose grants have the same filter, over HTTP or with a driver."""
+    """The readers that can use a token: readers of one database whose grants have the same filter, over HTTP or with a
+    driver."""
 
     database: str
     row_filter_digest: bytes
@@ -80,7 +81,7 @@ class Holder(NamedTuple):
             AccessDenied: it was given under another filter.
         """
         opened = key.open(("$changes", self.database), text)
-        # Safety: no event tells which documents the reader has gained or lost, and clients reconnect by themselves.
+        # Safety: no event says which documents the reader has gained or lost, and clients reconnect by themselves.
         if opened[:ROW_FILTER_BYTES] != self.row_filter_digest:
             raise AccessDenied("what you may read has changed since the token was given: begin again, without a token")
         return opened[ROW_FILTER_BYTES:]
@@ -93,7 +94,7 @@ BEGINNING: Final = "", b""
 def encode_token(incarnation: bytes, scope: bytes, reached: Reached | Joint) -> bytes:
     """Return the bytes of a token.
 
-    `incarnation` names one life of a database: see `epoch_of`. `scope` says what the feed tells of: it only counts
+    `incarnation` names one epoch of a database: see `epoch_of`. `scope` says what the feed covers: it only counts
     within a snapshot, where a feed of other documents would miss some.
     """
     if reached.watermark is None:
@@ -110,35 +111,37 @@ def encode_token(incarnation: bytes, scope: bytes, reached: Reached | Joint) -> 
 
 @lru_cache(maxsize=1024)
 def _range(first_hash: int | None, reached: Reached) -> bytes:
-    """Return what a token says of one range. Of many parts, from event to event only one moves."""
+    """Return what a token says of one range. Of many shards, from event to event only one moves."""
     encoded: bytes = msgpack.packb((first_hash, *reached))
     return encoded
 
 
 @cache
 def _first_hashes(group_count: int) -> tuple[int | None, ...]:
-    """Return the first place of each group: of home, then of the parts."""
+    """Return the first hash of each group: of the primary shard, then of the shards."""
     return None, *[span.lo for span in spans(group_count - 1)]
 
 
 @lru_cache(maxsize=1024)
 def epoch_of(group: GroupId, created_ms: int, revisions_above: int = 0) -> bytes:
-    """Return what tells a database from an earlier one of its name, and from itself before it lost the end of its log.
+    """Return the epoch, which distinguishes a database from an earlier one of its name, and from itself before it lost
+    the end of its log.
 
-    `group` is home, or a part. `revisions_above` is that of its state.
+    `group` is the primary shard, or a shard. `revisions_above` is that of its state.
     """
     database = hashlib.sha256(f"{group}:{created_ms}".encode()).digest()[:EPOCH_BYTES]
     return database + (revisions_above.to_bytes(EPOCH_BYTES, "big") if revisions_above else b"")
 
 
 def joint_epoch_of(group: GroupId, created_ms: int, epochs: Iterable[bytes]) -> bytes:
-    """Return the same of a database with parts. `group` is home; `epochs` are those of all groups."""
+    """Return the same of a sharded database. `group` is the primary shard; `epochs` are those of all groups."""
     above = [epoch[EPOCH_BYTES:] or NOTHING_LOST for epoch in epochs]
     return epoch_of(group, created_ms) + (b"".join(above) if any(map(any, above)) else b"")
 
 
 def is_in_epoch(joint: bytes, number: int, epoch: bytes) -> bool:
-    """Return whether a group, by its number, has the life that a joint one says. One that is not known may have it."""
+    """Return whether a group, by its number, has the epoch that a joint epoch names. A group whose epoch is not known
+    may have it."""
     begin = EPOCH_BYTES * (number + 1)
     return not epoch or (epoch[EPOCH_BYTES:] or NOTHING_LOST) == (joint[begin:][:EPOCH_BYTES] or NOTHING_LOST)
 
@@ -152,9 +155,9 @@ def decode_token(token: bytes, incarnation: bytes, scope: bytes) -> Reached:
 
 
 def decode_joint(token: bytes, incarnation: bytes, scope: bytes, shard_count: int) -> tuple[bytes, tuple[Reached, ...]]:
-    """Return the life that a token is of, and how far its feed was in home, and in each part.
+    """Return the epoch that a token is of, and how far its feed was in the primary shard, and in each shard.
 
-    `incarnation` is the first part of the life: the groups know the rest.
+    `incarnation` is the first part of the epoch: the groups know the rest.
 
     Raises:
         InvalidCursor: it is of another feed, or of a form that this release does not know.

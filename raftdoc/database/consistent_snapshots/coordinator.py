@@ -1,4 +1,4 @@
-"""Takes cuts: the node that leads home goes through the steps, and others ask it."""
+"""Takes consistent snapshots: the leader of the primary shard runs the steps, and other nodes ask it by RPC."""
 
 from __future__ import annotations
 
@@ -31,25 +31,26 @@ Begin: TypeAlias = Callable[[Coroutine[Any, Any, None]], None]
 """Begins work that nobody waits for."""
 
 HOLD_MS: Final = 250
-"""How long writes may be held for a cut."""
+"""How long writes may be held for a snapshot."""
 HOLD_MS_MAX: Final = 1000
 """It doubles with each try that fails, up to this: nodes may have too much to do."""
 PAUSE_S: Final = 0.1
-"""Between two cuts of a database, so that writes and transactions get on. It doubles with each try that fails."""
+"""The pause between two snapshots of a database, so that writes and transactions make progress. It doubles with each
+try that fails."""
 PAUSE_S_MAX: Final = 1.0
 SHARED_MAX: Final = 32
-"""The number of requests that share a cut: each has a state of its own in every group."""
+"""The number of requests that share a snapshot: each has a state of its own in every group."""
 LET_GO_MS: Final = 1000
 TRY_MS_MAX: Final = round(PAUSE_S_MAX * 1000) + 2 * HOLD_MS_MAX
 """A try has a pause, a look for the leaders, and a hold."""
 
 
 class _Unsettled(Exception):
-    """A cut was taken while the parts had different collections."""
+    """A snapshot was taken while the shards had different collections."""
 
 
 class _Waiter:
-    """A request that waits for a cut."""
+    """A request that waits for a snapshot."""
 
     __slots__ = ("deadline_ns", "snapshot")
 
@@ -59,16 +60,16 @@ class _Waiter:
 
 
 class _Line:
-    """Those who wait for a cut of one database, the first one first."""
+    """The requests that wait for a snapshot of one database, the oldest first."""
 
     def __init__(self) -> None:
         self.trying: asyncio.Task[RaftdocError | None] | None = None
         """The newest try. It is cancelled when no request waits."""
         self.waiting: list[_Waiter] = []
         self.free_ns = 0
-        """When the next cut may begin."""
+        """When the next snapshot may begin."""
         self.failed_count = 0
-        """Since the last cut, as far as pauses grow by it."""
+        """The failed tries since the last snapshot. Pauses grow with them."""
         self.reason = "others were waiting"
         """Why the last try failed."""
 
@@ -86,16 +87,16 @@ class SnapshotCoordinator:
         self._lines: dict[GroupId, _Line] = {}
         self._count = 0
         self.taken_count = 0
-        """The number of cuts that this node has taken."""
+        """The number of snapshots that this node has taken."""
         self.pins = Pins(node)
         self.holds = Holds(node, self.pins)
 
     async def take(self, request: Request, database: str) -> ConsistentSnapshot:
-        """Return a moment that lies between this call and its answer. Its states are kept until the request's deadline,
-        at most for a minute; `let_go` forgets them sooner.
+        """Return a snapshot of a point in time between this call and its answer. Its states are kept until the
+        request's deadline, at most for a minute; `let_go` forgets them sooner.
 
         Raises:
-            DeadlineExceeded: a group has no leader, or holds a transaction whose end nobody can tell.
+            DeadlineExceeded: a group has no leader, or holds a transaction whose outcome cannot be found out.
             NotFound: there is no such database.
         """
         attempt = 0
@@ -108,10 +109,10 @@ class SnapshotCoordinator:
             attempt += 1
 
     async def read(self, request: Request, database: str, act: Callable[[Request], Awaitable[T]]) -> T:
-        """Return the result of reads as of one moment over all groups. If its states are lost, all is read again.
+        """Return the result of reads from one point in time over all groups. If its states are lost, all is read again.
 
-        `act` gets the request with its cut: `do_at(cut.node_of(group), group, ...)` brings a read to the right node,
-        and `pins.reading` gives the state out there.
+        `act` gets the request with its snapshot: `do_at(snapshot.node_of(group), group, ...)` brings a read to the
+        right node, and `pins.reading` gives the state out there.
 
         Raises: see `take`, and whatever `act` raises.
         """
@@ -138,10 +139,12 @@ class SnapshotCoordinator:
             attempt += 1
 
     async def read_each(self, kind: Kind[Result], request: Request, database: str, *arguments: Any) -> list[Result]:
-        """Return what home has, and then each part: with the consistency `snapshot`, as of one moment.
+        """Return what the primary shard has, and then each shard: with the consistency `snapshot`, from one point in
+        time.
 
-        At that moment every part has the collections of home. Else there would be documents of a collection that home
-        has dropped already, and a feed that ended there would tell more of them behind the drop.
+        At that moment every shard has the collections of the primary shard. Else there would be documents of a
+        collection that the primary shard has dropped already, and a feed that ended there would report more of them
+        after the drop.
         """
         if request.consistency != "snapshot":
             record = await self._placements.record(database, deadline_ns=request.deadline_ns)
@@ -158,13 +161,14 @@ class SnapshotCoordinator:
         return await self.read(request, database, act)
 
     async def check_settled(self, request: Request, database: str) -> None:
-        """Make sure that every part has the collections of home, as of the cut that `read` has given to a request.
+        """Make sure that every shard has the collections of the primary shard, as of the snapshot that `read` has given
+        to a request.
 
-        If one has not, this ends the act, and `read` does it again with another cut.
+        If one has not, this ends the act, and `read` does it again with another snapshot.
         """
         assert request.snapshot is not None, database
         primary = request.snapshot.pinned[0]
-        # A copy of the request: the answer does not depend on the documents of home.
+        # A copy of the request: the answer does not depend on the documents of the primary shard.
         if not await self._dispatcher.do_at(primary.node, primary.group, rpcs.IS_SETTLED, replace(request), database):
             raise _Unsettled
 
@@ -173,7 +177,7 @@ class SnapshotCoordinator:
         pinned = {each.node: each for each in snapshot.pinned}
         self._begin(self._let_go(request, database, pinned.values(), snapshot.pin.snapshot, snapshot.pin.ticket))
 
-    # The node that leads home -----------------------------------------------------------------------
+    # The leader of the primary shard -------------------------------------------------------------
 
     async def take_here(self, request: Request, database: str) -> ConsistentSnapshot:
         primary = request.shard
@@ -205,7 +209,7 @@ class SnapshotCoordinator:
         """Do a try in the name of a request, also beyond the end of this request. Return the error that it gets.
 
         After an outage, the first request in the line is always about to expire. If each try ended with it, steady
-        readers would never get a cut again.
+        readers would never get a snapshot again.
         """
         subrequest = replace(request, deadline_ns=request.deadline_ns + TRY_MS_MAX * NS_PER_MS, cancellation=None)
         try:
@@ -215,13 +219,13 @@ class SnapshotCoordinator:
         return None
 
     async def _try(self, request: Request, database: str, primary: GroupId, line: _Line) -> None:
-        """Take a cut for all who wait now, unless something is in the way."""
+        """Take a snapshot for all requests that wait now, unless something is in the way."""
         await asyncio.sleep(max(0, line.free_ns - self._now_ns()) / NS_PER_S)
         record = await self._placements.record(database, deadline_ns=request.deadline_ns)
         if record.group != primary:
-            # Safety: a cut with the parts of the other one would be of no database.
+            # Safety: a snapshot with the shards of the other one would be of no database.
             raise Unavailable(f"another database is called {database} now", retry_after_ms=100)
-        # Safety: who comes later may have seen what the cut does not have.
+        # Safety: a request that comes later may have seen a write that the snapshot does not have.
         sharing = line.waiting[:SHARED_MAX]
         keep_ms = (max(waiter.deadline_ns for waiter in sharing) - self._now_ns()) // NS_PER_MS
         name = self._name(primary)
@@ -229,7 +233,7 @@ class SnapshotCoordinator:
             hold_ms = doubled(HOLD_MS, line.failed_count, bound=HOLD_MS_MAX)
             groups = primary, *record.parts
             if line.failed_count:
-                # Writes do not wait for a part that has no leader.
+                # Writes do not wait for a shard that has no leader.
                 await self._hold(request, database, groups, name, 0, hold_ms)
             pinned = await self._pin_all(request, database, groups, name, len(sharing), keep_ms, hold_ms)
         except (Unavailable, DeadlineExceeded) as error:
@@ -243,17 +247,17 @@ class SnapshotCoordinator:
             self.taken_count += 1
             for ticket, waiter in enumerate(sharing):
                 waiter.snapshot = ConsistentSnapshot(Pin(name, ticket), pinned)
-            # Some may have given up meanwhile, so the others stand elsewhere now.
+            # Some requests may have given up meanwhile, so the positions in the queue have changed.
             line.waiting = [waiter for waiter in line.waiting if waiter.snapshot is None]
         finally:
             pause_s = doubled(PAUSE_S, line.failed_count, bound=PAUSE_S_MAX)
             line.free_ns = self._now_ns() + int(pause_s * NS_PER_S)
 
     def _name(self, primary: GroupId) -> str:
-        """Return a name that no other cut has.
+        """Return a name that no other snapshot has.
 
         Raises:
-            NotLeader: another node leads home.
+            NotLeader: another node leads the primary shard.
         """
         replica = self._node.replicas.get(primary)
         if replica is None or not replica.is_leader:
@@ -271,7 +275,7 @@ class SnapshotCoordinator:
         keep_ms: int,
         hold_ms: int,
     ) -> tuple[Pinned, ...]:
-        """Go through the steps of a cut. See the package for their order."""
+        """Go through the steps of a snapshot. See the package for their order."""
         ask, primary = self._dispatcher.do_at_leader, groups[0]
         terms = name, ticket_count, keep_ms
         is_taken = False
@@ -295,7 +299,7 @@ class SnapshotCoordinator:
         return subrequest
 
     async def _release(self, request: Request, database: str, groups: Iterable[GroupId], name: str) -> None:
-        """End the holds of a cut that was given up. What is kept for it goes by itself."""
+        """End the holds of a snapshot that was given up. Its pinned states expire by themselves."""
         subrequest = replace(request, deadline_ns=self._now_ns() + LET_GO_MS * NS_PER_MS)
         sent = [self._dispatcher.do_at_leader(group, rpcs.LET_GO, subrequest, database, name, None) for group in groups]
         check_answers(await asyncio.gather(*sent, return_exceptions=True))

@@ -1,4 +1,4 @@
-"""What the leader of a group does for a cut: it holds the writes, keeps the state, and lets the writes go."""
+"""What the leader of a group does for a snapshot: it holds the writes, keeps the state, and lets the writes go."""
 
 from __future__ import annotations
 
@@ -23,7 +23,8 @@ class Holds:
     async def hold(self, request: Request, database: str, name: str, hold_ms: int) -> None:
         """Hold the writes of the request's group. Return when all that came before is applied, and nothing is locked.
 
-        After `hold_ms` they continue, whatever became of the cut. With 0, only find out whether they could be held.
+        After `hold_ms` they continue, whatever became of the snapshot. With 0, only find out whether they could be
+        held.
 
         Raises:
             NotLeader: another node leads the group.
@@ -62,7 +63,7 @@ class Holds:
         return Pinned(replica.group, self._node.node, machine.applied_index)
 
     async def let_go(self, request: Request, database: str, name: str, ticket: int | None) -> None:
-        """Forget what this node keeps for a request. Without a ticket: give up the whole cut, and end its hold."""
+        """Forget what this node keeps for a request. Without a ticket: give up the whole snapshot, and end its hold."""
         if ticket is not None:
             self._pins.let_go(Pin(name, ticket))
             return

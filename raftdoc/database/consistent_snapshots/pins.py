@@ -1,4 +1,4 @@
-"""The states of cuts that are kept for requests, on the node that led the group at that moment."""
+"""The states of snapshots that are kept for requests, on the node that led the group when the snapshot was taken."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class Pins:
         """Give out the state of a group that is kept for a request, and note in the request which one it is.
 
         Raises:
-            NoLeader: it is not here, or not any more. Another cut has to be taken.
+            NoLeader: it is not here, or not any more. Another snapshot has to be taken.
         """
         assert request.snapshot is not None, request
         kept = self._kept.get(request.snapshot.pin, {}).get(group)
@@ -75,7 +75,7 @@ class Pins:
             self._drop(pin, group)
 
     def give_up(self, name: str) -> None:
-        """Forget everything that is kept of a cut."""
+        """Forget everything that is kept of a snapshot."""
         for pin in [pin for pin in self._kept if pin.snapshot == name]:
             self.let_go(pin)
 
@@ -96,7 +96,7 @@ class Pins:
         return False
 
     def unreachable(self, peer: NodeId) -> None:
-        """Do nothing: what is kept for a peer goes by itself."""
+        """Do nothing: the states that are pinned for a peer expire by themselves."""
 
     def silent(self, peer: NodeId) -> None:
         """Do nothing, for the same reason."""

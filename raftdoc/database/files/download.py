@@ -39,7 +39,7 @@ class Download:
         self._start = start
         self._stop = stop
         self._is_known = file.has_known_chunks
-        """Whether the ids of its chunks are."""
+        """Whether the ids of its chunks follow from the id of the file."""
 
     async def pieces(self) -> AsyncIterator[bytes]:
         """Yield the bytes. The last ones of a whole file come only if all are as they were stored.
@@ -107,7 +107,7 @@ class Download:
         """Return a chunk that a driver has written, or None if the file has no such chunk.
 
         Raises:
-            Unavailable: there are several. With parts, no unique index prevents that.
+            Unavailable: there are several. In a sharded database, no unique index prevents that.
         """
         body = {"filter": {"files_id": self._file.id, "n": n}, "limit": 2}
         documents, _ = await find(self._store, self._step("linearizable"), self._database, CHUNKS, body)

@@ -1,4 +1,4 @@
-"""The files of a database: what HTTP asks for."""
+"""The files of a database: the operations that `api` calls."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class FileList(NamedTuple):
     files: list[StoredFile]
     """The newest version of each name, in the order of the names."""
     after: str | None
-    """The name after which the list goes on; None: it is complete."""
+    """The name after which the list continues; None: it is complete."""
 
 
 class Files:
@@ -91,7 +91,7 @@ class Files:
         }
         found, is_more = await find_files(self._store, request, database, body)
         if any(isinstance(each.name, list) for each in found):
-            # No list can go on behind an array of names. This condition may cost a scan, so it comes only now.
+            # No list can continue behind an array of names. This condition may cost a scan, so it comes only now.
             body["filter"]["filename.0"] = {"$exists": False}
             found, is_more = await find_files(self._store, self._turns.step(request), database, body)
         newest: dict[str, StoredFile] = {}

@@ -1,6 +1,6 @@
 """Deletes the chunks that no file has any more, on the node that leads a database.
 
-`fs.upkeep` says which, and from when on. A note is renewed before its chunks are deleted: so nobody else does that at
+`fs.upkeep` says which, and from when on. A note is renewed before its chunks are deleted: so no other node does that at
 the same time, and an upload that is still alive sees that it was given up.
 
 A driver may use the id of a deleted file again, after it has deleted the chunks. Nothing shows that its upload is under
@@ -78,7 +78,7 @@ class ChunkCollector:
         The notes of a database that is being restored are old. Until it is complete, it has to hold what its
         backup does.
 
-        Users can write to the same collections, and give them rules and indexes. A note that is refused because of
+        Users can write to the same collections, and give them schemas and indexes. A note that is refused because of
         that waits for a later round.
         """
         until_ns = self._store.now_ns() + DATABASE_MS * NS_PER_MS

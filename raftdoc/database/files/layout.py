@@ -8,8 +8,8 @@ theirs: those are found by `files_id` and `n`, and their files may lack a name, 
 
 A third collection is raftdoc's own:
 
-    fs.upkeep   {_id: turn, last}                          see `turns`
-                {_id, files_id, delete_after, chunk}       the chunks of this file are to be deleted, see `keeper`
+    fs.upkeep   {_id: turn, last}                          see `versions`
+                {_id, files_id, delete_after, chunk}       chunks to delete, see `garbage_collector`
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ BINARY: Final = "application/octet-stream"
 """The media type of a file of which nothing else is known."""
 
 OWN_INDEXES: Final = {FILES: {"filename": 1, "uploadDate": 1}, CHUNKS: {"files_id": 1, "n": 1}}
-"""Those that drivers make. The one of the chunks is unique unless they are spread over parts."""
+"""Those that drivers make. The one of the chunks is unique unless they are sharded."""
 
 MEDIA_TYPE_CHARS_MAX: Final = 255
 
@@ -67,7 +67,7 @@ class StoredFile(NamedTuple):
     uploaded_ms: int
     media_type: str
     sha256: str
-    """In hexadecimal digits; empty: a driver has written the file, and nobody knows."""
+    """In hexadecimal digits; empty: a driver has written the filewithout one."""
 
     @property
     def tag(self) -> str:
@@ -134,7 +134,7 @@ def _sha256_of(value: object) -> str:
 
 
 def _whole(document: dict[str, Any], name: str) -> int:
-    """Return a number, which may be stored as a double; -1: it is none."""
+    """Return a number, which may be stored as a double; -1: it is not a number."""
     value = document.get(name)
     return int(value) if isinstance(value, int | float) and value == int(value) else -1
 
@@ -161,7 +161,7 @@ def check_name(name: str) -> str:
     """Return a name that a new file can have.
 
     Raises:
-        InvalidName: a client could not ask for it, or would write it to another place than it says.
+        InvalidName: a client could not ask for it, or would write it to another directory than it says.
     """
     if len(name.encode()) > FILE_NAME_BYTES_MAX:
         raise InvalidName(f"the name of a file can have {FILE_NAME_BYTES_MAX} bytes, not {len(name.encode())}")

@@ -1,4 +1,4 @@
-"""Who may do what with files."""
+"""The rights that operations on files need."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from raftdoc.routing.requests import Request
 
 
 def check_rights(request: Request, verb: Verb, database: str) -> None:
-    """Refuse a caller who may not do with files what a driver could not do for him either.
+    """Refuse a caller that lacks a right which a driver would need for the same operation.
 
     Raises:
         AccessDenied: names the right that is missing.

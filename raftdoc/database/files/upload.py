@@ -1,8 +1,8 @@
 """One upload: the bytes of a new version, from the first piece to the transaction by which it is there.
 
 A short file goes with that transaction. The chunks of a longer one are stored as they come, a few at a time; before the
-first, `fs.upkeep` has a note that they are to be deleted. The transaction removes the note, and is refused if somebody
-has changed it: then the chunks may be gone.
+first, `fs.upkeep` has a note that they are to be deleted. The transaction removes the note, and is refused if it was
+changed: then the chunks may be gone.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ TINY_BYTES_MAX: Final = 32 * KIB
 SMALL_BYTES_MAX: Final = 128 * KIB
 """Such files take turns only with each other."""
 WAIT_SHARE: Final = 0.8
-"""Of its time, an upload waits this much for its start. It needs the rest to store what it holds."""
+"""The share of its time that an upload may wait for its start. It needs the rest to store what it holds."""
 LATE_MS: Final = 60 * 1000
 """A chunk that was given up may still be stored for this long."""
 LAST_WORD_NS: Final = 2 * NS_PER_S
@@ -86,7 +86,7 @@ class Uploads:
         identify: Identify | None = None,
         check_awaited: Callable[[], None] | None = None,
     ) -> Written:
-        """Store a file, and return what became of its name. Whoever gives the pieces moves the deadline with each.
+        """Store a file, and return what became of its name. The caller extends the deadline with each piece.
 
         `check` is given the SHA-256 of all bytes, and refuses them if the sender has said something else.
         `check_awaited` runs before each attempt to commit, and refuses the file if the sender has given up.
@@ -95,7 +95,7 @@ class Uploads:
             PreconditionFailed: see `Condition`.
             OverBudget: this node has too many uploads, or those before this one take too long.
             DeadlineExceeded: the upload stood still for so long that it was taken for lost.
-            Conflict: somebody dropped the chunks meanwhile.
+            Conflict: the chunks were dropped meanwhile.
         """
         check_name(name)
         check_rights(request, Verb.WRITE, database)
@@ -168,10 +168,10 @@ class _Upload:
         """What came after the last whole chunk."""
         self._held: list[bytes] = []
         self._count = 0
-        """Of the chunks that were cut off."""
+        """The number of whole chunks so far."""
         self._sent: deque[asyncio.Task[None]] = deque()
         self._revision: int | None = None
-        """Of the note in `fs.upkeep`; None: there is none yet."""
+        """The revision of the note in `fs.upkeep`; None: there is none yet."""
         self._noted_ms = 0
         self._is_ended = False
 
@@ -227,7 +227,7 @@ class _Upload:
                 for n, data in enumerate(self._held)
             ]
         if self._is_ended:
-            # The first attempt was refused. Nobody else changes the note but to delete the chunks.
+            # The first attempt was refused. Only the garbage collector changes the note, to delete the chunks.
             await self._note(FILE_KEPT_MS)
         self._is_ended = True
         await self._check_not_dropped()
@@ -254,7 +254,7 @@ class _Upload:
         request = self._store.own_step(self._request)
         found, _ = await find(self._store, request, self._database, CHUNKS, body)
         if len(found) < len(ids):
-            # If the keeper has deleted them, this tells the reason.
+            # If the garbage collector has deleted them, this reports the reason.
             await self._note(FILE_KEPT_MS)
             raise Conflict(f"{CHUNKS} was dropped or emptied during the upload: send the file again")
 
@@ -276,7 +276,7 @@ class _Upload:
         if self._store.wall_ms() - self._noted_ms > FILE_KEPT_MS // 4:
             await self._note(FILE_KEPT_MS)
         # A file of a few chunks ends first. A longer one queues with those that start, or it would keep them out.
-        # While the gate has room, it keeps nobody out, and a wait for each chunk would outlast its client.
+        # While slots are free, it keeps nobody out, and a wait for each chunk would outlast its client.
         async with self._starts if self._count > SENT_MAX and self._slots.locked() else nullcontext():
             await self._send(self._count - 1, data)
 
@@ -298,7 +298,7 @@ class _Upload:
             stored = await get(self._store, request, self._database, UPKEEP, self.id)
             if stored is None or stored.body != note:
                 raise DeadlineExceeded("the upload stood still for so long that it was given up") from None
-            # An attempt was lost sight of, and was done.
+            # The outcome of an attempt was lost, but it was done.
             self._revision = stored.revision
 
     async def _send(self, n: int, data: bytes) -> None:

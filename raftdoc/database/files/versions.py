@@ -1,7 +1,8 @@
 """Every change of a name is one transaction, and the changes of one name follow each other.
 
 A name may have no document yet, so there is nothing that two uploads would both write. They write a *turn* in
-`fs.upkeep`: one of TURNS documents, which the name chooses. Whoever has read an older one is refused, and looks again.
+`fs.upkeep`: one of TURNS documents, which the name chooses. A change that has read an older turn is refused, and looks
+again.
 """
 
 from __future__ import annotations
@@ -134,7 +135,7 @@ class FileVersions:
         self._random = random
 
     def new_id(self) -> DocumentId:
-        """Return an ObjectId that nothing else has: the time, and chance."""
+        """Return an ObjectId that nothing else has: the time, and random bytes."""
         return {"$oid": f"{self._store.wall_ms() // 1000:08x}{self._random.getrandbits(64):016x}"}
 
     async def newest(self, request: Request, database: str, name: str) -> StoredFile | None:
@@ -158,7 +159,8 @@ class FileVersions:
         return [each.file for each in found if each.file is not None], is_more or len(found) == limit
 
     async def _check_not_hidden(self, request: Request, database: str, name: str) -> None:
-        """Safety: for all who see both, a new version would take the place of one that its sender does not know of.
+        """Safety: for every reader that sees both, a new version would take the place of one that its sender does not
+        know of.
 
         Raises:
             AccessDenied: a grant hides a version of this name from the caller.
@@ -311,7 +313,8 @@ class FileVersions:
             b"false" if present else b"true",
             b"null" if file is None else file.document(),
         )
-        # Safety: the key does not count as fresh, so home decides. A part does not know what other attempts did.
+        # Safety: the key does not count as fresh, so the primary shard decides. Another shard does not know what other
+        # attempts did.
         subrequest = replace(self.step(request), idempotency=key)
         try:
             done = await self._store.commit_transaction(
@@ -351,7 +354,8 @@ class FileVersions:
         raise _Overtaken(PreconditionFailed(f"somebody else has changed {file.name}"))
 
     async def _check_writable(self, request: Request, database: str, name: str, document: bytes) -> None:
-        """Refuse a version outside the caller's grants. A transaction would call it missing, as after a rival's change.
+        """Refuse a version outside the caller's grants. A transaction would call it missing, as after a concurrent
+        change.
 
         Raises:
             AccessDenied: the caller may not write it.
@@ -385,7 +389,7 @@ class FileVersions:
     async def _one_chunk(self, request: Request, database: str, file: StoredFile) -> list[DocumentId]:
         """Return the id of one chunk of a file, if it has any.
 
-        A search is the last resort: it needs every part, and it reads all chunks if a driver has dropped their index.
+        A search is the last resort: it needs every shard, and it reads all chunks if a driver has dropped their index.
         """
         if file.has_known_chunks:
             if not file.length:
@@ -398,13 +402,13 @@ class FileVersions:
     async def make_collections(self, request: Request, database: str) -> None:
         """Create the collections that are missing, with the indexes that drivers give them.
 
-        In a database with parts, the home group has the files, and the parts have their chunks.
+        In a sharded database, the primary shard has the files, and the other shards have their chunks.
 
         Raises:
             LimitReached: the database has no room for them.
         """
         try:
-            # A driver that drops the bucket leaves UPKEEP. A look at CHUNKS would need a part.
+            # A driver that drops the bucket leaves UPKEEP. A look at CHUNKS would need another shard.
             for collection in (UPKEEP, FILES):
                 found = self._store.get_document(self.step(request), database, collection, 0)
                 if found is not None and not isinstance(found, StoredDocument):
@@ -425,7 +429,8 @@ class FileVersions:
 
     async def _make(self, request: Request, database: str, collection: str, *, has_shards: bool) -> None:
         options: dict[str, object] = {"whole": True} if has_shards and collection != CHUNKS else {}
-        # Without parts, the index creates its collection in one step. No later upload would notice a missing index.
+        # In an unsharded database, the index creates its collection in one step. No later upload would notice a missing
+        # index.
         if has_shards or collection not in OWN_INDEXES:
             with suppress(Conflict):
                 # A driver may have made it meanwhile, in another form.
@@ -441,7 +446,7 @@ class FileVersions:
                 await self._store.create_index(self.step(request), database, collection, index)
 
     async def patiently(self, request: Request, act: Callable[[], Awaitable[T]]) -> T:
-        """Return the result of an act that may be done twice. As long as there is time, only the moment is wrong."""
+        """Return the result of an act that may be done twice. Transient errors are retried until the deadline."""
         attempt = 0
         while True:
             try:
@@ -467,7 +472,7 @@ class FileVersions:
 
 
 class _Overtaken(Exception):
-    """Somebody else has changed what an attempt had read."""
+    """Another writer has changed what an attempt had read."""
 
     def __init__(self, cause: RaftdocError) -> None:
         super().__init__(cause.detail)

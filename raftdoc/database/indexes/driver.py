@@ -1,7 +1,7 @@
 """Continues the work on indexes that the state asks for: builds, and documents that have expired.
 
 Runs on every node and acts for the groups that this node leads. Where a build stands and what has
-expired is in the state, so after a change of leader the next one's driver goes on from there.
+expired is in the state, so after a change of leader the next one's driver continues from there.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ WORK: Final = "building indexes and deleting expired documents"
 ROUND_INTERVAL_S: Final = 0.2
 STEP_TIMEOUT_MS: Final = 5000
 EXPIRING_FROM_LEVEL: Final = 2
-"""The level from which a command can say at which entry the expired documents begin."""
+"""The cluster version from which a command can say at which entry the expired documents begin."""
 
 
 class IndexDriver:
@@ -105,7 +105,7 @@ class IndexDriver:
                 if await self._readiness.is_ready_everywhere(replica.group, replica.core.term, machine, ref):
                     await self._expire(replica, machine, ref)
         except UpgradeUnfinished:
-            # The group has the new level already, and the catalog on this node is behind.
+            # The group has the new cluster version already, and the catalog on this node is behind.
             log.debug("expiry waits until this node knows the level of the cluster group=%d", replica.group)
 
     async def _build(self, replica: Replica, machine: DatabaseMachine, build: Build) -> None:

@@ -1,6 +1,6 @@
 """The operations on indexes: create, list, drop, and the progress of a build.
 
-What is told comes from the replicated state, so every node tells the same, and a build continues when the leader
+All results come from the replicated state, so every node reports the same, and a build continues when the leader
 changes.
 """
 
@@ -43,7 +43,7 @@ class Indexes:
         """Create an index. The result is not `created` if the same index existed. It is built when its state is ready.
 
         Raises:
-            InvalidQuery, UnknownOption: it cannot be; nothing was done.
+            InvalidQuery, UnknownOption: the definition is not valid; nothing was done.
             Conflict: the name has another index, or the index another name.
             LimitReached: the collection has as many as it may.
         """
@@ -69,7 +69,7 @@ class Indexes:
     ) -> Outcome:
         """Drop an index at once; its entries are removed in the background.
 
-        From level 2 on, it must have the `fields`, if there are any: another index may have got the name.
+        From cluster version 2 on, it must have the `fields`, if there are any: another index may have got the name.
         """
         if fields and self._writes.level >= 2:
             command = commands.drop_index_of(collection, name, fields, idempotency=request.idempotency)
@@ -87,7 +87,8 @@ class Indexes:
     async def drop_failed(self, request: Request, database: str, collection: str, name: str, made: Outcome) -> None:
         """Drop an index that has failed since the outcome `made` of `create`.
 
-        Safety: another client may have built the index again by now, so apply decides. At level 1 the index stays.
+        Safety: another client may have built the index again by now, so apply decides. At cluster version 1 the index
+        stays.
         """
         command = commands.drop_failed_index(collection, name, made.data)
         with suppress(NotFound, UpgradeUnfinished):

@@ -1,6 +1,6 @@
-"""Tells a part whether all other parts have built an index too.
+"""Tells a shard whether all other shards have built an index too.
 
-Each part builds by itself. Until all have succeeded, the user sees the index as building or failed, so it must not
+Each shard builds by itself. Until all have succeeded, the user sees the index as building or failed, so it must not
 delete documents.
 """
 
@@ -24,7 +24,7 @@ from raftdoc.statemachine.indexes.reads import IndexRef
 TIMEOUT_NS: Final = 5 * NS_PER_S
 PAUSE_S_MIN: Final = 0.1
 PAUSE_S_MAX: Final = 30.0
-"""A failed index may stay for months, and each question goes to all parts."""
+"""A failed index may stay for months, and each question goes to all shards."""
 KNOWN_MAX: Final = 65_536
 """Above this, the oldest answers are forgotten. Most of those are of earlier terms, or of indexes that were dropped."""
 
@@ -39,7 +39,7 @@ class _Known:
 
 @dataclass
 class _Questions:
-    """The questions about one collection. Each goes to all parts, so the parts that this node leads share them."""
+    """The questions about one collection. Each goes to all shards, so the shards that this node leads share them."""
 
     turn: asyncio.Lock = field(default_factory=asyncio.Lock)
     count: int = 0
@@ -71,7 +71,8 @@ class Readiness:
         record = self._directory.owner_of(group)
         if record is None or group not in record.parts:
             return True
-        # Safety: home may have dropped the index while this part had no leader, so an answer counts for one term.
+        # Safety: the primary shard may have dropped the index while this shard had no leader, so an answer counts for
+        # one term.
         known = self._known.setdefault((group, term, ref), _Known())
         if len(self._known) > KNOWN_MAX:
             del self._known[next(iter(self._known))]

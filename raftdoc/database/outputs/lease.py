@@ -48,7 +48,7 @@ class OutputLease:
         # The attempts of one request share the lease: the keys of their steps keep them apart.
         self._holder = collection, str(attempt) if request.idempotency is None else request.idempotency.key
         self._record: DatabaseRecord | None = None
-        """The database whose home has granted the lease."""
+        """The database whose primary shard has granted the lease."""
         self._epoch = 0
         self._renewed_ns = 0
         self._is_shared = False
@@ -120,7 +120,7 @@ class OutputLease:
                 named = await self._placements.record(self._database, deadline_ns=deadline_ns)
                 self._request.check_bound(self._database, named.group)
                 return
-            # Another request has passed this one already, or a recovery has set home back.
+            # Another request has passed this one already, or a recovery has set the primary shard back.
             await self._send(record.group, commands.raise_epoch(collection, highest), deadline_ns)
 
     async def _take_from(self, record: DatabaseRecord) -> None:
@@ -138,7 +138,7 @@ class OutputLease:
                 return
             if version != seen:
                 seen, seen_ns = version, self._now_ns()
-            # If all that wait asked at the same moment, only one would get in after each pause.
+            # If all waiting requests asked at the same time, only one would get in after each pause.
             wait_s = doubled(WAIT_S_MIN, wait_count, bound=WAIT_S_MAX) * self._random.uniform(0.5, 1)
             if self._now_ns() + wait_s * NS_PER_S >= deadline_ns:
                 raise DeadlineExceeded("the deadline came while this request waited for another $out")

@@ -42,9 +42,9 @@ READ_BYTES_AT_ONCE: Final = MIB
 NOT_THERE: Final = 13113
 """The dialect's number for a document that $merge was to find."""
 NO_VALUE: Final = 51132
-"""That for a document without one of the fields in `on`."""
+"""The number for a document without one of the fields in `on`."""
 NOT_UNIQUE: Final = 51183
-"""That for fields in `on` that no unique index has."""
+"""The number for fields in `on` that no unique index has."""
 
 
 class Made(NamedTuple):
@@ -65,7 +65,7 @@ class Made(NamedTuple):
 def verbs_of(output: Output) -> tuple[Verb, ...]:
     """Return what the sender has to be allowed to do with a document that is there.
 
-    An expression can fail for some values, and so tell of them.
+    An expression can fail for some values, and so reveal them.
     """
     return (Verb.WRITE, Verb.READ) if isinstance(output.matched, Change) else (Verb.WRITE,)
 
@@ -98,7 +98,7 @@ class Merging:
         self._store = store
         self._output = output
         self._bytes_max = bytes_max
-        # Who may write a document may merge into it, though he may not read it: he is shown nothing.
+        # A caller that may write a document may merge into it without the right to read it: it is shown nothing.
         self._request = store.own_step(request)
         self._cancellation = request.cancellation
         verbs = verbs_of(output)
@@ -130,7 +130,7 @@ class Merging:
         fields = {".".join(path) for path in output.on}
         for status in indexes:
             index = status.info.definition
-            # One whose build goes on or has failed may have several documents for a value.
+            # An index whose build is running or has failed may have several documents for a value.
             is_unique = index.unique and index.partial is None and index.state == "ready"
             if is_unique and {name for name, _ in index.fields} == fields:
                 self.index = index.name
@@ -170,7 +170,8 @@ class Merging:
     async def is_outdated(self, error: DuplicateKey, made: Sequence[Made], writes: Sequence[TransactionWrite]) -> bool:
         """Return whether a step was refused for an insert that is no longer needed, or that can be done by now.
 
-        A rival may have inserted the counterpart since the search. Then its id or any unique index can refuse the step.
+        Another writer may have inserted the counterpart since the search. Then its id or any unique index can refuse
+        the step.
         """
         position = (error.pointer or "").removeprefix("/writes/").removesuffix("/insert")
         if not position.isdecimal():

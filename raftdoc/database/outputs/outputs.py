@@ -47,7 +47,7 @@ class Outputs:
         self._store = store
 
     async def check(self, request: Request, output: Output) -> None:
-        """Refuse what cannot be, before the pipeline is done.
+        """Refuse a forbidden output before the pipeline runs.
 
         Raises:
             AccessDenied: the caller may not write there.
@@ -147,7 +147,7 @@ class Outputs:
             return await progress.finish()
         except RaftdocError as error:
             if not is_reading and not (error.pointer or "").startswith(output.pointer):
-                # It leads into a write, and the request has none.
+                # The pointer leads into a write, and the request has none.
                 error.pointer = output.pointer
             if progress.written and error.outcome == "not_applied":
                 error.outcome = "unknown"
@@ -221,7 +221,8 @@ class Outputs:
             except (PreconditionFailed, NotFound, DuplicateKey) as error:
                 if not await _is_overtaken(error, merging, step, writes):
                     raise
-                # Somebody has changed one of the documents since it was read. The fewer there are, the rarer is that.
+                # Another writer has changed one of the documents since it was read. The fewer there are, the rarer is
+                # that.
                 count = max(1, len(step) // 2)
             else:
                 count = min(2 * count, count_max)

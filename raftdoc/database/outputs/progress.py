@@ -25,20 +25,20 @@ from raftdoc.statemachine.idempotency.records import PART_MARK
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 
 ALL: Final = b"\xff"
-"""The place behind all documents: no other begins with this byte."""
+"""The sort key behind all documents: no other begins with this byte."""
 BEGUN: Final = b"\0"
-"""The place before all documents, of a request that has begun to write."""
+"""The sort key before all documents, of a request that has begun to write."""
 WAIT_S_MIN: Final = 0.02
 WAIT_S_MAX: Final = 2.0
 
 
 class Written(NamedTuple):
-    """What is told of a request that is done."""
+    """The result of a request that is done."""
 
     replayed: bool = False
     """It was done by an earlier attempt."""
     time_ms: int = 0
-    """When. 0: it has no key, and nobody asks."""
+    """When it was done. 0: the request has no key, so the time is not needed."""
 
 
 class Progress:
@@ -50,11 +50,11 @@ class Progress:
         self._attempt = store.now_ns()
         """No other attempt has the same, so this one knows its own steps again."""
         self._noted_ns = store.now_ns()
-        """When this attempt began, or last noted a place without writes."""
+        """When this attempt began, or last noted a sort key without writes."""
         self._number = 0
-        """Of the newest step that has a key."""
+        """The number of the newest step that has a key."""
         self.sort_key = b""
-        """All documents up to this place are done."""
+        """All documents up to this sort key are done."""
         self.written = 0
         """How many writes to the target are done."""
         self.saved: str | None = None
@@ -104,7 +104,7 @@ class Progress:
             await self.find()
             if self.sort_key != ALL:
                 if not self.written:
-                    # After writes, the caller sets this outcome, and tells whether a retry is safe.
+                    # After writes, the caller sets this outcome, and says whether a retry is safe.
                     error.outcome = "unknown"
                 raise
         else:
@@ -144,7 +144,7 @@ class Progress:
 
     @contextmanager
     def writing(self) -> Iterator[Request]:
-        """Yield the request of a step that writes without a key. The answer tells the state after it."""
+        """Yield the request of a step that writes without a key. The answer names the state after it."""
         subrequest = self.step()
         yield subrequest
         self._request.take_in(subrequest)
@@ -182,7 +182,7 @@ class Progress:
                 # It was refused as a whole.
                 continue
             if is_first:
-                # The answer then tells a state that has the steps.
+                # The answer then names a state that has the steps.
                 await self._commit_nothing(key, request_status.outcome.data["answer"])
                 is_first = False
             answer = orjson.loads(request_status.outcome.data["answer"])
@@ -193,7 +193,7 @@ class Progress:
             self.saved = answer.get("saved")
             self._is_overtaken |= attempt != self._attempt
         if self._output.is_fed_back and attempt != self._attempt and self.sort_key != ALL:
-            # The client sends it again. If the other attempt still goes on, it gets the answer of that in the end.
+            # The client sends it again. If the other attempt is still running, it gets the answer of that in the end.
             raise OutcomeUnknown(
                 f"another attempt has written a part of {self._output.collection}, from which the pipeline reads: it "
                 "cannot be done again"
@@ -258,12 +258,12 @@ class Progress:
     async def commit(
         self, writes: Sequence[TransactionWrite], sort_key: bytes, *, announces: str | None = None
     ) -> bool:
-        """Do the writes for all documents up to a place.
+        """Do the writes for all documents up to a sort key.
 
         Return False if the key of the step was used before: then `sort_key` says how far all attempts have come.
 
         Raises:
-            Cancelled: this is not wanted any more.
+            Cancelled: the request was cancelled.
             RaftdocError: what refused a write; nothing was done.
         """
         self._request.check_not_cancelled()
@@ -271,7 +271,7 @@ class Progress:
         key = self._key(self._number + 1)
         self._number += 1
         written = self.written + sum(write.collection == self._output.collection for write in writes)
-        # Even if the client has made the key for this one request: another attempt may write in other parts.
+        # Even if the client has made the key for this one request: another attempt may write in other shards.
         subrequest = replace(self.step(), idempotency=key)
         answer = encode_json(
             {
@@ -289,7 +289,7 @@ class Progress:
         except RaftdocError as error:
             if not error.replayed:
                 if error.code == Conflict.code:
-                    # The fence of a part refuses a step without a look at its key, so `find` has to look.
+                    # The fence of a shard refuses a step without a look at its key, so `find` has to look.
                     self._number -= 1
                 raise
             # It may be the refusal of other writes.
@@ -335,7 +335,7 @@ class Progress:
         """Return what was decided under a key.
 
         Raises:
-            KeyReused: it belongs to another request. Its use would not tell that if it expires meanwhile.
+            KeyReused: it belongs to another request. Its use would not reveal that if it expires meanwhile.
         """
         request_status = await status_of_request(self._store, self.step(), self._output.database, key.key)
         if request_status is not None and request_status.fingerprint != key.fingerprint:
@@ -357,7 +357,7 @@ class Progress:
 
 
 async def unfinished_status(look_up: Callable[[str], Awaitable[RequestStatus]], key: str) -> RequestStatus | None:
-    """Return the fate of a pipeline that has done a step under a key; None if no pipeline has.
+    """Return the status of a pipeline that has done a step under a key; None if no pipeline has.
 
     Call it if nothing is remembered under the key itself, which a pipeline uses only when all its steps are done.
     """

@@ -271,7 +271,7 @@ class Replacing:
         return left
 
     async def _bulk(self, items: list[BulkItem], passed: str) -> list[BulkItem]:
-        """Do writes that stand for themselves. Return those that were refused with the code `passed`."""
+        """Do writes that are independent of each other. Return those that were refused with the code `passed`."""
         left = []
         for start in range(0, len(items), BULK_COUNT):
             some = items[start : start + BULK_COUNT]
@@ -307,7 +307,8 @@ class Replacing:
         read = requests.parse_find({"filter": writable, "limit": LIST_LIMIT_MAX, **options})
         while True:
             await self._progress.keep_lease()
-            # Those that the caller may write, though he may not read them: as in a merge, he is shown nothing.
+            # These are the documents that the caller may write, even if it may not read them: as in a merge, it is
+            # shown nothing.
             request = self._progress.own_step()
             page = await self._store.run_query(
                 request,

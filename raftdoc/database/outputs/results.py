@@ -35,7 +35,7 @@ T = TypeVar("T")
 BATCH_COUNT: Final = 4000
 BATCH_BYTES: Final = 16 * MIB
 ROUND: Final = slice(1, 5)
-"""The bytes of a place that count the earlier documents with the same key."""
+"""The bytes of a sort key that count the earlier documents with the same key."""
 _FIRST: Final = b"\0"
 
 
@@ -51,7 +51,7 @@ class MadeDocuments:
         self._spool = Spool(self._budget)
         self._marks: list[bytes] = [b""]
         self._positions = [0]
-        """For each mark, which is a place: the number of documents up to it."""
+        """For each mark, which is a sort key: the number of documents up to it."""
         self._count = 0
         self.byte_count = 0
         self.last_sort_key = b""
@@ -74,7 +74,7 @@ class MadeDocuments:
                 # Not as JSON: 1 and 1.0 find the same document, so they have to keep their order.
                 key = encode_key(key_of(output, value))
             elif parsed.id is None:
-                # Each attempt gives it another id, but its place has to stay the same, whatever else the pipeline
+                # Each attempt gives it another id, but its sort key has to stay the same, whatever else the pipeline
                 # returns by then. No key of an id begins so.
                 key = _FIRST + _digest(parsed.normal)
             else:
@@ -90,7 +90,7 @@ class MadeDocuments:
                 await asyncio.sleep(0)
 
     async def put_in_order(self) -> None:
-        """Give each document its place.
+        """Give each document its sort key.
 
         Raises:
             DuplicateKey: $out has two with one id.
@@ -98,7 +98,7 @@ class MadeDocuments:
         await self._finish(_then_true(self._sort()), self._budget)
 
     async def after(self, sort_key: bytes, count: int, bytes_max: int = BATCH_BYTES) -> list[Made]:
-        """Return the documents behind a place: `count` of them, or fewer if they exceed `bytes_max`."""
+        """Return the documents behind a sort key: `count` of them, or fewer if they exceed `bytes_max`."""
         if sort_key >= self.last_sort_key:
             return []
         return await self._finish(
@@ -106,7 +106,7 @@ class MadeDocuments:
         )
 
     def batches(self, sort_key: bytes = b"") -> AsyncIterator[list[Made]]:
-        """Return all documents behind a place. The caller may stop early, and has nothing to close."""
+        """Return all documents behind a sort key. The caller may stop early, and has nothing to close."""
         return _Batches(self, sort_key)
 
     def _sort(self) -> Iterator[None]:
@@ -132,7 +132,7 @@ class MadeDocuments:
         self._spool.flush()
 
     def _sort_key(self, key: bytes, number: int, id: DocumentId) -> bytes:
-        """Return the place of a document that follows `number` others with its key."""
+        """Return the sort key of a document that follows `number` others with its key."""
         if key.startswith(_FIRST):
             # Documents without an id are alike, but find no common counterpart.
             key, number = key + number.to_bytes(4, "big"), 0

@@ -1,4 +1,4 @@
-"""What a stage that writes says."""
+"""Parses the stages that write: `$out` and `$merge`."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Change(NamedTuple):
     """An update in whenMatched."""
 
     let: tuple[tuple[str, Expression], ...]
-    """Of the document of the pipeline."""
+    """Variables that are computed from the document of the pipeline."""
     pipeline: Pipeline
 
 
@@ -85,7 +85,7 @@ def split_output(pipeline: Any, database: str, collection: str = "") -> tuple[An
 
 
 def _goes_on(output: Output, pipeline: list[JsonValue]) -> bool:
-    """Return whether a merge into the collection that is read can go on behind the documents that are done."""
+    """Return whether a merge into the collection that is read can continue behind the documents that are done."""
     if output.name == "$out" or not output.is_by_id:
         return False
     return all(isinstance(stage, dict) and all(_keeps_id(*member) for member in stage.items()) for stage in pipeline)

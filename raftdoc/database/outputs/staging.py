@@ -1,7 +1,7 @@
 """$out in several steps into a collection that its pipeline reads: saves the result before the first step.
 
 Those steps destroy what the result was made of, so no second run could make it again. The node cannot just rename the
-staging collection: a database with parts has no renames, and the caller may own only some documents of the target.
+staging collection: a sharded database has no renames, and the caller may own only some documents of the target.
 
 No retry finishes from the saved result. It may come hours later, and would undo all writes since then.
 """
@@ -97,7 +97,7 @@ class Staging:
 
         Raises:
             InvalidName: the name of the target leaves no room for the suffix.
-            TooLarge: the result is, for the level of the cluster.
+            TooLarge: the result is, for the cluster version.
             OutcomeUnknown: another attempt was quicker.
         """
         if not made:
@@ -198,7 +198,7 @@ class Staging:
             with unless_missing():
                 await self._store.drop_collection(request, self._output.database, saved)
         except RaftdocError as error:
-            # The answer has to tell what became of the target, and this changes nothing of that.
+            # The answer has to say what became of the target, and this changes nothing of that.
             log.warning(
                 "$out could not drop a staging collection that it no longer needs database=%s collection=%s reason=%s",
                 self._output.database,

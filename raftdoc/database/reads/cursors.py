@@ -1,14 +1,14 @@
-"""Cursors: where a list or a feed goes on. Opaque, without any state on a server; valid on every node.
+"""Cursors: where a list or a feed continues. Opaque, without any state on a server; valid on every node.
 
     base64url( position, encrypted by AES-SIV )
 
-A position has ids and values of the last document that a reader came by, which he may not be allowed to see. Nobody can
-change a cursor, or use it for another list: the encryption covers what it belongs to as well. AES-SIV needs no random
-number, so a page that is asked for again is the same page. A cursor is as long as the values by which its list is
-sorted: only the request that brings it limits its length.
+A position has ids and values of the last document that was examined, which the reader may not be allowed to see. No
+client can change a cursor, or use it for another list: the encryption covers what it belongs to as well. AES-SIV needs
+no random number, so a page that is asked for again is the same page. A cursor is as long as the values by which its
+list is sorted: only the request that brings it limits its length.
 
-A node of 0.1.0 reads only cursors that are signed. They are made as long as the cluster is at level 1, where everybody
-may see everything, and they stay valid:
+A node of 0.1.0 reads only cursors that are signed. They are made as long as the cluster version is 1, where
+everybody may see everything, and they stay valid:
 
     base64url( signature 16 B | position )
 """
@@ -27,9 +27,9 @@ from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 from raftdoc.errors import InvalidCursor
 
 ENCRYPTED_SINCE: Final = 2
-"""The level from which on all nodes can read encrypted cursors."""
+"""The cluster version from which on all nodes can read encrypted cursors."""
 SIGNATURE_BYTES: Final = 16
-"""Those of the tag of AES-SIV as well."""
+"""The tag of AES-SIV has the same size."""
 _PURPOSE: Final = b"raftdoc encrypts cursors"
 """It has no NUL, so that it is no signature."""
 
@@ -38,19 +38,19 @@ class CursorKey:
     """Makes cursors, and opens them."""
 
     def __init__(self, secret: bytes, level: int) -> None:
-        """`secret` is the same on every node, `level` is that of the cluster."""
+        """`secret` is the same on every node, `level` is the cluster version."""
         self._secret = secret
         self._cipher = AESSIV(hmac.digest(secret, _PURPOSE, "sha512"))
         self._encrypts = level >= ENCRYPTED_SINCE
 
     def seal(self, scope: tuple[str, ...], position: bytes) -> str:
-        """Return the cursor that goes on behind a position. `scope` names the list: database, collection, order."""
+        """Return the cursor that continues behind a position. `scope` names the list: database, collection, order."""
         if self._encrypts:
             return _text(self._cipher.encrypt(position, [_joined(scope)]))
         return _text(self._signature(scope, position) + position)
 
     def open(self, scope: tuple[str, ...], cursor: str) -> bytes:
-        """Return the position that a cursor goes on behind.
+        """Return the position that a cursor continues behind.
 
         Raises:
             InvalidCursor: it was not made by this cluster for this list.

@@ -49,7 +49,7 @@ T = TypeVar("T", bound=View)
 
 PINS_MAX: Final = 8
 FILTERED_INLINE_BYTES_MAX: Final = 256 * KIB
-"""Of documents that the loop judges for grants in one turn, for all requests together: some milliseconds."""
+"""The bytes that row filters may examine on the event loop in one turn, for all requests: some milliseconds."""
 
 
 class Page(NamedTuple):
@@ -78,7 +78,7 @@ class Reads:
         self._now_ns = self.now_ns = node.clock.now_ns
         self.wall_ms = node.time_ms
         self.get_later: GetLater = partial(dispatcher.do, GET)
-        """What gets a document that cannot be answered at once: from here, or from wherever it is."""
+        """Gets a document that cannot be answered at once: from this node, or from one that has it."""
 
     def get(
         self, request: Request, database: str, collection: str, id: DocumentId
@@ -140,8 +140,8 @@ class Reads:
     async def _get_from_follower(
         self, request: Request, replica: Replica, database: str, collection: str, id: DocumentId
     ) -> StoredDocument | None:
-        """Return the document, or None, from a replica on this node. That is what `get_later` comes to as well, for
-        nearly every read, after it has looked for the way."""
+        """Return the document, or None, from a replica on this node. For nearly every read, `get_later` would do the
+        same after a search for the replica."""
         try:
             replica = await self._router.read_barrier(replica.group, request.deadline_ns)
             self._directory.check_name(replica.group, database)
@@ -158,7 +158,7 @@ class Reads:
     async def get_here(self, request: Request, database: str, collection: str, id: DocumentId) -> StoredDocument | None:
         """Return the document, or None, from the replica on this node after its barrier."""
         key = id_key(id)
-        # The other open transactions are nothing to this reader.
+        # The other open transactions do not concern this reader.
         replica = await self.barrier(request, database, lambda left: left.changing(collection, key))
         document = database_machine(replica).get(collection, key)
         row_filter = None if request.caller is None else row_filter_of(request, database, collection)
@@ -167,7 +167,8 @@ class Reads:
         return None
 
     async def matches(self, row_filter: Filter, document: StoredDocument) -> bool:
-        """Return whether the filter of a grant shows a document. A thread judges a large one, or one of many."""
+        """Return whether the filter of a grant shows a document. A thread evaluates it for a large document, or for one
+        of many."""
 
         def match() -> bool:
             return row_filter.matches(orjson.loads(document.body))
@@ -185,7 +186,7 @@ class Reads:
         self._filtered_bytes = 0
 
     def near(self, request: Request, database: str, collection: str, id: DocumentId) -> Request:
-        """Return a request as it is put to the part that has a document, if this node has a replica of that part."""
+        """Return a copy of a request for the shard that has a document, if this node has a replica of that shard."""
         replica = None if request.shard is not None else self._placements.replica(request, database, collection, id)
         return request if replica is None else request.in_shard(replica.group)
 
@@ -219,7 +220,7 @@ class Reads:
         return None if record is None or has_expired(record, self._node.passed_time_ms()) else record
 
     def _replica_here(self, request: Request, database: str) -> Replica | None:
-        """Return this node's replica of a database with one part, or of the part that the request is for."""
+        """Return this node's replica of an unsharded database, or of the shard that the request is for."""
         return self._directory.replica(database) if request.shard is None else self._directory.replica_of(request.shard)
 
     async def page(self, request: Request, database: str, collection: str, after: bytes | None, limit: int) -> Page:
@@ -241,8 +242,8 @@ class Reads:
     async def pinned(self, request: Request, database: str, pin: Callable[[DatabaseMachine], T]) -> T:
         """Return a view of the state that can answer the request. `pin` takes it.
 
-        If transactions over several groups are open, their home is asked after that. So the view has no later write
-        without an earlier transaction, unless they follow each other too fast.
+        If transactions over several groups are open, their primary shard is asked after that. So the view has no later
+        write without an earlier transaction, unless they follow each other too fast.
         """
         tries_left = PINS_MAX
         while True:
@@ -295,7 +296,7 @@ class Reads:
             request.check_bound(database, replica.group)
         for group, index in request.min_index:
             other = self._node.replicas.get(group)
-            # Other parts and databases are nothing to this read, and may have lost their leaders.
+            # Other shards and databases do not concern this read, and may have lost their leaders.
             if other is not None and group in (CATALOG_GROUP, replica.group):
                 if error := other.refusal_to_wait(index):
                     raise error
@@ -303,7 +304,7 @@ class Reads:
         is_stale = request.consistency == "stale"
         if is_stale and request.min_index:
             record = await self._named(request, database, replica.group)
-            # Safety: a token names only the groups that have answered. A replica of another part may lack a drop, or
+            # Safety: a token names only the groups that have answered. A replica of another shard may lack a drop, or
             # look for a document where an earlier collection of the name had it. Only its leader knows.
             if record.parts:
                 is_stale, request.staleness_ms = False, 0
@@ -335,8 +336,8 @@ class Reads:
         return record
 
     async def find(self, request: Request, database: str) -> Replica:
-        """Return this node's replica of a database, or of the part of it that the request is for. If this node does not
-        know the database, it asks the catalog first.
+        """Return this node's replica of a database, or of the shard that the request is for. If this node does
+        not know the database, it asks the catalog first.
 
         Raises:
             NotFound: there is no such database in the catalog as of now.
@@ -348,7 +349,7 @@ class Reads:
             return replica
         record = await self._placements.record(database, deadline_ns=request.deadline_ns, is_doubted=True)
         request.check_bound(database, record.group)
-        # Safety: this refuses a database with parts, whose home group lacks most documents.
+        # Safety: this refuses a sharded database, whose primary shard lacks most documents.
         placement = await self._placements.find(database, deadline_ns=request.deadline_ns)
         return await self._router.hosted(placement.group, request.deadline_ns)
 

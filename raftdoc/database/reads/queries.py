@@ -81,7 +81,7 @@ class Queries:
     ) -> Answer:
         """Return what the work answers over a collection as it is now.
 
-        `body` is what the work was made of, where the work does not say it itself: it tells whether it is brief.
+        `body` is what the work was made of, where the work does not say it itself: it says whether it is brief.
         Cancelling ends the work at its next pause. One snapshot is pinned while it runs. If the answer has a `Rest`,
         the caller has to keep or close its file.
 
@@ -104,7 +104,7 @@ class Queries:
             draft = await self._reads.pinned(request, database, DatabaseMachine.draft)
             reader = await self.with_pending(draft, pending, command)
         now: JsonValue = {"$date": {"$numberLong": str(request.now_ms or self._wall_ms())}}
-        # The moment is as good a seed as any: what is drawn has to be even, not secret.
+        # The time is as good a seed as any: what is drawn has to be even, not secret.
         context = Context(now=now, seed=started_ns, held=[])
         spill = context.budget.spill = Spill(self.spill)
         try:
@@ -126,7 +126,7 @@ class Queries:
                 spill.hand_over(answer.rest.spool.file)
             return answer
         except Fatal as error:
-            # Safety: the caller may tell it as the error of one statement, and the node would go on.
+            # Safety: the caller may report it as the error of one statement, and the node would continue.
             self._fail(error)
             raise
         except RaftdocError as error:
@@ -165,7 +165,7 @@ class Queries:
             self._beside.query(let_go, held)
 
     async def checksums(self, request: Request, database: str) -> dict[str, str]:
-        """Return the checksum of the documents of each collection, as of one moment.
+        """Return the checksum of the documents of each collection, from one point in time.
 
         Raises:
             DeadlineExceeded: there are too many documents for the request's deadline.
@@ -180,9 +180,9 @@ class Queries:
     async def with_pending(
         self, draft: Draft, pending: bytes, command: bytes, numbers: Sequence[int] | None = None
     ) -> DatabaseReader:
-        """Return the state as it is now with writes more that nobody else sees: `command` does them.
+        """Return the state as it is now, plus writes that no other request sees: `command` does them.
 
-        In a part of a database, `numbers` are the positions of its writes among those of all parts.
+        In a shard of a database, `numbers` are the positions of its writes among those of all shards.
 
         Raises:
             RaftdocError: what refuses one of them, as it would refuse the transaction.
@@ -199,7 +199,7 @@ class Queries:
             raise
 
     async def do_in_draft(self, draft: Draft, command: bytes) -> Outcome:
-        """Return the outcome that a command would have. A thread works it out, unless that is brief."""
+        """Return the outcome that a command would have. A thread computes it, unless that is brief."""
         outcome = draft.do_briefly(command)
         return await self.aside(draft.do, command) if outcome is None else outcome
 

@@ -5,7 +5,7 @@
     results.close(bookmark)
 
 A result is as of the state from which it was computed, and holds no snapshot. It is for one caller, with the rights
-that he had. It is not replicated: a find can go on from its last key without it, but a pipeline cannot.
+that it had. It is not replicated: a find can continue from its last key without it, but a pipeline cannot.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class _Kept:
     until_ns: int
     is_read_through: bool = False
     reader_count: int = 0
-    """Of the pages that are being read. A thread may have the file, so the last of them closes it."""
+    """The number of pages that are being read. A thread may have the file, so the last of them closes it."""
 
 
 class Results:
@@ -161,7 +161,7 @@ class Results:
         if not isinstance(answer.rest, Rest):
             return answer
         if len(self._kept) >= RESULTS_MAX and answer.after is not None:
-            # A find goes on from its last key.
+            # A find continues from its last key.
             self._queries.close_files([answer.rest.spool.file])
             return answer._replace(rest=None)
         return answer._replace(rest=self.add(request, answer.rest, answer.stats.index_name))
@@ -177,7 +177,7 @@ class Results:
             raise OverBudget(f"this node is at its limit of {RESULTS_MAX} results that are read in pages")
         state = Request(0, caller=request.caller, group=request.group, indexes=request.indexes, oldest=request.oldest)
         state.staleness_ms = request.staleness_ms
-        # By chance, so that a bookmark from before a restart finds no other result.
+        # Random, so that a bookmark from before a restart finds no other result.
         result, now_ns = self._random.getrandbits(63), self._now_ns()
         self._kept[result] = _Kept(rest, state, index_name, now_ns, now_ns, until_ns or now_ns + IDLE_S_MAX * NS_PER_S)
         self._schedule()
@@ -227,7 +227,7 @@ class Results:
         return FindAnswer(documents, after, stats, Bookmark(self._me, result, offset))
 
     def _note_read(self, request: Request, kept: _Kept, *, is_last: bool) -> None:
-        """Give a result more time, and tell the request which state its page is of."""
+        """Give a result more time, and note in the request which state its page is of."""
         kept.read_ns, kept.is_read_through = self._now_ns(), is_last
         kept.until_ns = kept.read_ns + (LINGER_S if is_last else IDLE_S_MAX) * NS_PER_S
         state = kept.request

@@ -1,12 +1,14 @@
-"""Many documents in one request to a database with parts: each group gets those that it has, all at the same time.
+"""Many documents in one request to a sharded database: each group gets those that it has, all at the same time.
 
 If they belong together (all or nothing, or one after the other), `transactions` does them.
 
-Every group does its piece as the group of a database with one part does a whole bulk, and remembers it under the
-request's key. Home remembers how many documents the request has, so that `requests/{key}` can tell whether all is done.
+Every group does its piece as the group of an unsharded database does a whole bulk, and remembers it under the
+request's key. The primary shard remembers how many documents the request has, so that `requests/{key}` can say whether
+all is done.
 
 A bulk that may take several commands can reach a new collection of its name, where a retry is divided in another way.
-So home first ties its key, also a fresh one, to the collection by which it was divided, and refuses it for any other.
+So the primary shard first ties its key, also a fresh one, to the collection by which it was divided, and refuses it for
+any other.
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ class _Divided(Exception):
 
 
 class ShardedBulks:
-    """The bulks of all databases: those of one part go on to `Bulk` and `BulkWrites` as they are."""
+    """The bulks of all databases: those of an unsharded one go to `Bulk` and `BulkWrites` as they are."""
 
     def __init__(
         self, placements: Placements, primary: PrimaryShard, bulk: Bulk, bulk_writes: BulkWrites, joined: JoinedBulks
@@ -146,7 +148,7 @@ class ShardedBulks:
                 record = await self._placements.record(database, deadline_ns=request.deadline_ns)
                 if subrequest.shard not in record.parts:
                     raise
-            # A part that still lacks a `near` collection takes it for an ordinary one, and would mislead this node.
+            # A shard that still lacks a `near` collection takes it for an ordinary one, and would mislead this node.
             with not_applied():
                 await self._primary.settle(record, request.deadline_ns)
             return await act(subrequest, positions)
@@ -157,7 +159,7 @@ class ShardedBulks:
             except Moved as moved:
                 if not moved.is_missing:
                     raise
-                # The other parts may have the collection, and have done their share.
+                # The other shards may have the collection, and have done their share.
                 again = partial(act, subrequest, positions)
                 return await self._primary.follow(request, database, collection, again, moved, ids=ids)
 
@@ -165,7 +167,7 @@ class ShardedBulks:
             distribution = self._placements.distribution(database, collection)
             pieces = await self._placements.divide(database, collection, ids)
             if mode != Mode.UNORDERED and len(pieces) > 1:
-                # Perhaps only since the last attempt: the collection may have been made anew.
+                # Perhaps only since the last attempt: the collection may have been created again.
                 raise _Divided
             whole = Whole(len(pieces), len(ids), is_ordered=False) if len(pieces) > 1 else None
             claiming = request

@@ -1,6 +1,7 @@
-"""Feeds over a database with parts: the node that has the reader follows home and every part, and joins what they tell.
+"""Feeds over a sharded database: the node that has the reader follows the primary shard and every shard, and merges
+their batches.
 
-Nothing is kept between two batches: the token says how far the feed is in each group. So any node goes on from there,
+Nothing is kept between two batches: the token says how far the feed is in each group. So any node continues from there,
 wherever the groups are by then.
 """
 
@@ -39,11 +40,12 @@ from raftdoc.routing.rpc.attempts import ELSEWHERE
 from raftdoc.statemachine.changes.retention import end_of
 
 PAUSE_S: Final = 0.02
-"""Before all groups are asked again, if none of them will wake the feed: a part has to follow home first."""
+"""The pause before all groups are asked again, if none of them will wake the feed: a shard has to follow the primary
+shard first."""
 MISSING_PAUSE_S: Final = 0.2
 """The same while a group has no leader."""
 QUESTIONS_AT_ONCE_MAX: Final = 256
-"""Feeds over the same number of groups begin this many questions in one turn of the loop."""
+"""Feeds over the same number of groups begin this many RPCs in one turn of the loop."""
 
 
 class ShardedFeeds:
@@ -129,7 +131,8 @@ class ShardedFeeds:
     async def _begin(
         self, request: Request, database: str, scope: Scope, groups: Sequence[GroupId], *, has_documents: bool
     ) -> tuple[Reached, ...]:
-        """Return a moment from which on all changes are kept, and at which every part has the collections of home."""
+        """Return a position from which on all changes are kept, and at which every shard has the collections of the
+        primary shard."""
         await self._ask(request, database, scope, groups, ["now"] * len(groups))
         watermark = BEGINNING if has_documents else None
 
@@ -143,12 +146,13 @@ class ShardedFeeds:
         while (reached := await self._snapshots.read(request, database, settled)) is None:
             record = await self._placements.record(database, deadline_ns=request.deadline_ns)
             await self._primary.settle(record, request.deadline_ns)
-            # That may have switched the log of a part off.
+            # That may have switched the log of a shard off.
             await self._ask(request, database, scope, groups, ["now"] * len(groups))
         return reached
 
     async def is_settled_here(self, request: Request, database: str) -> bool:
-        """Return whether every part has the collections of home, which is the request's group, as of a cut."""
+        """Return whether every shard has the collections of the primary shard, which is the request's group, as of a
+        consistent snapshot."""
         assert request.shard is not None, database
         with self._snapshots.pins.reading(request, request.shard) as reader:
             return reader.is_settled
@@ -165,7 +169,7 @@ class ShardedFeeds:
         *,
         needs_all: bool = True,
     ) -> list[FeedBatch]:
-        """Return what each group has now. Without `needs_all`, those that have no leader tell nothing."""
+        """Return what each group has now. Without `needs_all`, those that have no leader report nothing."""
         await self._wait_for_turn(len(groups))
         waiting = put_off([each for each in since if isinstance(each, Reached)])
         scopes = [scope] * len(groups)
@@ -192,12 +196,12 @@ class ShardedFeeds:
             refusals.clear()
             feed_batches = [await work for work in map(ask, groups, scopes, since)]
         if len(refusals) == len(groups):
-            # It is this node that hears of nobody: another one may know more.
+            # It is this node that reaches no group: another node may know more.
             raise refusals[0]
         return feed_batches
 
     async def _wait_for_turn(self, group_count: int) -> None:
-        """Let only a few feeds go on in each turn of the loop.
+        """Let only a few feeds continue in each turn of the loop.
 
         One change can wake thousands. Together they would make turns of seconds, and every other request needs several.
         """
@@ -215,7 +219,7 @@ class ShardedFeeds:
         reached: Sequence[Reached],
         wait_ms: int,
     ) -> dict[int, FeedBatch]:
-        """Wait until some group has something to tell, or has no leader, or until the time is over.
+        """Wait until some group has something to report, or has no leader, or until the time is over.
 
         Return the answers that have come by then, by the number of the group.
         """
@@ -260,7 +264,7 @@ def _has_ended(scope: Scope, groups: Sequence[GroupId], reached: Sequence[Reache
 
 
 def _passed_over(reached: Sequence[Reached], heard: Mapping[int, FeedBatch], epoch: bytes) -> tuple[Reached, ...]:
-    """Return how far a feed is behind what the groups have looked at during a wait, and have nothing to tell of."""
+    """Return how far a feed is behind what the groups have looked at during a wait, and have nothing to report."""
     further = list(reached)
     for number, feed_batch in heard.items():
         if not is_in_epoch(epoch, number, feed_batch.epoch):
@@ -274,7 +278,7 @@ def _passed_over(reached: Sequence[Reached], heard: Mapping[int, FeedBatch], epo
 
 
 def _start_of(feed_batches: FeedBatch) -> Reached:
-    """Return where a group's feed has begun, from what it has told first."""
+    """Return where a group's feed has begun, from what it has reported first."""
     batch: Batch = feed_batches.batch
     start = batch.events[0].reached.position - 1 if batch.events else batch.reached.position
     return Reached(start)

@@ -1,4 +1,4 @@
-"""Operations in databases with parts: which groups do them, and what their results make together."""
+"""Operations in sharded databases: which groups do them, and how their results are combined."""
 
 from __future__ import annotations
 
@@ -41,11 +41,11 @@ from raftdoc.statemachine.shards.service import is_claim
 T = TypeVar("T")
 
 PATIENCE_NS: Final = NS_PER_S
-"""For a part that has no leader: what else is known of the database is told all the same."""
+"""How long to wait for a shard without a leader. Then the response has the rest of what is known of the database."""
 
 
 class ShardedOperations:
-    """What nodes do themselves, and have done in one group or in several."""
+    """The handlers over shards of most RPCs: see `database.rpc_handlers`."""
 
     def __init__(
         self,
@@ -87,14 +87,15 @@ class ShardedOperations:
         return await self._change_on_primary(request, database, collection, spec)
 
     async def _change_many(self, request: Request, database: str, collection: str, spec: UpdateSpec) -> Changed:
-        """Have every part change its own documents. With a key, each of them remembers how far it came."""
+        """Have every shard change its own documents. With a key, each of them remembers how far it came."""
         deadline_ns = request.deadline_ns
         groups = self._groups_of(database, collection)
         if len(groups) == 1:
             try:
                 return await self._dispatcher.do_in(groups[0], CHANGE, request, database, collection, spec)
             except KeyExpired:
-                # The collection may not be whole. Home does not say `moved` if it has claimed the key for the parts.
+                # The collection may not be whole. The primary shard does not say `moved` if it has claimed the key for
+                # the shards.
                 await self._primary.learn(request, database, collection, creates=False)
                 groups = self._groups_of(database, collection)
                 if len(groups) == 1:
@@ -117,7 +118,8 @@ class ShardedOperations:
                 info = await self._primary.learn(request, database, collection, creates=False)
                 if info is None or groups != self._groups_of(database, collection):
                     raise
-            # Only this part does not have the collection as home has it yet. The others may have done their share.
+            # Only this shard does not have the collection as the primary shard has it yet. The others may have done
+            # their share.
             await self._primary.settle(record, deadline_ns)
             return await act()
 
@@ -161,9 +163,9 @@ class ShardedOperations:
     # Collections ----------------------------------------------------------------------------------
 
     async def collections(self, request: Request, database: str, only: str | None = None) -> list[CollectionInfo]:
-        """Return the collections with the sizes and digests of all parts together; `only` names a single one.
+        """Return the collections with the sizes and digests of all shards together; `only` names a single one.
 
-        With the consistency `snapshot` they are of one moment: the indexes of the answer name it.
+        With the consistency `snapshot` they are from one consistent snapshot, which the indexes of the response name.
         """
         on_primary, *in_shards = await self._snapshots.read_each(rpcs.COLLECTIONS, request, database, only)
         if request.consistency != "stale" and _has_outdated(on_primary, in_shards):
@@ -221,7 +223,7 @@ class ShardedOperations:
         """Return the indexes of a collection. One is ready when it is ready in every group."""
         record = await self._placements.record(database, deadline_ns=request.deadline_ns)
         primary, shards = record.group, record.parts
-        # This comes first: it waits for a replica of home that lacks the collection.
+        # This comes first: it waits for a replica of the primary shard that lacks the collection.
         info = await self.collection(request, database, collection)
         on_primary = await self._dispatcher.do_in(primary, rpcs.INDEXES, request, database, collection)
         if info.options.get("whole"):
@@ -229,12 +231,12 @@ class ShardedOperations:
         in_shards = await fan_out(self._indexes_in(shard, request, database, collection) for shard in shards)
         expiring = [each for found in in_shards for each in found if each.info.definition.expire_after_s is not None]
         if request.consistency != "stale" and any(_same(each, on_primary) is None for each in expiring):
-            # Safety: a caller that misses an index here does not drop it again, and writes what a part would delete.
+            # Safety: a caller that misses an index here does not drop it again, and writes what a shard would delete.
             await self._primary.finish_drop(record, request.deadline_ns)
         return [_built(status, [_same(status, statuses) for statuses in in_shards]) for status in on_primary]
 
     async def _indexes_in(self, shard: GroupId, request: Request, database: str, collection: str) -> list[IndexStatus]:
-        """Return the indexes that a part has: none, if it does not have the collection yet."""
+        """Return the indexes that a shard has: none, if it does not have the collection yet."""
         try:
             return await self._dispatcher.do_in(shard, rpcs.INDEXES, request, database, collection)
         except NotFound as error:
@@ -279,7 +281,7 @@ class ShardedOperations:
         """Return what became of the write with an idempotency key, from the groups that have done it.
 
         Raises:
-            KeyExpired: a part remembers what may be its share, and home may have forgotten the whole.
+            KeyExpired: a shard remembers what may be its share, and the primary shard may have forgotten the whole.
             RaftdocError: a group does not answer, and the others do not show that the whole write was done.
         """
         primary, shards = await self._groups(request, database)
@@ -305,7 +307,8 @@ class ShardedOperations:
         found = max(done, key=lambda request_status: (has_succeeded(request_status), is_done(request_status)))
         on_primary = answers[0]
         if not isinstance(on_primary, RequestStatus) and found.done is not None:
-            # Only home knows whether this is one share of several. It may have answered before the request began.
+            # Only the primary shard knows whether this is one share of several. It may have answered before the request
+            # began.
             try:
                 on_primary = await self._dispatcher.do_in(primary, rpcs.REQUEST, request, database, key)
             except NotFound as error:
@@ -322,7 +325,7 @@ class ShardedOperations:
         primary, shards = await self._groups(request, database)
         infos = await self._dispatcher.do_in_each((primary, *shards), rpcs.CHANGES, request, database)
         on_primary = infos[0]
-        # Safety: a caller that sees its settings here relies on them, but a part may not have followed yet.
+        # Safety: a caller that sees its settings here relies on them, but a shard may not have followed yet.
         behind = [
             info
             for info in infos
@@ -333,10 +336,10 @@ class ShardedOperations:
         return shown._replace(old=old, byte_count=sum(info.byte_count for info in infos))
 
     async def sizes(self, request: Request, database: str, shards: Sequence[ShardInfo]) -> tuple[ShardInfo, ...]:
-        """Return the parts with their sizes, of those that answer now. A `snapshot` needs all of them."""
+        """Return the shards with their sizes, of those that answer now. A `snapshot` needs all of them."""
         if shards and request.consistency == "snapshot":
             return await self._sizes_at_snapshot(replace(request), database, shards)
-        # What the answer says of the state that it is of is the catalog's.
+        # A copy: the response is to name the state of the catalog, not those of the shards.
         reading = replace(request, deadline_ns=min(request.deadline_ns, self._now_ns() + PATIENCE_NS))
         lookups = [self._dispatcher.do_in(shard.group, rpcs.COLLECTIONS, reading, database) for shard in shards]
         found = []
@@ -355,12 +358,13 @@ class ShardedOperations:
     ) -> tuple[ShardInfo, ...]:
         _, *in_shards = await self._snapshots.read_each(rpcs.COLLECTIONS, request, database)
         if shards[0].group not in dict(request.indexes):
-            # The cut is of another database, which has got the name. The description begins again there.
+            # The consistent snapshot is of another database, which has got the name. The description begins again
+            # there.
             raise NotFound("database", database)
         return tuple(map(_with_sizes, shards, in_shards))
 
     async def _groups(self, request: Request, database: str) -> tuple[GroupId, tuple[GroupId, ...]]:
-        """Return the home group of a database, and those of its parts."""
+        """Return the primary shard of a database, and its other shards."""
         record = await self._placements.record(database, deadline_ns=request.deadline_ns)
         return record.group, record.parts
 
@@ -372,13 +376,13 @@ def _with_sizes(shard: ShardInfo, infos: Sequence[CollectionInfo]) -> ShardInfo:
 
 
 def _has_outdated(on_primary: Sequence[CollectionInfo], in_shards: Sequence[Sequence[CollectionInfo]]) -> bool:
-    """Return whether a part has a collection that home lacks, or has with other options."""
+    """Return whether a shard has a collection that the primary shard lacks, or has with other options."""
     options = {info.id: info.options for info in on_primary}
     return any(not is_same_json(info.options, options.get(info.id)) for infos in in_shards for info in infos)
 
 
 def _together(infos: Sequence[CollectionInfo]) -> CollectionInfo:
-    """Return what home and the parts say of a collection as one; home comes first."""
+    """Return what the primary shard and the shards say of a collection as one; the primary shard comes first."""
     document_count = sum(info.document_count for info in infos)
     document_bytes = sum(info.document_bytes for info in infos)
     digest = sum(int(info.digest.partition("/")[0], 16) for info in infos)
@@ -397,7 +401,7 @@ def _same(status: IndexStatus, statuses: Sequence[IndexStatus]) -> IndexStatus |
 
 
 def _built(on_primary: IndexStatus, in_shards: Sequence[IndexStatus | None]) -> IndexStatus:
-    """Return what the parts say of an index as one. None: a part does not have it yet."""
+    """Return what the shards say of an index as one. None: a shard does not have it yet."""
     there = [status for status in in_shards if status is not None]
     states = {status.info.definition.state for status in there}
     definition = on_primary.info.definition

@@ -1,4 +1,4 @@
-"""Writes that a read is to see in a database with parts: each group does those of its own documents."""
+"""Writes that a read is to see in a sharded database: each group does those of its own documents."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ NOTHING: Final[EncodedChange] = (int(ChangeKind.UPDATE), b"", None, None)
 
 
 class PendingShare(NamedTuple):
-    """What one group does."""
+    """The pending writes of one group."""
 
     command: bytes
     """A TRANSACTION without checks. It names the collections of all groups: a new one is then there in each of them."""
@@ -56,7 +56,7 @@ class PendingWrites:
         fields = self._all
         writes = [fields.writes[number] for number in numbers]
         used = {step[3] for _, step in writes if step[0] in WITH_CHANGE}
-        # The steps name their changes by position, so something has to be in the places of others.
+        # The steps name their changes by position, so something has to be at the positions of the others.
         changes = [change if position in used else NOTHING for position, change in enumerate(fields.changes)]
         return PendingShare(msgpack.packb(fields._replace(changes=changes, writes=writes)), numbers)
 
@@ -76,7 +76,7 @@ async def ask_all(ask: Callable[[S], Awaitable[T]], shares: Iterable[S]) -> list
     """Ask for shares of a read at the same time, and return their answers.
 
     Raises:
-        RaftdocError: the refusal of the earliest pending write, whichever part is quickest. Other errors come at once.
+        RaftdocError: the refusal of the earliest pending write, whichever shard is quickest. Other errors come at once.
     """
     refusals: dict[int, RaftdocError] = {}
 

@@ -1,8 +1,8 @@
-"""Queries over a database with parts: each part does its share, and the node that has the request merges the answers.
+"""Queries over a sharded database: each shard does its share, and the node that has the request merges the answers.
 
-`query.sharded` says what the parts do, and how their answers are merged. Here they are asked, with one call for all the
-groups that a node has. Each part answers as of one moment, after a read barrier of its own; for a request with the
-consistency `snapshot`, all of them answer as of one cut.
+`query.sharded` says what the shards do, and how their answers are merged. Here they are asked, with one RPC for all
+the groups that a node has. Each shard answers from one point in time, after a read barrier of its own; for a request
+with the consistency `snapshot`, all of them answer from one consistent snapshot.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ from raftdoc.statemachine.shards.service import Distribution
 T = TypeVar("T")
 
 CHUNK_ON_LOOP_BYTES_MAX: Final = 128 * KIB
-"""A longer chunk of a part has a large row, so a thread merges the answers."""
+"""A longer chunk of a shard has a large row, so a thread merges the answers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,11 +111,11 @@ class ShardedQueries:
     async def run(
         self, request: Request, database: str, collection: str, work: PreparedRead[Any], max_time_ms: int | None
     ) -> Any:
-        """Return the answer to a read request, merged from those of the parts.
+        """Return the answer to a read request, merged from those of the shards.
 
         Raises:
-            OnePartOnly: it has pending writes, and is to be as of one moment.
-            RaftdocError: whatever a part or the merge raises.
+            OnePartOnly: it has pending writes, and is to be from one point in time.
+            RaftdocError: whatever a shard or the merge raises.
         """
         value = work.value
         if value.pending is not None and request.consistency == "snapshot":
@@ -145,7 +145,7 @@ class ShardedQueries:
                 subrequest.indexes = subrequest.oldest = ()
             raise
         except QueryOverBudget as error:
-            # The frames would keep the answers of the parts until the collector finds the error.
+            # The frames would keep the answers of the shards until the collector finds the error.
             clear_frames(error.__traceback__)
             raise
         finally:
@@ -166,7 +166,7 @@ class ShardedQueries:
             try:
                 return await run(writes)
             except Moved as moved:
-                # It does not say which of the collections is spread in another way.
+                # It does not say which of the collections is distributed in another way.
                 for name in {collection, *writes.collections}:
                     await self._primary.learn(request, database, name, creates=False)
                 if attempt:
@@ -185,12 +185,12 @@ class ShardedQueries:
     ) -> Any:
         reading = self._reading(database, collection, shared, spill, pending)
         plan = split(shared, reading.shards, paging, self._directory.level)
-        # Without a join, one part is one moment.
+        # Without a join, a read of one shard is consistent by itself.
         if request.consistency != "snapshot" or (len(plan.first) < 2 and shared.value.kind != "aggregate"):
             return await self._merged(request, reading, plan)
 
         async def merged(subrequest: Request) -> Any:
-            # The cut may be of another database, which has got the name since then.
+            # The consistent snapshot may be of another database, which has got the name since then.
             reading = self._reading(database, collection, shared, spill, pending)
             return await self._merged(subrequest, reading, split(shared, reading.shards, paging, self._directory.level))
 
@@ -206,7 +206,7 @@ class ShardedQueries:
         return _Reading(database, collection, shared, spill, pending, placements, distribution)
 
     async def _merged(self, request: Request, reading: _Reading, plan: Plan[Any]) -> Any:
-        """Ask the parts, more than once if needed, and return their merged answer."""
+        """Ask the shards, more than once if needed, and return their merged answer."""
         share_context = reading.shared.value.moment
         terms, answers = plan.first, dict[int, ShareAnswer]()
         try:
@@ -228,7 +228,7 @@ class ShardedQueries:
                     return merged
                 terms = merged.terms
         except InvalidRequest:
-            # The first refusal ends the other parts. A transaction would take a part without a state for changed.
+            # The first refusal ends the other shards. A transaction would take a shard without a state for changed.
             self._note_unasked(request, reading, [reading.collection])
             raise
         finally:
@@ -242,8 +242,8 @@ class ShardedQueries:
     def _note_unasked(self, request: Request, reading: _Reading, collections: Iterable[str]) -> None:
         """Have the request know a state of each group that may have documents of these collections.
 
-        What checks later that nothing has changed there has to know since when. A group that was not asked has nothing
-        that the answer depends on, so its state as this node knows it will do.
+        A transaction that checks later that nothing has changed there has to know since when. A group that was not
+        asked has nothing that the answer depends on, so its state as this node knows it will do.
         """
         if not self._has_its_name(reading):
             return
@@ -275,7 +275,7 @@ class ShardedQueries:
                 await supply([{"$match": {}}])
             except QueryOverBudget as error:
                 clear_frames(error.__traceback__)
-                # Its pointer leads into the pipeline that the parts ran, which the client has not written.
+                # Its pointer leads into the pipeline that the shards ran, which the client has not written.
                 fault.pointer = "/pipeline"
                 fault.detail += f", in the $match of a join with {needed.collection}"
                 raise fault from None
@@ -288,7 +288,7 @@ class ShardedQueries:
 
         async def act() -> Sequence[ShareAnswer]:
             if not self._has_its_name(outer):
-                # The road begins the whole query again if another database has the name.
+                # The dispatcher begins the whole query again if another database has the name.
                 raise NotFound("database", database)
             reading = self._reading(database, collection, shared, outer.spill, outer.pending)
             answers = await self._ask(request, reading, split(shared, reading.shards).first)
@@ -302,7 +302,7 @@ class ShardedQueries:
             return []
 
     async def _ask(self, request: Request, reading: _Reading, terms: Mapping[int, Terms]) -> dict[int, ShareAnswer]:
-        """Return the answers of some parts. If there is no such collection, the request knows it of each of them.
+        """Return the answers of some shards. If there is no such collection, the request knows it of each of them.
 
         Raises:
             NotFound: the collection does not exist.
@@ -316,21 +316,22 @@ class ShardedQueries:
                 if missing.what != "collection":
                     raise
                 if request.snapshot is not None:
-                    # Safety: one part may lack a collection that has documents in the others.
+                    # Safety: one shard may lack a collection that has documents in the others.
                     await self._snapshots.check_settled(request, reading.database)
-                    # A transaction checks later that it is still missing in every part.
+                    # A transaction checks later that it is still missing in every shard.
                     self._note_unasked(request, reading, [reading.collection])
                     raise
                 if await self._is_missing(request, reading.database, reading.collection, groups):
                     raise
-                # A part may lack it for long: one whose last state is read, or that cannot follow home now.
+                # A shard may lack it for long: one whose last state is read, or that cannot follow the primary shard
+                # now.
                 if attempt:
                     await self._router.back_off(attempt, request.deadline_ns, missing)
                 attempt += 1
 
     async def _is_missing(self, request: Request, database: str, collection: str, groups: Sequence[GroupId]) -> bool:
-        """Return whether no group has a collection. The first that said so was enough to refuse the query; but what
-        checks later that there is still none has to know since when, in each of them."""
+        """Return whether no group has a collection. The first that said so was enough to refuse the query; but a
+        transaction that checks later that there is still none has to know since when, in each of them."""
 
         async def is_missing(group: GroupId) -> bool:
             try:
@@ -365,7 +366,7 @@ class ShardedQueries:
         found: dict[int, ShareAnswer | None] = {}
         for shards, answers in zip(batches, await ask_all(ask, batches), strict=True):
             found |= zip(shards, answers, strict=True)
-        # A group that its node did not have is found by the road alone.
+        # A group that its node did not have is found only by the dispatcher.
         missed = [[shard] for shard, answer in found.items() if answer is None]
         for (shard,), (answer,) in zip(missed, await ask_all(ask, missed), strict=True):
             found[shard] = answer
@@ -408,7 +409,7 @@ class ShardedQueries:
         return answer._replace(chunks=[], more=await self._queries.aside(pager.rest))
 
     def _is_long(self, reading: _Reading) -> bool:
-        """Return whether the parts have much to read. One that is here tells it of all."""
+        """Return whether the shards have much to read. A shard on this node stands for all."""
         if not reading.shared.may_read_all:
             return False
         replicas = [self._directory.replica_of(placement.group) for placement in reading.placements]
@@ -419,7 +420,7 @@ class ShardedQueries:
         try:
             return reading.shared.reads_much(reader.collection(reading.collection))
         except RaftdocError:
-            # The state here may be old. Whatever is wrong, the parts will say it.
+            # The state here may be old. Whatever is wrong, the shards will say it.
             return False
         finally:
             reader.close()
@@ -432,8 +433,8 @@ class ShardedQueries:
         *,
         is_shared_out: bool,
     ) -> list[list[int]]:
-        """Return the parts in lists, each for one node: the one that keeps their states of a cut; else the leader, or
-        this one if it has a replica."""
+        """Return the shards in lists, each for one node: the one that keeps their states for a consistent snapshot;
+        else the leader, or this one if it has a replica."""
         batches: dict[NodeId | GroupId | None, list[int]] = {}
         for shard in shards:
             group = placements[shard].group
@@ -445,7 +446,7 @@ class ShardedQueries:
             batches.setdefault(node, []).append(shard)
         return list(batches.values())
 
-    # The nodes that have the parts ----------------------------------------------------------------
+    # The nodes that have the shards ----------------------------------------------------------------
 
     async def shares_here(
         self,
@@ -483,7 +484,7 @@ class ShardedQueries:
             with self._queries.spilling() as spill:
                 context = Context(budget=_budget(shared, spill, is_on_loop=is_on_loop), gathered=gathered)
                 documents = reader.collection(collection, row_filter, taken_for=distribution)
-                # One part at a time: together they are no faster, and other requests would wait for a slice of each.
+                # One shard at a time: together they are no faster, and other requests would wait for a slice of each.
                 async with turn:
                     with closing(shared.work(shard, terms)(documents, context)) as steps:
                         share = await self._queries.finish(

@@ -1,4 +1,4 @@
-"""Estimates the size of the documents of a collection, also on a node that has no part of its database."""
+"""Estimates the size of the documents of a collection, also on a node that has no shard of its database."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class DocumentSizes:
         self._now_ns = now_ns
 
     async def mean_bytes(self, request: Request, database: str, collection: str, id: DocumentId) -> int:
-        """Return the mean size on this node, or else in the part of an id. Return 0 if it is not known."""
+        """Return the mean size on this node, or else in the shard of an id. Return 0 if it is not known."""
         if here := self._placements.mean_document_bytes(database, collection):
             return here
         subrequest, now_ns = self._dispatcher.own_step(request), self._now_ns()

@@ -1,4 +1,4 @@
-"""What becomes of an update or a deletion of many documents, if each part has done its share."""
+"""What becomes of an update or a deletion of many documents, if each shard has done its share."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from raftdoc.statemachine.outcome import Idempotency
 
 
 def together_changed(answers: Sequence[Changed | BaseException], key: Idempotency | None) -> Changed:
-    """Return the results of all parts as one. `key` is that of the request.
+    """Return the results of all shards as one. `key` is that of the request.
 
     Raises:
-        RaftdocError: no document took the change, or a part did not do its share. If another part has changed
+        RaftdocError: no document took the change, or a shard did not do its share. If another shard has changed
             documents, the outcome is unknown.
     """
     done: list[Changed] = []
@@ -33,7 +33,7 @@ def together_changed(answers: Sequence[Changed | BaseException], key: Idempotenc
         error.changed_before = modified + sum(each.changed_before for each in errors)
         add_changed_count(error, key)
         raise error
-    # The first of each part are the first of all, in the order in which one part would meet them.
+    # The first errors of each shard include the first of all, in the order in which a single group would meet them.
     refused = sorted([each for changed in done for each in changed.errors], key=lambda each: id_key(each.id))
     whole = Changed(
         matched=sum(changed.matched for changed in done),

@@ -1,4 +1,4 @@
-"""Bulks whose documents belong together, over several groups: all or nothing, or one line after the other.
+"""Atomic and ordered bulks over several shards: all or nothing, or one line after the other.
 
 An ordered bulk is done in chunks, and each chunk is a transaction. If a line is refused, nothing of its chunk is done.
 Then the lines in front of it are a transaction, and the next one begins with that line. Only the refusal of a first
@@ -143,17 +143,18 @@ class JoinedBulks:
             if outcome.is_ok:
                 return outcome
             if "position" not in (outcome.data or ()):
-                # It is of no line: the key or the sender is refused, or a group did not have a document. Where that is
-                # has been learned.
+                # The refusal is not that of one line. Either the key or the sender is refused, or a group did not have
+                # a document; then this node has learned by now where the document is.
                 if outcome.code != PreconditionFailed.code:
                     result_of(outcome, {"database": database, "collection": collection})
                 if moved_count:
-                    # The parts do not have the collection as home has it yet.
+                    # The shards do not have the collection as the primary shard has it yet.
                     await self._router.back_off(moved_count, request.deadline_ns, Moved())
                 moved_count += 1
                 continue
             if outcome.replayed:
-                # Unlike a part, home remembers the refusal of a line. Each further try would get the same one.
+                # Unlike a shard, the primary shard remembers the refusal of a line. Each further try would get the same
+                # one.
                 raise KeyExpired(MADE_WHOLE)
             reason = dict(outcome.data)
             position = reason.pop("position")

@@ -1,10 +1,10 @@
-"""Does a transaction whose documents are in several groups: prepare it in each, then have the home group decide.
+"""Two-phase commit of a transaction over several groups: prepare it in each, then have the primary shard decide.
 
     coordinator = Coordinator(ask, wall_ms, random)
     decided = await coordinator.commit(work, deadline_ns)
 
-Nothing is kept here that anybody needs. If this process dies at any moment, the locks are released by the leaders of
-their groups, which ask the home group for its decision (`settler`).
+The coordinator keeps no durable state. If this process dies at any moment, the locks are released by the leaders of
+their groups, which ask the primary shard for its decision (`intent_resolver`).
 """
 
 from __future__ import annotations
@@ -42,22 +42,22 @@ FORGET_AFTER_S: Final = 0.1
 UNSETTLED: Final = frozenset(
     (KeyAhead.code, KeyExpired.code, KeyReused.code, KeysFull.code, MOVED, PASSED, LOCKED, ABORTED)
 )
-"""The codes with which home refuses a decision without remembering it: another copy of the message may have committed
-the transaction, or may still do it."""
+"""The codes with which the primary shard refuses a decision without remembering it: another copy of the message may
+have committed the transaction, or may still do it."""
 BEFORE_WRITES: Final = (MOVED, PASSED, BUSY, CONFLICT, LOCKED, ABORTED)
-"""The codes of a group whose checks do not hold, or were not judged, in the order in which they count. They count
-before a write that another group refuses: the sender may have made this write from what is no longer so, and is to read
+"""The codes of a group whose checks do not hold, or were not evaluated, in the order in which they count. They count
+before a write that another group refuses: the sender may have made this write from outdated documents, and has to read
 again.
 
 Safety: nothing is refused until each group has confirmed that it has its documents, which MOVED and BUSY do not. If the
-request is divided in a wrong way, one part may have them all, and may have done it under the same key."""
+request is divided in a wrong way, one shard may have them all, and may have done it under the same key."""
 SLOW_COUNT_MAX: Final = 4
-"""With that, an attempt may take half of TRANSACTION_MS."""
+"""How often the time of an attempt may be doubled. Then it may take half of TRANSACTION_MS."""
 QUICK_STEP_COUNT: Final = 512
 """The number of checks and writes that a busy machine prepares within a second."""
 FIRST_SLOW_COUNT_MAX: Final = 3
 """If the coordinator dies, the locks of a first attempt stay for 8 s at most: less than a request waits by default.
-Those of a transaction that needs level 3 stay for 16 s."""
+Those of a transaction that needs cluster version 3 stay for 16 s."""
 HUGE_STEP_COUNT: Final = 32_768
 """From this number of checks and writes on, an attempt may take twice as long again, and has twice TRANSACTION_MS."""
 WAIT_S_MIN: Final = 0.002
@@ -65,8 +65,8 @@ WAIT_S_MAX: Final = 0.05
 REPEATED_BYTES_MAX: Final = 64 * KIB
 """Each try is an entry of the log. So a larger PREPARE is only tried again when the lock that it met is gone."""
 COMPETING_BYTES_MAX: Final = 16 * MIB
-"""A PREPARE that waits like this is slower than its rivals. So if one has overtaken it, it is tried as often as they
-are, until its tries have this size together."""
+"""A PREPARE that waits like this is slower than competing transactions. So if one has overtaken it, it is tried as
+often as they are, until its tries have this size together."""
 
 
 class Work(NamedTuple):
@@ -74,9 +74,9 @@ class Work(NamedTuple):
 
     primary: GroupId
     own: Part
-    """The home group's part, which may be empty."""
+    """The checks and writes of the primary shard; there may be none."""
     participants: Mapping[GroupId, Part]
-    """The parts of the other groups."""
+    """Those of the other groups."""
     results: Sequence[Any]
     """The result of each write of the request, encoded, as far as it is known before. None: it is not."""
     bytes_max: int
@@ -131,7 +131,7 @@ class Coordinator:
         self._wall_ms = wall_ms
         self._random = random
         self._ended: dict[GroupId, list[bytes]] = {}
-        """By home group: what it is to be told about transactions that all groups have finished."""
+        """By primary shard: the commands that let it forget transactions that all groups have finished."""
 
     async def commit(self, work: Work, deadline_ns: int) -> Decided:
         """Do all writes if all checks pass, or nothing. The outcome may be a refusal.
@@ -148,7 +148,7 @@ class Coordinator:
         try:
             while True:
                 try:
-                    # The groups judge by their log time, and this node's clock may be far behind that.
+                    # The groups decide by their log time, and this node's clock may be far behind that.
                     end_ms = max(self._wall_ms(), log_ms) + TRANSACTION_MS * (2 if slow_count > SLOW_COUNT_MAX else 1)
                     id = commands.transaction_id(end_ms, self._random.randbytes(7), slow_count)
                     return await self._attempt(id, work, deadline_ns, is_patient=attempt > 0)
@@ -177,7 +177,7 @@ class Coordinator:
                     return Decided(refused, {})
             else:
                 _check_alike(votes.values())
-            # From here on, nobody but the home group knows what becomes of it.
+            # From here on, only the primary shard knows what becomes of it.
             is_committed = None if refused is None else False
             outcome = await self._decide(id, work, votes, refused, deadline_ns)
             if refused is None and outcome.code in UNSETTLED:
@@ -259,12 +259,12 @@ class Coordinator:
             return await work.ask(work.primary, command, deadline_ns)
         except RaftdocError as error:
             if refused is None and work.participants and error.outcome == "not_applied":
-                # Its sender has lost a right, or its database the name. Others need not wait for the settler.
+                # Its sender has lost a right, or its database the name. Others need not wait for the intent resolver.
                 self._begin(self._resolve(id, work))
             raise
 
     async def _resolve(self, id: bytes, work: Work) -> None:
-        """Have home say for good what became of a transaction, and tell all groups."""
+        """Have the primary shard decide finally what became of a transaction, and tell all groups."""
         deadline_ns = self._now_ns() + FINISH_TIMEOUT_MS * NS_PER_MS
         pending = [self._ask(work.primary, commands.resolve(id), deadline_ns)]
         answers = await asyncio.gather(*pending, return_exceptions=True)
@@ -285,8 +285,8 @@ class Coordinator:
             await self._forget(work.primary, command)
 
     async def _forget(self, primary: GroupId, command: bytes) -> None:
-        """Tell home that all groups have finished a transaction. Nobody waits for that, so several are told together:
-        they share an entry of its log."""
+        """Tell the primary shard that all groups have finished a transaction. Nobody waits for that, so several are
+        told together: they share an entry of its log."""
         commands_due = self._ended.get(primary)
         if commands_due is not None:
             commands_due.append(command)
@@ -323,7 +323,7 @@ def _first_slow_count(work: Work) -> int:
 
 
 def _rank(refusal: Outcome) -> int:
-    """Return the place of a refusal among those of an attempt. The lowest says whether the attempt can be decided."""
+    """Return the rank of a refusal among those of an attempt. The lowest says whether the attempt can be decided."""
     return BEFORE_WRITES.index(refusal.code) if refusal.code in BEFORE_WRITES else len(BEFORE_WRITES)
 
 
@@ -351,7 +351,7 @@ def _check_alike(votes: Iterable[Outcome]) -> None:
 
 
 def merged_results(work: Work, votes: Mapping[GroupId, Outcome]) -> Sequence[Any]:
-    """Return the results of all writes in the order of the request, and None for those of the home group."""
+    """Return the results of all writes in the order of the request, and None for those of the primary shard."""
     results = list(work.results)
     for group, participant in work.participants.items():
         _, writes = participant.numbers

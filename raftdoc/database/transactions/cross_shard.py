@@ -1,14 +1,14 @@
-"""Transactions in databases with parts: each group gets the checks and writes of its documents.
+"""Transactions in sharded databases: each group gets the checks and writes of its documents.
 
-If one group has them all, it is one command there, as in a database with one part. Otherwise the coordinator has each
-group prepare its part, and the home group decide. A key that a caller chose is always decided in the home group: the
-same program may write elsewhere when it runs again.
+If one group has them all, it is one command there, as in an unsharded database. Otherwise the coordinator has each
+group prepare its share, and the primary shard decide: a two-phase commit. A key that a caller chose is always decided
+in the primary shard: the same program may write elsewhere when it runs again.
 
 A key that was made for one request is known only to the group that has decided. After the drop of a collection, a retry
 may be divided in another way, and be decided elsewhere. But the documents of its other collections are still where they
-were. So a part that has all its documents of a written collection takes part in every attempt, and knows the key: it
-has decided, or it was told that home does. A transaction that needs a missing collection looks for an earlier attempt
-in all groups before it is refused, and before it creates the collection.
+were. So a shard that has all its documents of a written collection takes part in every attempt, and knows the key: it
+has decided, or it was told that the primary shard does. A transaction that needs a missing collection looks for an
+earlier attempt in all groups before it is refused, and before it creates the collection.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ from raftdoc.statemachine.shards.service import Distribution, is_claim
 from raftdoc.statemachine.transactions.checks import Check, CheckKind, placed
 
 KEPT: Final = "kept"
-"""The code for a transaction that was not tried, because a part may have done it under the same key."""
+"""The code for a transaction that was not tried, because a shard may have done it under the same key."""
 
 
 class CrossShardTransactions:
@@ -115,7 +115,7 @@ class CrossShardTransactions:
                     self._router.note_violations(request, redacted_outcome(request, database, "", vote))
                 refuse_claim(outcome)
                 if outcome.is_ok and not isinstance(outcome.data, dict):
-                    # Home did the write as that of one group: the collection was created again since then.
+                    # The primary shard did the write as that of one group: the collection was created again since then.
                     raise KeyExpired(CLAIMED_EARLIER)
                 if writes and answers and not outcome.is_ok:
                     decider = next(iter(answers))
@@ -149,7 +149,7 @@ class CrossShardTransactions:
         return outcome
 
     async def on_primary(self, request: Request, database: str) -> Request:
-        """Return a request for the home group, which has the records of ordered bulks."""
+        """Return a request for the primary shard, which has the records of ordered bulks."""
         return request.in_shard((await self._placements.record(database, deadline_ns=request.deadline_ns)).group)
 
     async def _check_refusal(
@@ -195,13 +195,13 @@ class CrossShardTransactions:
             decided = await self._commit_in_shard(request, database, participants, bytes_max, answer)
             if not is_claim(decided.outcome.data):
                 return decided
-            # Another attempt has told the part that home decides.
+            # Another attempt has told the shard that the primary shard decides.
         elif (
             key is not None
             and not undecided
             and (to_claim := list(participants) if is_alone else _could_decide(participants, primary))
         ):
-            # At the same time as the parts are prepared, so that nobody waits longer.
+            # At the same time as the shards are prepared, so that nobody waits longer.
             claiming = asyncio.ensure_future(self._primary.claim_in(to_claim, request, database))
             ask, undecided = partial(_ask_beside, claiming, primary, ask), (KEPT,)
         own = participants.pop(primary, Part())
@@ -211,7 +211,8 @@ class CrossShardTransactions:
         )
         decided = await self._coordinator.commit(work, request.deadline_ns)
         if key is None:
-            # Safety: home may have got the decision twice. Callers would take a replay for the work of another request.
+            # Safety: the primary shard may have got the decision twice. Callers would take a replay for the work of
+            # another request.
             return decided._replace(outcome=decided.outcome._replace(replayed=False))
         if claiming is None or decided.outcome.code != KEPT:
             return decided
@@ -226,7 +227,7 @@ class CrossShardTransactions:
         bytes_max: int,
         answer: bytes | None,
     ) -> Decided:
-        """Do a transaction whose documents are all in one part: it is one command there."""
+        """Do a transaction whose documents are all in one shard: it is one command there."""
         ((group, participant),) = participants.items()
         key = request.idempotency
         encode = partial(
@@ -249,7 +250,7 @@ class CrossShardTransactions:
         self, database: str, checks: Sequence[TransactionCheck], writes: Sequence[TransactionWrite]
     ) -> dict[GroupId, Part]:
         """Return what each group has to check and to write."""
-        # Safety: nothing waits before this, so that all checks and writes go by the places of one moment.
+        # Safety: nothing waits before this, so that all checks and writes use the same placement.
         placements = self._placements
         layouts = {
             name: _Layout(
@@ -271,10 +272,10 @@ class CrossShardTransactions:
         collections: Collection[str],
         writes: Sequence[TransactionWrite],
     ) -> None:
-        """Learn how all collections are spread, and create those that documents are created in.
+        """Learn how all collections are distributed, and create those that documents are created in.
 
         Raises:
-            KeyExpired: one of these is missing, and a part has done the transaction before it was dropped.
+            KeyExpired: one of these is missing, and a shard has done the transaction before it was dropped.
         """
         created = dict.fromkeys([write.collection for write in writes if creates_document(write.item.step)])
         await self._primary.prepare_transaction(request, database, created, primary)
@@ -313,7 +314,7 @@ def _divide_read(layout: _Layout, check: Check) -> list[tuple[GroupId, Check]]:
     """Return the groups that have to check a query, with the checks that they get."""
     kind, condition, since = check
     assert kind == CheckKind.SINCE, kind
-    # A group judges only by its own index. With all, the bytes would grow with the square of the parts.
+    # A group checks only by its own index. With all, the bytes would grow with the square of the shards.
     own = {group: ((group, index),) for group, index in since}
     return [
         (placement.group, placed((kind, condition, own.get(placement.group, ())), layout.distribution.near))
@@ -324,7 +325,7 @@ def _divide_read(layout: _Layout, check: Check) -> list[tuple[GroupId, Check]]:
 def _queried_groups(
     placements: Sequence[Placement], distribution: Distribution, condition: bytes | None, token: Container[GroupId]
 ) -> Sequence[Placement]:
-    """Return the places that a query with this filter has asked: its token names no others."""
+    """Return the shards that a query with this filter has asked: its token names no others."""
     if condition is None or len(placements) < 2:
         return placements
     shards = numbered(placements, distribution)
@@ -335,10 +336,10 @@ def _queried_groups(
 
 
 def _could_decide(participants: Mapping[GroupId, Part], primary: GroupId) -> list[GroupId]:
-    """Return the parts that could do a transaction alone if its other collections were spread in another way.
+    """Return the shards that could do a transaction alone if its other collections were distributed in another way.
 
     These have all its documents of a collection in which it writes. The check of a query does not count: the sender's
-    grant narrows its filter, and may leave only one part for another attempt.
+    grant narrows its filter, and may leave only one shard for another attempt.
     """
     groups: Counter[str] = Counter()
     for participant in participants.values():
@@ -354,7 +355,7 @@ def _could_decide(participants: Mapping[GroupId, Part], primary: GroupId) -> lis
 async def _ask_beside(
     claiming: Awaitable[object], primary: GroupId, ask: Ask, group: GroupId, command: bytes, deadline_ns: int
 ) -> Outcome:
-    """Return the vote of a part; KEPT, if some part has decided about the key."""
+    """Return the vote of a shard; KEPT, if some shard has decided about the key."""
     if group == primary:
         return await ask(group, command, deadline_ns)
     vote, kept = await asyncio.gather(ask(group, command, deadline_ns), claiming)

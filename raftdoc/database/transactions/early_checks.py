@@ -1,4 +1,4 @@
-"""Tells before its commit that a transaction has read what has changed since, or that a write of it cannot be done.
+"""Finds out before the commit whether a transaction has read outdated documents, or has a write that cannot be done.
 
 This only reads. A yes means that the commit would be refused. A no promises nothing.
 """
@@ -66,7 +66,7 @@ class EarlyChecks:
     ) -> bool:
         """Try the writes of a read on this node's replica. `ids` are the documents of the last ones.
 
-        Return whether they can be done. False: only the read itself can tell, and why.
+        Return whether they can be done. False: only the read itself can find out, and say why.
         """
         replicas = {self._directory.replica(database)}
         if None in replicas:

@@ -1,9 +1,9 @@
-"""Updates of one document that a filter finds, in databases with parts.
+"""Updates of one document that a filter finds, in sharded databases.
 
-The document may be in any group, and a repeated request may find another one elsewhere. So the home group decides under
-the request's key which one it was, as for a transaction, and also that there was none. The document is looked for here
-first; if another write has changed it since, nothing is decided, and it is looked for again. If it is found each time,
-it is reserved.
+The document may be in any group, and a repeated request may find another one elsewhere. So the primary shard decides
+under the request's key which one it was, as for a transaction, and also that there was none. The document is looked for
+here first; if another write has changed it since, nothing is decided, and it is looked for again. If it is found each
+time, it is reserved.
 """
 
 from __future__ import annotations
@@ -102,7 +102,8 @@ class FoundChanges:
                     try:
                         return await self._change_elsewhere(request, database, collection, spec)
                     except OnePartOnly:
-                        # The collection may have been made anew, and this node has just learned how it is spread now.
+                        # The collection may have been created again, and this node has just learned how it is
+                        # distributed now.
                         if is_elsewhere or len(self._placements.all(database, collection)) < 2:
                             raise
                 plan = plan or await self._updates.plan(request, database, collection, spec)
@@ -127,7 +128,7 @@ class FoundChanges:
                 attempt += 1
 
     async def _rest(self, request: Request, attempt: int) -> None:
-        """Wait a little before the next attempt, but for the second one.
+        """Wait a little before the next attempt, unless it is the second one.
 
         Raises:
             DeadlineExceeded: it would come too late.
@@ -138,14 +139,14 @@ class FoundChanges:
 
     @contextmanager
     def _in_doubt(self, request: Request, database: str) -> Iterator[None]:
-        """Have the error of an attempt that ends early not say that nothing was done, if an earlier one may have done
-        it."""
+        """Correct the error of an attempt that ends early: if an earlier one may have done the write, the outcome is
+        unknown."""
         try:
             yield
         except (DeadlineExceeded, Cancelled, Unavailable) as error:
             if isinstance(error, Unavailable) and error.code != Unavailable.code:
                 # Only the refusal of a full node takes the place of a deadline. It may come from a peer, which sends
-                # just its code: so a class of its own would not tell it.
+                # just its code: so a class of its own would not identify it.
                 raise
             key, primary = request.idempotency, self._placements.primary(database)
             if error.outcome == "not_applied" and key is not None and primary is not None:
@@ -173,8 +174,9 @@ class FoundChanges:
             max(size, len(after)), _answers, plan, found, id, after, is_brief=plan.is_all_brief
         )
         if len(self._placements.all(database, collection)) < 2:
-            # Safety: this node has just learned that the collection is whole. In a transaction, home would remember a
-            # refusal under the key if another write was quicker to change the document, or to take a unique value.
+            # Safety: this node has just learned that the collection is whole. In a transaction, the primary shard would
+            # remember a refusal under the key if another write was quicker to change the document, or to take a unique
+            # value.
             return Outcome(PreconditionFailed.code)
         write = TransactionWrite(collection, BulkItem(id, step, None, len(after)))
         await reservation.admit([step])
@@ -197,7 +199,7 @@ class FoundChanges:
         try:
             while True:
                 answer = await self._dispatcher.do(rpcs.QUERY, reading, database, collection, subrequest, None)
-                # An earlier attempt may have changed a document in any of these parts.
+                # An earlier attempt may have changed a document in any of these shards.
                 request.take_in(reading)
                 if not answer.documents:
                     return None
@@ -229,7 +231,7 @@ class FoundChanges:
         Raises:
             DuplicateKey: a document has its id, and the filter does not mean it.
         """
-        # Not as the caller: a document that he may not read takes the id too.
+        # Not as the caller: a document that the caller may not read takes the id too.
         own = self._dispatcher.own_step(request)
         try:
             stored = await self._dispatcher.do(rpcs.GET, own, database, collection, id)
@@ -249,7 +251,8 @@ def _id_of(document: bytes) -> DocumentId:
 
 
 def _still_matching(plan: Plan, id: DocumentId, stored: StoredDocument, queried: bytes) -> Found | None:
-    """Return a document if it still matches, and keeps its place. `queried` is the version that the query returned."""
+    """Return a document if it still matches, and keeps its position in the sort. `queried` is the version that the
+    query returned."""
     document = orjson.loads(stored.body)
     if not plan.matches(document, was_found=stored.body == queried):
         return None
@@ -261,7 +264,7 @@ def _still_matching(plan: Plan, id: DocumentId, stored: StoredDocument, queried:
 def _is_in_the_way(plan: Plan, stored: StoredDocument, writable: JsonValue) -> bool:
     """Return whether the document that has the id of an upsert makes it a duplicate."""
     document = orjson.loads(stored.body)
-    # If the caller may not write that document, apply refuses the upsert, as it does without parts.
+    # If the caller may not write that document, apply refuses the upsert, as it does in an unsharded database.
     may_write = writable is None or filter_of_grants(encode_json(writable)).matches(document)
     return may_write and not plan.matches(document)
 

@@ -43,12 +43,13 @@ async def settle(
 
 
 async def end_prepared(ask: Ask, group: GroupId, primary: GroupId, ids: Sequence[bytes], deadline_ns: int) -> None:
-    """End these transactions in a part. Home aborts those that it has not decided. Raises as `settle` does."""
+    """End these transactions in a shard. The primary shard aborts those that it has not decided. Raises as `settle`
+    does."""
     await _by_turns([partial(_resolve, ask, group, primary, id, deadline_ns) for id in ids])
 
 
 async def _resolve(ask: Ask, group: GroupId, primary: GroupId, id: bytes, deadline_ns: int) -> None:
-    """Ask the home group what became of a transaction, and do that here."""
+    """Ask the primary shard what became of a transaction, and do that here."""
     decision = await ask(primary, commands.resolve(id), deadline_ns)
     if decision.is_ok:
         await ask(group, commands.finish(id, is_committed=decision.data), deadline_ns)

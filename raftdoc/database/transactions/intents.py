@@ -1,9 +1,9 @@
 """Write intents: the first open transaction that writes a document has it, and a second one learns that at its write.
 
 Intents are advice, and no result depends on them: the checks of the commit decide. So they are only in the memory of
-the node that leads the database's home group. If that node fails, conflicts come at the commit for a moment.
+the node that leads the database's primary shard. If that node fails, conflicts come at the commit for a moment.
 
-No message gives an intent back, because a late or lost one would refuse writes that have no rival. Instead, the next
+No message gives an intent back, because a late or lost one would refuse writes that have no conflict. Instead, the next
 writer of the document has the owner's node asked whether that transaction is still open.
 """
 
@@ -28,7 +28,7 @@ from raftdoc.routing.requests import Request
 INTENTS_MAX: Final = 65_536
 """The newest intents that a node keeps."""
 PATIENCE_MS: Final = 2000
-"""A write goes on without advice that takes longer."""
+"""A write continues without advice that takes longer."""
 
 
 class Writer(Protocol):
@@ -59,7 +59,7 @@ class Intents:
         self._leaders = leaders
         self._writers: WeakValueDictionary[Owner, Writer] = WeakValueDictionary()
         self._owners: OrderedDict[bytes, Owner] = OrderedDict()
-        """By the digest of a document's place, the oldest first."""
+        """By the digest of a document's database, collection and key, the oldest first."""
 
     async def take(self, writer: Writer, primary: GroupId, collection: str, keys: Iterable[bytes], end_ns: int) -> bool:
         """Give a transaction the keys of ids or unique values. Return False if another one is known to have one."""

@@ -1,4 +1,4 @@
-"""Keeps transactions over several groups from standing in the way, on the node that leads or reads a group.
+"""Ends prepared transactions that stand in the way, on the node that leads or reads a group.
 
 What a coordinator has left behind is ended by the leader of each group, or else by a follower. Reads see what is
 committed, although it may not be visible in its group yet.
@@ -32,7 +32,7 @@ from raftdoc.statemachine.transactions.locks import patience_ms
 ROUND_INTERVAL_S: Final = 0.5
 STEP_TIMEOUT_MS: Final = 5000
 FOLLOWER_DELAY_MS: Final = 5000
-"""A follower ends what its leader has left for this long: the leader may have no link to that of the home group."""
+"""A follower ends what its leader has left for this long: the leader may have no link to that of the primary shard."""
 
 
 class TransactionJanitor:
@@ -102,14 +102,14 @@ class TransactionJanitor:
         Return whether there was anything.
 
         Raises:
-            RaftdocError: the home group does not answer. Silence decides nothing.
+            RaftdocError: the primary shard does not answer. Silence decides nothing.
         """
         owner = self._directory.owner_of(replica.group)
         if owner is None:
             raise self._directory.missing(replica.group)
         look = partial(self._look, replica, owner.group, owner.name)
         if len(waiting) == 1:
-            # Who reads one document does not wait for what others need.
+            # A read of one document does not wait for what others need.
             return bool(await look(waiting, request.deadline_ns))
         return await self._reading.see(replica.group, waiting, look, request.deadline_ns)
 

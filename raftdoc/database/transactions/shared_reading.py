@@ -1,7 +1,7 @@
-"""What many readers need to have done about open transactions is done for all of them together.
+"""Lets many readers share one look at the open transactions of a group.
 
-After a failure, a group may have thousands of open transactions, and everybody who reads all of its documents has to
-have them looked at. So there is one look at a time. Who comes meanwhile shares the next.
+After a failure, a group may have thousands of open transactions, and every read of all its documents needs their
+decisions. So there is one look at a time. A reader that comes meanwhile shares the next.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ Look: TypeAlias = Callable[[Sequence[bytes], int], Awaitable[Collection[bytes]]]
 
 
 class _Line:
-    """Those who read one group."""
+    """The readers of one group."""
 
     def __init__(self) -> None:
         self.turn = asyncio.Lock()
@@ -57,7 +57,8 @@ class SharedReading:
     async def _look(self, group: GroupId, line: _Line, look: Look) -> Collection[bytes]:
         async with line.turn:
             ids, deadline_ns = tuple(line.ids), line.deadline_ns
-            # Safety: for who comes from now on, something may have been committed that this look does not see.
+            # Safety: for a reader that comes from now on, something may have been committed that this look does not
+            # see.
             line.ids, line.deadline_ns, line.next = {}, 0, None
             try:
                 return await look(ids, deadline_ns)

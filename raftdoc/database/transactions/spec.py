@@ -1,4 +1,4 @@
-"""The checks and writes that a transaction is asked for."""
+"""The checks and writes of a transaction."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from raftdoc.ids import GroupId, Index
 from raftdoc.statemachine.transactions.checks import Check
 
 ON_LOOP_STEPS_MAX: Final = 500
-"""A thread goes through more checks and writes."""
+"""With more checks and writes than this, a thread encodes them."""
 
 
 class TransactionCheck(NamedTuple):

@@ -1,4 +1,4 @@
-"""Transactions: one request; in a database with one part one command, one entry. Nothing is kept between requests."""
+"""Transactions: one request; in an unsharded database one command, one entry. Nothing is kept between requests."""
 
 from __future__ import annotations
 
@@ -76,9 +76,9 @@ class Transactions:
         `answer` is JSON that is kept with the idempotency key: it comes with the outcome of the request.
 
         Raises:
-            TransactionConflict: some do not; nothing was done.
+            TransactionConflict: a check does not hold; nothing was done.
             AccessDenied: the caller may not read what is checked, or not write there.
-            UpgradeUnfinished: the cluster is at level 1.
+            UpgradeUnfinished: the cluster version is 1.
             RaftdocError: what refused a write; nothing was done.
         """
         limits = limits_at(self._writes.level)
@@ -127,7 +127,7 @@ class Transactions:
     async def _all_as_seen(
         self, request: Request, database: str, checks: Sequence[TransactionCheck]
     ) -> list[TransactionCheck]:
-        """Return the checks of a caller who has a grant with a filter: see `_as_seen`."""
+        """Return the checks of a caller that has a grant with a filter: see `_as_seen`."""
         seen: list[TransactionCheck] = []
         for start in range(0, len(checks), READ_AT_ONCE):
             some = checks[start : start + READ_AT_ONCE]
@@ -168,7 +168,7 @@ class Transactions:
 
 
 def permitted_check(request: Request, database: str, check: TransactionCheck) -> TransactionCheck:
-    """Return a check over the documents that there are for the caller of a request."""
+    """Return a check over the documents that are visible to the caller of a request."""
     row_filter = filter_of(request, Verb.READ, database, check.collection)
     kind, *rest = check.check
     if row_filter is None or kind == CheckKind.REVISION:

@@ -2,12 +2,12 @@
 
 Workers that take jobs all want the same document. If each of them looked again by itself, every job would cost as many
 searches and commands as there are workers, and some would lose until their deadline. The first try is free: a writer
-without rivals waits for nobody. But a writer joins the queue at once if it finds a document that another one is
-writing, or that the first in the queue wants: else those who come later could win again and again. A turn ends after a
-while, though its writer may go on: with a filter that reads the whole collection it would keep those waiting who find
-their documents at once.
+without competitors waits for nobody. But a writer joins the queue at once if it finds a document that another one is
+writing, or that the first in the queue wants: else writers that come later could win again and again. A turn ends after
+a while, though its writer may continue: with a filter that reads the whole collection it would keep writers waiting
+that find their documents at once.
 
-The parts of an update of many large documents take such turns too, chunk by chunk.
+The shards of an update of many large documents take such turns too, chunk by chunk.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ BEHIND_WRITERS: Final = "the deadline passed while other writers changed the doc
 BEHIND_SHARDS: Final = "the deadline passed while the parts changed their large documents one after the other"
 
 Wants: TypeAlias = Callable[[dict[str, Any]], bool]
-"""Tells whether a writer may want a document."""
+"""Says whether a writer may want a document."""
 Subject: TypeAlias = tuple[str, str, bytes]
 """Database, collection and id key. Without a key: whichever document a filter finds."""
 
@@ -39,14 +39,15 @@ def blame_contention(error: DeadlineExceeded) -> None:
 
 
 class ContentionQueues:
-    """Of one node. Who has lost on another one comes to the node that leads (`Updates`), so all wait there."""
+    """The queues of one node. A writer that has lost on another node comes to the leader (`Updates`), so all wait
+    there."""
 
     def __init__(self, now_ns: Callable[[], int], late_detail: str = BEHIND_WRITERS) -> None:
         self._late_detail = late_detail
         self._now_ns = now_ns
         self._turns: WeakValueDictionary[Subject, asyncio.Lock] = WeakValueDictionary()
         self._wants: dict[Subject, Wants] = {}
-        """Of the writers whose turn it is."""
+        """What the writers want whose turn it is."""
         self.writing: set[Subject] = set()
         """The documents that writers have found, until the first of their commands is answered."""
 
@@ -63,7 +64,7 @@ class ContentionQueues:
     ) -> AsyncIterator[None]:
         """Wait for this writer's turn, in the order of arrival. The turn lasts TURN_S.
 
-        A writer that names its document by a `key` waits only for others who name it.
+        A writer that names its document by a `key` waits only for others that name it.
 
         Raises:
             DeadlineExceeded: it was not in time; nothing was done.

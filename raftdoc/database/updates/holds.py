@@ -21,7 +21,7 @@ from raftdoc.routing.directory import database_machine
 from raftdoc.routing.requests import Request
 
 HOLD_NS_MAX: Final = 500 * NS_PER_MS
-"""The others usually wait for two commits. They wait this long if the change takes long to work out."""
+"""The others usually wait for two commits. They wait this long if the change takes long to compute."""
 DOCUMENTS_MAX: Final = 8
 
 Ticket: TypeAlias = tuple[NodeId, int]
@@ -38,7 +38,7 @@ class _Held:
 
 
 class Holds:
-    """Of one node. Other nodes call these methods too, with a request for one group."""
+    """The holds of one node. Other nodes call these methods by RPC, with a request for one group."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -78,7 +78,7 @@ class Holds:
             held.hold.admit(id_key, revision)
 
     async def release(self, _: Request, __: str, number: int) -> None:
-        """Let the other writes go on."""
+        """Let the other writes continue."""
         self._end(number)
 
     async def _wait_for(self, earlier: Sequence[_Held], deadline_ns: int) -> None:

@@ -1,10 +1,10 @@
-"""Changes of one document that would take long at apply: worked out here, and proposed as their result.
+"""Changes of one document that would take long at apply: computed here, and proposed as their result.
 
-Apply holds up the whole database until it is done, on every replica. So the node that took the request works a long
-change out over the document as it is, in a thread, and proposes the new document for the case that the revision is
-still the same: apply then only stores it. Where that does not come to an end (others write in between, the document
-does not take the change, its filter does not match) the change itself is proposed, and apply decides: what is answered,
-and remembered under an idempotency key, is the same either way.
+Apply holds up the whole database until it is done, on every replica. So the node that took the request computes a long
+change from the document as it is, in a thread, and proposes the new document for the case that the revision is still
+the same: apply then only stores it. Where that does not come to an end (others write in between, the document does not
+take the change, its filter does not match) the change itself is proposed, and apply decides: what is answered, and
+remembered under an idempotency key, is the same either way.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class Modification(NamedTuple):
     aim: Aim
 
     def command(self, request: Request, level: int) -> bytes:
-        """Return the command that does it, in a cluster at this level."""
+        """Return the command that does it, at this cluster version."""
         return commands.modify(
             self.collection,
             update_steps.at_level(level, self.step),

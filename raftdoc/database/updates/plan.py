@@ -1,7 +1,7 @@
 """The plan of an update, a deletion or a find-and-modify by filter. Pure: the caller passes random numbers and the
 time.
 
-    plan = Plan(wanted, now_ms, seed)
+    plan = Plan(spec, now_ms, seed)
     plan.by_id_step()          one command, its operators and the rest of its filter run at apply; None: not possible
     plan.step(found)           for a document that was found here: guarded by its revision
     plan.upsert_step()         for none
@@ -49,7 +49,8 @@ ID_PATH = ("_id",)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UpdateSpec:
-    """What a caller asks for. Pointers in errors name the members `filter`, `update`, and so on."""
+    """An update or a deletion, as the caller has sent it. Pointers in errors name the members `filter`, `update`, and
+    so on."""
 
     filter: JsonValue
     update: JsonValue = None
@@ -58,30 +59,30 @@ class UpdateSpec:
     upsert: bool = False
     multi: bool = False
     atomic: bool = False
-    """Of several: all in one command, or none."""
+    """With several documents: change all in one command, or none."""
     sort: JsonValue = None
     """Which one of several, where not all are meant."""
     answer: ReturnDocument = ReturnDocument.NONE
     projection: JsonValue = None
-    """Of the document in the answer."""
+    """The projection of the document in the response."""
     new_id: DocumentId = ""
-    """Of a document that an upsert makes, if nothing else gives it one."""
+    """The id of a document that an upsert makes, if nothing else gives it one."""
     named: DocumentId | None = None
     """The filter is only this id, so a missing document is an error."""
     if_match: int | None = None
     """The revision that the one document has to have."""
     bytes_max: int = DOCUMENT_BYTES_MAX
     is_share: bool = False
-    """Other parts of the database do the same with their documents: refusals are counted, and judged together."""
+    """Other shards of the database do the same with their documents: refusals are counted, and reported together."""
     own_filter: JsonValue = None
-    """The filter as the caller sent it, if his grants have narrowed it. They may repeat its values."""
+    """The filter as the caller sent it, if its grants have narrowed it. They may repeat its values."""
     is_refusal_final: bool = False
     """For one document: the key also remembers a refusal that a node has decided outside the log."""
     refusal: str | None = None
     """For one document: why the write cannot be done now. If an earlier attempt has an outcome, that one counts."""
     following: tuple[UpdateSpec, ...] = ()
     """For one document: the caller's next statements, each also for one, without an answer. Some of them may be done
-    with this one (`statement_batch`). Only from level 3 on."""
+    with this one (`statement_batch`). Only from cluster version 3 on."""
     is_ordered: bool = False
     """Each of `following` has to take effect after the statements before it."""
 
@@ -90,7 +91,7 @@ class UpdateSpec:
             raise InvalidQuery(self.refusal, pointer="", mongo_code=BAD_VALUE)
 
     def narrowed_to(self, filter: JsonValue) -> UpdateSpec:
-        """Return the same for the documents that the caller may change: `filter` has those of his grants."""
+        """Return the same for the documents that the caller may change: `filter` has those of its grants."""
         return self if filter is self.filter else replace(self, filter=filter, own_filter=self.filter)
 
     @property
@@ -106,7 +107,7 @@ class Found(NamedTuple):
     revision: int
     document: dict[str, JsonValue]
     size: int = 0
-    """Of its JSON, in bytes."""
+    """The size of its JSON, in bytes."""
     effort: int = 0
     """What the change would take at apply: see `statemachine.effort`."""
 
@@ -180,7 +181,7 @@ class Plan:
         return effort_of_change(self.changes_by_revision[0], body) if has_work else 0
 
     def rest(self) -> bool:
-        """Tell that a document is done with; return whether the loop should have its turn before the next."""
+        """Note that a document is done with; return whether the loop should have its turn before the next."""
         budget = self.context.budget
         budget.rest()
         # A pipeline over one document takes its pauses for itself.
@@ -225,7 +226,7 @@ class Plan:
 
     @property
     def has_to_be_shown_first(self) -> bool:
-        """Whether the answer has to be worked out before anything is written: the document may not allow it."""
+        """Whether the answer has to be computed before anything is written: the document may not allow it."""
         is_shown = self.spec.answer is not ReturnDocument.NONE
         return is_shown and self._projection is not None and self._projection.may_refuse
 
@@ -267,7 +268,7 @@ class Plan:
         return update_steps.delete(key, change=0) if self._update is None else update_steps.update(key)
 
     def is_rival_for(self, document: dict[str, JsonValue]) -> bool:
-        """Return whether the filter matches a document, if the loop can tell that at once."""
+        """Return whether the filter matches a document, if the loop can find that out at once."""
         return self.is_brief and self.filter.matches(document)
 
     def by_id_step(self) -> Step | None:
@@ -310,7 +311,7 @@ class Plan:
         return self.result_step(found.key, self.changed(found.document), expected=found.revision)
 
     def result_step(self, key: bytes, changed: bytes, *, expected: int | None = None) -> Step:
-        """Return the step that stores a document as it was changed here. Feeds tell it as the change itself."""
+        """Return the step that stores a document as it was changed here. Feeds report it as the change itself."""
         assert self._update is not None
         store = update_steps.replace if self._update.is_replacement else update_steps.updated
         return store(key, changed, expected=expected)
@@ -386,7 +387,7 @@ class Plan:
         """
         assert self._update is not None
         made = self._applied(self._required(), is_insert=True)
-        # The new id comes after the update, because a pipeline may tell a new document by its missing `_id`.
+        # The new id comes after the update, because a pipeline may recognize a new document by its missing `_id`.
         made = {"_id": self.spec.new_id, **made}
         return check_id(made["_id"]), self._stored(made)
 

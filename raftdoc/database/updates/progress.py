@@ -2,7 +2,7 @@
 
 Each chunk has its outcome remembered under a key of its own: the caller's K, and those derived from it with the number
 of the chunk (`chunk_key`). So the newest of them says how far the update is, on any node, whatever became of the one
-that was doing it (`request_fates`).
+that was doing it (`database.request_status`).
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class Resume(NamedTuple):
     """What a chunk records beside its results."""
 
     after: bytes | None = None
-    """The id key to go on behind."""
+    """The id key to continue behind."""
     is_last: bool = False
     """Nothing is left behind it."""
     keys: tuple[bytes, ...] = ()
@@ -38,7 +38,8 @@ class Resume(NamedTuple):
     total: int = 0
     """How many there are to go through, about."""
     matched: int | None = None
-    """Documents met by the chunks before, and those refused before this one was sent. From here on since level 2."""
+    """Documents met by the chunks before, and those refused before this one was sent. From here on since cluster
+    version 2."""
     refused: int = 0
     """Of these, those that did not take the update."""
     refusal: tuple[bytes, str, dict[str, Any]] | None = None
@@ -46,13 +47,13 @@ class Resume(NamedTuple):
     upserts: bool = False
     """Where nothing is matched in the end, a document is made."""
     epoch: int | None = None
-    """The life of the collection that was searched. `after` means nothing in another one that gets its name."""
+    """The epoch of the collection that was searched. `after` means nothing in another one that gets its name."""
     statements: tuple[bytes | None, ...] | None = None
     """Of a `statement_batch`, for each statement: None if it has no step, else the JSON of the id that it makes or
-    nothing. Since level 3."""
+    nothing. Since cluster version 3."""
 
     def encode(self, level: int) -> bytes:
-        """Return what is recorded; without what came after this level."""
+        """Return what is recorded; without what came after this cluster version."""
         count = LEVEL_1_FIELDS if level < 2 else LEVEL_2_FIELDS if self.statements is None else len(self)
         encoded: bytes = msgpack.packb(self[:count])
         return encoded
@@ -69,7 +70,7 @@ def missed(resume: Resume, results: list[StepResult]) -> list[bytes]:
 
 
 def operation_id(group: GroupId, key: str) -> str:
-    """Return the id under which `/v1/operations` tells how far a change by filter is."""
+    """Return the id under which `/v1/operations` says how far a change by filter is."""
     return f"update-{group}-{key}"
 
 

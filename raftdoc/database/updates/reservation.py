@@ -1,4 +1,4 @@
-"""Lets a change that is worked out on this node get through on a busy document.
+"""Lets a change that is computed on this node get through on a busy document.
 
 Such a change, a pipeline for one, is stored only if the document still has its revision. Operators run at apply and
 never lose, so where they keep coming, the revision is always gone. The leader therefore holds back the other writes of
@@ -27,9 +27,9 @@ from raftdoc.routing.rpc.encoding import Kind
 from raftdoc.statemachine.documents.update_steps import Step
 
 LEVEL: Final = 3
-"""From this level on, nodes know these calls. Below it, only the leader itself can reserve a document."""
+"""From this cluster version on, nodes know these RPCs. Below it, only the leader itself can reserve a document."""
 WAIT_NS_MAX: Final = 4 * HOLD_NS_MAX
-"""For earlier holders, or for a leader that does not answer."""
+"""How long to wait for earlier holders, or for a leader that does not answer."""
 
 
 class Reserved(NamedTuple):
@@ -84,7 +84,7 @@ class HoldRpcs:
 
 
 class Reservation:
-    """Of one update. It decides nothing: apply still checks the revisions."""
+    """The reservation of one update. It decides nothing: apply still checks the revisions."""
 
     __slots__ = ("_collection", "_database", "_request", "_reserved", "_rpcs", "_tried_key")
 
@@ -116,7 +116,7 @@ class Reservation:
             await self._rpcs.admit(self._request, self._reserved, steps[0][1], steps[0][2])
 
     def release(self) -> None:
-        """Let the other writes go on."""
+        """Let the other writes continue."""
         if self._reserved is not None:
             reserved, self._reserved = self._reserved, None
             self._rpcs.release(reserved)

@@ -28,7 +28,7 @@ from raftdoc.statemachine.outcome import Idempotency, Outcome
 
 ERRORS_SHOWN_MAX: Final = 16
 FORGOTTEN: Final = "is_forgotten"
-"""The member of what is remembered that says: the document in the answer is not."""
+"""The member of a recorded outcome that says that the document of the response is no longer kept."""
 NOT_KEPT: Final = "the write was done, but the large document in its answer is no longer kept"
 
 
@@ -45,7 +45,7 @@ class Changed:
 
     matched: int = 0
     modified: int = 0
-    """Of a deletion: deleted."""
+    """For a deletion: the number of deleted documents."""
     upserted_id: DocumentId | None = None
     document: bytes | None = None
     """What a find-and-modify shows."""
@@ -56,13 +56,14 @@ class Changed:
     replayed: bool = True
     time_ms: int = 0
     operation: str | None = None
-    """Of an update in chunks under a key: what tells how far it is."""
+    """For an update in chunks under a key: the id under which its progress is reported."""
     following: list[Changed] = field(default_factory=list)
-    """Of the caller's next statements that were done with this one. An earlier attempt may have done them, also if
-    this one has not offered any. The caller must not do them again."""
+    """The results of the caller's next statements that were done with this one. An earlier attempt may have done them,
+    also if this one has not offered any. The caller must not do them again."""
 
     def note(self, outcome: Outcome) -> None:
-        """Take in what is the same for all of one outcome: one that is no replay makes the whole none."""
+        """Merge the members that all results of one outcome share. The whole is a replay only if every outcome is
+        one."""
         self.replayed = self.replayed and outcome.replayed
         self.time_ms = earlier_ms(self.time_ms, outcome.time_ms)
         self.revision = max(self.revision, outcome.revision)
@@ -71,7 +72,7 @@ class Changed:
 async def change_of_one(queries: Queries, outcome: Outcome, plan: Plan) -> Changed:
     """Return what became of the one document that was meant, by an outcome that may be that of an earlier attempt.
 
-    In a database with parts, a node that does not know yet that a collection is whole has its document changed by a
+    In a sharded database, a node that does not know yet that a collection is whole has its document changed by a
     transaction (`transactions.found`), and one that knows it does that here. So each of them reads what both record.
 
     Raises:

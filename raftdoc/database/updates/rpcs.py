@@ -21,7 +21,7 @@ from raftdoc.statemachine.documents.update_steps import ReturnDocument
 
 def _encode_changed(changed: Changed) -> Plain:
     members = {field.name: getattr(changed, field.name) for field in fields(changed)}
-    # Nodes below level 3 do not know this member.
+    # Nodes below cluster version 3 do not know this member.
     if following := members.pop("following"):
         members["following"] = [_encode_changed(each) for each in following]
     return members | {"errors": [(refused.id, encode_fault(refused.error)) for refused in changed.errors]}
@@ -41,7 +41,7 @@ def _encode_spec(arguments: Sequence[Any]) -> Plain:
 
 def _members_of(spec: UpdateSpec) -> Plain:
     members = {field.name: getattr(spec, field.name) for field in fields(spec)}
-    # Nodes below level 3 do not know these members.
+    # Nodes below cluster version 3 do not know these members.
     following, is_ordered = members.pop("following"), members.pop("is_ordered")
     if following:
         members |= {"following": [_members_of(each) for each in following], "is_ordered": is_ordered}

@@ -1,7 +1,7 @@
 """Finds the documents that an update by filter means: through an index where one helps, in slices.
 
 Several are always gone through in the order of their ids, whatever the index: what a retry has to know of the first
-attempt is then one id. A document is judged again by what it is when its chunk is put together.
+attempt is then one id. A document is matched again, in its present version, when its chunk is put together.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ class Search:
         plan: Plan,
         routing_key: bytes | None = None,
     ) -> None:
-        """`routing_key` is the id key by which a node has chosen this group of a database with parts, if it has."""
+        """`routing_key` is the id key by which a node has chosen this group of a sharded database, if it has."""
         self._queries = queries
         self._reads = reads
         self._request = request
@@ -98,9 +98,9 @@ class Search:
         self.routing_key = routing_key
         self._ids: _Ids | None = None
         self._counters = Counters()
-        """Of the query for the ids, and of the scan after it. The slow log shows them."""
+        """The costs of the query for the ids, and of the scan after it. The slow log shows them."""
         self.epoch: int | None = None
-        """The life of the collection that the batches come from; None before the first one."""
+        """The epoch of the collection that the batches come from; None before the first one."""
         self._last: bytes | None = None
         """The highest id key when the second batch began."""
         self.total = 0
@@ -140,7 +140,7 @@ class Search:
 
     def _first_work(self, reader: DocumentReader, context: Context) -> Generator[_Match | None, None, None]:
         """Yield None as pauses, and then the first match. Unlike a page, it reads nothing behind that."""
-        # What is found is judged by the plan. A document that is due only since then would be found for ever.
+        # What is found is matched again by the plan. A document that is due only since then would be found for ever.
         context.now = self._plan.context.now
         query = FindQuery(filter=self._plan.filter, sort=self._plan.sort, limit=1)
         _, rows = ordered_rows(choose(query, reader), query, reader, context, Counters(budget=context.budget))
@@ -149,7 +149,7 @@ class Search:
         yield _Match(None, b"")
 
     async def next_batch(self, after: bytes | None, bounds: Bounds) -> tuple[list[Found], bytes | None]:
-        """Return the next ones behind an id key, as many as the bounds allow; and where to go on.
+        """Return the next ones behind an id key, as many as the bounds allow; and where to continue.
 
         None: there are no more.
 
@@ -167,7 +167,7 @@ class Search:
         count_max = self._count_max(replica, bounds)
         batch: list[Found] = []
         document_bytes = key_bytes = 0
-        # A long `$switch` gives each document one of its values. What is worked out here is measured by `steps`.
+        # A long `$switch` gives each document one of its values. What is computed here is measured by `steps`.
         growth = self._plan.change_size if self._plan.runs_at_apply else min(self._plan.change_size, KIB)
         while True:
             slice_, following = self._slice(replica, keys, after)
@@ -283,7 +283,7 @@ class Search:
     def restart(self, epoch: int | None = None) -> None:
         """Have the next batch look again for what an index finds, and for the end of the collection.
 
-        The collection must have this life. None: any.
+        The collection must have this epoch. None: any.
         """
         self._ids = self._last = None
         self.epoch = epoch
@@ -314,7 +314,7 @@ class Search:
                 return
             else:
                 keys.append(row.position.id_key)
-        # The plan judges each document again. If the filter has drawn with `$rand`, a document would need luck twice.
+        # The plan matches each document again. If the filter has drawn with `$rand`, a document would need luck twice.
         has_drawn = context.seed != seed
         yield _Ids(None, reader.document_count) if has_drawn else _Ids(sorted(keys), len(keys))
 
@@ -417,13 +417,13 @@ class Search:
 
         Raises:
             DeadlineExceeded: the request has no time left; nothing of what this search was for was done.
-            Cancelled: nobody wants it any more; the same.
+            Cancelled: the request was cancelled; nothing was done either.
         """
         await asyncio.sleep(0)
         self._check_time()
 
     def _check_time(self) -> None:
-        """Raise DeadlineExceeded where the request has no time left, and Cancelled where nobody wants it any more."""
+        """Raise DeadlineExceeded where the request has no time left, and Cancelled where it was cancelled."""
         self._request.check_not_cancelled()
         if self._reads.now_ns() >= self._request.deadline_ns:
             raise DeadlineExceeded("the deadline passed during the search for the documents")

@@ -1,12 +1,12 @@
 """Statements that each change one document by a filter, done by one command. Pure: `Updates` sends the command.
 
 A bulk of upserts by a key would take one search and one commit after the other. Instead, one query finds the
-documents of all statements. These are worked out in their order, and each sees what those before it have written. Apply
+documents of all statements. These are computed in their order, and each sees what those before it have written. Apply
 stores the results for as long as the documents are as they were found (`Mode.PREFIX`). A statement that is refused,
-here or at apply, ends the batch: the caller does it alone, which tells the reason.
+here or at apply, ends the batch: the caller does it alone, and so learns the reason.
 
-Safety: the command has the idempotency key of the first statement, and its outcome tells how many statements it has
-done. So every attempt goes on at the same statement, whether it has sent the first one alone or with others.
+Safety: the command has the idempotency key of the first statement, and its outcome says how many statements it has
+done. So every attempt continues at the same statement, whether it has sent the first one alone or with others.
 """
 
 from __future__ import annotations
@@ -40,12 +40,12 @@ EXAMINED_MAX: Final = 16_384
 """Documents that the query reads. With more, a statement alone may well find its first match sooner."""
 FOUND_MAX: Final = 1024
 FOUND_BYTES_MAX: Final = 1 * MIB
-"""Of the documents that the query finds."""
+"""The size of the documents that the query finds."""
 WRITTEN_BYTES_MAX: Final = 256 * KIB
 ID_BYTES_MAX: Final = 16 * KIB
-"""Of the ids that upserts make: the idempotency key remembers them."""
+"""The size of the ids that upserts make: the idempotency key remembers them."""
 PATHS_MAX: Final = 8
-"""By which documents are looked up."""
+"""The number of paths by which documents are looked up."""
 
 
 class Decided(NamedTuple):
@@ -58,7 +58,7 @@ class Decided(NamedTuple):
     upserted: bytes = b""
     """The JSON of the id that it makes."""
     byte_count: int = 0
-    """Of the new document."""
+    """The size of the new document."""
 
 
 class _Documents:

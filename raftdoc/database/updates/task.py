@@ -1,6 +1,6 @@
 """One update or deletion by filter under way: the commands it sends, and what it makes of their outcomes.
 
-What each command answers is told by its outcome alone, never by what was meant to be sent: under an idempotency key
+What each command answers is decided by its outcome alone, never by what was meant to be sent: under an idempotency key
 the outcome may be that of an earlier attempt, which found other documents.
 """
 
@@ -68,7 +68,7 @@ from raftdoc.statemachine.outcome import Idempotency, Outcome
 
 CHUNK_BYTES: Final = 256 * 1024
 CHUNK_RESULT_BYTES: Final = 2 * MIB
-"""Of the new documents that this node makes for a chunk. Apply would not take more at once."""
+"""The size of the new documents that this node makes for a chunk. Apply would not take more at once."""
 CHUNK_KEY_BYTES: Final = 16 * 1024
 CHUNK_SEARCH_NS: Final = 5 * NS_PER_S
 """A busy database forgets a key within a minute, and takes the next one only as long as it knows the last. So a chunk
@@ -76,7 +76,7 @@ is sent even if nothing was found for so long."""
 CHUNK_DELETED_ENTRIES: Final = 8192
 """A full chunk has this many with 64 indexes, so only arrays make chunks smaller."""
 CHUNK: Final = Bounds(STEPS_MAX, CHUNK_BYTES, CHUNK_KEY_BYTES, CHUNK_SEARCH_NS, CHUNK_DELETED_ENTRIES)
-"""An entry that holds one is applied in one go, and its answer names the keys."""
+"""An entry that holds a chunk is applied in one go, and its answer names the keys."""
 ATOMIC: Final = Bounds(ATOMIC_STEPS_MAX, ATOMIC_BATCH_BYTES_MAX, ATOMIC_BATCH_BYTES_MAX)
 NO_REVISION: Final = 1
 """No document has it: a step that expects it changes nothing."""
@@ -110,7 +110,7 @@ class UpdateTask:
         self._plan = plan
         self._search = search
         self._number = 0
-        """Of the next command: its idempotency key is derived with it."""
+        """The number of the next command: its idempotency key is derived with it."""
         self._changed = Changed()
         self._found: dict[bytes, Found] = {}
         """The documents of the present chunk, by their id keys."""
@@ -222,7 +222,7 @@ class UpdateTask:
             return None
 
     def _creates_collection(self, error: NotFound) -> bool:
-        """Return whether an upsert goes on after its search has ended with this error.
+        """Return whether an upsert continues after its search has ended with this error.
 
         Safety: if the database is gone, the write would go to the next one of its name, where nothing was searched.
         """
@@ -243,19 +243,19 @@ class UpdateTask:
         """Say, inside the log, that the document which the caller named is not there.
 
         Raises:
-            NotFound: so it is.
+            NotFound: always.
         """
         return await self._modify(update_steps.delete(id_key(named), expected=0), aim=Aim.ABSENT)
 
     async def _record_no_collection(self) -> Changed | None:
         """Say, inside the log, that there is no such collection; return None if there is one by now.
 
-        A retry is then told the same. Else it would change what the caller has created since, by the next statement of
-        the same command.
+        A retry then gets the same result. Else it would change what the caller has created since, by the next statement
+        of the same command.
 
         Raises:
             NotFound: the collection is missing.
-            Moved: another group of a database with parts has to remember that.
+            Moved: another group of a sharded database has to remember that.
         """
         key = self._search.routing_key or id_key("")
         try:
@@ -308,7 +308,7 @@ class UpdateTask:
             if not self._plan.spec.is_share:
                 add_changed_count(error, self._request.idempotency)
             elif changed.modified and self._request.idempotency is None:
-                # Safety: without a key, another node that went on with this share would change documents twice.
+                # Safety: without a key, another node that continued with this share would change documents twice.
                 error.outcome = "unknown"
             raise
         if self._plan.spec.is_share:
@@ -398,12 +398,12 @@ class UpdateTask:
         return reached
 
     def _recorded_chunk(self) -> Outcome | None:
-        """Return what an earlier attempt has recorded for the next chunk, if this node has it and it tells all."""
+        """Return what an earlier attempt has recorded for the next chunk, if this node has it and it is complete."""
         key = chunk_key(self._request.idempotency, self._number)
         outcome = None if key is None else self._search.recorded(key)
         if outcome is None or not is_chunk(outcome):
             return None
-        # At level 1, only the search tells which documents were refused before a chunk was sent.
+        # At cluster version 1, only the search says which documents were refused before a chunk was sent.
         return None if resume_of(outcome).matched is None else outcome
 
     def _chunk_command(self, steps: list[Step], resume: Resume, key: Idempotency | None, mode: Mode) -> bytes:
@@ -491,7 +491,8 @@ class UpdateTask:
         return check_id(decode_key(key)[0] if found is None else found.document["_id"])
 
     def _take_over(self, recorded: Resume) -> None:
-        """Go on from what the first attempt had counted before this chunk was done: it may have met other documents."""
+        """Continue from what the first attempt had counted before this chunk was done: it may have met other
+        documents."""
         changed = self._changed
         assert recorded.matched is not None
         if recorded.epoch != self._search.epoch:
@@ -548,9 +549,9 @@ class UpdateTask:
         return resume, left
 
     async def _is_in_the_way(self, error: PreconditionFailed | DuplicateKey, id_: DocumentId) -> bool:
-        """Return whether a document could not be made because of one that is meant, or was: it is looked for again.
+        """Return whether a document could not be made because of one that the filter matches, or matched.
 
-        Not, where a unique index has its key for a document that the filter does not mean: that is a refusal.
+        Then the search is repeated. If a unique index has the key for another document, that is a refusal.
 
         Raises:
             DuplicateKey: see `_check_free`.
@@ -640,7 +641,7 @@ class UpdateTask:
     # Both -----------------------------------------------------------------------------------------
 
     async def _check_decided(self, error: RaftdocError) -> None:
-        """Make sure that an earlier attempt has decided what could not be looked for now, or not be worked out.
+        """Make sure that an earlier attempt has decided what could not be looked for now, or not be computed.
 
         Then any command under its key is answered as that one was: what has become of the documents since is no matter.
         If the collection is missing from the start, the key remembers that. Else an attempt that comes late would
@@ -650,7 +651,7 @@ class UpdateTask:
             RaftdocError: `error`, because nothing was decided, or no time is left to learn what.
         """
         key = chunk_key(self._request.idempotency, self._number)
-        # A part may only be behind home, which decides for all shares whether the collection is missing.
+        # A shard may only be behind the primary shard, which decides for all shares whether the collection is missing.
         is_first = self._number == 0 and not self._plan.spec.is_share
         if key is not None and is_first and _is_no_collection(error) and self._writes.level >= 2:
             routing_key = self._search.routing_key

@@ -2,10 +2,10 @@
 
 One document by its id is one command: operators, and the rest of the filter, run at apply. All else is looked for here
 and sent as chunks of (id, revision): apply checks the revision, and documents that have changed are searched again.
-Each document of a chunk stands for itself, unless the whole is atomic and then one command.
+Each document of a chunk is independent, unless the whole is atomic and then one command.
 
 Under an idempotency key each chunk has a key derived from it. What a retry finds may be other documents, so it is
-the recorded outcomes that say how far the first attempt came: where to go on, and which documents were missed.
+the recorded outcomes that say how far the first attempt came: where to continue, and which documents were missed.
 """
 
 from __future__ import annotations
@@ -43,9 +43,9 @@ from raftdoc.statemachine.documents.update_steps import PREFIX_LEVEL, Aim, Chang
 from raftdoc.statemachine.outcome import Outcome
 
 SPEC_PARTS_MAX: Final = 500
-"""Of the filter and the update of a request that is parsed on the loop: some 3 ms."""
+"""The number of values in a filter and an update that are parsed on the loop: some 3 ms."""
 LONG_LEVEL: Final = 3
-"""Below this level, the leader may run a release that refuses long filters and updates."""
+"""Below this cluster version, the leader may run a release that refuses long filters and updates."""
 
 
 class Updates:
@@ -91,7 +91,7 @@ class Updates:
         """Update or delete the documents that match a filter, or the first of them.
 
         Raises:
-            InvalidQuery: what is wanted cannot be understood.
+            InvalidQuery: the filter or the update is not valid.
             UpdateRefused: a document does not take it, and nothing was done.
             NotFound: the database, or the collection where nothing is to be made in it.
             TooLarge: it is to be atomic, and more than one command can do.
@@ -123,7 +123,7 @@ class Updates:
                 return await task.change_one(partial(self._change_at_leader, request, database, collection, spec))
             if spec.atomic:
                 return await task.change_atomically()
-            # A chunk has at least one document. With a large one from each part at once, nodes would miss heartbeats.
+            # A chunk has at least one document. With a large one from each shard at once, nodes would miss heartbeats.
             is_large = spec.is_share and self._placements.mean_document_bytes(database, collection) > CHUNK_BYTES
             return await task.change_chunks(self._large_shares if is_large else None)
         except DeadlineExceeded as error:
@@ -197,7 +197,7 @@ class Updates:
         """Return the plan for what the caller of a request may change.
 
         Raises:
-            InvalidQuery: what is wanted cannot be understood.
+            InvalidQuery: the filter or the update is not valid.
         """
         spec = _permitted(request, database, collection, spec)
         now_ms, seed = self._time_and_seed(request)
@@ -215,7 +215,7 @@ def _is_long(spec: UpdateSpec) -> bool:
 
 
 def _permitted(request: Request, database: str, collection: str, spec: UpdateSpec) -> UpdateSpec:
-    """Return what is wanted, for the documents that the caller of a request may change."""
+    """Return the update, narrowed to the documents that the caller of a request may change."""
     if request.caller is None:
         return spec
     return spec.narrowed_to(narrowed(request, database, collection, spec.filter, reveals=spec.reveals))

@@ -29,9 +29,10 @@ CHUNK_BYTES = 64 * 1024
 """A bulk is cut into commands of this size, so that no entry takes longer to apply than a slice may."""
 CHUNKS_IN_FLIGHT = 16
 BYTES_IN_FLIGHT = UNCOMMITTED_BYTES_MAX_GROUP // 2
-"""Of one bulk. The leader refuses what is over its budget, and other writes need room too."""
+"""The bytes of one bulk that may be in flight. The leader refuses what is over its budget, and other writes need room
+too."""
 OF_AN_INDEX = frozenset({DuplicateKey.code, NotIndexable.code})
-"""The codes for a document that an index refuses: its name is told, and not the reason."""
+"""The codes for a document that an index refuses: the error has the name of the index, and not the reason."""
 
 
 class Bulk:
@@ -45,7 +46,7 @@ class Bulk:
     ) -> list[Outcome]:
         """Create documents and return one outcome each, in order.
 
-        Without `atomic` each stands for itself; a chunk that could not be sent or was lost sight of answers
+        Without `atomic` each is independent; a chunk that could not be sent or whose outcome is lost answers
         that for each of its documents; what stops every chunk is raised. With it all are one command of at most
         8 MiB, or nothing.
         """
@@ -80,7 +81,7 @@ class Bulk:
             request=request,
             database=database,
         )
-        # A refusal also tells of a state, such as that a document exists.
+        # A refusal also reveals a state, such as that a document exists.
         self._note_state(request, group, [outcome])
         outcome = redacted_outcome(request, database, collection, outcome, is_sent_whole=True)
         self._router.note_violations(request, outcome)
@@ -100,7 +101,7 @@ class Bulk:
             async with slots:
                 try:
                     request.check_not_cancelled()
-                    # All tasks begin in one turn of the loop, so each encodes its chunk only behind the gate.
+                    # All tasks begin in one turn of the loop, so each encodes its chunk only when it has a slot.
                     command = commands.create_many(collection, chunk, atomic=False, idempotency=key)
                     command = guarded(request, database, command)
                     outcome = await self._router.write(
@@ -124,7 +125,8 @@ class Bulk:
 
 
 def slots_for(byte_counts: Iterable[int]) -> asyncio.Semaphore:
-    """Return the gate for chunks of these sizes. It lets so few pass at a time that the largest fit in the budget."""
+    """Return the semaphore for chunks of these sizes. It lets so few pass at a time that the largest fit in the
+    budget."""
     sums = accumulate(nlargest(CHUNKS_IN_FLIGHT, byte_counts))
     return asyncio.Semaphore(max(1, sum([byte_count <= BYTES_IN_FLIGHT for byte_count in sums])))
 
@@ -133,7 +135,7 @@ def check_atomic(byte_counts: Iterable[int], what: str = "an atomic batch") -> N
     """Refuse writes that are done together or not at all, if they are too much for one command.
 
     Raises:
-        TooLarge: they are.
+        TooLarge: they are too large.
     """
     byte_count = sum(byte_counts)
     if byte_count > ATOMIC_BATCH_BYTES_MAX:
@@ -168,10 +170,10 @@ def _split(outcome: Outcome, items: Items, names: dict[str, str]) -> list[Outcom
 
 
 def check_piece(outcome: Outcome, result_count: int, item_count: int) -> None:
-    """Refuse an answer that a part remembers of other documents of a bulk than it was sent now.
+    """Refuse an answer that a shard remembers of other documents of a bulk than it was sent now.
 
     Raises:
-        KeyExpired: the collection was created again since then, and is divided among the parts in another way.
+        KeyExpired: the collection was created again since then, and is divided among the shards in another way.
     """
     if outcome.replayed and result_count != item_count:
         raise KeyExpired(CLAIMED_EARLIER)
@@ -223,7 +225,7 @@ def _chunks(items: Items) -> list[Items]:
 
 
 def whole_of(level: int, commands: int, documents: int, mode: Mode) -> Whole | None:
-    """Return what is remembered of a bulk beside its parts; None: it has one line, or older nodes could not read it.
+    """Return what is remembered of a bulk beside its chunks; None: it has one line, or older nodes could not read it.
 
     A single chunk needs it too: if the stored documents are large, it takes several commands.
     """

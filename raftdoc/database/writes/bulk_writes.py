@@ -51,7 +51,7 @@ class BulkItem(NamedTuple):
 
 class BulkResult(NamedTuple):
     results: list[StepResult]
-    """Of each item; fewer than items where an ordered bulk stopped at the last one."""
+    """The result of each item; fewer than items where an ordered bulk stopped at the last one."""
     replayed: bool
     time_ms: int
 
@@ -64,7 +64,7 @@ def permitted_items(request: Request, database: str, collection: str, items: Seq
     """Return operations as the caller of a request may ask for them.
 
     Raises:
-        AccessDenied: one has conditions on what is in a document, and he may read none.
+        AccessDenied: one has conditions on what is in a document, and the caller may read none.
     """
     # Apply hides what the caller may not write. A copy of that filter in each operation would only be parsed again.
     if may_read_own_writes(request, database, collection):

@@ -1,8 +1,8 @@
-"""What the home group of a database with parts decides: collections, and what callers' own keys belong to.
+"""What the primary shard decides: which collections exist, and which request owns a caller's idempotency key.
 
-Collections are then made alike in every part. Home remembers what parts may still have in another form. So the
-node that changes a collection settles it before the answer, and if that fails, the steward of the node that leads home
-does it later.
+Collections are then made alike in every shard. The primary shard remembers what shards may still have in another form.
+So the node that changes a collection settles it before the answer, and if that fails, the janitor of the node that
+leads the primary shard does it later.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ T = TypeVar("T")
 OPENING_MS: Final = 1000
 """How long a request that could not drop a collection tries to have it opened again."""
 CREATED_AT_ONCE: Final = 16
-"""New collections of one transaction. They share an entry in each part."""
+"""New collections of one transaction. They share an entry in each shard."""
 
 
 class PrimaryShard:
@@ -132,7 +132,7 @@ class PrimaryShard:
         *,
         must_exist: bool = False,
     ) -> None:
-        """Have home remember a caller's own key, before other groups do the write.
+        """Have the primary shard remember a caller's own key, before other groups do the write.
 
         `whole` describes a write of several groups.
 
@@ -152,10 +152,10 @@ class PrimaryShard:
         if divided_by not in (None, distribution):
             raise Moved(distribution.near, is_whole=distribution.is_whole)
         if distribution.is_whole:
-            # Home does the write itself.
+            # The primary shard does the write itself.
             return
         if not record.parts:
-            # The database was made anew, and its one group does the write itself.
+            # The database was created again, and its one group does the write itself.
             return
         collection_id = 0 if info is None else info.id
         command = commands.claim(collection_id, key._replace(whole=whole))
@@ -164,28 +164,30 @@ class PrimaryShard:
             command = commands.refuse(NO_COLLECTION, idempotency=key)
         outcome = await self._router.write(record.group, command, request.deadline_ns, has_key=True)
         if not outcome.is_ok:
-            # Safety: no part will answer. Without a token, a session could still read the collection that is missing.
+            # Safety: no other shard will answer. Without a token, a session could still read the collection that is
+            # missing.
             request.take_in_entry(record.group, outcome)
         outcome = result_of(outcome, {"database": database, "collection": collection})
         claimed = outcome.data[CLAIMED] if is_claim(outcome.data) else None
-        # The write that had the key first may have made a collection, which was spread in the ordinary way.
+        # The write that had the key first may have made a collection, which was distributed in the ordinary way.
         has_made_it = claimed == 0 and (not outcome.replayed or info is None or "near" not in info.options)
         if claimed != collection_id and not has_made_it:
             raise KeyExpired(CLAIMED_EARLIER)
 
     async def claim_in(self, shards: Sequence[GroupId], request: Request, database: str) -> dict[GroupId, Outcome]:
-        """Tell parts that home decides about a key. Return the answers of those that have decided about it already.
+        """Tell shards that the primary shard decides about a key. Return the answers of those that have decided about
+        it already.
 
-        A part decides alone about a key that was made for one request. But a retry may be divided in another way, or
-        come under the same key as the caller's own: after a lost answer, the key is all that he has.
+        A shard decides alone about a key that was made for one request. But a retry may be divided in another way, or
+        come under the same key as the caller's own: after a lost answer, the key is all that the caller has.
 
-        Safety: the parts are told, not asked. The first request may still be on its way to a part's log, or wait there
-        for a quorum. If it has not been done yet, it finds that home decides.
+        Safety: the shards are told, not asked. The first request may still be on its way to a shard's log, or wait
+        there for a quorum. If it has not been done yet, it finds that the primary shard decides.
         """
         key = request.idempotency
         assert key is not None, database
         if PART_MARK in key.key:
-            # It is of one step of a request, and home decides about all of them.
+            # It is of one step of a request, and the primary shard decides about all of them.
             return {}
         answers = await fan_out(self._claim_in_shard(shard, key, request, database) for shard in shards)
         return {shard: answer for shard, answer in zip(shards, answers, strict=True) if answer is not None}
@@ -193,19 +195,21 @@ class PrimaryShard:
     async def _claim_in_shard(
         self, shard: GroupId, key: Idempotency, request: Request, database: str
     ) -> Outcome | None:
-        """Return the answer of a part to a request. None: home decides."""
+        """Return the answer of a shard to a request. None: the primary shard decides."""
         outcome = await self._router.write(shard, commands.claim(0, key), request.deadline_ns, has_key=True)
         if outcome.code in (KeyExpired.code, KeysFull.code):
-            # The part may have done it, or could do another attempt when it has room. Home can only repeat an answer.
+            # The shard may have done it, or could do another attempt when it has room. The primary shard can only
+            # repeat an answer.
             return None if await self._remembered(request, database) else outcome
         if outcome.code == KeyReused.code:
-            # If another request has only told the part, it may never reach home. Then the key is still free.
+            # If another request has only told the shard, it may never reach the primary shard. Then the key is still
+            # free.
             other = await self._remembered(request, database, shard)
             return None if other is not None and is_claim(other.outcome.data) else outcome
         return None if is_claim(outcome.data) else outcome
 
     async def _remembered(self, request: Request, database: str, shard: GroupId | None = None) -> RequestStatus | None:
-        """Return what home, or a part, remembers of the key of a request."""
+        """Return what the primary shard, or a shard, remembers of the key of a request."""
         key = request.idempotency
         if key is None:
             return None
@@ -225,7 +229,7 @@ class PrimaryShard:
     async def learn(
         self, request: Request, database: str, collection: str, *, creates: bool, ids: Sequence[DocumentId] = ()
     ) -> CollectionInfo | None:
-        """Return a collection as home has it, and learn how it is spread.
+        """Return a collection as the primary shard has it, and learn how it is distributed.
 
         If it does not exist and documents are to be created in it, it is created, unless the request was done before.
         Else the result is None. `ids` are those of the documents that the request is about to write in it.
@@ -256,7 +260,7 @@ class PrimaryShard:
         names = list(ids)
         for start in range(0, len(names), CREATED_AT_ONCE):
             new = []
-            # Each one may ask all parts for the key. At the same time, they would use up the calls of this node.
+            # Each one may ask all shards for the key. At the same time, they would use up the RPCs of this node.
             for name in names[start : start + CREATED_AT_ONCE]:
                 if await self.learn(request, database, name, creates=False) is not None or not ids[name]:
                     continue
@@ -268,10 +272,10 @@ class PrimaryShard:
     async def prepare_bulk(
         self, request: Request, database: str, collection: str, ids: Sequence[DocumentId], *, creates: bool
     ) -> None:
-        """Learn how the collection of a bulk is spread, and create it if the bulk needs it: see `learn`.
+        """Learn how the collection of a bulk is distributed, and create it if the bulk needs it: see `learn`.
 
         Safety: a retry that a group knows creates nothing here. The next retry would find an ordinary collection, would
-        not look for an earlier attempt, and would be done again in a part that does not know the key.
+        not look for an earlier attempt, and would be done again in a shard that does not know the key.
         """
         info = await self.learn(request, database, collection, creates=False, ids=ids)
         if info is not None or not creates:
@@ -285,13 +289,14 @@ class PrimaryShard:
     async def _is_done_on_primary(
         self, request: Request, database: str, collection: str, ids: Sequence[DocumentId]
     ) -> bool:
-        """Return whether home has done a write before, whose collection is missing now.
+        """Return whether the primary shard has done a write before, whose collection is missing now.
 
-        If the key was made for this request alone, only the group that did the write knows it. That is home if the
-        collection was whole. Then this node takes it for whole again, and home repeats its answer.
+        If the key was made for this request alone, only the group that did the write knows it. That is the primary
+        shard if the collection was whole. Then this node takes it for whole again, and the primary shard repeats its
+        answer.
 
         Raises:
-            KeyExpired: a part has done the write, and `ids` do not lead there any more: the collection was `near`.
+            KeyExpired: a shard has done the write, and `ids` do not lead there any more: the collection was `near`.
         """
         if not request.is_key_fresh or request.idempotency is None:
             return False
@@ -305,10 +310,10 @@ class PrimaryShard:
             others = [shard for shard in record.parts if {shard} != groups]
             if not any(map(is_done, await fan_out(self._remembered(request, database, shard) for shard in others))):
                 return False
-            # Another attempt may have created the collection and done the write since home was asked.
+            # Another attempt may have created the collection and done the write since the primary shard was asked.
             if not _is_of_several_groups(await self._remembered(request, database)):
                 raise KeyExpired(CLAIMED_EARLIER)
-        # Safety: its documents may all be in one part now, and that part may not know the key.
+        # Safety: its documents may all be in one shard now, and that shard may not know the key.
         request.is_key_fresh = False
         return False
 
@@ -317,11 +322,12 @@ class PrimaryShard:
     ) -> None:
         """Look for an earlier attempt at a transaction, if one of the collections in `created` is missing.
 
-        Safety: if home has committed it, the parts get its key before the collection is created. This retry may break
-        off. The next one would find an ordinary collection, and would be done again if one part has all documents.
+        Safety: if the primary shard has committed it, the shards get its key before the collection is created. This
+        retry may break off. The next one would find an ordinary collection, and would be done again if one shard has
+        all documents.
 
         Raises:
-            KeyExpired: a part has done it, under a key that was made for this request alone.
+            KeyExpired: a shard has done it, under a key that was made for this request alone.
         """
         if not await self._may_miss_key(request, database, created, primary):
             return
@@ -372,18 +378,18 @@ class PrimaryShard:
         command = commands.create_collection(collection)
         outcome = await self._router.write(record.group, command, deadline_ns, has_key=True, request=request)
         if outcome.code != "conflict":
-            # With other options, it was created by somebody else.
+            # With other options, it was created by another request.
             result_of(outcome, {"database": database, "collection": collection})
         await self.settle(record, deadline_ns)
 
     async def drop(
         self, request: Request, record: DatabaseRecord, collection: str, drop: Callable[[], Awaitable[Outcome]]
     ) -> Outcome:
-        """Drop a collection. `drop` sends the command to home, which refuses it until every part takes no more
-        documents: one that cannot follow would drop them later, with the others.
+        """Drop a collection. `drop` sends the command to the primary shard, which refuses it until every shard takes no
+        more documents: one that cannot follow would drop them later, with the others.
 
         Raises:
-            NoLeader, DeadlineExceeded: a part cannot be reached. Nothing was dropped.
+            NoLeader, DeadlineExceeded: a shard cannot be reached. Nothing was dropped.
         """
         await self._reach_shards(request, record, collection)
         attempt = 0
@@ -408,12 +414,12 @@ class PrimaryShard:
             attempt += 1
 
     async def finish_drop(self, record: DatabaseRecord, deadline_ns: int) -> None:
-        """Have the parts follow the drop of another request: else they would still have what was dropped."""
+        """Have the shards follow the drop of another request: else they would still have what was dropped."""
         with not_applied():
             await self.settle(record, deadline_ns)
 
     async def _open(self, record: DatabaseRecord, collection: str) -> None:
-        """Have home take back that a collection is about to be dropped. Its steward tells the parts."""
+        """Have the primary shard take back that a collection is about to be dropped. Its janitor tells the shards."""
         deadline_ns = self._now_ns() + OPENING_MS * NS_PER_MS
         try:
             await self._router.write(record.group, commands.set_collection(collection, {}), deadline_ns, has_key=True)
@@ -421,25 +427,26 @@ class PrimaryShard:
             log.debug("a collection is closed: the leader of home opens it later reason=%s", error)
 
     async def _reach_shards(self, request: Request, record: DatabaseRecord, collection: str) -> None:
-        """Make sure that every part has a leader, before a collection is closed.
+        """Make sure that every shard has a leader, before a collection is closed.
 
         But if the request was done before, this must not say that it was not.
 
         Raises:
-            NoLeader, DeadlineExceeded: a part cannot be reached.
+            NoLeader, DeadlineExceeded: a shard cannot be reached.
         """
         if await self._remembered(request, record.name) is None:
             own = self._dispatcher.own_step(request)
             await self._dispatcher.do_in_each(record.parts, COLLECTIONS, own, record.name, collection)
 
     async def settle(self, record: DatabaseRecord, deadline_ns: int) -> None:
-        """Make the collections and the settings of the change log alike in every part, as they are in home now.
+        """Make the collections and the settings of the change log alike in every shard, as they are in the primary
+        shard now.
 
-        Safety: this takes no name, because another database may have got the name since home was changed.
+        Safety: this takes no name, because another database may have got the name since the primary shard was changed.
 
         Raises:
             NotFound: there is no such database any more.
-            NoLeader, DeadlineExceeded: a part cannot be reached.
+            NoLeader, DeadlineExceeded: a shard cannot be reached.
         """
         turn = self._turns.setdefault(record.group, asyncio.Lock())
         try:
@@ -467,7 +474,7 @@ class PrimaryShard:
             if outcome.code != "outdated":
                 result_of(outcome, {"database": record.name})
         if all(outcome.is_ok for outcome in outcomes):
-            # Else another node has done it with a later state of home.
+            # Else another node has done it with a later state of the primary shard.
             settled = commands.settle(as_of, [name for name, _ in collections])
             await self._router.write(record.group, settled, deadline_ns, has_key=True)
         return True
@@ -480,6 +487,6 @@ class PrimaryShard:
 
 
 def _is_of_several_groups(on_primary: RequestStatus | None) -> bool:
-    """Return whether a key is of a write of several groups, which `claim` judges, or of a transaction, which home
-    decides again."""
+    """Return whether a key is of a write of several groups, which `claim` checks, or of a transaction, which the
+    primary shard decides again."""
     return on_primary is not None and (is_claim(on_primary.outcome.data) or is_decision(on_primary.outcome.data))

@@ -30,7 +30,7 @@ class KeyedPut(NamedTuple):
     """A document that is created or replaced without conditions, under an idempotency key."""
 
     number: int
-    """By which the caller knows it."""
+    """The number by which the caller knows it."""
     collection: str
     id: DocumentId
     document: bytes
@@ -44,7 +44,7 @@ class Share(NamedTuple):
     key: str
     collection: str
     shard: GroupId | None
-    """None: the database has no parts."""
+    """None: the database is not sharded."""
     puts: list[KeyedPut]
 
 
@@ -58,7 +58,7 @@ class SharedPuts:
     def divide(self, request: Request, database: str, puts: Sequence[KeyedPut]) -> list[Share]:
         """Return the commands that puts can share. A put that is in none has to be sent alone."""
         is_one_group = self._directory.replica(database) is not None
-        # With parts, home has to claim every key that another request could have.
+        # In a sharded database, the primary shard has to claim every key that another request could have.
         if self._directory.level < SHARING_LEVEL or not (is_one_group or request.is_key_fresh):
             return []
         candidates: dict[tuple[str, str, GroupId | None], dict[str, KeyedPut]] = {}

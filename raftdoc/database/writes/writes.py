@@ -23,7 +23,7 @@ from raftdoc.statemachine.outcome import Outcome
 Refusal: TypeAlias = Callable[[Outcome], RaftdocError]
 """Makes the error for an outcome that is not ok."""
 Names: TypeAlias = tuple[str, str, DocumentId, Sequence[DocumentId], Refusal | None, bool]
-"""Of the database, the collection and the document that a write is about, as far as it has them; and of the
+"""The names of the database, the collection and the document that a write is about, as far as it has them; and of the
 documents of an atomic bulk. Where names do not say enough: what makes the error."""
 
 
@@ -36,7 +36,7 @@ class Writes:
 
     @property
     def level(self) -> int:
-        """The cluster's, as known here."""
+        """The cluster version, as this node knows it."""
         return self._directory.level
 
     def put(
@@ -92,7 +92,7 @@ class Writes:
         names = (database, collection, document, items, refusal, is_sent_whole)
         if request.shard is not None:
             return self._send(request, request.shard, command, names)
-        # A whole document depends on nothing that was read before, so it also fits a database that was made anew.
+        # A whole document depends on nothing that was read before, so it also fits a database that was created again.
         # `in_newest` would cost each of these writes a task.
         gone = partial(self._write_anew, request, command, names) if is_sent_whole else None
         replica = self._directory.replica(database)
@@ -140,7 +140,7 @@ class Writes:
                 outcome = await (self._primary.drop(request, record, collection, act) if is_drop else act())
             except NotFound as missing:
                 if missing.what == "index":
-                    # Safety: a part may not have followed an earlier drop, and still deletes documents by the index.
+                    # Safety: a shard may not have followed an earlier drop, and still deletes documents by the index.
                     await self._primary.finish_drop(record, request.deadline_ns)
                 raise
             with applied():
@@ -170,7 +170,7 @@ class Writes:
             command,
             request.deadline_ns,
             has_key=request.idempotency is not None,
-            # A part that has answered this request had the name after the request came. Its share ends there.
+            # A shard that has answered this request had the name after the request came. Its share ends there.
             database=None if request.shard == group and group in dict(request.indexes) else names[0],
             accept=partial(self._accept, request, group, names),
             moved=moved,

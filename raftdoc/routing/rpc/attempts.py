@@ -1,7 +1,7 @@
-"""Chooses the node for a call, and decides what to do after a failed attempt. Pure.
+"""Chooses the node for an RPC, and decides what to do after a failed attempt. Pure.
 
-A read goes on to another node wherever it came to nothing. A write goes on only if it certainly was not done: once it
-has left and its answer is lost, nobody sends it again but its caller, who has the idempotency key.
+A read moves on to another node after any failed attempt. A write moves on only if it certainly was not done: once it
+has left and its response is lost, nobody sends it again but its caller, who has the idempotency key.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ ELSEWHERE: Final = (NotHosted, Draining, NoLeader)
 
 
 class Attempts:
-    """Of one call."""
+    """The nodes that one RPC has been sent to."""
 
     def __init__(self) -> None:
         self._asked: set[NodeId] = set()

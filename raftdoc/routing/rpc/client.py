@@ -1,4 +1,4 @@
-"""The calling side of calls between nodes. A call is sent once, and ends with an answer, with its link, or at its
+"""The calling side of RPCs between nodes. An RPC is sent once, and ends with a response, with its link, or at its
 deadline."""
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from raftdoc.routing.rpc.pieces import Incoming, Piece
 from raftdoc.wire.messages import AnswerPiece, AnswerTaken, CallCancelled, DatabaseCall
 
 WAY_MS_MAX: Final = 50
-"""This part of the time is reserved for the way back, so that the peer reports what happened to a call before the
+"""This part of the time is reserved for the way back, so that the peer reports what happened to an RPC before the
 caller gives up."""
 WAY_SHARE: Final = 10
 """At most this share of the time is reserved."""
 
 
 class Waiting:
-    """A call that waits for its answer."""
+    """An RPC that waits for its response."""
 
     __slots__ = ("future", "group", "incoming", "is_patient", "is_write", "peer", "reserved_bytes")
 
@@ -38,7 +38,7 @@ class Waiting:
         self.is_patient = is_patient
         self.incoming = Incoming()
         self.reserved_bytes = 0
-        """Of its answer, where that is long."""
+        """The size of its response, if that comes in pieces."""
 
     def fail(self, error: RaftdocError) -> None:
         if not self.future.done():
@@ -46,24 +46,24 @@ class Waiting:
 
 
 class RpcClient:
-    """Sends the calls of a node."""
+    """Sends the RPCs of a node."""
 
     def __init__(self, node: Node, first_request_id: int) -> None:
         self._node = node
         self._next_id = first_request_id
-        """Random at each start, so that an answer to an earlier process matches nothing."""
+        """Random at each start, so that a response to an earlier process matches nothing."""
         self._waiting: dict[int, Waiting] = {}
         self._patient_count = 0
         self._sent_bytes = 0
-        """Of operations that are not answered yet."""
+        """The size of the RPCs that wait for a response."""
         self._byte_count = 0
-        """Of long answers that are arriving."""
+        """The size of the long responses that are arriving."""
         node.serve(AnswerPiece, self._take)
         node.accompany(self)
 
     @property
     def is_owing(self) -> bool:
-        """Clients of this node wait for these calls, and `api` waits for the clients."""
+        """Clients of this node wait for these RPCs, and `api` waits for the clients."""
         return False
 
     async def ask(
@@ -77,16 +77,16 @@ class RpcClient:
         is_patient: bool = False,
         cancellation: Cancellation | None = None,
     ) -> bytes:
-        """Return a peer's answer to an operation.
+        """Return a peer's response to an operation.
 
-        Cancelling a read ends it there as well. A write goes on; `cancellation` ends it before its next step.
+        Cancelling a read ends it there as well. A write continues; `cancellation` ends it before its next step.
 
         Raises:
             Cancelled: `cancellation` has ended a read.
             NoLeader: the link broke with a read on it, or the peer hangs.
             OutcomeUnknown: the link broke with a write on it, or the peer hangs and another node leads.
-            DeadlineExceeded: no answer came in time.
-            OverBudget: too many calls, or too long answers, are under way.
+            DeadlineExceeded: no response came in time.
+            OverBudget: too many RPCs, or too long responses, are under way.
         """
         is_much = self._sent_bytes and self._sent_bytes + len(operation) > CALLS_BYTES_MAX
         if len(self._waiting) >= CALLS_MAX or is_much:
@@ -120,7 +120,7 @@ class RpcClient:
             self._end(request_id, waiting)
 
     def unreachable(self, peer: NodeId) -> None:
-        """Fail the calls to a peer whose link broke."""
+        """Fail the RPCs to a peer whose link broke."""
         for waiting in self._waiting.values():
             if waiting.peer == peer:
                 if waiting.is_write:
@@ -162,7 +162,7 @@ class RpcClient:
         self._byte_count -= waiting.reserved_bytes
         future = waiting.future
         if not future.done() or future.cancelled() or future.exception() is not None:
-            # Whatever the peer still does for this call, or sends, nobody needs it any more.
+            # Nothing that the peer still does or sends for this RPC is needed any more.
             self._node.send(waiting.peer, waiting.group, AnswerTaken(request_id, 0, True))
 
     def _take(self, peer: NodeId, group: GroupId, message: AnswerPiece) -> None:
@@ -171,8 +171,8 @@ class RpcClient:
             return
         incoming = waiting.incoming
         if len(message.data) < message.total_bytes and not waiting.reserved_bytes:
-            # Safety: the answer to a write says whether it was done, so it is never refused.
-            # A feed cannot ask for less than an entry, so its answer may have any length if it is the only one.
+            # Safety: the response to a write says whether it was done, so it is never refused.
+            # A feed cannot ask for less than an entry, so its response may have any length if it is the only one.
             is_needed = waiting.is_write or (waiting.is_patient and not self._byte_count)
             if self._byte_count + message.total_bytes > ANSWERS_BYTES_MAX and not is_needed:
                 detail = f"more than {ANSWERS_BYTES_MAX // MIB} MiB of long answers would be arriving from other nodes"

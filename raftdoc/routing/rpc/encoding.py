@@ -19,9 +19,9 @@ from raftdoc.statemachine.outcome import Idempotency
 
 Result = TypeVar("Result")
 Plain = Any
-"""Of msgpack's own types."""
+"""A value made of msgpack's own types."""
 MUCH_EXAMINED: Final = 1000
-"""An answer that took this many documents and keys says by which plan."""
+"""If a read has examined this many documents and keys, its response names the plan."""
 
 
 _UNREADABLE: Final = (ValueError, TypeError, LookupError, AttributeError, RecursionError)
@@ -34,7 +34,7 @@ def unchanged(value: Plain) -> Plain:
 
 @dataclass(frozen=True, slots=True)
 class Kind(Generic[Result]):
-    """One kind of operation: how its arguments and its result travel."""
+    """One kind of RPC: how its arguments and its result are encoded."""
 
     name: str
     encode: Callable[[Result], Plain]
@@ -47,7 +47,7 @@ class Kind(Generic[Result]):
     is_of_node: bool = False
     """It is about the node that is asked, and not about a database."""
     is_patient: bool = False
-    """It may wait for something to happen."""
+    """It is a long poll: it may wait for something to happen."""
 
 
 def with_lists(value: Plain) -> Plain:
@@ -60,18 +60,18 @@ def with_lists(value: Plain) -> Plain:
 
 
 class Call(NamedTuple):
-    """What a node asks another to do."""
+    """A decoded RPC."""
 
     kind: Kind[Any]
     database: str
     arguments: Sequence[Any]
-    """As they travelled: `kind.decode_arguments` makes of them what they were, or refuses them."""
+    """Still in msgpack's types: `kind.decode_arguments` restores or refuses them."""
     request: Request
-    """Without its deadline, which travels as what is left of it."""
+    """Its deadline is not encoded: the message carries the time that is left."""
     byte_count: int
-    """Of all this, as it came."""
+    """The encoded size."""
     sender: tuple[Identity, int] | None = None
-    """Who sends the request, and the newest change of access that its node knows; None: see `Request.caller`."""
+    """The caller, and the newest change of access that its node knows; None: see `Request.caller`."""
 
 
 def encode_call(kind: Kind[Any], database: str, arguments: Sequence[Any], request: Request) -> bytes:
@@ -84,10 +84,10 @@ def encode_call(kind: Kind[Any], database: str, arguments: Sequence[Any], reques
 
 
 def decode_call(data: bytes, kinds: Mapping[str, Kind[Any]], deadline_ns: int) -> Call:
-    """Return what `encode_call` was given. The request may not be sent on once more.
+    """Return what `encode_call` was given. The request may not be forwarded again.
 
     Raises:
-        RaftdocError: the call is damaged, or of a kind that this release does not know.
+        RaftdocError: the RPC is damaged, or of a kind that this release does not know.
     """
     try:
         return _decode_call(data, kinds, deadline_ns)
@@ -116,14 +116,14 @@ def _decode_call(data: bytes, kinds: Mapping[str, Kind[Any]], deadline_ns: int) 
 
 
 def encode_answer(kind: Kind[Any], request: Request, result: object) -> bytes:
-    """Return the result of a call, or its error, with what the request learned of the state that answered."""
+    """Return the result of an RPC, or its error, with what the request learned of the state that answered."""
     if isinstance(result, RaftdocError):
         return encode_failure(request, result)
     return _pack((True, _state_of(request), kind.encode(result)))
 
 
 def encode_failure(request: Request, error: RaftdocError) -> bytes:
-    """Return an error as the answer to a call of any kind."""
+    """Return an error as the response to an RPC of any kind."""
     return _pack((False, _state_of(request), encode_fault(error)))
 
 
@@ -132,10 +132,10 @@ def _state_of(request: Request) -> Plain:
 
 
 def decode_answer(kind: Kind[Result], data: bytes, request: Request) -> Result:
-    """Return the result of a call, and fill in what the request learned.
+    """Return the result of an RPC, and fill in what the request learned.
 
     Raises:
-        RaftdocError: what the call ran into, or the answer cannot be read.
+        RaftdocError: what the RPC ran into, or the response cannot be read.
     """
     try:
         return _decode_answer(kind, data, request)
@@ -162,7 +162,7 @@ class RemoteCosts(NamedTuple):
     documents_examined: int
     keys_examined: int
     described: Plain
-    """The plan. None: it was cheap."""
+    """The plan. None: the read was cheap."""
 
     @property
     def plan(self) -> RemoteCosts | None:

@@ -1,8 +1,8 @@
-"""Long answers in pieces, with flow control. Pure: what comes in, what is to be sent.
+"""Long responses in pieces, with flow control. Pure: what comes in, what is to be sent.
 
-A peer link also carries the log, so that no answer may fill it: a few pieces of one answer are on their way at a time,
-and a few answers for one peer. A piece is lost only with its link, which ends the call. So nothing is sent twice, and
-an answer is let go of with its last piece.
+A peer link also carries the log, so that no response may fill it: a few pieces of one response are on their way at a
+time, and a few responses for one peer. A piece is lost only with its link, which ends the RPC. So nothing is sent
+twice, and a response is freed with its last piece.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ class Piece(NamedTuple):
     sequence: int
     """From 0."""
     total_bytes: int
-    """Of the whole answer."""
+    """Of the whole response."""
     data: bytes
 
 
@@ -31,16 +31,16 @@ class _Answer:
 
 
 class Outgoing:
-    """The answers for one peer, in the order in which they came."""
+    """The responses for one peer, in the order in which they came."""
 
     def __init__(self) -> None:
         self._active: dict[int, _Answer] = {}
         self._waiting: deque[tuple[int, bytes]] = deque()
         self.byte_count = 0
-        """Of the answers that are held here."""
+        """Of the responses that are held here."""
 
     def add(self, request_id: int, data: bytes) -> list[Piece]:
-        """Accept an answer; return the pieces to send now."""
+        """Accept a response; return the pieces to send now."""
         if len(data) <= ANSWER_PIECE_BYTES:
             return [Piece(request_id, 0, len(data), data)]
         self.byte_count += len(data)
@@ -55,7 +55,7 @@ class Outgoing:
         return [] if answer is None else self._advance(request_id, answer, piece_count)
 
     def drop(self, request_id: int) -> list[Piece]:
-        """Drop an answer that nobody waits for any more; return the pieces of other answers to send now."""
+        """Drop a response that nobody waits for any more; return the pieces of other responses to send now."""
         if request_id in self._active:
             return self._end(request_id)
         for waiting in self._waiting:
@@ -87,7 +87,7 @@ class Outgoing:
 
 
 class Incoming:
-    """One answer that arrives in pieces, in any order."""
+    """One response that arrives in pieces, in any order."""
 
     __slots__ = ("_parts", "taken_count")
 
@@ -97,7 +97,7 @@ class Incoming:
         """Pieces that are here without a gap."""
 
     def add(self, piece: Piece) -> bytes | None:
-        """Accept a piece; return the answer if it is complete now."""
+        """Accept a piece; return the response if it is complete now."""
         if piece.sequence == 0 and len(piece.data) == piece.total_bytes:
             return piece.data
         self._parts[piece.sequence] = piece.data

@@ -1,4 +1,4 @@
-"""The answering side of calls between nodes: does what peers ask, and sends the answers as fast as the peers can
+"""The server side of RPCs between nodes: does what peers ask, and sends the responses as fast as the peers can
 take them."""
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ log = logging.getLogger("raftdoc.database")
 Perform: TypeAlias = Callable[[GroupId, Call], Awaitable[Any] | Any]
 """Does an operation on this node's own replica of a group, at once or later."""
 Name: TypeAlias = tuple[NodeId, int]
-"""Of a call: the peer and its request id."""
+"""Identifies an RPC: the peer and its request id."""
 TURN_BYTES: Final = 1 * MIB
-"""After this many bytes of answers to feeds, the loop does other work."""
+"""After this many bytes of responses to feeds, the loop does other work."""
 
 
 class RpcServer:
-    """Answers the calls of peers on a node."""
+    """Answers the RPCs of peers on a node."""
 
     def __init__(self, node: Node, kinds: Mapping[str, Kind[Any]], perform: Perform) -> None:
         self._node = node
@@ -39,7 +39,7 @@ class RpcServer:
         self._tasks: dict[Name, tuple[asyncio.Future[Any], Call]] = {}
         self._patient_count = 0
         self._ready: dict[Name, tuple[GroupId, Call, Any]] = {}
-        """The results of feeds that wait for their turn. One write can wake thousands, and each answer is a copy."""
+        """The results of feeds that wait for their turn. One write can wake thousands, and each response is a copy."""
         self._turn: asyncio.Handle | None = None
         self._outgoing: dict[NodeId, Outgoing] = {}
         node.serve(DatabaseCall, self._serve)
@@ -52,7 +52,7 @@ class RpcServer:
         return bool(self._tasks or self._ready) or any(outgoing.byte_count for outgoing in self._outgoing.values())
 
     def unreachable(self, peer: NodeId) -> None:
-        """Give up the reads of a peer whose link broke, and the answers that it has not received. Writes continue."""
+        """Give up the reads of a peer whose link broke, and the responses that it has not received. Writes continue."""
         self._outgoing.pop(peer, None)
         self._ready = {name: ready for name, ready in self._ready.items() if name[0] != peer}
         for name, (task, call) in list(self._tasks.items()):
@@ -60,7 +60,7 @@ class RpcServer:
                 task.cancel()
 
     def silent(self, peer: NodeId) -> None:
-        """Do nothing: the peer still waits for its answers when it wakes up."""
+        """Do nothing: the peer still waits for its responses when it wakes up."""
 
     def close(self) -> None:
         self._ready.clear()
@@ -121,7 +121,7 @@ class RpcServer:
         self._ask_for_turn()
 
     def _answer(self, name: Name, group: GroupId, call: Call, result: Any) -> int:
-        """Begin to send an answer; return how many bytes were encoded for it."""
+        """Begin to send a response; return how many bytes were encoded for it."""
         peer, request_id = name
         if isinstance(result, BaseException):
             result = self._fault(call, result)
@@ -130,7 +130,7 @@ class RpcServer:
         outgoing = self._outgoing.get(peer)
         if outgoing is None:
             outgoing = self._outgoing[peer] = Outgoing()
-        # A short answer is sent at once, so it needs no room.
+        # A short response is sent at once, so it needs no room.
         if len(answer) > ANSWER_PIECE_BYTES and not call.kind.is_write:
             held_bytes = sum(each.byte_count for each in self._outgoing.values())
             if held_bytes and held_bytes + len(answer) > ANSWERS_BYTES_MAX:
@@ -171,7 +171,7 @@ class RpcServer:
             call.request.cancellation.cancel()
 
     def _drop(self, peer: NodeId, group: GroupId, request_id: int) -> None:
-        """Drop an answer that nobody waits for any more."""
+        """Drop a response that nobody waits for any more."""
         self._ready.pop((peer, request_id), None)
         outgoing = self._outgoing.get(peer)
         if outgoing is not None:
