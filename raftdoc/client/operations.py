@@ -8,14 +8,14 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, TypeAlias
+from typing import Any, TypeAlias
 
 from raftdoc.client.errors import InvalidUse
 from raftdoc.client.values import Json, as_dict
+from raftdoc.tags import TAGS
 
 Update: TypeAlias = "Mapping[str, Any] | Sequence[Mapping[str, Any]]"
 """Operators (`{"$set": ...}`), or a pipeline."""
-SCALAR_TAGS: Final = frozenset({"$oid", "$date", "$binary", "$numberDecimal"})
 """Names of objects that are a value; any other `$` name in a filter is an operator."""
 
 
@@ -153,7 +153,7 @@ def is_conditions(value: object) -> bool:
     if isinstance(value, re.Pattern):
         return True
     first = next(iter(value), None) if isinstance(value, Mapping) else None
-    return isinstance(first, str) and first.startswith("$") and first not in SCALAR_TAGS
+    return isinstance(first, str) and first.startswith("$") and first not in TAGS
 
 
 def _check_filter(filter: object) -> None:

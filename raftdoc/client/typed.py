@@ -16,6 +16,8 @@ from contextlib import suppress
 from enum import Enum
 from typing import Any, Final, TypeGuard
 
+from raftdoc.tags import BINARY_TAG, DATE_TAG, DECIMAL_TAG, OBJECT_ID_TAG
+
 EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 UUID_SUBTYPE: Final = "04"
 PATTERN_FLAGS: Final = {re.IGNORECASE: "i", re.MULTILINE: "m", re.DOTALL: "s", re.VERBOSE: "x"}
@@ -36,7 +38,7 @@ def tagged(value: object) -> dict[str, Any] | str:
         # In UTC, the first and the last hours of the calendar may be in a year that Python does not have.
         with suppress(OverflowError):
             moment = value.astimezone(datetime.UTC)
-        return {"$date": moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")}
+        return {DATE_TAG: moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")}
     if isinstance(value, bytes | bytearray):
         # The Binary of pymongo is bytes with a subtype. By default, pymongo returns a UUID as one.
         return _binary(value, f"{getattr(value, 'subtype', 0):02x}")
@@ -44,7 +46,7 @@ def tagged(value: object) -> dict[str, Any] | str:
         if value.is_nan():
             raise TypeError(f"{value!r} is not a number")
         # A subclass may print itself rounded.
-        return {"$numberDecimal": decimal.Decimal.__str__(value)}
+        return {DECIMAL_TAG: decimal.Decimal.__str__(value)}
     if isinstance(value, uuid.UUID):
         # Only a subclass comes here, such as that of asyncpg. It must find what an equal UUID has stored.
         return str(uuid.UUID(int=value.int))
@@ -54,7 +56,7 @@ def tagged(value: object) -> dict[str, Any] | str:
 
 
 def _binary(value: bytes | bytearray, subtype: str) -> dict[str, Any]:
-    return {"$binary": {"base64": base64.b64encode(value).decode(), "subType": subtype}}
+    return {BINARY_TAG: {"base64": base64.b64encode(value).decode(), "subType": subtype}}
 
 
 def _pattern(pattern: re.Pattern[Any]) -> dict[str, Any]:
@@ -108,7 +110,7 @@ def read_typed(value: Any) -> Any:
         return value
     if len(value) == 1:
         ((name, member),) = value.items()
-        reader = _READERS.get(name)
+        reader = READERS.get(name)
         if reader is not None:
             try:
                 found = reader(member)
@@ -134,8 +136,11 @@ def _read_date(member: Any) -> datetime.datetime:
     return datetime.datetime.fromisoformat(member)
 
 
-_READERS: Final[Mapping[str, Callable[[Any], Any]]] = {
-    "$date": _read_date,
-    "$binary": _read_binary,
-    "$numberDecimal": decimal.Decimal,
+READERS: Final[Mapping[str, Callable[[Any], Any]]] = {
+    DATE_TAG: _read_date,
+    BINARY_TAG: _read_binary,
+    DECIMAL_TAG: decimal.Decimal,
+    # Python has no type for an object id.
+    OBJECT_ID_TAG: lambda _: None,
 }
+"""For each tag, what makes the Python value of its content. A result of None leaves the value as it came."""

@@ -31,8 +31,9 @@ from raftdoc.document.document import (
 )
 from raftdoc.document.json_writer import encode_json, is_same_json
 from raftdoc.document.key import decode_key, encode_key
+from raftdoc.document.order import compare, sort_key
 from raftdoc.document.strict_json import parse_json
-from raftdoc.document.value import DocumentId, JsonValue, compare, sort_key
+from raftdoc.document.value import DocumentId, JsonValue
 
 __all__ = [
     "DocumentId",

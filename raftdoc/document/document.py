@@ -28,7 +28,8 @@ from raftdoc.document.strict_json import (
     parse_normal,
     parse_strictly,
 )
-from raftdoc.document.tagged import RESERVED_TAGS, check_tagged, tag_of
+from raftdoc.document.tagged import tag_of
+from raftdoc.document.types import check_tagged
 from raftdoc.document.value import DocumentId, JsonValue
 from raftdoc.errors import InvalidDocument, InvalidId, InvalidName, TooLarge, escaped
 from raftdoc.limits import (
@@ -39,6 +40,7 @@ from raftdoc.limits import (
     DOCUMENT_TEXT_FACTOR,
     NAME_LENGTH_MAX,
 )
+from raftdoc.tags import RESERVED_TAGS
 
 _ID_TEXT_BYTES_MAX: Final = 16 * DOCUMENT_ID_BYTES_MAX
 """Of an object as JSON: a longer one has a key of more than DOCUMENT_ID_BYTES_MAX, which need not be made."""

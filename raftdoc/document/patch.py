@@ -18,8 +18,9 @@ from typing import Final, NamedTuple, TypeGuard
 import orjson
 
 from raftdoc.document.document import encode_value
+from raftdoc.document.order import compare, rank_of
 from raftdoc.document.tagged import tag_of
-from raftdoc.document.value import JsonValue, compare, rank_of
+from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidDocument, InvalidPatch, PatchConflict, TooLarge, escaped, shown
 from raftdoc.levels import LEVEL_MAX
 from raftdoc.limits import PATCH_OPERATIONS_MAX

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
-from raftdoc.document.key import STRING
+from raftdoc.document.types import KEY_STRING
 
 HASH_COUNT: Final = 1 << 64
 """The number of places."""
@@ -36,7 +36,7 @@ class HashRange(NamedTuple):
 def hash_of(id_key: bytes, near: str | None = None) -> int:
     """Return the place of a document. `near` is the option of its collection."""
     whole = xxh3_64_intdigest(id_key)
-    if near is None or id_key[0] != STRING:
+    if near is None or id_key[0] != KEY_STRING:
         return whole
     head, separator, _ = id_key.partition(near.encode())
     if not separator:

@@ -1,4 +1,4 @@
-"""Tagged scalars: what JSON has no type for, in the names of Extended JSON v2.
+"""Reads and writes tagged scalars: the values for which JSON has no type, in the form of Extended JSON v2.
 
     {"$date": "2024-05-01T12:00:00Z"}   or {"$date": {"$numberLong": "1714564800000"}}   milliseconds since 1970
     {"$oid": "65f0c0ffee65f0c0ffee65f0"}                                                  12 bytes in hex
@@ -15,26 +15,12 @@ import binascii
 import re
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidDocument
 from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
-
-if TYPE_CHECKING:
-    from raftdoc.document.value import JsonValue
-
-TAGS: Final = frozenset({"$date", "$oid", "$binary", "$numberDecimal"})
-
-RESERVED_TAGS: Final = {
-    "$numberDouble": "NaN and infinite doubles",
-    "$numberLong": "64-bit integers that are told apart from smaller ones",
-    "$regularExpression": "regular expressions",
-    "$timestamp": "timestamps with a counter",
-    "$minKey": "the value below all others",
-    "$maxKey": "the value above all others",
-    "$ref": "references to documents",
-}
-"""What later releases may keep, by the name that it will have: no document can have it before."""
+from raftdoc.tags import BINARY_TAG, DATE_TAG, DECIMAL_TAG, OBJECT_ID_TAG, TAGS
 
 DECIMAL_TEXT_MAX: Final = 128
 DECIMAL_DIGITS_MAX: Final = 34
@@ -50,9 +36,9 @@ _LONG = re.compile(r"-?[0-9]{1,19}")
 _DATE = re.compile(
     r"(\d{4})-(\d\d)-(\d\d)T(\d\d):(\d\d)(?::(\d\d)(?:\.(\d{1,9}))?)?(?:Z|([+-])(\d\d):?(\d\d)?)", re.ASCII
 )
-_IN_UTC = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}T(?:[01][0-9]|2[0-3]):[0-5][0-9]:[0-5][0-9](?:\.[0-9]{3})?Z")
+UTC_TIME: Final = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}T(?:[01][0-9]|2[0-3]):[0-5][0-9]:[0-5][0-9](?:\.[0-9]{3})?Z")
 """The form in which drivers and this server write dates. Every version of Python reads it alike."""
-_ALL_IN_UTC = re.compile(f"(?:{_IN_UTC.pattern} )*+")
+_ALL_UTC_TIMES = re.compile(f"(?:{UTC_TIME.pattern} )*+")
 _EPOCH_DAY: Final = date(1970, 1, 1).toordinal()
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MILLISECOND: Final = timedelta(milliseconds=1)
@@ -68,25 +54,14 @@ def tag_of(value: dict[str, JsonValue]) -> str | None:
     return name if name in TAGS else None
 
 
-def check_tagged(value: dict[str, JsonValue]) -> None:
-    """Check that a value with a tag is what the tag says.
-
-    Raises:
-        InvalidDocument: it is not.
-    """
-    tag = tag_of(value)
-    assert tag is not None, value
-    _READERS[tag](value)
-
-
 def decimal_of(value: dict[str, JsonValue]) -> Decimal:
     """Return the number, exactly as written."""
-    text = value["$numberDecimal"]
+    text = value[DECIMAL_TAG]
     if not isinstance(text, str) or len(text) > DECIMAL_TEXT_MAX or _DECIMAL.fullmatch(text) is None:
-        raise _invalid("$numberDecimal", f"a string of at most {DECIMAL_TEXT_MAX} characters that holds a number")
+        raise _invalid(DECIMAL_TAG, f"a string of at most {DECIMAL_TEXT_MAX} characters that holds a number")
     number = Decimal(text)
     if number and number.is_finite() and not _fits_decimal128(number):
-        raise _invalid("$numberDecimal", f"within decimal128: {DECIMAL_DIGITS_MAX} digits, exponents -6176 to 6144")
+        raise _invalid(DECIMAL_TAG, f"within decimal128: {DECIMAL_DIGITS_MAX} digits, exponents -6176 to 6144")
     return number
 
 
@@ -105,26 +80,26 @@ def _fits_decimal128(number: Decimal) -> bool:
 
 def object_id_of(value: dict[str, JsonValue]) -> bytes:
     """Return the 12 bytes."""
-    text = value["$oid"]
+    text = value[OBJECT_ID_TAG]
     if not isinstance(text, str) or _OBJECT_ID.fullmatch(text) is None:
-        raise _invalid("$oid", "a string of 24 hexadecimal digits")
+        raise _invalid(OBJECT_ID_TAG, "a string of 24 hexadecimal digits")
     return bytes.fromhex(text)
 
 
 def binary_of(value: dict[str, JsonValue]) -> tuple[int, bytes]:
     """Return subtype and bytes."""
-    content = value["$binary"]
+    content = value[BINARY_TAG]
     if not isinstance(content, dict) or content.keys() != {"base64", "subType"}:
-        raise _invalid("$binary", 'an object of "base64" and "subType"')
+        raise _invalid(BINARY_TAG, 'an object of "base64" and "subType"')
     encoded, subtype = content["base64"], content["subType"]
     if not isinstance(subtype, str) or _SUBTYPE.fullmatch(subtype) is None:
-        raise _invalid("$binary", "given a subType of one or two hexadecimal digits")
+        raise _invalid(BINARY_TAG, "given a subType of one or two hexadecimal digits")
     if not isinstance(encoded, str) or not encoded.isascii():
-        raise _invalid("$binary", "given standard base64")
+        raise _invalid(BINARY_TAG, "given standard base64")
     try:
         return int(subtype, 16), decode_base64(encoded)
     except binascii.Error:
-        raise _invalid("$binary", "given standard base64") from None
+        raise _invalid(BINARY_TAG, "given standard base64") from None
 
 
 def decode_base64(text: str) -> bytes:
@@ -141,28 +116,43 @@ def decode_base64(text: str) -> bytes:
 
 def date_ms_of(value: dict[str, JsonValue]) -> int:
     """Return milliseconds since 1970, an int64."""
-    content = value["$date"]
-    if type(content) is str and _IN_UTC.fullmatch(content):
+    content = value[DATE_TAG]
+    if type(content) is str and UTC_TIME.fullmatch(content):
         try:
             passed = _read_iso(content) - _EPOCH
         except ValueError:
-            raise _invalid("$date", _A_DATE) from None
+            raise _invalid(DATE_TAG, _A_DATE) from None
         return passed.days * 86_400_000 + passed.seconds * 1000 + passed.microseconds // 1000
     milliseconds = _date_ms(content) if isinstance(content, str) else _long(content)
     if milliseconds is None or not INTEGER_MIN <= milliseconds <= INTEGER_MAX:
-        raise _invalid("$date", _A_DATE)
+        raise _invalid(DATE_TAG, _A_DATE)
     return milliseconds
 
 
 def usual_dates_ms(values: list[Any]) -> list[int] | None:
     """Return `date_ms_of` each of many values, in half the time. None: one is no valid date in the usual form."""
     try:
-        texts = [value["$date"] for value in values]
-        if sum(map(len, values)) > len(values) or not _ALL_IN_UTC.fullmatch(" ".join(texts) + " "):
+        texts = [value[DATE_TAG] for value in values]
+        if sum(map(len, values)) > len(values) or not _ALL_UTC_TIMES.fullmatch(" ".join(texts) + " "):
             return None
         return [(_read_iso(text) - _EPOCH) // _MILLISECOND for text in texts]
     except (KeyError, TypeError, ValueError):
         return None
+
+
+def date_value(ms: int) -> dict[str, JsonValue]:
+    """Return the date for milliseconds since 1970, an int64."""
+    return {DATE_TAG: {"$numberLong": str(ms)}}
+
+
+def object_id_value(data: bytes) -> dict[str, JsonValue]:
+    """Return the object id with these 12 bytes."""
+    return {OBJECT_ID_TAG: data.hex()}
+
+
+def binary_value(data: bytes, subtype: int) -> dict[str, JsonValue]:
+    """Return the binary value with these bytes."""
+    return {BINARY_TAG: {"base64": binascii.b2a_base64(data, newline=False).decode(), "subType": f"{subtype:02x}"}}
 
 
 def _long(content: JsonValue) -> int | None:
@@ -191,11 +181,3 @@ def _date_ms(text: str) -> int | None:
 
 def _invalid(tag: str, expected: str) -> InvalidDocument:
     return InvalidDocument(f"the value of {tag} must be {expected}")
-
-
-_READERS: Final = {
-    "$date": date_ms_of,
-    "$oid": object_id_of,
-    "$binary": binary_of,
-    "$numberDecimal": decimal_of,
-}

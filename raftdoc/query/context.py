@@ -16,6 +16,7 @@ from raftdoc.document import JsonValue
 from raftdoc.errors import QueryOverBudget
 from raftdoc.errors.mongo_codes import EXCEEDED_MEMORY_LIMIT
 from raftdoc.query.spill import Spill
+from raftdoc.tags import DATE_TAG
 
 STEPS_MAX: Final = 50_000_000
 """The loop steps (`$map`, `$filter`, `$reduce` and similar) in one request, at most: about ten seconds of a core."""
@@ -28,7 +29,7 @@ PAUSE_STEPS: Final = 2000
 _WORD: Final = (1 << 64) - 1
 _GOLDEN: Final = 0x9E3779B97F4A7C15
 
-EPOCH: Final[JsonValue] = {"$date": "1970-01-01T00:00:00Z"}
+EPOCH: Final[JsonValue] = {DATE_TAG: "1970-01-01T00:00:00Z"}
 
 
 class CollectionReader(Protocol):

@@ -96,8 +96,8 @@ import msgpack
 from raftdoc.access.passwords import PasswordKeys
 from raftdoc.document import DocumentId, id_key
 from raftdoc.document.json_writer import encode_json
-from raftdoc.document.key import OBJECT
 from raftdoc.document.shard_hash import HashRange
+from raftdoc.document.types import KEY_OBJECT
 from raftdoc.errors import TooLarge, UpgradeUnfinished
 from raftdoc.ids import ClusterId, GroupId, Index, NodeId, StoreId
 from raftdoc.levels import LEVEL_MAX, LEVEL_MIN
@@ -242,13 +242,13 @@ def _encode(op: Op, idempotency: Idempotency | None, *fields: Any, needs: int = 
 
 def _level_for(key: bytes) -> int:
     """Return the level from which a document with this id key can be created: older nodes have no objects as ids."""
-    return 2 if key[0] == OBJECT else LEVEL_MIN
+    return 2 if key[0] == KEY_OBJECT else LEVEL_MIN
 
 
 def _level_of(step: Step) -> int:
     if step[0] == StepKind.UPDATED:
         return UPDATED_LEVEL
-    return 2 if step[1][0] == OBJECT and creates_document(step) else LEVEL_MIN
+    return 2 if step[1][0] == KEY_OBJECT and creates_document(step) else LEVEL_MIN
 
 
 def at_least(level: int, command: bytes) -> bytes:

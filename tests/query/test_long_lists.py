@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from raftdoc.document import value
+from raftdoc.document import types
 from raftdoc.document.tagged import object_id_of
 from raftdoc.query.context import Context
 from raftdoc.query.filters.filter import parse_filter
@@ -19,7 +19,7 @@ LISTED = {"$in": IDS}
 def test_a_list_is_read_once_for_all_documents(spec: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     filter = parse_filter(spec)
     read: list[Any] = []
-    monkeypatch.setattr(value, "object_id_of", lambda id: read.append(id) or object_id_of(id))
+    monkeypatch.setattr(types, "object_id_of", lambda id: read.append(id) or object_id_of(id))
     for id in IDS[:5]:
         assert filter.matches({"a": [0, id]}, Context())
         assert filter.position({"a": [0, id]}, ("a",)) == 1

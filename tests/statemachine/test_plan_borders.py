@@ -11,7 +11,7 @@ import orjson
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftdoc.document.value import sort_key
+from raftdoc.document.order import sort_key
 from raftdoc.query.context import Context
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.projections.projection import parse_projection

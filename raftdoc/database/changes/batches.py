@@ -16,7 +16,7 @@ import orjson
 from raftdoc.database.changes.scope import Scope
 from raftdoc.database.changes.token import Joint, Reached
 from raftdoc.document import decode_key, encode_json
-from raftdoc.document.key import STRING
+from raftdoc.document.types import KEY_STRING
 from raftdoc.errors import Compacted
 from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Index
 from raftdoc.query.context import Budget
@@ -339,6 +339,6 @@ def event_of(change: Change, operation: str, scope: Scope, watermark: tuple[str,
 
 def _id_of(id_key: bytes, document: bytes | None) -> bytes:
     """Return an id as JSON: as it stands in the document, because a key does not tell 1 from 1.0."""
-    if id_key[0] == STRING or document is None:
+    if id_key[0] == KEY_STRING or document is None:
         return encode_json(decode_key(id_key)[0])
     return encode_json(orjson.loads(document)["_id"])

@@ -31,6 +31,7 @@ from raftdoc.routing.directory import Directory
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.catalog.machine import DatabaseRecord
 from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.tags import OBJECT_ID_TAG
 
 log = logging.getLogger("raftdoc.database")
 
@@ -41,7 +42,7 @@ DATABASE_MS: Final = 60 * 1000
 """After this time, a round looks for no more notes of one database: the other databases wait."""
 NOTES_AT_ONCE: Final = 100
 CHUNKS_AT_ONCE: Final = 256
-FIRST_OBJECT_ID: Final = {"$oid": "0" * 24}
+FIRST_OBJECT_ID: Final = {OBJECT_ID_TAG: "0" * 24}
 
 
 class ChunkCollector:

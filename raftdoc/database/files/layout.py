@@ -28,6 +28,7 @@ from raftdoc.document.tagged import binary_of, date_ms_of
 from raftdoc.errors import InvalidDocument, InvalidName, shown
 from raftdoc.limits import FILE_NAME_BYTES_MAX, INTEGER_MAX, KIB
 from raftdoc.query.expressions.calendar import tagged_date
+from raftdoc.tags import BINARY_TAG, DATE_TAG, OBJECT_ID_TAG
 
 FILES, CHUNKS, UPKEEP = FILE_COLLECTIONS
 CHUNK_BYTES: Final = 255 * KIB
@@ -110,7 +111,7 @@ def file_of(document: dict[str, Any]) -> StoredFile:
     """
     length, chunk_bytes = (_whole(document, name) for name in ("length", "chunkSize"))
     name, uploaded = document.get("filename"), document.get("uploadDate", {})
-    has_date = isinstance(uploaded, dict) and "$date" in uploaded
+    has_date = isinstance(uploaded, dict) and DATE_TAG in uploaded
     if not isinstance(name, str) or chunk_bytes < 1 or not 0 <= length <= INTEGER_MAX or not has_date:
         raise InvalidDocument(f"document {shown(document.get('_id'))} of {FILES} does not describe a file")
     metadata = document.get("metadata")
@@ -177,14 +178,14 @@ def check_name(name: str) -> str:
 
 def is_object_id(id: DocumentId) -> TypeGuard[dict[str, Any]]:
     """Return whether a file has the kind of id that is made here; programs may give theirs any other."""
-    return isinstance(id, dict) and "$oid" in id
+    return isinstance(id, dict) and OBJECT_ID_TAG in id
 
 
 def chunk_id(file: DocumentId, n: int) -> DocumentId:
     """Return the id of a chunk that is written here: near the others of its file, which has an ObjectId."""
     assert is_object_id(file), file
-    text = str(file["$oid"])
-    return {"$oid": text[:_OBJECT_ID_TIME_DIGITS] + xxh3_64_hexdigest(f"{text}/{n}".encode())}
+    text = str(file[OBJECT_ID_TAG])
+    return {OBJECT_ID_TAG: text[:_OBJECT_ID_TIME_DIGITS] + xxh3_64_hexdigest(f"{text}/{n}".encode())}
 
 
 def chunk_document(file: DocumentId, n: int, data: bytes) -> bytes:
@@ -207,4 +208,4 @@ def chunk_data(file: DocumentId, n: int, document: bytes) -> bytes | None:
     if members.get("n") != n or id_key(members.get("files_id")) != id_key(file):
         return None
     data = members.get("data")
-    return binary_of(data)[1] if isinstance(data, dict) and "$binary" in data else None
+    return binary_of(data)[1] if isinstance(data, dict) and BINARY_TAG in data else None

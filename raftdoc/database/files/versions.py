@@ -50,6 +50,7 @@ from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.guards import filter_of_grants
 from raftdoc.statemachine.idempotency.records import PART_MARK
 from raftdoc.statemachine.outcome import Idempotency, StoredDocument
+from raftdoc.tags import OBJECT_ID_TAG
 
 TURNS: Final = 1024
 VERSIONS_MAX: Final = 1000
@@ -136,7 +137,7 @@ class FileVersions:
 
     def new_id(self) -> DocumentId:
         """Return an ObjectId that nothing else has: the time, and random bytes."""
-        return {"$oid": f"{self._store.wall_ms() // 1000:08x}{self._random.getrandbits(64):016x}"}
+        return {OBJECT_ID_TAG: f"{self._store.wall_ms() // 1000:08x}{self._random.getrandbits(64):016x}"}
 
     async def newest(self, request: Request, database: str, name: str) -> StoredFile | None:
         """Return the newest version of a name, or None if it has none.

@@ -22,6 +22,7 @@ from raftdoc.database.reads.documents import Reads
 from raftdoc.database.reads.memory_breaker import MemoryBreaker, can_hold_much
 from raftdoc.document import JsonValue, check_id, id_text
 from raftdoc.document.key import decode_key
+from raftdoc.document.tagged import date_value
 from raftdoc.errors import DeadlineExceeded, DuplicateKey, Fatal, RaftdocError
 from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_MS, SCAN_SLICE_MS
@@ -103,7 +104,7 @@ class Queries:
             command = permitted(request, database, pending)
             draft = await self._reads.pinned(request, database, DatabaseMachine.draft)
             reader = await self.with_pending(draft, pending, command)
-        now: JsonValue = {"$date": {"$numberLong": str(request.now_ms or self._wall_ms())}}
+        now: JsonValue = date_value(request.now_ms or self._wall_ms())
         # The time is as good a seed as any: what is drawn has to be even, not secret.
         context = Context(now=now, seed=started_ns, held=[])
         spill = context.budget.spill = Spill(self.spill)

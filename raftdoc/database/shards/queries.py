@@ -25,6 +25,7 @@ from raftdoc.database.reads.results import Results
 from raftdoc.database.rpcs import ShareOfShard
 from raftdoc.database.shards.pending import PendingShare, PendingWrites, ask_all, divide_pending
 from raftdoc.database.writes.primary_shard import PrimaryShard
+from raftdoc.document.tagged import date_value
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import (
     InvalidCursor,
@@ -124,7 +125,7 @@ class ShardedQueries:
         subrequest = request
         if max_time_ms is not None:
             subrequest = replace(request, deadline_ns=min(request.deadline_ns, started_ns + max_time_ms * NS_PER_MS))
-        context = ShareContext({"$date": {"$numberLong": str(request.now_ms or self._reads.wall_ms())}}, started_ns)
+        context = ShareContext(date_value(request.now_ms or self._reads.wall_ms()), started_ns)
         if work.paging is not None:
             self._results.make_room()
         shared = share(value.kind, work.query, value.body, context)

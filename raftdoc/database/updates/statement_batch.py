@@ -26,9 +26,9 @@ from raftdoc.errors import AccessDenied, InvalidRequest
 from raftdoc.limits import KIB, MIB
 from raftdoc.query.context import Context
 from raftdoc.query.filters.allowance import Allowance
-from raftdoc.query.filters.ast import And, Compare, In, Node, Or, required_keys
+from raftdoc.query.filters.ast import And, Compare, In, Node, Or, required_members
 from raftdoc.query.filters.filter import Filter
-from raftdoc.query.filters.matcher import keys_at
+from raftdoc.query.filters.matcher import members_at
 from raftdoc.query.plans.counters import Counters
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.selection import Selection, rows_of
@@ -74,7 +74,7 @@ class _Documents:
     def first(self, filter: Filter) -> Found | None:
         """Return the first match by id."""
         candidates: Iterable[bytes] = self._current
-        for path, values in required_keys(filter.root).items():
+        for path, values in required_members(filter.root).items():
             if (table := self._table(path)) is not None:
                 having = set[bytes]().union(*[table.get(value, ()) for value in values])
                 candidates = having if candidates is self._current else having.intersection(candidates)
@@ -102,7 +102,7 @@ class _Documents:
 
     def _enter(self, path: Path, key: bytes) -> None:
         document = self._current[key]
-        for value in keys_at(document, path, Allowance(document)):
+        for value in members_at(document, path, Allowance(document)):
             self._tables[path][value].add(key)
 
 

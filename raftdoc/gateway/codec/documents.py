@@ -16,7 +16,8 @@ from bson.raw_bson import RawBSONDocument
 from raftdoc.document import DocumentId, check_id, document_of, encode_json, with_id
 from raftdoc.document.document import ParsedDocument
 from raftdoc.document.strict_json import is_too_deep
-from raftdoc.document.tagged import check_tagged, tag_of
+from raftdoc.document.tagged import tag_of
+from raftdoc.document.types import check_tagged
 from raftdoc.errors import InvalidDocument, InvalidName
 from raftdoc.gateway.codec.encoding import encode_documents
 from raftdoc.gateway.codec.values import WRITERS, bson_of, json_of

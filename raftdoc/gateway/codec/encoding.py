@@ -6,7 +6,6 @@ called once for many documents, and Python code looks at a document only until i
 
 from __future__ import annotations
 
-import re
 import struct
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
@@ -19,16 +18,16 @@ import bson
 import orjson
 from bson.errors import BSONError
 
+from raftdoc.document.tagged import UTC_TIME
 from raftdoc.errors import InvalidDocument
 from raftdoc.gateway.codec.values import NUL, READERS, bson_document
 from raftdoc.limits import KIB
+from raftdoc.tags import DATE_TAG
 
 PIECE_BYTES: Final = 32 * KIB
 """Of documents that one call of a library gets. It holds Python's lock for a third of a millisecond."""
 
 _TAG_START: Final = b'{"$'
-_UTC_TIME: Final = re.compile(r"\d{4}-\d\d-\d\dT(?:[01]\d|2[0-3]):\d\d:\d\d(?:\.\d{3})?Z", re.ASCII)
-"""A date as the gateway and expressions write it."""
 _INT32: Final = struct.Struct("<i")
 _FIRST_ELEMENT: Final = 10
 """Where the elements begin in the BSON of `{"": [...]}`."""
@@ -118,7 +117,7 @@ def _replace_tagged(document: dict[str, Any], count_max: int) -> None:
 def _scalar_of(value: dict[str, Any]) -> Any:
     """Return what an object with one member stands for; None: it is an ordinary object."""
     ((name, content),) = value.items()
-    if name == "$date" and type(content) is str and _UTC_TIME.fullmatch(content):
+    if name == DATE_TAG and type(content) is str and UTC_TIME.fullmatch(content):
         try:
             # The library takes a time without a zone for UTC.
             return datetime.fromisoformat(content[:-1])

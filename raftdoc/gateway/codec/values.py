@@ -6,7 +6,6 @@ another one.
 
 from __future__ import annotations
 
-from binascii import b2a_base64
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime, timedelta
@@ -28,10 +27,11 @@ from bson.regex import Regex
 from bson.timestamp import Timestamp
 
 from raftdoc.document import JsonValue, encode_json
-from raftdoc.document.tagged import TAGS, binary_of, date_ms_of, decimal_of, object_id_of
+from raftdoc.document.tagged import binary_of, binary_value, date_ms_of, decimal_of, object_id_of
 from raftdoc.errors import InvalidDocument, InvalidName, escaped, shown
 from raftdoc.query.expressions.calendar import tagged_date
 from raftdoc.query.values.regex import PATTERN
+from raftdoc.tags import BINARY_TAG, DATE_TAG, DECIMAL_TAG, OBJECT_ID_TAG, TAGS
 
 NUL: Final = b"\\u0000"
 """In JSON."""
@@ -129,19 +129,20 @@ def _date(value: DatetimeMS) -> JsonValue:
     ms = int(value)
     if ms not in _USUAL_MS:
         return tagged_date(ms, "")
-    return {"$date": (_EPOCH + timedelta(0, 0, 0, ms)).isoformat("T", "milliseconds" if ms % 1000 else "seconds") + "Z"}
+    return {
+        DATE_TAG: (_EPOCH + timedelta(0, 0, 0, ms)).isoformat("T", "milliseconds" if ms % 1000 else "seconds") + "Z"
+    }
 
 
 def _decimal(value: Decimal128) -> JsonValue:
     text = str(value)
     if "NaN" in text:
         raise InvalidDocument("the decimal NaN cannot be stored", pointer="")
-    return {"$numberDecimal": text}
+    return {DECIMAL_TAG: text}
 
 
 def _binary(value: bytes) -> JsonValue:
-    subtype = getattr(value, "subtype", 0)
-    return {"$binary": {"base64": b2a_base64(value, newline=False).decode(), "subType": f"{subtype:02x}"}}
+    return binary_value(value, getattr(value, "subtype", 0))
 
 
 def _pattern(value: Regex[str]) -> JsonValue:
@@ -154,7 +155,7 @@ WRITERS: Final[Mapping[type, Callable[[Any], JsonValue]]] = MappingProxyType(
     {
         float: _double,
         Int64: int,
-        ObjectId: lambda value: {"$oid": value.binary.hex()},
+        ObjectId: lambda value: {OBJECT_ID_TAG: value.binary.hex()},
         DatetimeMS: _date,
         bytes: _binary,
         Binary: _binary,
@@ -220,7 +221,7 @@ def _binary_of(value: dict[str, Any]) -> bytes:
 
 
 def _decimal_of(value: dict[str, Any]) -> Decimal128:
-    if type(text := value["$numberDecimal"]) is str:
+    if type(text := value[DECIMAL_TAG]) is str:
         with suppress(ArithmeticError, ValueError):
             return Decimal128(text)
     # This raises the refusal. It comes last, because its check takes longer than the conversion.
@@ -229,10 +230,10 @@ def _decimal_of(value: dict[str, Any]) -> Decimal128:
 
 READERS: Final[Mapping[str, Callable[[dict[str, Any]], Any]]] = MappingProxyType(
     {
-        "$oid": lambda value: ObjectId(object_id_of(value)),
-        "$date": lambda value: DatetimeMS(date_ms_of(value)),
-        "$binary": _binary_of,
-        "$numberDecimal": _decimal_of,
+        OBJECT_ID_TAG: lambda value: ObjectId(object_id_of(value)),
+        DATE_TAG: lambda value: DatetimeMS(date_ms_of(value)),
+        BINARY_TAG: _binary_of,
+        DECIMAL_TAG: _decimal_of,
     }
 )
 """By tag: what makes the value of BSON."""

@@ -20,6 +20,7 @@ from raftdoc.routing.fingerprints import Fingerprint
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.idempotency.records import SESSION_PREFIX
 from raftdoc.statemachine.outcome import Idempotency
+from raftdoc.tags import OBJECT_ID_TAG
 
 RETENTION_MS: Final = 30 * 60 * 1000
 """Drivers forget a session that was idle for so long, and send a command again at once or never."""
@@ -81,7 +82,7 @@ def timed_id() -> DocumentId:
 
     An upsert of one document can take another one in each attempt, because its remembered outcome names the first.
     """
-    return {"$oid": str(ObjectId())}
+    return {OBJECT_ID_TAG: str(ObjectId())}
 
 
 def object_id(command: Command, position: int) -> DocumentId:
@@ -92,4 +93,4 @@ def object_id(command: Command, position: int) -> DocumentId:
     key = None if command.is_in_transaction else key_of(command, position)
     if key is None:
         return timed_id()
-    return {"$oid": blake2b(key.encode(), digest_size=OBJECT_ID_BYTES).hexdigest()}
+    return {OBJECT_ID_TAG: blake2b(key.encode(), digest_size=OBJECT_ID_BYTES).hexdigest()}

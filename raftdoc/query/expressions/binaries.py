@@ -9,7 +9,7 @@ import struct
 from typing import Any, Final, NamedTuple
 
 from raftdoc.document.path import MISSING
-from raftdoc.document.tagged import binary_of, decode_base64
+from raftdoc.document.tagged import binary_of, binary_value, decode_base64
 from raftdoc.errors import InvalidQuery, shown
 from raftdoc.errors.mongo_codes import CONVERSION_FAILURE
 from raftdoc.query.values.literals import fault
@@ -61,10 +61,6 @@ def _failure(detail: str, pointer: str) -> InvalidQuery:
     return fault(detail, pointer, CONVERSION_FAILURE)
 
 
-def _tagged(data: bytes, subtype: int) -> dict[str, Any]:
-    return {"$binary": {"base64": base64.b64encode(data).decode(), "subType": f"{subtype:02x}"}}
-
-
 def _checked_text_form(form: Form, pointer: str) -> str:
     if form.text is None:
         raise fault("the conversion of a binary value needs a format", pointer, 4341115)
@@ -83,7 +79,7 @@ def binary_from_text(text: str, form: Form, pointer: str) -> dict[str, Any]:
     if (name == "uuid") != (form.subtype == UUID_SUBTYPE) or name == "auto":
         raise _failure(f"the format {name} does not make a binary value of subtype {form.subtype}", pointer)
     try:
-        return _tagged(_decoded(text, name), form.subtype)
+        return binary_value(_decoded(text, name), form.subtype)
     except (binascii.Error, ValueError):
         raise _failure(f"the text is not valid {name}", pointer) from None
 
@@ -135,7 +131,7 @@ def number_as_binary(value: Any, kind: str, form: Form, pointer: str) -> dict[st
     """Return the bytes of a number: 4 for an int, 8 for a long or a double."""
     order = ">" if form.is_big else "<"
     code = {"int": "i", "long": "q", "double": "d"}[kind]
-    return _tagged(struct.pack(order + code, value), form.subtype)
+    return binary_value(struct.pack(order + code, value), form.subtype)
 
 
 def binary_number(value: dict[str, Any], target: str, form: Form, pointer: str) -> int | float:

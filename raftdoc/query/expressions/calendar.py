@@ -13,12 +13,13 @@ import re
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
-from raftdoc.document.tagged import date_ms_of
+from raftdoc.document.tagged import date_ms_of, date_value
 from raftdoc.errors import shown
 from raftdoc.errors.mongo_codes import OVERFLOW
 from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
 from raftdoc.query.values.literals import fault
 from raftdoc.query.values.numbers import Number, as_float, finite
+from raftdoc.tags import DATE_TAG
 
 MS_PER_SECOND: Final = 1000
 MS_PER_MINUTE: Final = 60 * MS_PER_SECOND
@@ -43,7 +44,7 @@ class DateFields(NamedTuple):
 
 def is_date(value: Any) -> bool:
     """Return whether a value is a tagged date."""
-    return type(value) is dict and len(value) == 1 and "$date" in value
+    return type(value) is dict and len(value) == 1 and DATE_TAG in value
 
 
 def tagged_date(ms: int, pointer: str) -> dict[str, Any]:
@@ -55,8 +56,8 @@ def tagged_date(ms: int, pointer: str) -> dict[str, Any]:
     if not INTEGER_MIN <= ms <= INTEGER_MAX:
         raise fault("the date is outside the range of 64-bit milliseconds", pointer, OVERFLOW)
     if not _FOUR_DIGIT_YEAR_FIRST <= ms <= _FOUR_DIGIT_YEAR_LAST:
-        return {"$date": {"$numberLong": str(ms)}}
-    return {"$date": iso_text(ms)}
+        return date_value(ms)
+    return {DATE_TAG: iso_text(ms)}
 
 
 @lru_cache(maxsize=4)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from raftdoc.document.value import sort_key
+from raftdoc.document.order import sort_key
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.scope import FREE_SIZE, Value
 from raftdoc.query.values.extent import check_extent

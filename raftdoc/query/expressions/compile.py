@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Final
 
 from raftdoc.document.path import MISSING, mapped_value, parse_path
-from raftdoc.document.tagged import TAGS, check_tagged
+from raftdoc.document.types import check_tagged
 from raftdoc.errors import InvalidDocument, escaped, shown
 from raftdoc.errors.mongo_codes import FAILED_TO_PARSE, UNKNOWN_OPERATOR
 from raftdoc.query.expressions.scope import (
@@ -24,6 +24,7 @@ from raftdoc.query.expressions.scope import (
     constant,
 )
 from raftdoc.query.values.literals import fault
+from raftdoc.tags import TAGS
 
 NO_CLUSTER_TIME: Final = 10071200
 

@@ -26,6 +26,7 @@ from raftdoc.query.values.literals import fault
 from raftdoc.query.values.numbers import as_float, as_whole, double_as_decimal, is_decimal, is_number, tagged_decimal
 from raftdoc.query.values.order import is_true
 from raftdoc.query.values.type_names import INT32_MAX, INT32_MIN, TYPE_NUMBERS, type_name
+from raftdoc.tags import OBJECT_ID_TAG
 
 DECIMAL_ADJUSTED_MIN: Final = -6176
 """If the exponent of its first digit is lower than this, a number is zero in decimal128."""
@@ -183,7 +184,7 @@ def _to_object_id(value: Value, form: Form, pointer: str) -> Value:
     if type_name(value) == "objectId":
         return value
     if isinstance(value, str) and re.fullmatch(r"[0-9a-fA-F]{24}", value):
-        return {"$oid": value.lower()}
+        return {OBJECT_ID_TAG: value.lower()}
     raise failure(value, "objectId", pointer)
 
 

@@ -11,8 +11,9 @@ from __future__ import annotations
 from typing import Any, Final
 
 from raftdoc.document.json_writer import encode_json
+from raftdoc.document.order import sort_key
 from raftdoc.document.tagged import binary_of
-from raftdoc.document.value import JsonValue, sort_key
+from raftdoc.document.value import JsonValue
 from raftdoc.errors import QueryOverBudget
 from raftdoc.errors.mongo_codes import EXCEEDED_MEMORY_LIMIT
 from raftdoc.limits import DOCUMENT_TESTS_PER_BYTE_MAX, FILTER_TESTS_MAX

@@ -12,8 +12,10 @@ from functools import cached_property
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 from raftdoc.document.key import ascending_key
+from raftdoc.document.order import rank_of, sort_key
 from raftdoc.document.path import Path
-from raftdoc.document.value import RANK_ARRAY, RANK_BINARY, RANK_OBJECT, JsonValue, rank_of, sort_key
+from raftdoc.document.types import RANK_ARRAY, RANK_BINARY, RANK_OBJECT
+from raftdoc.document.value import JsonValue
 from raftdoc.query.expressions.expression import Expression
 from raftdoc.query.filters.schema import Schema
 from raftdoc.query.values.branch_index import BRANCHES_MIN, BranchIndex
@@ -209,14 +211,17 @@ Node: TypeAlias = (
 def _index_of(branches: tuple[Node, ...]) -> BranchIndex[Path] | None:
     if len(branches) < BRANCHES_MIN:
         return None
-    index = BranchIndex([required_keys(branch) for branch in branches])
+    index = BranchIndex([required_members(branch) for branch in branches])
     return None if index.is_empty else index
 
 
-def required_keys(node: Node) -> dict[Path, set[Hashable]]:
+def required_members(node: Node) -> dict[Path, set[Hashable]]:
     """Return paths with keys: in a document that matches, each path reaches a value with one of its keys.
 
-    No key is that of an array, so nobody has to make the key of a document's array.
+    No key is that of an array, so the caller never has to make the key of a document's array.
+
+    `read_sets.equalities` answers a similar question, but cannot share this code: it reads a filter that is not parsed,
+    it serves the client, and its results are fixed by the cluster version.
     """
     if isinstance(node, In) or (isinstance(node, Compare) and node.op == "$eq"):
         values = node.values if isinstance(node, In) else (node.value,)
@@ -227,5 +232,5 @@ def required_keys(node: Node) -> dict[Path, set[Hashable]]:
             if isinstance(child, ExprMatch):
                 # It may raise an error before the later conditions are tested.
                 break
-            required |= required_keys(child)
+            required |= required_members(child)
     return required

@@ -11,7 +11,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from raftdoc.document.tagged import check_tagged, tag_of
+from raftdoc.document.tagged import tag_of
+from raftdoc.document.types import check_tagged
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidDocument
 

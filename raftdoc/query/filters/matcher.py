@@ -164,7 +164,7 @@ def _any_branch(node: Or | Nor, context: Context | None, allowance: Allowance) -
     compiled: dict[int, Predicate] = {}
 
     def predicate(subject: JsonValue) -> bool:
-        for position in index.candidates(lambda path: keys_at(subject, path, allowance)):
+        for position in index.candidates(lambda path: members_at(subject, path, allowance)):
             if position not in compiled:
                 compiled[position] = compile_node(children[position], context, allowance)
             if compiled[position](subject):
@@ -174,7 +174,7 @@ def _any_branch(node: Or | Nor, context: Context | None, allowance: Allowance) -
     return predicate
 
 
-def keys_at(subject: JsonValue, path: Path, allowance: Allowance) -> set[Hashable]:
+def members_at(subject: JsonValue, path: Path, allowance: Allowance) -> set[Hashable]:
     """Return the keys of the values at a path, other than arrays. A missing value equals null."""
     keys = set()
     for reached in values_at(subject, path, spend=allowance.spend):  # type: ignore[arg-type]

@@ -7,7 +7,8 @@ from collections.abc import Callable
 from typing import Final, NoReturn, cast
 
 from raftdoc.document.path import Path
-from raftdoc.document.tagged import binary_of, check_tagged, tag_of
+from raftdoc.document.tagged import binary_of, tag_of
+from raftdoc.document.types import check_tagged
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidDocument, InvalidQuery, shown
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE, TYPE_MISMATCH
@@ -35,6 +36,7 @@ from raftdoc.query.filters.predicates import is_truthy
 from raftdoc.query.values.literals import as_whole_number, check_literal, child_pointer, is_number, number_of
 from raftdoc.query.values.regex import PATTERN, compile_pattern, is_pattern, pattern_of
 from raftdoc.query.values.type_names import INT32_MAX, TYPE_NAMES, TYPE_NUMBERS, type_name
+from raftdoc.tags import BINARY_TAG
 
 PATTERN_HINT: Final = 'a pattern among values is written {"$regularExpression": {"pattern": "^a", "options": ""}}'
 
@@ -172,7 +174,7 @@ def _bits(op: BitsOp) -> Read:
     def read(path: Path, value: JsonValue, pointer: str) -> Node:
         if isinstance(value, list):
             mask = _mask_of_positions(value, pointer)
-        elif isinstance(value, dict) and tag_of(value) == "$binary":
+        elif isinstance(value, dict) and tag_of(value) == BINARY_TAG:
             check_literal(value, pointer)
             mask = int.from_bytes(binary_of(value)[1], "little")
         elif is_number(value):

@@ -12,23 +12,17 @@ from collections.abc import Callable
 from decimal import Decimal
 from typing import Any, Final, TypeAlias
 
+from raftdoc.document.order import rank_of, sort_key
 from raftdoc.document.path import MISSING, Reached
 from raftdoc.document.tagged import decimal_of, tag_of
-from raftdoc.document.value import (
-    RANK_ARRAY,
-    RANK_BINARY,
-    RANK_NULL,
-    TAG_RANKS,
-    JsonValue,
-    rank_of,
-    sort_key,
-    tagged_key,
-)
+from raftdoc.document.types import FORMS_BY_TAG, RANK_ARRAY, RANK_BINARY, RANK_NULL, TYPES_BY_TAG
+from raftdoc.document.value import JsonValue
 from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
 from raftdoc.query.filters.allowance import COMPARED_BYTES_PER_TEST, TAGGED_TESTS, Allowance
 from raftdoc.query.filters.ast import LARGE_RANKS, Bits, Compare, CompareOp, In, Mod, Regex, TypeIs
 from raftdoc.query.values.order import member_key
 from raftdoc.query.values.type_names import NUMBER_TYPES, type_name
+from raftdoc.tags import BINARY_TAG, DECIMAL_TAG
 
 Test: TypeAlias = Callable[[Reached], bool]
 
@@ -73,7 +67,7 @@ def _number_test(op: CompareOp, value: float, allowance: Allowance) -> Test:
         kind = type(reached)
         if kind is int or kind is float:
             return compare(reached, value)
-        if isinstance(reached, dict) and tag_of(reached) == "$numberDecimal":
+        if isinstance(reached, dict) and tag_of(reached) == DECIMAL_TAG:
             allowance.left -= TAGGED_TESTS
             return compare(decimal_of(reached), value)
         return False
@@ -84,15 +78,17 @@ def _number_test(op: CompareOp, value: float, allowance: Allowance) -> Test:
 def _tagged_test(wanted: tuple[Any, ...], compare: Callable[[Any, Any], bool], allowance: Allowance) -> Test:
     """Return the test for a date, an object id or a decimal."""
     rank = wanted[0]
-    tags = {tag for tag, its_rank in TAG_RANKS.items() if its_rank == rank}
+    sort_keys: dict[str | None, Callable[[Any], Any]] = {
+        tag: form.sort_key for tag, form in FORMS_BY_TAG.items() if TYPES_BY_TAG[tag].rank == rank
+    }
 
     def test(reached: Reached) -> bool:
         if type(reached) is dict:
-            tag = tag_of(reached)
-            if tag is None or tag not in tags:
+            key_of = sort_keys.get(tag_of(reached))
+            if key_of is None:
                 return False
             allowance.left -= TAGGED_TESTS
-            return compare(tagged_key(tag, reached), wanted)
+            return compare(key_of(reached), wanted)
         return reached is not MISSING and rank_of(reached) == rank and compare(sort_key(reached), wanted)
 
     return test
@@ -103,7 +99,7 @@ def _large_test(wanted: tuple[Any, ...], op: CompareOp, allowance: Allowance) ->
     rank, compare, key = wanted[0], _ORDER[op], allowance.key
     # If arrays or objects are equal, their lengths are equal as well.
     length = len(wanted[1]) if op == "$eq" and rank != RANK_BINARY else None
-    tag = "$binary" if rank == RANK_BINARY else None
+    tag = BINARY_TAG if rank == RANK_BINARY else None
 
     def test(reached: Reached) -> bool:
         if type(reached) is list:
@@ -159,7 +155,7 @@ def regex_test(node: Regex, allowance: Allowance) -> Test:
 
 def whole_number(value: Reached) -> int | None:
     """Return a number without its fraction, or None if it is not a finite number within int64."""
-    if isinstance(value, dict) and tag_of(value) == "$numberDecimal":
+    if isinstance(value, dict) and tag_of(value) == DECIMAL_TAG:
         value_number: int | float | Decimal = decimal_of(value)
     elif isinstance(value, int | float) and not isinstance(value, bool):
         value_number = value
@@ -205,7 +201,7 @@ def bits_test(node: Bits, allowance: Allowance) -> Test:
 
 def _bits_of(value: Reached, allowance: Allowance) -> int | None:
     if isinstance(value, dict):
-        if tag_of(value) == "$binary":
+        if tag_of(value) == BINARY_TAG:
             return allowance.bits(value)
         allowance.left -= TAGGED_TESTS
     whole = whole_number(value)
@@ -218,6 +214,6 @@ def _bits_of(value: Reached, allowance: Allowance) -> int | None:
 
 def is_truthy(value: JsonValue) -> bool:
     """Return whether the dialect treats a value in options as true: all except false, null and zero."""
-    if isinstance(value, dict) and tag_of(value) == "$numberDecimal":
+    if isinstance(value, dict) and tag_of(value) == DECIMAL_TAG:
         return decimal_of(value) != 0
     return value is not None and value is not False and (isinstance(value, str | list | dict) or value != 0)

@@ -18,6 +18,7 @@ from raftdoc.query.values.literals import as_whole_number, check_literal, child_
 from raftdoc.query.values.order import unordered_key
 from raftdoc.query.values.regex import Pattern, compile_pattern
 from raftdoc.query.values.type_names import TYPE_NAMES, type_name
+from raftdoc.tags import DECIMAL_TAG
 
 _JSON_TYPES: Final = {
     "array": "array",
@@ -141,7 +142,7 @@ def _number(attribute: str) -> Callable[[Schema, JsonValue, str], None]:
 
 def as_positive(value: JsonValue) -> bool:
     """Return whether a number is positive and finite."""
-    number = float(value["$numberDecimal"]) if isinstance(value, dict) else value  # type: ignore[arg-type]
+    number = float(value[DECIMAL_TAG]) if isinstance(value, dict) else value  # type: ignore[arg-type]
     return isinstance(number, int | float) and 0 < number < float("inf")
 
 

@@ -13,6 +13,7 @@ from functools import reduce
 from typing import Final, Literal, NamedTuple
 
 from raftdoc.document.path import Path, is_index
+from raftdoc.document.types import KEY_NUMBER, RANK_ARRAY, TYPES
 from raftdoc.document.value import JsonValue
 from raftdoc.query.filters.ast import All, And, Compare, ElemMatch, Exists, ExprMatch, In, Node, Not, Regex, TypeIs
 from raftdoc.query.plans.intervals import (
@@ -35,22 +36,12 @@ from raftdoc.query.plans.intervals import (
     union,
 )
 
-_TYPE_TAGS: Final = {
-    "null": b"\x10",
-    "double": b"\x20",
-    "int": b"\x20",
-    "long": b"\x20",
-    "decimal": b"\x20",
-    "number": b"\x20",
-    "string": b"\x30",
-    "object": b"\x40",
-    "binData": b"\x60",
-    "objectId": b"\x68",
-    "bool": b"\x70",
-    "date": b"\x78",
+_KEY_BYTES: Final = {"number": bytes([KEY_NUMBER])} | {
+    each.name: bytes([each.key_byte]) for each in TYPES if each.rank != RANK_ARRAY
 }
+"""The first byte of the keys of each type. An index has the elements of an array, not the array."""
 _TYPES_OF_KEYS: Final = frozenset({"number", "string", "binData", "objectId", "bool", "date"})
-"""The types that have their tag for themselves."""
+"""The types for which the first byte of a key proves the type."""
 _PREFIX: Final = re.compile(r"(?:\^|\\A)([^\x00-\x1f#$()*+.?\[\\\]^`{|}\x7f\U00010000-\U0010ffff]+)")
 _AFTER_OPTIONAL: Final = ("*", "?", "{", "(?", r"\Q", r"\E")
 """The character before these may be missing: a quantifier also reaches over a comment, flags or an empty quotation."""
@@ -116,7 +107,7 @@ def width(condition: Condition) -> tuple[bool, bool, int]:
 def of_type(node: TypeIs) -> Intervals | None:
     """Return intervals whose values all have one of the types of a node. None: keys do not tell them from others."""
     known = node.aliases & _TYPES_OF_KEYS
-    return union([around(_TYPE_TAGS[alias]) for alias in known]) if known else None
+    return union([around(_KEY_BYTES[alias]) for alias in known]) if known else None
 
 
 def _collect(node: Node, conditions: list[Condition]) -> bool:
@@ -165,8 +156,8 @@ def _condition(node: Node) -> Condition | None:
             return Condition(path, (EVERYTHING,), False, True)
         case Not(Exists(path)):
             return Condition(path, (NULL,), False, False)
-        case TypeIs(path, aliases) if aliases <= _TYPE_TAGS.keys():
-            return Condition(path, union([around(_TYPE_TAGS[alias]) for alias in sorted(aliases)]), False, True)
+        case TypeIs(path, aliases) if aliases <= _KEY_BYTES.keys():
+            return Condition(path, union([around(_KEY_BYTES[alias]) for alias in sorted(aliases)]), False, True)
         case Regex(path):
             return Condition(path, (_matched(node),), False, True)
         case ElemMatch(path, child, True):

@@ -13,8 +13,8 @@ from typing import Final, NamedTuple, TypeAlias
 import orjson
 
 from raftdoc.document import decode_key
-from raftdoc.document.key import STRING
 from raftdoc.document.path import MISSING
+from raftdoc.document.types import KEY_STRING
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidCursor
 from raftdoc.limits import SCAN_SLICE_BYTES
@@ -190,7 +190,7 @@ def _covered(entry: IndexEntry, plan: Plan) -> Document | None:
     document: Document = {}
     if plan.needs_id:
         # Other keys do not show how the id is written.
-        if entry.id_key[0] != STRING:
+        if entry.id_key[0] != KEY_STRING:
             return None
         document["_id"] = decode_key(entry.id_key)[0]
     if plan.index is None or plan.sorts_ids:

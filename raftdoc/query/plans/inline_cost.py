@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from raftdoc.query.values.regex import PATTERN, plain_prefix
+from raftdoc.tags import TAGS
 
 SPEC_PARTS_MAX: Final = 48
 """The maximal number of members and elements in the whole request."""
@@ -23,7 +24,7 @@ BRIEF_OPERATORS: Final = frozenset(
         "$and", "$or", "$nor", "$not", "$elemMatch", "$slice",
         "$match", "$project", "$set", "$addFields", "$unset", "$limit", "$skip", "$count", "$sort", "$group",
         "$sum", "$avg", "$min", "$max", "$first", "$last",
-        "$date", "$numberLong", "$numberDecimal", "$numberDouble", "$numberInt", "$oid", "$binary", "$uuid",
+        *TAGS, "$numberLong", "$numberDouble", "$numberInt", "$uuid",
     }
 )  # fmt: skip
 

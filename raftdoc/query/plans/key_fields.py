@@ -8,11 +8,13 @@ from operator import itemgetter
 from typing import Final
 
 from raftdoc.document import decode_key
-from raftdoc.document.key import BOOLEAN, DATE, NULL, NUMBER, OBJECT_ID, STRING
+from raftdoc.document.types import KEY_NUMBER, KEY_STRING, TYPES
 from raftdoc.query.indexes.keys import EMPTY_ARRAY_KEY
 from raftdoc.query.plans.intervals import KeyRange, behind
 
-_ASCENDING_LENGTHS: Final = {EMPTY_ARRAY_KEY[0]: 1, NULL: 1, BOOLEAN: 2, DATE: 9, OBJECT_ID: 13}
+_ASCENDING_LENGTHS: Final = {EMPTY_ARRAY_KEY[0]: 1} | {
+    each.key_byte: each.key_length for each in TYPES if each.key_length
+}
 _LENGTHS: Final = _ASCENDING_LENGTHS | {0xFF - tag: length for tag, length in _ASCENDING_LENGTHS.items()}
 """Of the keys that have one length, by their first byte."""
 _DOUBLE_BYTES: Final = 10
@@ -26,9 +28,9 @@ def field_end(keys: bytes, offset: int) -> int:
         return offset + length
     # A text and a number that is a double end with a zero, which is inverted with them.
     zero = 0 if tag < 0x80 else 0xFF
-    if tag ^ zero == STRING and (end := keys.find(zero, offset)) >= 0:
+    if tag ^ zero == KEY_STRING and (end := keys.find(zero, offset)) >= 0:
         return end + 1
-    if tag ^ zero == NUMBER and keys.find(zero, offset + _DOUBLE_BYTES - 1, offset + _DOUBLE_BYTES) >= 0:
+    if tag ^ zero == KEY_NUMBER and keys.find(zero, offset + _DOUBLE_BYTES - 1, offset + _DOUBLE_BYTES) >= 0:
         return offset + _DOUBLE_BYTES
     return decode_key(keys, offset)[1]
 

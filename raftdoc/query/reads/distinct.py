@@ -13,9 +13,11 @@ from typing import Any, Final
 
 import orjson
 
+from raftdoc.document.order import sort_key
 from raftdoc.document.path import MISSING, Path, elements_at
 from raftdoc.document.tagged import tag_of
-from raftdoc.document.value import JsonValue, sort_key
+from raftdoc.document.types import NUMBER_TAGS
+from raftdoc.document.value import JsonValue
 from raftdoc.errors import QueryOverBudget
 from raftdoc.errors.mongo_codes import NO_DISK_USE_ALLOWED
 from raftdoc.limits import DISTINCT_BYTES_MAX
@@ -116,7 +118,7 @@ def _add_document(
 def _is_shortest(value: Any) -> bool:
     """Return whether no equal value has a shorter form. The spellings of a date, an id or a binary count as one."""
     if type(value) is dict:
-        return tag_of(value) not in (None, "$numberDecimal")
+        return (tag := tag_of(value)) is not None and tag not in NUMBER_TAGS
     if type(value) is int:
         return abs(value) < SHORT_INTEGER
     return not value.is_integer() if type(value) is float else value is not MISSING and type(value) is not list

@@ -6,8 +6,9 @@ from collections.abc import Callable, Sequence
 from operator import is_
 from typing import Final
 
+from raftdoc.document.order import sort_key
 from raftdoc.document.path import MISSING, Reached, get_path, is_object
-from raftdoc.document.value import JsonValue, sort_key
+from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery, UpdateRefused, shown
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE, TYPE_MISMATCH
 from raftdoc.query.filters.allowance import value_count

@@ -12,6 +12,7 @@ from decimal import Context, Decimal
 from typing import Final, TypeAlias
 
 from raftdoc.document.json_writer import encode_json
+from raftdoc.document.order import compare
 from raftdoc.document.path import MISSING, Reached
 from raftdoc.document.tagged import (
     DECIMAL_DIGITS_MAX,
@@ -19,12 +20,13 @@ from raftdoc.document.tagged import (
     decimal_of,
     tag_of,
 )
-from raftdoc.document.value import JsonValue, compare
+from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery, UpdateRefused, shown
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
 from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
 from raftdoc.query.updates.context import UpdateContext
 from raftdoc.query.updates.tree import Act
+from raftdoc.tags import DECIMAL_TAG
 
 Number: TypeAlias = "int | float | Decimal"
 
@@ -55,7 +57,7 @@ def number_of(value: Reached) -> Number | None:
         return None
     if isinstance(value, int | float):
         return value
-    if isinstance(value, dict) and tag_of(value) == "$numberDecimal":
+    if isinstance(value, dict) and tag_of(value) == DECIMAL_TAG:
         return decimal_of(value)
     return None
 
@@ -112,7 +114,7 @@ def _stored(number: Number, pointer: str) -> JsonValue:
         UpdateRefused: there is no such value.
     """
     if isinstance(number, Decimal) and not number.is_nan():
-        return {"$numberDecimal": str(number)}
+        return {DECIMAL_TAG: str(number)}
     if isinstance(number, int) and INTEGER_MIN <= number <= INTEGER_MAX:
         return number
     if isinstance(number, float) and math.isfinite(number):

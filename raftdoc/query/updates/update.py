@@ -17,9 +17,10 @@ from typing import Any, Final
 import orjson
 
 from raftdoc.document.document import encode_value
+from raftdoc.document.order import compare
 from raftdoc.document.path import MISSING, Path, Reached
 from raftdoc.document.tagged import tag_of
-from raftdoc.document.value import JsonValue, compare
+from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery, UpdateRefused, escaped, shown
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE, IMMUTABLE_FIELD
 from raftdoc.levels import LEVEL_MAX

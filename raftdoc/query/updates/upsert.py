@@ -7,8 +7,9 @@ from __future__ import annotations
 
 from typing import Final
 
+from raftdoc.document.order import sort_key
 from raftdoc.document.path import Path
-from raftdoc.document.value import JsonValue, sort_key
+from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery
 from raftdoc.query.filters.ast import All, And, Compare, In, Node, Or
 

@@ -14,6 +14,7 @@ from typing import Any, Final
 from urllib.parse import unquote
 
 from raftdoc.document.tagged import tag_of
+from raftdoc.document.types import NUMBER_TAGS
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import unknown_member
 from raftdoc.query.validation import applicators, keywords
@@ -146,7 +147,7 @@ class Schema:
         kind: type = type(value)
         if kind is dict and len(value) == 1 and (tag := tag_of(value)) is not None:
             # A decimal is a number like any other.
-            kind = float if tag == "$numberDecimal" else Tagged
+            kind = float if tag in NUMBER_TAGS else Tagged
         meter.enter()
         for check in self._checks[kind]:
             fault = check(value, meter)

@@ -5,7 +5,8 @@ from __future__ import annotations
 import math
 from decimal import Decimal
 
-from raftdoc.document.tagged import check_tagged, decimal_of, tag_of
+from raftdoc.document.tagged import decimal_of, tag_of
+from raftdoc.document.types import NUMBER_TAGS, check_tagged
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidDocument, InvalidQuery, escaped
 from raftdoc.errors.mongo_codes import BAD_VALUE
@@ -47,7 +48,7 @@ def check_literal(value: JsonValue, pointer: str) -> None:
 def is_number(value: JsonValue) -> bool:
     """Return whether a value is a number of any type; a boolean is not a number."""
     if isinstance(value, dict):
-        return tag_of(value) == "$numberDecimal"
+        return tag_of(value) in NUMBER_TAGS
     return isinstance(value, int | float) and not isinstance(value, bool)
 
 

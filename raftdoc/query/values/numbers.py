@@ -17,6 +17,7 @@ from raftdoc.document.tagged import decimal_of
 from raftdoc.errors import InvalidQuery
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
+from raftdoc.tags import DECIMAL_TAG
 
 Number: TypeAlias = Any
 """int, float or `{"$numberDecimal": ...}`."""
@@ -34,7 +35,7 @@ def is_number(value: Any) -> bool:
 
 def is_decimal(value: Any) -> bool:
     """Return whether a value is a tagged decimal."""
-    return type(value) is dict and len(value) == 1 and "$numberDecimal" in value
+    return type(value) is dict and len(value) == 1 and DECIMAL_TAG in value
 
 
 def as_decimal(value: Number) -> Decimal:
@@ -63,7 +64,7 @@ def tagged_decimal(value: Decimal, pointer: str) -> Number:
     rounded = DECIMAL128.plus(value)
     if rounded.is_nan():
         raise not_a_number(pointer)
-    return {"$numberDecimal": str(rounded)}
+    return {DECIMAL_TAG: str(rounded)}
 
 
 def not_a_number(pointer: str) -> InvalidQuery:

@@ -9,9 +9,11 @@ from collections.abc import Hashable
 from typing import Any, Final
 
 from raftdoc.document.key import encode_key
+from raftdoc.document.order import rank_of, sort_key
 from raftdoc.document.path import MISSING
 from raftdoc.document.tagged import decimal_of, tag_of
-from raftdoc.document.value import RANK_ARRAY, RANK_NUMBER, RANK_OBJECT, JsonValue, rank_of, sort_key
+from raftdoc.document.types import RANK_ARRAY, RANK_NUMBER, RANK_OBJECT
+from raftdoc.document.value import JsonValue
 from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
 from raftdoc.query.values.extent import check_extent
 from raftdoc.query.values.numbers import DECIMAL128, is_decimal, is_zero

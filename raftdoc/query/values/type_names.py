@@ -10,38 +10,30 @@ from typing import Final
 
 from raftdoc.document.path import Missing
 from raftdoc.document.tagged import tag_of
+from raftdoc.document.types import RANK_NUMBER, TYPES, TYPES_BY_TAG
 from raftdoc.document.value import JsonValue
 
 INT32_MIN: Final = -(1 << 31)
 INT32_MAX: Final = (1 << 31) - 1
 
-TYPE_NUMBERS: Final[dict[int, str]] = {
-    1: "double",
-    2: "string",
-    3: "object",
-    4: "array",
-    5: "binData",
+_NOT_STORED: Final = {
     6: "undefined",
-    7: "objectId",
-    8: "bool",
-    9: "date",
-    10: "null",
     11: "regex",
     12: "dbPointer",
     13: "javascript",
     14: "symbol",
     15: "javascriptWithScope",
-    16: "int",
     17: "timestamp",
-    18: "long",
-    19: "decimal",
     -1: "minKey",
     127: "maxKey",
 }
-NUMBER_TYPES: Final = frozenset({"double", "int", "long", "decimal"})
+"""The types that a query may name, but that no document has."""
+
+TYPE_NUMBERS: Final = _NOT_STORED | {each.number: each.name for each in TYPES}
+NUMBER_TYPES: Final = frozenset(each.name for each in TYPES if each.rank == RANK_NUMBER)
 TYPE_NAMES: Final = frozenset(TYPE_NUMBERS.values()) | {"number"}
 
-_TAG_NAMES: Final = {"$date": "date", "$oid": "objectId", "$binary": "binData", "$numberDecimal": "decimal"}
+_TAG_NAMES: Final = {tag: each.name for tag, each in TYPES_BY_TAG.items()}
 
 
 def type_name(value: JsonValue | Missing) -> str:

@@ -16,6 +16,8 @@ import orjson
 
 from raftdoc.document import JsonValue, encode_key
 from raftdoc.document.json_writer import encode_json
+from raftdoc.document.tagged import date_value
+from raftdoc.document.types import KEY_DATE
 from raftdoc.limits import EXPIRE_BYTES_MAX, INDEXES_MAX
 from raftdoc.query.indexes.definition import IndexDefinition, IndexState, parse_index_definition
 from raftdoc.statemachine.changes.log import CREATE_INDEX, DROP_INDEX
@@ -32,8 +34,8 @@ from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.transactions.locks import locks_in
 from raftdoc.storage.keyspace import prefix_stop
 
-DATE_TAG: Final = b"\x78"
-DATE_TAG_DESCENDING: Final = b"\x87"
+DATE_KEYS: Final = bytes([KEY_DATE])
+DATE_KEYS_DESCENDING: Final = bytes([KEY_DATE ^ 0xFF])
 
 
 def create_index(target: DatabaseSlice, command: Command) -> Outcome:
@@ -202,11 +204,11 @@ def expired_range(index: CollectionIndex, time_ms: int) -> tuple[bytes, bytes]:
     definition = index.definition
     assert definition.expire_after_s is not None, definition
     ((_, direction),) = definition.fields
-    last: JsonValue = {"$date": {"$numberLong": str(time_ms - definition.expire_after_s * 1000)}}
+    last: JsonValue = date_value(time_ms - definition.expire_after_s * 1000)
     edge = index.prefix + encode_key(last, descending=direction < 0)
     if direction < 0:
-        return edge, prefix_stop(index.prefix + DATE_TAG_DESCENDING)
-    return index.prefix + DATE_TAG, prefix_stop(edge)
+        return edge, prefix_stop(index.prefix + DATE_KEYS_DESCENDING)
+    return index.prefix + DATE_KEYS, prefix_stop(edge)
 
 
 def _find(collection: Collection | None, collection_id: int, index_id: int) -> CollectionIndex | None:

@@ -15,6 +15,7 @@ from raftdoc.client.control import Control, NodeUnreachable, reaches_majority
 from raftdoc.client.errors import RaftdocError
 from raftdoc.document import parse_json
 from raftdoc.errors import MalformedJson
+from raftdoc.tags import TAGS
 from raftdoc.tools.console import table
 from raftdoc.tools.diagnostics import rules_of
 from raftdoc.tools.shell.foreign_commands import OF_SQL
@@ -28,7 +29,6 @@ COMPLETION_S_MAX: Final = 1.0
 """How long the Tab key may wait for the cluster."""
 ENDS: Final = ("exit", "quit", "\\q")
 LEVELS: Final = ("linearizable", "snapshot", "stale")
-ID_TAGS: Final = frozenset({"$oid", "$date", "$binary", "$numberDecimal"})
 
 Part = str | Json
 
@@ -266,7 +266,7 @@ def _object(value: object, what: str) -> dict[str, Any]:
 
 def _is_tagged(value: dict[str, Any]) -> bool:
     """Return whether an object is an id such as {"$oid": "..."}, and not a filter."""
-    return len(value) == 1 and next(iter(value)) in ID_TAGS
+    return len(value) == 1 and next(iter(value)) in TAGS
 
 
 def _id(value: object) -> Any:

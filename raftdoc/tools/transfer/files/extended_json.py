@@ -18,9 +18,9 @@ import orjson
 
 from raftdoc.client.typed import with_tagged_uuids
 from raftdoc.document import parse_json
-from raftdoc.document.tagged import TAGS
 from raftdoc.errors import InvalidDocument, shown
 from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
+from raftdoc.tags import TAGS
 
 _INTEGER: Final = re.compile(r"-?[0-9]{1,19}")
 _MARKS: Final = re.compile(

@@ -1,0 +1,75 @@
+"""The key of a number, after its first byte: one order for integers, doubles and decimals. `key` shows the format."""
+
+from __future__ import annotations
+
+import math
+import struct
+from decimal import Decimal
+from typing import Final
+
+from raftdoc.document.value import JsonValue
+from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
+from raftdoc.tags import DECIMAL_TAG
+
+INVERTED: Final = bytes(255 - byte for byte in range(256))
+"""For `bytes.translate`: turns an ascending key into the descending one, and back."""
+
+SIGN_BIT: Final = 1 << 63
+
+_IS_DOUBLE: Final = b"\x00"
+_IS_ABOVE: Final = b"\x01"
+_DOUBLE = struct.Struct(">d")
+_UNSIGNED = struct.Struct(">Q")
+_ALL_BITS: Final = (1 << 64) - 1
+_EXPONENT_BIAS: Final = 1 << 15
+
+
+def encode_number(value: float | Decimal) -> bytes:
+    """Return the key of a number. Equal numbers have the same key, whatever their types."""
+    # -0.0 + 0.0 is 0.0: there is one zero.
+    floor = float(value) + 0.0
+    if floor > value:
+        floor = math.nextafter(floor, -math.inf)
+    (bits,) = _UNSIGNED.unpack(_DOUBLE.pack(floor))
+    head = _UNSIGNED.pack(bits ^ _ALL_BITS if bits & SIGN_BIT else bits | SIGN_BIT)
+    if floor == value:
+        return head + _IS_DOUBLE
+    return head + _IS_ABOVE + _encode_digits(Decimal(value))
+
+
+def _encode_digits(value: Decimal) -> bytes:
+    """Return exponent and digits of a number that is not a double: two digits a byte, plus one, then 0."""
+    sign, digits, _ = value.as_tuple()
+    text = "".join(map(str, digits)).lstrip("0").rstrip("0")
+    text += "0" * (len(text) % 2)
+    pairs = bytes(int(text[at : at + 2]) + 1 for at in range(0, len(text), 2))
+    data = (value.adjusted() + _EXPONENT_BIAS).to_bytes(2, "big") + pairs + b"\x00"
+    return data.translate(INVERTED) if sign else data
+
+
+def decode_number(data: bytes, offset: int) -> tuple[JsonValue, int]:
+    """Return the number at an offset as an int, else a float, else a decimal; and the offset after it."""
+    if data[offset] < 0x80:
+        (floor,) = _DOUBLE.unpack(data[offset : offset + 8].translate(INVERTED))
+    else:
+        floor = -_DOUBLE.unpack_from(data, offset)[0]
+    if data[offset + 8]:
+        return _decode_digits(data, offset + 9, is_negative=floor < 0)
+    if floor.is_integer():
+        whole = int(floor)
+        return (whole if INTEGER_MIN <= whole <= INTEGER_MAX else floor), offset + 9
+    if not math.isfinite(floor):
+        return {DECIMAL_TAG: "Infinity" if floor > 0 else "-Infinity"}, offset + 9
+    return floor, offset + 9
+
+
+def _decode_digits(data: bytes, offset: int, *, is_negative: bool) -> tuple[JsonValue, int]:
+    end = 0xFF if is_negative else 0x00
+    stop = data.index(end, offset + 2)
+    content = data[offset:stop].translate(INVERTED) if is_negative else data[offset:stop]
+    exponent = int.from_bytes(content[:2], "big") - _EXPONENT_BIAS
+    digits = "".join(f"{pair - 1:02d}" for pair in content[2:])
+    number = Decimal((int(is_negative), tuple(map(int, digits.rstrip("0"))), exponent + 1 - len(digits.rstrip("0"))))
+    if exponent < 20 and number == int(number) and INTEGER_MIN <= number <= INTEGER_MAX:
+        return int(number), stop + 1
+    return {DECIMAL_TAG: str(number)}, stop + 1
