@@ -34,7 +34,7 @@ from typing import Any, Final, TypeAlias
 from raftdoc.cluster.descriptions import OperationInfo
 from raftdoc.database.descriptions import IndexStatus, RequestStatus
 from raftdoc.ids import GroupId, Index
-from raftdoc.query.indexes.definition import parse_index_definition
+from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.query.plans.position_token import decode_position
 from raftdoc.query.reads.answers import FindAnswer, Stats, ValuesAnswer
 from raftdoc.query.reads.paging import Bookmark, Paging

@@ -17,7 +17,6 @@ import msgpack
 from raftdoc.errors import InvalidRequest
 from raftdoc.ids import Index
 from raftdoc.limits import KIB
-from raftdoc.query.indexes.keys import IndexKeyMaker
 from raftdoc.statemachine.changes.since import changed, query_of
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.database_slice import EMPTY_OPTIONS, DatabaseSlice
@@ -52,7 +51,7 @@ class DraftSlice(DatabaseSlice):
         if collection is not None and not is_known:
             for index in collection.indexes:
                 if index.definition.partial is not None:
-                    index.maker = IndexKeyMaker(index.definition)
+                    index.maker = index.definition.key_maker()
         return collection
 
 

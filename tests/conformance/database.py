@@ -12,7 +12,7 @@ from raftdoc.document import id_key, parse_document, with_id
 from raftdoc.errors import DuplicateKey, NotFound
 from raftdoc.ids import GroupId, Incarnation, Index, Term
 from raftdoc.query.context import Context
-from raftdoc.query.indexes.definition import parse_index_definition
+from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.query.reads.prepared import KINDS
 from raftdoc.raft.messages import Entry, EntryKind
 from raftdoc.statemachine import commands

@@ -23,7 +23,7 @@ from raftdoc.limits import INDEX_STEP_BYTES_MAX, INDEX_STEP_DOCUMENTS_MAX
 from raftdoc.query.aggregate import parse_pipeline
 from raftdoc.query.context import Context
 from raftdoc.query.filters.filter import parse_filter
-from raftdoc.query.indexes.definition import parse_index_definition
+from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.answers import aggregate_work
 from raftdoc.query.reads.count import count

@@ -19,7 +19,7 @@ from raftdoc.document.json_writer import encode_json
 from raftdoc.ids import Index, Term
 from raftdoc.query.context import Context
 from raftdoc.query.filters.filter import parse_filter
-from raftdoc.query.indexes.definition import parse_index_definition
+from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.query.reads.requests import go_on, parse_find
 from raftdoc.query.sort import parse_sort
 from raftdoc.raft.messages import Entry, EntryKind

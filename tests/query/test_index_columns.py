@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from raftdoc.limits import INDEX_ENTRIES_PER_DOCUMENT_MAX, INDEX_KEY_BYTES_MAX
 from raftdoc.query.indexes.columns import ManyEntries, columns_of, entries_of
-from raftdoc.query.indexes.definition import parse_index_definition
-from raftdoc.query.indexes.keys import IndexKeyMaker
+from raftdoc.query.indexes.kinds import parse_index_definition
+from raftdoc.query.indexes.ordered import OrderedKeyMaker
 from tests.long import examples
 
 DATES = [{"$date": "2024-05-01T12:00:00Z"}, {"$date": {"$numberLong": "1714564800000"}}]
@@ -23,14 +23,14 @@ _trees = st.recursive(
 _paths = st.sampled_from(["a", "b", "a.a", "a.b", "b.a", "a.b.a", "a.0"])
 
 
-def made_together(specification: dict[str, Any], documents: list[Any]) -> tuple[IndexKeyMaker, ManyEntries | None]:
+def made_together(specification: dict[str, Any], documents: list[Any]) -> tuple[OrderedKeyMaker, ManyEntries | None]:
     definition = parse_index_definition({"name": "x", **specification})
-    maker = IndexKeyMaker(definition)
+    maker = OrderedKeyMaker(definition)
     columns = columns_of(maker, documents)
     return maker, None if columns is None else entries_of(definition, columns)
 
 
-def check_alike(maker: IndexKeyMaker, documents: list[Any], made: ManyEntries) -> None:
+def check_alike(maker: OrderedKeyMaker, documents: list[Any], made: ManyEntries) -> None:
     alone = [maker.entries(document) for document in documents]
     expected = [(owner, *entry) for owner, each in enumerate(alone) for entry in each.entries.items()]
     assert [*zip(made.owners, made.value_keys, made.exacts, strict=True)] == expected

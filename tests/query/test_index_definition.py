@@ -6,7 +6,7 @@ import pytest
 
 from raftdoc.errors import InvalidQuery, UnknownOption
 from raftdoc.limits import INDEX_FIELDS_MAX
-from raftdoc.query.indexes.definition import parse_index_definition
+from raftdoc.query.indexes.kinds import parse_index_definition
 
 
 def test_fields_keep_their_order_and_direction() -> None:

@@ -11,14 +11,15 @@ from raftdoc.document import compare, encode_key
 from raftdoc.document.path import MISSING, values_at
 from raftdoc.errors import NotIndexable
 from raftdoc.limits import INDEX_ENTRIES_PER_DOCUMENT_MAX, INDEX_KEY_BYTES_MAX
-from raftdoc.query.indexes.definition import parse_index_definition
-from raftdoc.query.indexes.keys import IndexKeyMaker, decode_values, encode_part
+from raftdoc.query.indexes.definition import KeyMaker
+from raftdoc.query.indexes.keys import decode_values, encode_part
+from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.query.indexes.work import DocumentWork
 from tests.document.values import json_values, scalars
 
 
-def maker(fields: dict[str, int], **options: object) -> IndexKeyMaker:
-    return IndexKeyMaker(parse_index_definition({"name": "x", "fields": fields, **options}))
+def maker(fields: dict[str, int], **options: object) -> KeyMaker:
+    return parse_index_definition({"name": "x", "fields": fields, **options}).key_maker()
 
 
 def values(fields: dict[str, int], document: dict[str, object], **options: object) -> list[list[object]]:
@@ -207,7 +208,7 @@ def _text(value: object) -> bytes:
     return orjson.dumps(value)
 
 
-def taken_or_refused(index: IndexKeyMaker, documents: list[dict[str, object]], byte_count: int) -> list[object]:
+def taken_or_refused(index: KeyMaker, documents: list[dict[str, object]], byte_count: int) -> list[object]:
     """Return the entries of documents that share their work, or why one has none."""
     work, results = DocumentWork(byte_count), []
     for document in documents:

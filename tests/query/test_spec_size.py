@@ -12,7 +12,7 @@ from raftdoc.errors import InvalidQuery
 from raftdoc.limits import FILTER_VALUES_MAX, QUERY_PARTS_MAX, QUERY_VALUES_MAX, SHORT_QUERY_PARTS_MAX
 from raftdoc.query.aggregate import parse_pipeline
 from raftdoc.query.filters.filter import parse_filter
-from raftdoc.query.indexes.definition import parse_index_definition
+from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.query.projections.projection import parse_projection
 from raftdoc.query.spec_size import PORTABLE, SHORT, check_spec_size, fits
 from raftdoc.query.updates.update import parse_update

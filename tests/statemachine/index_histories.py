@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from raftdoc.document import id_key, with_id
 from raftdoc.errors import NotFound
-from raftdoc.query.indexes.definition import parse_index_definition
+from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.raft.messages import Entry
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.collection import load_collections

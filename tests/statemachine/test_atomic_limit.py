@@ -7,7 +7,7 @@ import pytest
 
 from raftdoc.errors import TooLarge
 from raftdoc.limits import ATOMIC_KEYS_MAX, INDEXES_MAX
-from raftdoc.query.indexes.definition import parse_index_definition
+from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.routing.outcomes import error_of
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.documents import update_steps

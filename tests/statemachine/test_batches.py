@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftdoc.document import id_key
-from raftdoc.query.indexes.definition import parse_index_definition
+from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_steps import Mode, Step

@@ -7,7 +7,7 @@ import pytest
 from raftdoc.document import id_key
 from raftdoc.errors import Compacted
 from raftdoc.limits import CHANGES_KEEP_MS, CHANGES_UNREAD_MS_MAX
-from raftdoc.query.indexes.definition import parse_index_definition
+from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.changes.log import Change
 from raftdoc.statemachine.commands import ChangesAction

@@ -14,7 +14,7 @@ from raftdoc.errors import TooLarge, UpgradeUnfinished
 from raftdoc.ids import ClusterId, GroupId, Index, NodeId, StoreId
 from raftdoc.levels import LEVEL_MAX, LEVEL_MIN
 from raftdoc.limits import COMMAND_BYTES_MAX
-from raftdoc.query.indexes.definition import parse_index_definition
+from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog.access_handlers import ACCESS_HANDLERS
 from raftdoc.statemachine.catalog.backup_schedules import BACKUP_HANDLERS

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from raftdoc.document import id_key, with_id
 from raftdoc.query.context import Context
 from raftdoc.query.filters.filter import Filter
-from raftdoc.query.indexes.definition import parse_index_definition
+from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.query.plans.position_token import Position
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.answers import Work

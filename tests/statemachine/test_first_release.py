@@ -13,7 +13,7 @@ from typing import Any
 from raftdoc.document import encode_json, id_key
 from raftdoc.errors import InvalidRequest
 from raftdoc.levels import LEVEL_MIN
-from raftdoc.query.indexes.definition import parse_index_definition
+from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.query.updates.update import OPERATORS
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.documents import update_steps

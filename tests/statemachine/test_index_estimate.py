@@ -11,7 +11,7 @@ import pytest
 from raftdoc.document import JsonValue
 from raftdoc.document.key import encode_key
 from raftdoc.query.indexes.definition import IndexDefinition
-from raftdoc.query.indexes.keys import IndexKeyMaker
+from raftdoc.query.indexes.ordered import ORDERED
 from raftdoc.statemachine.indexes.estimate import KEPT_USES, KeptEstimates, estimated_entries
 from raftdoc.statemachine.indexes.records import CollectionIndex
 from raftdoc.storage.memory import MemoryEngine
@@ -32,8 +32,8 @@ def held(
 ) -> Iterator[tuple[CollectionIndex, RocksEngine, list[bytes]]]:
     """An index over one field, and its keys."""
     random, value_of = Random(1), VALUES[request.param]
-    definition = IndexDefinition("v_1", 1, (("v", 1),))
-    index = CollectionIndex(definition, IndexKeyMaker(definition), b"index", 0)
+    definition = IndexDefinition("v_1", 1, ORDERED, (("v", 1),), {})
+    index = CollectionIndex(definition, definition.key_maker(), b"index", 0)
     entries = {}
     for number in range(DOCUMENTS):
         key, value = index.entry(encode_key(value_of(number)), encode_key(f"{random.getrandbits(32):08x}"), b"")

@@ -8,7 +8,7 @@ import orjson
 import pytest
 
 from raftdoc.document import id_key
-from raftdoc.query.indexes.definition import parse_index_definition
+from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.routing.outcomes import error_of
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import Part

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from raftdoc.document import compare, encode_json, encode_key, id_key
 from raftdoc.limits import EXPIRE_BYTES_MAX, INDEX_KEY_BYTES_MAX, INDEXES_MAX
 from raftdoc.query.indexes import keys
-from raftdoc.query.indexes.definition import parse_index_definition
 from raftdoc.query.indexes.keys import decode_values
+from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import differing, recompute_digest

@@ -13,7 +13,7 @@ from raftdoc.document import id_key
 from raftdoc.document.shard_hash import spans
 from raftdoc.ids import GroupId, Index
 from raftdoc.levels import LEVEL_MAX
-from raftdoc.query.indexes.definition import parse_index_definition
+from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import ChangesAction, Part
 from raftdoc.statemachine.database_machine import DatabaseMachine

@@ -7,7 +7,7 @@ import pytest
 
 from raftdoc.document import id_key
 from raftdoc.limits import APPLY_EFFORT_US_MAX, LONG_IN_FLIGHT_US_MAX
-from raftdoc.query.indexes.definition import parse_index_definition
+from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.documents import update_steps

@@ -19,7 +19,7 @@ from raftdoc.document.json_writer import encode_json
 from raftdoc.errors import InvalidCursor, InvalidQuery
 from raftdoc.query.context import Context
 from raftdoc.query.filters.filter import parse_filter
-from raftdoc.query.indexes.definition import parse_index_definition
+from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.query.projections.projection import parse_projection
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.count import count

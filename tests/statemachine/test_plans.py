@@ -16,7 +16,7 @@ from raftdoc.document import encode_key, id_key, with_id
 from raftdoc.errors import InvalidCursor, InvalidQuery
 from raftdoc.query.context import Context
 from raftdoc.query.filters.filter import parse_filter
-from raftdoc.query.indexes.definition import parse_index_definition
+from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.query.plans.counters import Counters
 from raftdoc.query.plans.execute import run_plan
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES

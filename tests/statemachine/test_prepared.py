@@ -15,7 +15,7 @@ from raftdoc.document.shard_hash import spans
 from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Incarnation, Index
 from raftdoc.limits import ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX
 from raftdoc.node.proposals import Proposal, cut
-from raftdoc.query.indexes.definition import parse_index_definition
+from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.changes.log import Change
 from raftdoc.statemachine.changes.retention import load_log

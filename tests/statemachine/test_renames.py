@@ -8,7 +8,7 @@ import pytest
 from raftdoc.document import id_key
 from raftdoc.document.shard_hash import spans
 from raftdoc.errors import NotFound, UpgradeUnfinished
-from raftdoc.query.indexes.definition import parse_index_definition
+from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import ChangesAction
 from raftdoc.statemachine.database_machine import DatabaseMachine

@@ -16,7 +16,7 @@ from raftdoc.document import JsonValue, check_id, encode_json, id_key
 from raftdoc.ids import Index
 from raftdoc.levels import LEVEL_MAX
 from raftdoc.limits import IDEMPOTENCY_ANSWER_BYTES_MAX, IDEMPOTENCY_KEY_AHEAD_MS_MAX, IDEMPOTENCY_RETENTION_MS
-from raftdoc.query.indexes.definition import parse_index_definition
+from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import recompute_digest

@@ -13,7 +13,7 @@ from raftdoc.document import id_key, with_id
 from raftdoc.errors import InvalidCursor
 from raftdoc.limits import APPLY_EFFORT_US_MAX
 from raftdoc.query.context import Context
-from raftdoc.query.indexes.definition import parse_index_definition
+from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.query.plans.position_token import Position
 from raftdoc.query.reads.answers import FindAnswer, violations_work
 from raftdoc.query.reads.requests import ViolationsQuery

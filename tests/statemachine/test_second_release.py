@@ -11,7 +11,7 @@ import msgpack
 import pytest
 
 from raftdoc.document import DocumentId, encode_json, id_key, with_id
-from raftdoc.query.indexes.definition import parse_index_definition
+from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import ChangesAction, Op, Part
 from raftdoc.statemachine.documents import update_steps

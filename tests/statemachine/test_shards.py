@@ -9,7 +9,7 @@ from raftdoc.document.shard_hash import hash_of, shard_of, spans
 from raftdoc.errors import Moved, NotFound, OnePartOnly
 from raftdoc.ids import Index
 from raftdoc.limits import KIB
-from raftdoc.query.indexes.definition import parse_index_definition
+from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.documents import update_steps

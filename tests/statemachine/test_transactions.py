@@ -15,7 +15,7 @@ from raftdoc.document import id_key, with_id
 from raftdoc.errors import NotFound, TooLarge, UpgradeUnfinished
 from raftdoc.ids import Index
 from raftdoc.limits import ENTRY_BYTES_MAX, TRANSACTION_ANSWER_BYTES_MAX
-from raftdoc.query.indexes.definition import parse_index_definition
+from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.changes import since as changes_since
 from raftdoc.statemachine.digest import recompute_digest

@@ -20,7 +20,7 @@ from raftdoc.limits import (
     IDEMPOTENCY_ANSWER_BYTES_MAX,
     MIB,
 )
-from raftdoc.query.indexes.definition import parse_index_definition
+from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import recompute_digest

@@ -15,8 +15,8 @@ import orjson
 from raftdoc.database.changes.batches import BATCH_BYTES, EVENT_BYTES, Event, event_of
 from raftdoc.database.changes.scope import Scope
 from raftdoc.errors import InvalidQuery, NotIndexable, QueryOverBudget
-from raftdoc.query.indexes.definition import parse_index_definition
-from raftdoc.query.indexes.keys import IndexKeyMaker
+from raftdoc.query.indexes.definition import KeyMaker
+from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine.changes.log import Change
 
 Waiter = TypeVar("Waiter", bound=Hashable)
@@ -73,7 +73,7 @@ class _Listeners:
 
     def __init__(self) -> None:
         self.unindexed: Names = {}
-        self.by_path: dict[str, tuple[IndexKeyMaker, dict[bytes, Names]]] = {}
+        self.by_path: dict[str, tuple[KeyMaker, dict[bytes, Names]]] = {}
 
     def names(self, path: str | None, value: bytes) -> Names:
         """Return where an interest in a value at a path belongs."""
@@ -184,7 +184,7 @@ class Audience(Generic[Waiter]):
                 if len(listeners.by_path) == PATHS_MAX:
                     continue
                 try:
-                    maker = IndexKeyMaker(parse_index_definition({"fields": {its_path: 1}}))
+                    maker = parse_index_definition({"fields": {its_path: 1}}).key_maker()
                 except InvalidQuery:
                     continue  # no index has such a path
                 listeners.by_path[its_path] = maker, {}

@@ -18,7 +18,8 @@ from raftdoc.database.reads.documents import Reads
 from raftdoc.database.writes.writes import Writes
 from raftdoc.errors import NotFound, UpgradeUnfinished
 from raftdoc.ids import GroupId
-from raftdoc.query.indexes.definition import IndexDefinition, IndexState, parse_index_definition
+from raftdoc.query.indexes.definition import IndexDefinition, IndexState
+from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.routing.directory import Directory, database_machine
 from raftdoc.routing.outcomes import applied
 from raftdoc.routing.requests import Request

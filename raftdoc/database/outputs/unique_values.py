@@ -15,8 +15,8 @@ from raftdoc.database.outputs.merging import Made
 from raftdoc.document import encode_json, id_key
 from raftdoc.document.path import MISSING
 from raftdoc.errors import DuplicateKey, NotIndexable
-from raftdoc.query.indexes.definition import IndexDefinition
-from raftdoc.query.indexes.keys import IndexKeyMaker, decode_values
+from raftdoc.query.indexes.definition import IndexDefinition, KeyMaker
+from raftdoc.query.indexes.keys import decode_values
 from raftdoc.query.indexes.work import DocumentWork
 
 
@@ -24,7 +24,7 @@ class UniqueValues:
     def __init__(self, indexes: Iterable[IndexDefinition]) -> None:
         # Safety: a build can end between two steps, and apply counts its entries even before that.
         self._indexes = [
-            (index, IndexKeyMaker(index), dict[bytes, bytes]()) for index in indexes if index.state != "failed"
+            (index, index.key_maker(), dict[bytes, bytes]()) for index in indexes if index.state != "failed"
         ]
         """Each with the id keys of the new documents, by the keys of their unique values."""
         self.has_index = bool(self._indexes)
@@ -62,7 +62,7 @@ class UniqueValues:
         }
 
 
-def _old_entries(maker: IndexKeyMaker, document: dict[str, Any]) -> dict[bytes, bytes]:
+def _old_entries(maker: KeyMaker, document: dict[str, Any]) -> dict[bytes, bytes]:
     try:
         return maker.entries(document).entries
     except NotIndexable:

@@ -23,7 +23,6 @@ from raftdoc.limits import KIB
 from raftdoc.node.replica import Replica
 from raftdoc.query.context import Context
 from raftdoc.query.indexes.definition import IndexDefinition
-from raftdoc.query.indexes.keys import IndexKeyMaker
 from raftdoc.query.plans.counters import Counters
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.query.reader import DocumentReader
@@ -254,7 +253,7 @@ class Search:
         return definition is None or await self._queries.aside(self._has_value_of_upsert, definition, stored[0])
 
     def _has_value_of_upsert(self, index: IndexDefinition, stored: StoredDocument) -> bool:
-        maker = IndexKeyMaker(index)
+        maker = index.key_maker()
         old, new = [maker.entries(orjson.loads(body)).entries for body in (stored.body, self._plan.upserted())]
         self._plan.rest()
         return not old.keys().isdisjoint(new)

@@ -45,7 +45,8 @@ from raftdoc.gateway.transactions.open_transactions import Transactions
 from raftdoc.limits import DOCUMENT_DEPTH_MAX, NS_PER_S
 from raftdoc.node.replica import FULL_AND_BEHIND
 from raftdoc.query.filters.filter import parse_filter
-from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition, parse_index_definition, stored_name
+from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition
+from raftdoc.query.indexes.kinds import parse_index_definition, stored_name
 from raftdoc.query.spec_size import SHORT
 from raftdoc.query.validation.rules import REFUSE, WARN
 from raftdoc.routing.fan_out import fan_out

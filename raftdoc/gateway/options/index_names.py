@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from raftdoc.query.indexes.definition import IndexDefinition, stored_name
+from raftdoc.query.indexes.definition import IndexDefinition
+from raftdoc.query.indexes.kinds import stored_name
 
 
 def name_by_driver(fields: Iterable[tuple[str, object]]) -> str:

@@ -11,7 +11,8 @@ from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.gateway.protocol.failures import CommandRefused
 from raftdoc.gateway.request.command import Command, shown_bson
 from raftdoc.query.filters.filter import parse_filter
-from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition, stored_name
+from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition
+from raftdoc.query.indexes.kinds import stored_name
 from raftdoc.query.plans.bounds import conjunction_of
 from raftdoc.query.plans.implication import Implication
 

@@ -12,7 +12,6 @@ from raftdoc.database.database import Database
 from raftdoc.errors import NotFound, NotIndexable
 from raftdoc.gateway.request.command import Command
 from raftdoc.query.indexes.definition import IndexDefinition
-from raftdoc.query.indexes.keys import IndexKeyMaker
 from raftdoc.query.indexes.work import DocumentWork
 
 
@@ -31,7 +30,7 @@ class UniqueValues:
 
     def __init__(self, indexes: Sequence[IndexDefinition]) -> None:
         self.index_count = len(indexes)
-        self._makers = [IndexKeyMaker(index) for index in indexes]
+        self._makers = [(index.name.encode(), index.key_maker()) for index in indexes]
 
     def move(self, before: bytes | None, after: bytes | None) -> Move:
         if not self._makers:
@@ -49,9 +48,7 @@ class UniqueValues:
         document, work = orjson.loads(text), DocumentWork(len(text))
         # No id key begins with a zero.
         return {
-            b"\0%b\0%b" % (maker.name.encode(), key)
-            for maker in self._makers
-            for key in maker.entries(document, work).entries
+            b"\0%b\0%b" % (name, key) for name, maker in self._makers for key in maker.entries(document, work).entries
         }
 
 

@@ -1,4 +1,4 @@
-"""Makes the entries of many documents in one index field by field, in a third of the time of `IndexKeyMaker.entries`.
+"""Makes the entries of many documents in an ordered index, field by field: three times as fast as its key maker.
 
     columns = columns_of(maker, documents)      # quick, and tells how much work the rest is
     made = entries_of(definition, columns)
@@ -17,8 +17,9 @@ from raftdoc.document.json_writer import encode_each
 from raftdoc.document.key import INVERTED, ascending_keys
 from raftdoc.document.path import MISSING, Missing, Path
 from raftdoc.limits import INDEX_ENTRIES_PER_DOCUMENT_MAX, INDEX_KEY_BYTES_MAX
-from raftdoc.query.indexes.definition import IndexDefinition
-from raftdoc.query.indexes.keys import EMPTY_ARRAY, TOLD_BY_KEY, IndexKeyMaker, ascending_part, exact_of
+from raftdoc.query.indexes.definition import IndexDefinition, KeyMaker
+from raftdoc.query.indexes.keys import EMPTY_ARRAY, TOLD_BY_KEY, ascending_part, exact_of
+from raftdoc.query.indexes.ordered import OrderedKeyMaker
 
 
 class Columns(NamedTuple):
@@ -42,9 +43,9 @@ class ManyEntries(NamedTuple):
     """The fields with an array on their path in some document."""
 
 
-def columns_of(maker: IndexKeyMaker, documents: list[dict[str, Any]]) -> Columns | None:
+def columns_of(maker: KeyMaker, documents: list[dict[str, Any]]) -> Columns | None:
     """Return the values that documents have for an index. None: they are not ordinary, or the index is not."""
-    if maker.members is None:
+    if not isinstance(maker, OrderedKeyMaker) or maker.members is None:
         return None
     columns, multikey_paths = [], []
     rows: Sequence[int] = range(len(documents))
@@ -95,7 +96,7 @@ def entries_of(definition: IndexDefinition, columns: Columns) -> ManyEntries | N
         # Before a key is copied for each element of an array.
         if _is_too_long(keys):
             return None
-        if direction < 0:
+        if direction == -1:
             keys = [key.translate(INVERTED) for key in keys]
         is_repeated = has_arrays and not is_multikey
         parts.append([keys[row] for row in rows] if is_repeated else keys)

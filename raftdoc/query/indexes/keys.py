@@ -1,8 +1,7 @@
-"""Turns a document into its entries in an index: order-preserving value keys, limited in size and number.
+"""The format of an index entry: a value key that preserves the order, and the exact values where the key loses them.
 
 A value key consists of the keys of all fields' values, in the direction of each field (`document.key`). A missing field
-counts as null, as in the total order. If there is an array on the path of a field, each element has an entry. An empty
-array sorts before null, with a tag of its own:
+counts as null, as in the total order. An empty array sorts before null, with a first byte of its own:
 
     0x08   empty array                            descending 0xf7
 
@@ -10,40 +9,23 @@ Equal values have the same key, so a key alone does not distinguish 1 from 1.0, 
 the entry also has the values themselves (`exact`): a JSON array with `[value]` for each field, and `[]` for a missing
 one.
 
-Two fields below the same array go through its elements together. A document with fields below different arrays cannot
-be indexed, because it would need an entry per pair. A document without arrays takes a short cut.
-
 This is a format on disk. It can be extended, but nothing in it ever changes.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final, NamedTuple, NoReturn
+from typing import Any, Final
 
 import orjson
 
-from raftdoc.document import JsonValue, decode_key
+from raftdoc.document import decode_key
 from raftdoc.document.json_writer import encode_json, encode_to_keep
 from raftdoc.document.key import INVERTED, ascending_key
-from raftdoc.document.path import MISSING, parse_path
-from raftdoc.errors import NotIndexable, QueryOverBudget
-from raftdoc.errors.mongo_codes import CANNOT_CREATE_INDEX
-from raftdoc.limits import INDEX_ENTRIES_PER_DOCUMENT_MAX, INDEX_KEY_BYTES_MAX
-from raftdoc.query.filters.filter import Filter, parse_filter
-from raftdoc.query.indexes.definition import IndexDefinition
-from raftdoc.query.indexes.work import TESTS_PER_STEP, DocumentWork
-from raftdoc.query.spec_size import SHORT
-
-KEY_TOO_LONG: Final = 17280
-PARALLEL_ARRAYS: Final = 171
-"""The dialect's numbers."""
+from raftdoc.document.path import MISSING
 
 EMPTY_ARRAY_KEY: Final = b"\x08"
 EMPTY_ARRAY_KEY_DESCENDING: Final = b"\xf7"
-
-STEPS_MAX: Final = 4 * INDEX_ENTRIES_PER_DOCUMENT_MAX
-"""The maximal number of elements that are examined for one document. Some may be equal."""
 
 
 class _EmptyArray:
@@ -54,328 +36,6 @@ EMPTY_ARRAY: Final = _EmptyArray()
 _NULL_KEY: Final = ascending_key(None)
 TOLD_BY_KEY: Final = frozenset({str, int, bool, type(None)})
 """The types whose values a key represents exactly."""
-
-_Path = tuple[str, ...]
-
-
-class IndexEntries(NamedTuple):
-    """The entries of one document in one index."""
-
-    entries: dict[bytes, bytes]
-    """Value key to `exact`, which is empty if the key itself represents the values exactly."""
-    multikey_paths: tuple[bool, ...]
-    """The fields with an array on their path."""
-
-
-class IndexKeyMaker:
-    """Makes the entries of documents in one index. Slices may share it, but threads may not: see `Allowance`."""
-
-    __slots__ = (
-        "_array",
-        "_descending",
-        "_filter",
-        "_none",
-        "_parent",
-        "_paths",
-        "_plain",
-        "_sparse",
-        "members",
-        "name",
-    )
-
-    def __init__(self, definition: IndexDefinition) -> None:
-        self.name = definition.name
-        self._paths = tuple([parse_path(path, "") for path, _ in definition.fields])
-        self._parent = _common_parent(self._paths)
-        self._descending = tuple([direction < 0 for _, direction in definition.fields])
-        self._sparse = definition.sparse
-        self._filter: Filter | None = (
-            None if definition.partial is None else parse_filter(definition.partial, limits=SHORT)
-        )
-        self._plain = (False,) * len(definition.fields)
-        self._array = (True,)
-        self._none = IndexEntries({}, self._plain)
-        has_position = any(_position(name) is not None for path in self._paths for name in path[1:])
-        is_simple = self._filter is None and not has_position
-        self.members = frozenset([path[0] for path in self._paths]) if is_simple else None
-        """The members of a document from which its entries follow, with at most one step for each field and element.
-
-        None: the index is partial, or a name may be a position in an array."""
-
-    @property
-    def paths(self) -> tuple[_Path, ...]:
-        return self._paths
-
-    def entries(self, document: dict[str, JsonValue], work: DocumentWork | None = None) -> IndexEntries:
-        """Return the entries of a document. `work` counts for all indexes together. None: the work is not limited.
-
-        Raises:
-            NotIndexable: a key over its limit, too many entries, too much work, or parallel arrays.
-        """
-        if work is None:
-            work = DocumentWork(None)
-        if self._filter is not None and not self._is_meant(document, self._filter, work):
-            return self._none
-        paths = self._paths
-        if len(paths) == 1:
-            return self._entries_of_one(document, paths[0], work)
-        values: list[Any] = []
-        for path in paths:
-            value: Any = document
-            for name in path:
-                if type(value) is not dict:
-                    break
-                value = value.get(name, MISSING)
-            else:
-                if type(value) is not list:
-                    values.append(value)
-                    continue
-            if type(value) is list:
-                return self._expand(document, work)
-            values.append(MISSING)
-        if self._sparse and all(value is MISSING for value in values):
-            return self._none
-        return IndexEntries({self._key(values): exact_of(values)}, self._plain)
-
-    def _is_meant(self, document: dict[str, JsonValue], partial: Filter, work: DocumentWork) -> bool:
-        """Return whether a document belongs in the index."""
-        work.begin()
-        try:
-            is_meant, tests = partial.judge(document)
-        except QueryOverBudget as error:
-            detail = f"index {self.name}: its partial filter: {error.detail}"
-            raise NotIndexable(detail, index=self.name, mongo_code=CANNOT_CREATE_INDEX) from None
-        if tests:
-            work.spend(tests // TESTS_PER_STEP, self.name)
-        return is_meant
-
-    def _entries_of_one(self, document: dict[str, JsonValue], path: _Path, work: DocumentWork) -> IndexEntries:
-        """Return the entries in an index of one field."""
-        value: Any = document
-        names_left = len(path)
-        for name in path:
-            if type(value) is list:
-                made = self._entries_of_objects(value, name, work) if names_left == 1 else None
-                return made or self._expand(document, work)
-            value = value.get(name, MISSING) if type(value) is dict else MISSING
-            names_left -= 1
-        if type(value) is list:
-            return self._entries_of_array(value)
-        if value is MISSING and self._sparse:
-            return self._none
-        return IndexEntries({self._key_of_one(value): _exact_one(value)}, self._plain)
-
-    def _entries_of_array(self, elements: list[Any]) -> IndexEntries:
-        """Return the entries for the elements of an array at the end of the only path."""
-        if not elements:
-            return IndexEntries({self._key_of_one(EMPTY_ARRAY): _exact_one(EMPTY_ARRAY)}, self._array)
-        if len(elements) > STEPS_MAX:
-            raise _too_many(self.name)
-        entries = self._entries_of_values(elements)
-        if len(entries) > INDEX_ENTRIES_PER_DOCUMENT_MAX:
-            raise _too_many(self.name)
-        return IndexEntries(entries, self._array)
-
-    def _entries_of_objects(self, elements: list[Any], name: str, work: DocumentWork) -> IndexEntries | None:
-        """Return the entries for one member of the objects in an array, as `_expand` does. None: that has to do it."""
-        if self._parent is None or not 0 < len(elements) <= INDEX_ENTRIES_PER_DOCUMENT_MAX:
-            return None
-        values = []
-        for element in elements:
-            value = element.get(name, MISSING) if type(element) is dict else MISSING
-            if type(value) is list:
-                return None
-            if value is not MISSING or not self._sparse:
-                values.append(value)
-        if self._filter is None:
-            work.begin()
-        work.spend_often(1, len(elements) + 1, self.name)
-        return IndexEntries(self._entries_of_values(values), self._array)
-
-    def _entries_of_values(self, values: list[Any]) -> dict[bytes, bytes]:
-        """Return the entries for values of the only field. Of several with one key, the first counts."""
-        entries: dict[bytes, bytes] = {}
-        for value in values:
-            key = self._key_of_one(value)
-            if key not in entries:
-                entries[key] = b"" if type(value) in TOLD_BY_KEY else _exact_one(value)
-        return entries
-
-    def _expand(self, document: dict[str, JsonValue], work: DocumentWork) -> IndexEntries:
-        """Return the entries of a document with an array on a path."""
-        if self._filter is None:
-            work.begin()
-        found, multikey = self._members(document, work), [True] * len(self._paths)
-        if found is None:
-            expansion = _Expansion(self._paths, self.name, work)
-            expansion.add([document] * len(self._paths), [0] * len(self._paths))
-            found, multikey = expansion.found, expansion.multikey
-        entries: dict[bytes, bytes] = {}
-        for values in found:
-            if self._sparse and all(value is MISSING for value in values):
-                continue
-            # If several values have the same key, the first one is stored, because it has to be the same on every
-            # replica.
-            entries.setdefault(self._key(values), exact_of(values))
-            if len(entries) > INDEX_ENTRIES_PER_DOCUMENT_MAX:
-                raise _too_many(self.name)
-        return IndexEntries(entries, tuple(multikey))
-
-    def _members(self, document: dict[str, JsonValue], work: DocumentWork) -> list[list[Any]] | None:
-        """Return the values of each entry if all fields are members of the objects in one array. None: they are not.
-
-        The result and the counted work are the same as in `_Expansion`. For all elements without any of the members,
-        one entry is enough.
-        """
-        if self._parent is None:
-            return None
-        elements: Any = document
-        for name in self._parent:
-            if type(elements) is not dict:
-                return None
-            elements = elements.get(name, MISSING)
-        if type(elements) is not list or not elements:
-            return None
-        names = [path[-1] for path in self._paths]
-        found: list[list[Any]] = []
-        has_empty = False
-        for element in elements:
-            if type(element) is dict and any(name in element for name in names):
-                values = [element.get(name, MISSING) for name in names]
-                if any(type(value) is list for value in values):
-                    return None
-                found.append(values)
-            elif not has_empty:
-                has_empty = True
-                found.append([MISSING] * len(names))
-        # One step for the document, and one for each element.
-        work.spend_often(len(names), min(len(elements) + 1, STEPS_MAX), self.name)
-        if len(elements) + 1 > STEPS_MAX:
-            raise _too_many(self.name)
-        return found
-
-    def _key(self, values: Sequence[Any]) -> bytes:
-        parts, descending = [], self._descending
-        for field, value in enumerate(values):
-            parts.append(ascending_part(value).translate(INVERTED) if descending[field] else ascending_part(value))
-        key = b"".join(parts)
-        return key if len(key) <= INDEX_KEY_BYTES_MAX else self._refuse(key)
-
-    def _key_of_one(self, value: Any) -> bytes:
-        key = encode_part(value, descending=True) if self._descending[0] else ascending_part(value)
-        return key if len(key) <= INDEX_KEY_BYTES_MAX else self._refuse(key)
-
-    def _refuse(self, key: bytes) -> NoReturn:
-        raise NotIndexable(
-            f"index {self.name}: a key of {len(key)} bytes, of at most {INDEX_KEY_BYTES_MAX}",
-            index=self.name,
-            mongo_code=KEY_TOO_LONG,
-        )
-
-
-class _Expansion:
-    """Goes through the arrays on the paths of a document. `found` gets the values of each entry."""
-
-    __slots__ = ("_name", "_paths", "_step_count", "_work", "found", "multikey")
-
-    def __init__(self, paths: tuple[_Path, ...], name: str, work: DocumentWork) -> None:
-        self._paths = paths
-        self._name = name
-        self._work = work
-        self._step_count = 0
-        self.found: list[list[Any]] = []
-        self.multikey = [False] * len(paths)
-
-    def add(self, values: list[Any], depths: list[int]) -> None:
-        """Add the entries below `values`. The first depths[i] names of path i have led to values[i].
-
-        The recursion is as deep as the longest path. If a depth exceeds the path, the value is used as a whole.
-        """
-        self._step_count += 1
-        if self._step_count > STEPS_MAX:
-            raise _too_many(self._name)
-        self._work.spend(len(values), self._name)
-        for field in range(len(values)):
-            values[field], depths[field] = self._descend(values[field], field, depths[field])
-        arrays = [
-            field
-            for field, value in enumerate(values)
-            if type(value) is list and depths[field] <= len(self._paths[field])
-        ]
-        if not arrays:
-            self.found.append(values)
-            return
-        place = {self._paths[field][: depths[field]] for field in arrays}
-        if len(place) > 1:
-            raise NotIndexable(
-                f"index {self._name}: arrays in parallel, at {' and '.join(sorted(map('.'.join, place)))}",
-                index=self._name,
-                mongo_code=PARALLEL_ARRAYS,
-            )
-        self._elements(values, depths, arrays)
-
-    def _descend(self, value: Any, field: int, depth: int) -> tuple[Any, int]:
-        """Follow a path through objects, and through arrays if a number is a position and nothing else.
-
-        If an array has objects, the number may also be a name in each of them.
-        """
-        path = self._paths[field]
-        while depth < len(path):
-            name = path[depth]
-            if type(value) is dict:
-                value = value.get(name, MISSING)
-            elif type(value) is list:
-                position = _position(name)
-                if position is None or self._work.has_object(value, self._name):
-                    return value, depth
-                self.multikey[field] = True
-                value = value[position] if position < len(value) else MISSING
-            else:
-                return MISSING, len(path) + 1
-            depth += 1
-        return value, depth
-
-    def _elements(self, values: list[Any], depths: list[int], arrays: list[int]) -> None:
-        """Add the entries for each element of the array that the fields `arrays` have reached."""
-        for field in arrays:
-            self.multikey[field] = True
-        elements = values[arrays[0]]
-        if not elements:
-            self._branch(values, depths, {field: self._empty(field, depths[field]) for field in arrays})
-        for element in elements:
-            self._branch(values, depths, {field: self._below(field, depths[field], element) for field in arrays})
-        if any(
-            depths[field] < len(self._paths[field]) and _position(self._paths[field][depths[field]]) is not None
-            for field in arrays
-        ):
-            self._branch(values, depths, {field: self._at(field, depths[field], elements) for field in arrays})
-
-    def _branch(self, values: list[Any], depths: list[int], taken: dict[int, tuple[Any, int]]) -> None:
-        values, depths = values.copy(), depths.copy()
-        for field, (value, depth) in taken.items():
-            values[field], depths[field] = value, depth
-        self.add(values, depths)
-
-    def _empty(self, field: int, depth: int) -> tuple[Any, int]:
-        length = len(self._paths[field])
-        return (EMPTY_ARRAY if depth == length else MISSING), length + 1
-
-    def _below(self, field: int, depth: int, element: JsonValue) -> tuple[Any, int]:
-        """Return the value of a field in an element. An array within an array is only entered by position."""
-        path = self._paths[field]
-        if depth == len(path):
-            return element, depth + 1
-        if type(element) is not dict:
-            return MISSING, len(path) + 1
-        return element.get(path[depth], MISSING), depth + 1
-
-    def _at(self, field: int, depth: int, elements: list[JsonValue]) -> tuple[Any, int]:
-        """Return the value of a field if its next name is a position."""
-        path = self._paths[field]
-        position = None if depth == len(path) else _position(path[depth])
-        if position is None or position >= len(elements):
-            return MISSING, len(path) + 1
-        return elements[position], depth + 1
 
 
 def encode_part(value: Any, *, descending: bool) -> bytes:
@@ -414,7 +74,8 @@ def exact_of(values: Sequence[Any]) -> bytes:
     return b""
 
 
-def _exact_one(value: Any) -> bytes:
+def exact_of_one(value: Any) -> bytes:
+    """Return the same for an index of one field."""
     if type(value) in TOLD_BY_KEY or (type(value) is float and not value.is_integer()):
         return b""
     return encode_json((_shown(value),))
@@ -424,25 +85,3 @@ def _shown(value: Any) -> list[Any]:
     if value is MISSING:
         return []
     return [[]] if value is EMPTY_ARRAY else [value]
-
-
-def _common_parent(paths: tuple[_Path, ...]) -> _Path | None:
-    """Return the path that all fields have in common. None: they have none, or a name may be a position in an array."""
-    parent = paths[0][:-1]
-    if not parent or any(path[:-1] != parent for path in paths):
-        return None
-    return None if any(_position(name) is not None for path in paths for name in path) else parent
-
-
-def _position(name: str) -> int | None:
-    """Return the position in an array that a name of a path may mean."""
-    is_number = name.isascii() and name.isdigit() and (name == "0" or name[0] != "0")
-    return int(name) if is_number and len(name) < 10 else None
-
-
-def _too_many(name: str) -> NotIndexable:
-    return NotIndexable(
-        f"index {name}: more than {INDEX_ENTRIES_PER_DOCUMENT_MAX} entries of one document",
-        index=name,
-        mongo_code=CANNOT_CREATE_INDEX,
-    )

@@ -6,7 +6,8 @@ Rules that make a plan correct, not only fast:
    unless one `$elemMatch` binds both to one element.
 2. A sparse or partial index is used only if the filter implies that the index has all matching documents. A sparse one
    may still lack the entry of an element without the field, so null gives no bounds below an array.
-3. A field with arrays never stands in for the document: it neither filters keys nor covers a query.
+3. A field with arrays never stands in for the document: it neither filters keys nor covers a query. Nor does a field
+   of a kind that computes its keys.
 """
 
 from __future__ import annotations
@@ -19,20 +20,11 @@ from typing import Final, NamedTuple
 
 from raftdoc.document.path import Path, is_index
 from raftdoc.query.filters.ast import And, ElemMatch, Node
-from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition
+from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition, KeyRange
 from raftdoc.query.plans.bounds import Condition, Conjunction, width
 from raftdoc.query.plans.conjuncts import Conjunct, Conjuncts, conditions_of
 from raftdoc.query.plans.implication import Implication
-from raftdoc.query.plans.intervals import (
-    EVERYTHING,
-    NULL,
-    Intervals,
-    KeyRange,
-    are_points,
-    contains,
-    intersection,
-    ranges_of,
-)
+from raftdoc.query.plans.intervals import EVERYTHING, NULL, Intervals, are_points, contains, intersection, ranges_of
 from raftdoc.query.plans.key_filter import KeyFilter, can_decide
 from raftdoc.query.plans.orders import ID_FIELDS, ID_PATH, Field, Order, fields_of, order_of, with_id
 from raftdoc.query.plans.plan import Plan, SortKind
@@ -95,7 +87,7 @@ class Ways:
 
     def _choice_count(self, index: IndexDefinition) -> int:
         """Return the number of equalities that may give the bounds of an index's first field with arrays."""
-        if not index.is_multikey or not self._wanted.uses_branches:
+        if not index.is_multikey or not self._wanted.uses_branches or not index.kind.keys_are_values:
             return 1
         path = next(field.path for field in fields_of(index) if field.is_multikey)
         conditions = self._by_path.get(path, [])[:CONDITIONS_MAX]
@@ -124,6 +116,8 @@ class Ways:
 
     def by_index(self, index: IndexDefinition) -> list[Plan]:
         """Return the plans of an index. There are two if its ranges can be merged, or else sorted in memory."""
+        if not index.kind.keys_are_values:
+            return self._by_ranges_of_kind(index)
         wanted, fields = self._wanted, fields_of(index)
         is_chosen = wanted.hint is not None or index.sparse or index.partial_root is not None
         may_help = is_chosen or fields[0].path in self._by_path or (wanted.paths and wanted.paths != (ID_PATH,))
@@ -162,6 +156,15 @@ class Ways:
                 )
                 plans.append(plan)
         return plans
+
+    def _by_ranges_of_kind(self, index: IndexDefinition) -> list[Plan]:
+        """Return the plan of an index whose keys are computed: it narrows the search, and decides nothing else."""
+        ranges = index.kind.ranges(index, [each.node for each in self._conjuncts if each.node is not None])
+        if ranges is None or not self._has_all(index):
+            return []
+        order = order_of(fields_of(index), 0, self._keys, is_unique=False) if self._wanted.is_ordered else None
+        reverse = order is not None and order.reverse
+        return [Plan(index, ranges, True, reverse, self._sort_kind(order), False, False, order=order)]
 
     def _has_all(self, index: IndexDefinition) -> bool:
         """Return whether the index has every document that the request needs."""

@@ -10,8 +10,8 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Final, TypeAlias
 
+from raftdoc.query.indexes.definition import KeyRange
 from raftdoc.query.plans.counters import Counters
-from raftdoc.query.plans.intervals import KeyRange
 from raftdoc.query.plans.key_filter import KeyTest
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.reader import DocumentReader, IndexEntry

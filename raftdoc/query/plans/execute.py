@@ -19,13 +19,14 @@ from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidCursor
 from raftdoc.limits import SCAN_SLICE_BYTES
 from raftdoc.query.context import BURST_STEPS_MAX
+from raftdoc.query.indexes.definition import KeyRange
 from raftdoc.query.indexes.keys import decode_values
 from raftdoc.query.plans.counters import Counters
 from raftdoc.query.plans.entries import Chunks, EntryScan
 from raftdoc.query.plans.first_entries import first_entries
 from raftdoc.query.plans.index_order import ordered_entries
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
-from raftdoc.query.plans.intervals import KeyRange, behind
+from raftdoc.query.plans.intervals import behind
 from raftdoc.query.plans.key_fields import clipped
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.position_token import KINDS_OF_INDEXES, Kind, Position

@@ -12,7 +12,6 @@ from typing import Final
 
 import orjson
 
-from raftdoc.query.indexes.keys import IndexKeyMaker
 from raftdoc.query.plans.counters import Counters
 from raftdoc.query.plans.entries import Chunks
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
@@ -31,7 +30,7 @@ def first_entries(
     """Yield the first entry of each document, in the direction of reading."""
     assert plan.index is not None, plan.name
     seen: set[bytes] = set()
-    maker, budget = IndexKeyMaker(plan.index), counters.budget
+    maker, budget = plan.index.key_maker(), counters.budget
     for chunk in chunks:
         if is_from_start and len(seen) < SEEN_IDS_MAX:
             first = {entry.id_key: entry for entry in chunk if entry.id_key not in seen}

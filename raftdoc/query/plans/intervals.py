@@ -15,9 +15,6 @@ from raftdoc.document import encode_key
 from raftdoc.document.key import INVERTED
 from raftdoc.document.value import JsonValue
 
-KeyRange: TypeAlias = tuple[bytes, bytes | None]
-"""The keys with start <= key < stop. None: to the end."""
-
 
 class Edge(NamedTuple):
     key: bytes

@@ -13,7 +13,7 @@ from functools import lru_cache
 from typing import Final, Literal, NamedTuple
 
 from raftdoc.document.path import Path
-from raftdoc.query.indexes.definition import IndexDefinition
+from raftdoc.query.indexes.definition import IndexDefinition, IndexFields
 from raftdoc.query.sort import SortField
 
 ID_PATH: Final[Path] = ("_id",)
@@ -26,6 +26,7 @@ class Field(NamedTuple):
     path: Path
     is_descending: bool
     is_multikey: bool
+    """Whether a key may differ from the field's value: the path has arrays, or the kind computes its keys."""
 
 
 ID_FIELDS: Final = (Field(ID_PATH, False, False),)
@@ -62,14 +63,14 @@ class Order(NamedTuple):
 
 def fields_of(index: IndexDefinition) -> tuple[Field, ...]:
     """Return the fields of an index."""
-    return _fields_of(index.fields, index.multikey_paths)
+    return _fields_of(index.fields, index.multikey_paths if index.kind.keys_are_values else (True,) * len(index.fields))
 
 
 @lru_cache(SHAPES_MAX)
-def _fields_of(fields: tuple[tuple[str, int], ...], multikey_paths: tuple[bool, ...]) -> tuple[Field, ...]:
+def _fields_of(fields: IndexFields, multikey_paths: tuple[bool, ...]) -> tuple[Field, ...]:
     return tuple(
         [
-            Field(tuple(path.split(".")), direction < 0, is_multikey)
+            Field(tuple(path.split(".")), direction == -1, is_multikey)
             for (path, direction), is_multikey in zip(fields, multikey_paths, strict=True)
         ]
     )

@@ -8,8 +8,7 @@ from typing import Any, Final, Literal
 
 from raftdoc.document import decode_key
 from raftdoc.errors import StateCorrupt
-from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition
-from raftdoc.query.plans.intervals import KeyRange
+from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition, KeyRange
 from raftdoc.query.plans.key_filter import KeyFilter
 from raftdoc.query.plans.orders import ID_FIELDS, Field, Order, fields_of
 

@@ -16,8 +16,8 @@ import orjson
 from raftdoc.document.path import Path
 from raftdoc.errors import InvalidQuery, NotIndexable
 from raftdoc.limits import MIB
-from raftdoc.query.indexes.definition import IndexDefinition, parse_index_definition
-from raftdoc.query.indexes.keys import IndexKeyMaker
+from raftdoc.query.indexes.definition import IndexDefinition
+from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.query.plans.conjuncts import conditions_of, conjuncts_of
 from raftdoc.query.plans.intervals import EVERYTHING, are_points
 from raftdoc.query.plans.orders import ID_PATH
@@ -154,7 +154,7 @@ class _Trial:
         """
         self._reader = reader
         self._documents = documents
-        maker = IndexKeyMaker(definition)
+        maker = definition.key_maker()
         made = [maker.entries(document) for document in documents]
         self._keys = sorted(key for entries in made for key in entries.entries)
         arrays = [entries.multikey_paths for entries in made]

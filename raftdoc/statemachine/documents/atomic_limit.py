@@ -31,7 +31,7 @@ TOO_MANY_KEYS: Final = too_many_keys(ATOMIC_KEYS_MAX)
 
 def key_count_min(document_count: int, indexes: Sequence[IndexDefinition]) -> int:
     """Return the minimal number of documents and index entries that new documents create."""
-    certain = sum(1 for index in indexes if not index.sparse and index.partial is None)
+    certain = sum(1 for index in indexes if index.kind.keys_are_values and not index.sparse and index.partial is None)
     return document_count * (1 + certain)
 
 

@@ -19,7 +19,8 @@ from raftdoc.document.json_writer import encode_json
 from raftdoc.document.tagged import date_value
 from raftdoc.document.types import KEY_DATE
 from raftdoc.limits import EXPIRE_BYTES_MAX, INDEXES_MAX
-from raftdoc.query.indexes.definition import IndexDefinition, IndexState, parse_index_definition
+from raftdoc.query.indexes.definition import IndexDefinition, IndexState
+from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine.changes.log import CREATE_INDEX, DROP_INDEX
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.commands import Op
@@ -205,8 +206,8 @@ def expired_range(index: CollectionIndex, time_ms: int) -> tuple[bytes, bytes]:
     assert definition.expire_after_s is not None, definition
     ((_, direction),) = definition.fields
     last: JsonValue = date_value(time_ms - definition.expire_after_s * 1000)
-    edge = index.prefix + encode_key(last, descending=direction < 0)
-    if direction < 0:
+    edge = index.prefix + encode_key(last, descending=direction == -1)
+    if direction == -1:
         return edge, prefix_stop(index.prefix + DATE_KEYS_DESCENDING)
     return index.prefix + DATE_KEYS, prefix_stop(edge)
 

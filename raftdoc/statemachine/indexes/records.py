@@ -21,8 +21,8 @@ import orjson
 
 from raftdoc.document.json_writer import encode_json
 from raftdoc.errors import StateCorrupt
-from raftdoc.query.indexes.definition import IndexDefinition, parse_index_definition
-from raftdoc.query.indexes.keys import IndexKeyMaker
+from raftdoc.query.indexes.definition import IndexDefinition, KeyMaker
+from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.query.reader import IndexEntry
 from raftdoc.statemachine.staging import DIGEST_BYTES, DIGEST_MASK, Staged, digest_of, digest_of_all
 from raftdoc.storage.engine import Changes
@@ -56,7 +56,7 @@ class IndexInfo(NamedTuple):
 @dataclass(slots=True)
 class CollectionIndex:
     definition: IndexDefinition
-    maker: IndexKeyMaker
+    maker: KeyMaker
     """Shared by all copies of the index, except those of drafts."""
     prefix: bytes
     """The prefix of its entries' keys."""
@@ -210,7 +210,7 @@ def new_index(keys: GroupKeys, collection_id: int, definition: IndexDefinition, 
     """Return an index without entries. `definition` has its id and state."""
     built_to = FIRST_KEY if definition.state == "building" else None
     prefix = keys.index_prefix(collection_id, definition.id)
-    return CollectionIndex(definition, IndexKeyMaker(definition), prefix, created_ms, built_to)
+    return CollectionIndex(definition, definition.key_maker(), prefix, created_ms, built_to)
 
 
 def decode_index(keys: GroupKeys, collection_id: int, record: tuple[Any, ...]) -> CollectionIndex:

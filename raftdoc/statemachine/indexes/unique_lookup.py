@@ -37,7 +37,7 @@ def look_up(engine: Engine, collection: Collection, filter: Mapping[str, JsonVal
 
 def _entry_key(index: CollectionIndex, filter: Mapping[str, JsonValue]) -> bytes | None:
     """Return the key that a document has in an index exactly if it matches the filter; None: there is no such key."""
-    if len(filter) != len(index.definition.fields):
+    if len(filter) != len(index.definition.fields) or not index.definition.kind.keys_are_values:
         return None
     key = index.prefix
     for name, direction in index.definition.fields:
@@ -45,5 +45,5 @@ def _entry_key(index: CollectionIndex, filter: Mapping[str, JsonValue]) -> bytes
         # A sparse index lacks null, an array matches in two ways, and paths can meet in one array.
         if value is None or type(value) is list or (type(value) is dict and tag_of(value) is None) or "." in name:
             return None
-        key += ascending_key(value) if direction > 0 else ascending_key(value).translate(INVERTED)
+        key += ascending_key(value) if direction == 1 else ascending_key(value).translate(INVERTED)
     return key

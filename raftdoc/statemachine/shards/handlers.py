@@ -10,7 +10,7 @@ import orjson
 from raftdoc.document.json_writer import encode_json
 from raftdoc.errors import OnePartOnly
 from raftdoc.ids import Index
-from raftdoc.query.indexes.definition import parse_index_definition
+from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine.changes.handlers import set_changes
 from raftdoc.statemachine.changes.retention import ChangeLog
 from raftdoc.statemachine.collection import Collection

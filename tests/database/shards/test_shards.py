@@ -42,7 +42,7 @@ from raftdoc.errors import (
 )
 from raftdoc.ids import GroupId, NodeId, timed_uuid
 from raftdoc.limits import MIB
-from raftdoc.query.indexes.definition import parse_index_definition
+from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.query.reads.answers import aggregate_work
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_aggregate

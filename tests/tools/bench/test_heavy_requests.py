@@ -10,7 +10,7 @@ from typing import Any, cast
 import pytest
 
 from raftdoc.client.control import Control
-from raftdoc.query.indexes.definition import parse_index_definition
+from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.query.reads import requests
 from raftdoc.tools.bench.heavy_requests import HEAVY, Heavy, fills
 from raftdoc.tools.bench.neighbours import NeighboursFailed, _create, choose

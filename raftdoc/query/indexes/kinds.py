@@ -1,0 +1,136 @@
+"""The table of index kinds, and the parser that turns a specification into the definition of an index.
+
+To add a kind, write one module that implements `definition.IndexKind`, and add its row to `KINDS`. Every replica parses
+the specification at apply, so a new kind needs a new cluster version.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Mapping
+from typing import Any, Final
+
+from raftdoc.document import JsonValue, parse_name
+from raftdoc.document.json_writer import encode_json
+from raftdoc.errors import InvalidName, UnknownOption, escaped, shown
+from raftdoc.limits import INDEX_DEFINITION_BYTES_MAX, INDEX_FIELDS_MAX, TTL_S_MAX
+from raftdoc.query.filters.ast import And, Compare, Exists, In, Node, Or, TypeIs
+from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition, IndexFields, IndexKind, invalid_index
+from raftdoc.query.indexes.ordered import ORDERED
+from raftdoc.query.spec_size import PORTABLE
+
+KINDS: Final[tuple[IndexKind, ...]] = (ORDERED,)
+"""The first kind that claims the fields of a specification gets it. The ordered kind claims all, so it comes last."""
+
+
+def parse_index_definition(specification: Mapping[str, Any], pointer: str = "") -> IndexDefinition:
+    """Return the index of a specification, with id 0.
+
+    Raises:
+        UnknownOption: a member that this kind of index does not have.
+        InvalidQuery: with number 67, or for a wrong path or partial filter.
+    """
+    asked = specification.get("fields")
+    kind = next(kind for kind in KINDS if kind.claims(asked if isinstance(asked, dict) else {}))
+    for member in specification:
+        if member not in ("name", "fields") and member not in kind.option_names:
+            raise UnknownOption(
+                f"there is no option {shown(member)} for an index", pointer=f"{pointer}/{escaped(member)}"
+            )
+    _check_fields(asked, f"{pointer}/fields")
+    fields, options = kind.parse(specification, pointer)
+    definition = IndexDefinition(
+        name=_name(specification.get("name"), fields, f"{pointer}/name"),
+        id=0,
+        kind=kind,
+        fields=fields,
+        options=options,
+        unique=_flag(specification, "unique", pointer),
+        sparse=_flag(specification, "sparse", pointer),
+        partial_root=_partial_root(specification.get("partial"), f"{pointer}/partial"),
+        partial=specification.get("partial"),
+        expire_after_s=_seconds(specification.get("expire_after_s"), f"{pointer}/expire_after_s"),
+        multikey_paths=(False,) * len(fields),
+    )
+    _check_together(definition, pointer)
+    return definition
+
+
+def stored_name(name: str) -> str:
+    """Return a name if it is valid, else its substitute. Indexes are stored under it, so it must never change."""
+    try:
+        return parse_name(name)
+    except InvalidName:
+        readable = re.sub(r"[^A-Za-z0-9]", "_", name[:64])
+        return f"{readable}-{hashlib.sha256(name.encode()).hexdigest()[:12]}"
+
+
+def _check_fields(value: JsonValue, pointer: str) -> None:
+    if not isinstance(value, dict) or not value:
+        raise invalid_index(
+            f'the fields of an index must be an object such as {{"customer": 1, "created": -1}}, not {shown(value)}',
+            pointer,
+        )
+    if len(value) > INDEX_FIELDS_MAX:
+        raise invalid_index(f"an index can have at most {INDEX_FIELDS_MAX} fields, not {len(value)}", pointer)
+
+
+def _name(value: JsonValue, fields: IndexFields, pointer: str) -> str:
+    name = stored_name("_".join(f"{path}_{direction}" for path, direction in fields)) if value is None else value
+    if not isinstance(name, str):
+        raise invalid_index(f"the name of an index must be a string, not {shown(name)}", pointer)
+    if name == ID_INDEX_NAME:
+        raise invalid_index(f"{ID_INDEX_NAME} is reserved: it names the order of the documents by _id", pointer)
+    try:
+        return parse_name(name)
+    except InvalidName as error:
+        raise invalid_index(f"the name of an index: {error.detail}", pointer) from None
+
+
+def _flag(specification: Mapping[str, Any], member: str, pointer: str) -> bool:
+    value = specification.get(member, False)
+    if not isinstance(value, bool):
+        raise invalid_index(f"{member} must be true or false, not {shown(value)}", f"{pointer}/{member}")
+    return value
+
+
+def _seconds(value: JsonValue, pointer: str) -> int | None:
+    if value is None:
+        return None
+    if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value <= TTL_S_MAX:
+        raise invalid_index(f"expire_after_s must be a whole number from 0 to {TTL_S_MAX}, not {shown(value)}", pointer)
+    return value
+
+
+def _partial_root(value: JsonValue, pointer: str) -> Node | None:
+    if value is None:
+        return None
+    if not isinstance(value, dict):
+        raise invalid_index(f"partial must be a filter (an object), not {shown(value)}", pointer)
+    root = parse_filter(value, pointer, limits=PORTABLE).root
+    _check_partial(root, pointer)
+    return root
+
+
+def _check_partial(node: Node, pointer: str) -> None:
+    """Refuse what a partial filter cannot have. It runs at apply, and the planner has to see what it implies."""
+    if isinstance(node, And | Or):
+        for child in node.children:
+            _check_partial(child, pointer)
+    elif not isinstance(node, Compare | In | Exists | TypeIs):
+        raise invalid_index("a partial filter can only use comparisons, $in, $exists, $type, $and and $or", pointer)
+
+
+def _check_together(definition: IndexDefinition, pointer: str) -> None:
+    if len(encode_json(definition.specification())) > INDEX_DEFINITION_BYTES_MAX:
+        raise invalid_index(f"the definition of an index can have at most {INDEX_DEFINITION_BYTES_MAX} bytes", pointer)
+    if definition.sparse and definition.partial is not None:
+        raise invalid_index(
+            "an index cannot be both sparse and partial: use a partial filter with $exists", f"{pointer}/sparse"
+        )
+    if definition.expire_after_s is not None and (len(definition.fields) > 1 or definition.fields[0][0] == "_id"):
+        raise invalid_index(
+            "a time-to-live index must have exactly one field, and not _id", f"{pointer}/expire_after_s"
+        )
