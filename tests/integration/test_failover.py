@@ -11,7 +11,8 @@ from typing import Any
 
 import aiohttp
 import pytest
-from processes import DOCS, FAST, PATIENT, Cluster, NodeProcess, wait_until
+
+from tests.integration.processes import DOCS, FAST, PATIENT, Cluster, NodeProcess, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 

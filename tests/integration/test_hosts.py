@@ -13,10 +13,10 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from hosts import Hosts, NoHosts, separate_hosts
-from processes import PATIENT, wait_until
 
 from tests.certificates import LOOPBACK, Certificates
+from tests.integration.hosts import Hosts, NoHosts, separate_hosts
+from tests.integration.processes import PATIENT, wait_until
 
 pytestmark = pytest.mark.processes
 

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import aiohttp
 import pytest
-from processes import DOCS, FAST, Cluster, NodeProcess, wait_until
 
 from raftdoc.storage.data_directory import number_of_start
+from tests.integration.processes import DOCS, FAST, Cluster, NodeProcess, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 

@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from processes import PATIENT, Cluster, free_port
 from pymongo import DeleteOne, MongoClient, UpdateOne
 from pymongo.errors import OperationFailure
 
 from tests.benchmarks import shop_suite
 from tests.benchmarks.compare_mongodb import is_same
+from tests.integration.processes import PATIENT, Cluster, free_port
 from tests.releases import release_or_skip
 
 pytestmark = pytest.mark.processes

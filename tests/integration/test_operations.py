@@ -10,7 +10,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from processes import DOCS, FAST, READY_TIMEOUT_S, Cluster, NodeProcess, free_port, wait_until
+
+from tests.integration.processes import DOCS, FAST, READY_TIMEOUT_S, Cluster, NodeProcess, free_port, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 

@@ -9,7 +9,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from processes import DOCS, FAST, Cluster, NodeProcess
+
+from tests.integration.processes import DOCS, FAST, Cluster, NodeProcess
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 

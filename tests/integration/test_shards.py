@@ -6,8 +6,9 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from processes import FAST, Cluster, wait_until
-from test_failover import Writers, etags, listed
+
+from tests.integration.processes import FAST, Cluster, wait_until
+from tests.integration.test_failover import Writers, etags, listed
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 

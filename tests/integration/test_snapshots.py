@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from processes import DOCS, FAST, Cluster, NodeProcess, wait_until
+
+from tests.integration.processes import DOCS, FAST, Cluster, NodeProcess, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 

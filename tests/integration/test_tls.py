@@ -10,10 +10,10 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
-from processes import FAST, Cluster, NodeProcess, wait_until
 
 from raftdoc import AsyncClient
 from tests.certificates import Certificates, crt, key
+from tests.integration.processes import FAST, Cluster, NodeProcess, wait_until
 from tests.releases import release_or_skip
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]

@@ -9,14 +9,14 @@ import sys
 from pathlib import Path
 
 import pytest
-from processes import FAST, PATIENT, Cluster
-from upgrades import Run
 
 from raftdoc.client.blocking import Client
 from raftdoc.client.errors import RaftdocError
 from raftdoc.client.generated_ids import KeySource
 from raftdoc.levels import LEVEL_MAX, LEVEL_MIN, LEVELS
 from raftdoc.testing import LocalCluster
+from tests.integration.processes import FAST, PATIENT, Cluster
+from tests.integration.upgrades import Run
 from tests.releases import ROOT, release_or_skip
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]

@@ -20,8 +20,8 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import aiohttp
-from processes import Cluster, NodeProcess, wait_until
 
+from tests.integration.processes import Cluster, NodeProcess, wait_until
 from tests.releases import unpack_release
 
 ROOT: Final = Path(__file__).resolve().parents[2]

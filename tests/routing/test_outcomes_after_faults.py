@@ -6,10 +6,10 @@ Only a write that was sent twice makes a node look up what its key has done, so 
 from __future__ import annotations
 
 import pytest
-import test_swaps_at_any_step as swaps
 
 from tests.database import broken_requests
 from tests.database.broken_requests import IMPLIED, ORDERS, Ask, Case, Layout
+from tests.database.catalog import test_swaps_at_any_step as swaps
 from tests.long import long
 from tests.routing.test_true_outcomes import CASES, DOCUMENTS, INCREASE, OF_DATA
 

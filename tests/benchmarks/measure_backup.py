@@ -1,6 +1,6 @@
 """Measure backups of a real cluster beside writing clients, and restores:
 
-    python tests/integration/measure_backup.py [--documents 1000000] [--data DIR]
+    python -m tests.benchmarks.measure_backup [--documents 1000000] [--data DIR]
 
 Three nodes on this machine, documents of 400 bytes. `raftdoc bench` tells the latency of 64 writing clients, without
 and with a backup of all documents beside them.
@@ -16,12 +16,9 @@ import tempfile
 import time
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
-sys.path[:0] = [str(ROOT), str(Path(__file__).parent)]
-
-from measure_service import Service  # noqa: E402
-from measure_snapshot import bench, cpu_s, say  # noqa: E402
-from processes import Cluster  # noqa: E402
+from tests.benchmarks.measure_service import Service
+from tests.benchmarks.measure_snapshot import bench, cpu_s, say
+from tests.integration.processes import Cluster
 
 
 async def run(*arguments: str) -> float:

@@ -1,6 +1,6 @@
 """Draw how the load of each node changes when three nodes join three others under load, on this machine:
 
-    python tests/integration/measure_joining.py joining.svg [--seconds 150] [--parts 12]
+    python -m tests.benchmarks.measure_joining joining.svg [--seconds 150] [--parts 12]
 
 `raftdoc bench --plot` writes to a database with parts. After some seconds three nodes join, one after the other, and
 take their share by themselves. Printed at the end: the report of the load, and what every node has.
@@ -16,10 +16,7 @@ import tempfile
 from contextlib import suppress
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
-sys.path[:0] = [str(ROOT), str(Path(__file__).parent)]
-
-from processes import Cluster, wait_until  # noqa: E402
+from tests.integration.processes import Cluster, wait_until
 
 ALONE_S = 20
 RAFTDOC = (sys.executable, "-m", "raftdoc")

@@ -1,7 +1,7 @@
 """How soon a change is told, and what feeds cost those who write. Run it by hand on a machine that does nothing else:
 
-    python tests/integration/measure_feeds.py [--feeds 1000] [--writes 500] [--seconds 20]
-    python tests/integration/measure_feeds.py --asleep 100 [--parts 16]
+    python -m tests.benchmarks.measure_feeds [--feeds 1000] [--writes 500] [--seconds 20]
+    python -m tests.benchmarks.measure_feeds --asleep 100 [--parts 16]
 
 The feeds have a filter each, and ten of them mean what is written. They are read by a process of their own. With
 `--asleep`, so many readers ask for all changes and take nothing: what a node holds for each of them is told.

@@ -1,6 +1,6 @@
 """Measures what it costs that a cluster is locked, and what wrong logins cost everybody else.
 
-python tests/integration/measure_access.py --rounds 5 --seconds 4
+python -m tests.benchmarks.measure_access --rounds 5 --seconds 4
 
 One open and one locked node serve in turns, so that a slow phase of the machine affects both. Then the locked one
 serves with and without wrong logins, sent as fast as --wrong-logins says.
@@ -12,17 +12,14 @@ import argparse
 import asyncio
 import json
 import statistics
-import sys
 import tempfile
 from contextlib import suppress
 from pathlib import Path
 
 import aiohttp
 
-sys.path[:0] = [str(Path(__file__).parent), str(Path(__file__).resolve().parents[2])]
-
-from measure_tls import Measured, measure, shown  # noqa: E402  # it is run as a program
-from processes import Cluster, NodeProcess  # noqa: E402
+from tests.benchmarks.measure_tls import Measured, measure, shown
+from tests.integration.processes import Cluster, NodeProcess
 
 PASSWORD = "a long password of the measurement"
 

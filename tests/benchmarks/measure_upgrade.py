@@ -1,6 +1,6 @@
 """Upgrade a cluster of an earlier release under load, roll it back, upgrade it again and finish, on this machine:
 
-    python tests/integration/measure_upgrade.py [--release 0.2.0] [--writers 16] [--calm 10]
+    python -m tests.benchmarks.measure_upgrade [--release 0.2.0] [--writers 16] [--calm 10]
 
 Three nodes with the default timeouts. Every writer adds to a document of its own, one write at a time, at any node, and
 repeats it under its idempotency key until it is acknowledged. Printed per phase: acknowledged additions, the longest
@@ -17,12 +17,8 @@ import tempfile
 from contextlib import suppress
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
-sys.path[:0] = [str(ROOT), str(Path(__file__).parent)]
-
-from upgrades import Run  # noqa: E402
-
-from tests.releases import COMMITS, Missing  # noqa: E402
+from tests.integration.upgrades import Run
+from tests.releases import COMMITS, Missing
 
 
 async def calm(seconds: float) -> None:

@@ -1,6 +1,6 @@
 """Measure the memory of a node that sorts more than it may hold, and see that a crash leaves no files:
 
-    python tests/integration/measure_long_sort.py [--mib 2048] [--document-bytes 2000] [--parts 1] [--port 27117]
+    python -m tests.benchmarks.measure_long_sort [--mib 2048] [--document-bytes 2000] [--parts 1] [--port 27117]
 
 One node takes the documents. A driver reads them sorted, by a find and by a pipeline, and then grouped. The peak of the
 node's resident memory is taken for each query. At last the node is killed while it spills. The exit code is 1 if a
@@ -20,8 +20,6 @@ from random import Random
 from typing import Any
 
 from pymongo import MongoClient
-
-sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from raftdoc import Client
 from raftdoc.testing import LocalCluster

@@ -1,6 +1,6 @@
 """Measure queries and index builds on a real cluster, as its users see them:
 
-    python tests/integration/measure_service.py [--documents 1000000] [--data DIR]
+    python -m tests.benchmarks.measure_service [--documents 1000000] [--data DIR]
 
 Three nodes on this machine, asked over HTTP. Documents have 400 bytes. Printed are what the server says of each query
 (`time_ms` in its stats, the median of several), rates from its counters, and builds of an index: with nothing else to
@@ -14,17 +14,13 @@ import asyncio
 import io
 import json
 import statistics
-import sys
 import tempfile
 import time
 from pathlib import Path
 from typing import Any
 
-ROOT = Path(__file__).resolve().parents[2]
-sys.path[:0] = [str(ROOT), str(Path(__file__).parent)]
-
-from measure_snapshot import bench, say  # noqa: E402
-from processes import Cluster, NodeProcess, wait_until  # noqa: E402
+from tests.benchmarks.measure_snapshot import bench, say
+from tests.integration.processes import Cluster, NodeProcess, wait_until
 
 BATCH_DOCUMENTS = 10_000
 SMALL_COUNT = 10_000

@@ -1,6 +1,6 @@
 """Measure the longest gap between write acknowledgements while nodes come and go under load, on this machine:
 
-    python tests/integration/measure_membership.py [--writers 16]
+    python -m tests.benchmarks.measure_membership [--writers 16]
 
 Three nodes with the default timeouts; a fourth joins, a follower of the database's group is removed, another node
 joins, the group's leader is removed. Every writer has one write at a time under an idempotency key, at any node that
@@ -23,10 +23,7 @@ from typing import NamedTuple
 
 import aiohttp
 
-ROOT = Path(__file__).resolve().parents[2]
-sys.path[:0] = [str(ROOT), str(Path(__file__).parent)]
-
-from processes import DOCS, Cluster, NodeProcess, wait_until  # noqa: E402
+from tests.integration.processes import DOCS, Cluster, NodeProcess, wait_until
 
 MEMBERS = "/v1/cluster/members"
 CALM_S = 3.0
@@ -118,7 +115,7 @@ async def remove(cluster: Cluster, *, leader: bool) -> None:
 
 
 async def measure(writers: int) -> None:
-    with tempfile.TemporaryDirectory(dir=ROOT.parent / "tmp" if (ROOT.parent / "tmp").is_dir() else None) as place:
+    with tempfile.TemporaryDirectory() as place:
         async with Cluster.plan(Path(place)) as cluster:
             await cluster.create_database("shop")
             load = Load(cluster)

@@ -1,6 +1,6 @@
 """Measures reads over HTTPS against reads over plain HTTP.
 
-python tests/integration/measure_tls.py --rounds 5 --seconds 4
+python -m tests.benchmarks.measure_tls --rounds 5 --seconds 4
 
 One node of each kind serves. They take turns, so that a slow phase of the machine affects both. The processor time of
 the node for a request depends less on other load than the rate.
@@ -19,8 +19,6 @@ import tempfile
 from pathlib import Path
 from typing import Any, NamedTuple
 
-sys.path[:0] = [str(Path(__file__).parent), str(Path(__file__).resolve().parents[2])]
-
 
 class Measured(NamedTuple):
     rate: float
@@ -30,9 +28,8 @@ class Measured(NamedTuple):
 
 
 async def main() -> None:
-    from processes import Cluster
-
     from tests.certificates import Certificates, crt, key
+    from tests.integration.processes import Cluster
 
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=5)

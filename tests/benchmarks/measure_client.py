@@ -1,6 +1,6 @@
 """What a call of the Python client costs: rate and processor time, from one process.
 
-    python tests/client/measure_client.py [--tasks 64] [--seconds 5]
+    python -m tests.benchmarks.measure_client [--tasks 64] [--seconds 5]
 
 Starts three nodes with data in the temporary directory, and measures `get`, `put`, and `bulk_write` beside the same
 operations sent as NDJSON that was made before.

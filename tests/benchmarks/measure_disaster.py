@@ -1,6 +1,6 @@
 """Play a disaster through, as docs/operate/backup.md describes it, and tell how it went:
 
-    python tests/integration/measure_disaster.py [--seconds 30]
+    python -m tests.benchmarks.measure_disaster [--seconds 30]
 
 Three nodes take writes and back themselves up. All are killed at once, and their disks are deleted. A new cluster gets
 the database back from the backups. Each writer writes its documents one after the other, so what came back must be a

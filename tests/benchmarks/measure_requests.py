@@ -1,6 +1,6 @@
 """Measures the processor time that a request costs a node, in a way that holds on a busy machine too.
 
-python tests/integration/measure_requests.py --seconds 3
+python -m tests.benchmarks.measure_requests --seconds 3
 
 The node runs in this process, alone in its cluster, and bytes go straight into its connections: sockets are left out.
 Requests go in 64 at a time, again and again. Other load can only make such a round slower, so the time shown is that of
@@ -13,7 +13,6 @@ import argparse
 import asyncio
 import gc
 import json
-import sys
 import tempfile
 import time
 from base64 import b64encode
@@ -24,15 +23,12 @@ from typing import Any
 
 import uvloop
 
-sys.path[:0] = [str(Path(__file__).parent), str(Path(__file__).resolve().parents[2])]
-
-from processes import free_port  # noqa: E402  # it is run as a program
-
-from raftdoc.api.connection import Connection  # noqa: E402
-from raftdoc.client.call import new_key  # noqa: E402
-from raftdoc.server.config import load_settings  # noqa: E402
-from raftdoc.server.runtime import Runtime  # noqa: E402
-from raftdoc.server.server import GC_ALLOCATIONS  # noqa: E402
+from raftdoc.api.connection import Connection
+from raftdoc.client.call import new_key
+from raftdoc.server.config import load_settings
+from raftdoc.server.runtime import Runtime
+from raftdoc.server.server import GC_ALLOCATIONS
+from tests.integration.processes import free_port
 
 AT_ONCE = 64
 IDS = 1000

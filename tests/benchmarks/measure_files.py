@@ -1,6 +1,6 @@
 """Upload and download of a file: MB/s, processor time by node, and what memory the nodes take for it.
 
-python tests/integration/measure_files.py [MIB] [NODES] [PARTS]
+python -m tests.benchmarks.measure_files [MIB] [NODES] [PARTS]
 """
 
 from __future__ import annotations

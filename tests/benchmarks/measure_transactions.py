@@ -1,6 +1,6 @@
 """Measure what a transaction of two documents costs a node, beside an atomic bulk of the same two:
 
-    python tests/integration/measure_transactions.py --url URL --pid PID [--rounds 40]
+    python -m tests.benchmarks.measure_transactions --url URL --pid PID [--rounds 40]
 
 Rounds of both take turns, so that whatever else the machine does meets both alike. Printed is the processor time of the
 node for one request, by the median of its rounds.

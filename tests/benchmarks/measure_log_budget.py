@@ -1,6 +1,6 @@
 """Measure what the log takes on disk under a bulk load that never ends, with a small budget instead of a long hour:
 
-    python tests/integration/measure_log_budget.py [--seconds 240] [--budget-mib 64] [--data DIR]
+    python -m tests.benchmarks.measure_log_budget [--seconds 240] [--budget-mib 64] [--data DIR]
 
 What an hour is to the default budget of 1 GiB, four minutes are to one of 64 MiB. Three nodes take bulks of documents
 of 400 bytes; for the second quarter of the time one of them is stopped (SIGSTOP), so that the log has somebody to wait
@@ -13,16 +13,12 @@ from __future__ import annotations
 import argparse
 import asyncio
 import signal
-import sys
 import tempfile
 import time
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
-sys.path[:0] = [str(ROOT), str(Path(__file__).parent)]
-
-from measure_snapshot import load, say  # noqa: E402
-from processes import Cluster, NodeProcess  # noqa: E402
+from tests.benchmarks.measure_snapshot import load, say
+from tests.integration.processes import Cluster, NodeProcess
 
 LOADED_DOCUMENTS = 100_000
 MIB = 1 << 20

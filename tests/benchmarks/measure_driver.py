@@ -1,6 +1,6 @@
 """What a find by id costs pymongo itself: the server here answers every find with the same bytes.
 
-    python -m tests.gateway.measure_driver
+    python -m tests.benchmarks.measure_driver
 
 The least of many rounds is printed: others on the machine make a round longer, never shorter.
 """

@@ -1,4 +1,4 @@
-"""What compressing frames between nodes would save and cost: `python tests/wire/measure_compression.py`.
+"""What compressing frames between nodes would save and cost: `python -m tests.benchmarks.measure_compression`.
 
 Frames of one append each, of writes of orders of some 400 bytes; processor time, the least of several runs.
 """

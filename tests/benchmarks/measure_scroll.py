@@ -1,6 +1,6 @@
 """How smoothly a large collection scrolls on the admin page, and what that costs. Run it by hand:
 
-    python -m tests.ui.measure_scroll [--documents 1000000]
+    python -m tests.benchmarks.measure_scroll [--documents 1000000]
 
 It fills a node, and scrolls through the table in a headless Chromium: first as somebody who reads, two screens in a
 second; then as fast as rows come, to the last document; then up again, where the page has forgotten the rows.

@@ -1,6 +1,6 @@
 """Measure the transfer of a snapshot between real nodes on this machine:
 
-    python tests/integration/measure_snapshot.py [--documents 1000000] [--under-load] [--data DIR]
+    python -m tests.benchmarks.measure_snapshot [--documents 1000000] [--under-load] [--data DIR]
 
 Three nodes; one is killed, documents of 400 bytes are loaded past the log's budget, the node starts again. Printed is
 what the receiver logs when the state is installed, bytes being keys and values. With --under-load 64 clients write
@@ -19,10 +19,7 @@ import tempfile
 import time
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
-sys.path[:0] = [str(ROOT), str(Path(__file__).parent)]
-
-from processes import DOCS, Cluster, NodeProcess, wait_until  # noqa: E402
+from tests.integration.processes import DOCS, Cluster, NodeProcess, wait_until
 
 SMALL_LOG = ["--log-bytes-max", "64MiB"]
 BULK_DOCUMENTS = 20_000

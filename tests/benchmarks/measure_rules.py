@@ -1,4 +1,4 @@
-"""What it costs to hold a document against a schema: `python tests/query/measure_rules.py`.
+"""What it costs to hold a document against a schema: `python -m tests.benchmarks.measure_rules`.
 
 An order of ten values, which the schema speaks of all; processor time, the least of several runs.
 """

@@ -1,6 +1,6 @@
 """What queries and index builds cost: processor time per document beside wall time, in one process.
 
-    python tests/query/measure_queries.py [--documents 1000000] [--engine rocksdb|memory]
+    python -m tests.benchmarks.measure_queries [--documents 1000000] [--engine rocksdb|memory]
 
 The state machine alone, over RocksDB in the temporary directory: no HTTP, no Raft, so the processor time is what one
 core of a node spends on the work itself. Documents have 400 bytes. A query is run with the planner, as a request is.

@@ -1,6 +1,6 @@
 """What pymongo gets, beside HTTP, in one run: inserts and finds by id from many threads.
 
-    python -m tests.gateway.measure_gateway [--threads 64] [--seconds 4] [--rounds 3] [--replica-set]
+    python -m tests.benchmarks.measure_gateway [--threads 64] [--seconds 4] [--rounds 3] [--replica-set]
 
 Starts three nodes with data in the temporary directory. All clients have a thread for each call that is under way, and
 take turns; the medians of all rounds are printed, and what a call costs the client and the nodes. `plain` is

@@ -1,4 +1,4 @@
-"""How long a leader's turn takes: `python -m tests.raft.measure`. Printed, never asserted.
+"""How long a leader's turn takes: `python -m tests.benchmarks.measure_raft`. Printed, never asserted.
 
 A turn: propose, ready, the acknowledgements of two followers, on_persisted, ready, on_applied.
 """
@@ -11,8 +11,7 @@ from time import process_time
 from raftdoc.ids import BootId, Index, Term
 from raftdoc.raft import Raft
 from raftdoc.raft.messages import AppendResponse
-
-from .lone import MS, N2, N3, Lone
+from tests.raft.lone import MS, N2, N3, Lone
 
 TURNS = 2000
 
