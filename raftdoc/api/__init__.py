@@ -1,31 +1,45 @@
-"""HTTP: requests in, answers out, over a `Database`.
+"""The HTTP API of a node, on top of its `Database`.
 
     server = HttpServer(database, HttpSettings(), registry, on_fatal=crash)
     await server.start("127.0.0.1", 8101)
     ...
     await server.close(drain_s=10)
 
-How a request travels:
+A request passes through these modules, from top to bottom:
 
-    connection   requests of one client in order; one write for an answer
-    dispatcher   the checks that all operations share; deadline and level of consistency; the edge where errors end
-    router       raw path -> operation, of the one table in `routes`, each an `operation`
-    protocol     header fields, bodies, conditions, answers; class of an error -> status, problem+json
-    routes       one module for each resource: documents, queries, updates, indexes, databases, the cluster
-    openapi      the description, made from the same table
+    server        accepts connections, and drains them at the end
+    connection    reads the requests of one client in order, and writes each response at once
+    dispatcher    runs the checks that all routes share, and turns errors into responses
+    router        finds the route of a raw path
+    routes        one module for each resource: the declarations of its routes, their schemas and their handlers
 
-`server` accepts the connections, within its `settings`. `audit`, `http_metrics`, `slow` and `in_flight` record the
-requests. `other_nodes` asks other nodes by HTTP. At level 1, `forwarding` hands a request on to a
-node that has the database.
+They use:
+
+    operation     the declaration of one route
+    protocol      headers, bodies, conditions and errors
+    settings      the settings of the server
+    openapi       `/openapi.json`, built from the declarations
+    in_flight     the running requests, for diagnostics
+    audit         writes requests to the audit log
+    slow          writes requests to the slow log
+    http_metrics  counts requests
+    forwarding    sends a request to a node that has its database; only at cluster version 1
+    other_nodes   the HTTP client for forwarding and joining
+
+Where it is decided (`routes` and `protocol` have their own lists):
+
+- the deadline of a request: `dispatcher.Dispatcher._take_terms`
+- whether a response is compressed: `dispatcher.Dispatcher._in_form`
+- whether a request can be cancelled: `in_flight.InFlight.cancel`; a write can be, once its handler has given it a
+  `Cancellation`
+- whether a request is forwarded: `Database.elsewhere` and `forwarding.Forwarding.forward`
 
 The caller's duties:
 
-1. One HttpServer per node, made and used on the loop's thread; `start` once, `close` once. Its own thread touches
-   nothing but bytes.
-2. The database enforces the deadline in each Request: nothing here waits for a database with a timer of its own. What
-   waits for a body, or for the thread that parses it, is timed here.
-3. `on_fatal` ends the process: it is called with a Fatal, after the answer was prepared.
-4. Drain the database before `close`: requests that wait are answered, new ones on open connections as well.
+1. Create one HttpServer per node, and use it only on the loop's thread. Call `start` once and `close` once.
+2. End the process in `on_fatal`. It is called with a Fatal, after the response was prepared.
+3. Drain the database before `close`, so that waiting requests and new ones on open connections get a response.
 
-It knows no node, no group and no disk, retries nothing, and keeps no state between requests.
+The database enforces the deadline of each Request. This package times only the wait for a body and for the thread that
+parses it. It knows no Raft group and no disk, and retries nothing.
 """

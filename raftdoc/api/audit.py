@@ -1,4 +1,4 @@
-"""What the audit has of HTTP requests."""
+"""Writes HTTP requests to the audit log."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from raftdoc.auth.audit import Audit
 from raftdoc.auth.authenticator import Authenticator
 from raftdoc.errors import LoginRequired
 
-NOT_LET_IN: Final = (401, 429)
+LOGIN_FAILED: Final = (401, 429)
 """The credential is wrong, or too many logins have failed before."""
 
 
@@ -22,7 +22,7 @@ class RequestAudit:
         self._authenticator = authenticator
 
     def check(self, route: Route) -> None:
-        """Refuse an operation that would have to be in the audit while that cannot be written.
+        """Refuse an operation that must be audited while the audit log cannot be written.
 
         Raises:
             DiskFull: nothing was done.
@@ -31,17 +31,17 @@ class RequestAudit:
             self._audit.check()
 
     def note_unanswered(self, call: Call) -> None:
-        """Take note of a change that this node has begun, and whose end it does not see, because it stops."""
+        """Record a change whose outcome this node will not see, because it stops."""
         if call.route.is_change:
             self.note(call, None)
 
     def note(self, call: Call, status: int | None) -> None:
-        """Take note of an answer."""
+        """Record a response."""
         route = call.route
         has_credential = b"authorization" in call.fields or call.channel.certificate_name
-        if not self._has(route) and not (status in NOT_LET_IN and has_credential):
+        if not self._has(route) and not (status in LOGIN_FAILED and has_credential):
             return
-        place = call.parameters[: route.place]
+        scope = call.parameters[: route.scope_length]
         is_refused = status is not None and (400 <= status < 500 or status == 507)
         note = self._audit.note_refusal if is_refused else self._audit.note
         note(
@@ -51,16 +51,16 @@ class RequestAudit:
             operation=route.id,
             method=call.message.method,
             path=call.path,
-            database=place[0] if place else None,
-            collection=place[1] if len(place) > 1 else None,
+            database=scope[0] if scope else None,
+            collection=scope[1] if len(scope) > 1 else None,
             status=status,
             request_id=call.request_id,
-            **({"tried": self._tried(call)} if status in NOT_LET_IN else {}),
+            **({"tried": self._tried(call)} if status in LOGIN_FAILED else {}),
             **({"to": call.to} if call.to else {}),
         )
 
     def _tried(self, call: Call) -> str | None:
-        """Return the user whom somebody tried to be."""
+        """Return the user name of a failed login."""
         with suppress(LoginRequired):
             return self._authenticator.name_of(credential_of(call.fields, call.channel.certificate_name).user)
         return None

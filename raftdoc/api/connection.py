@@ -1,6 +1,6 @@
-"""One client's connection: requests in, each answer in one write out.
+"""One client's connection: requests in, each response out in one write.
 
-Requests that a client sends ahead wait in order, and are answered in order, one at a time. No request needs a task:
+Pipelined requests are answered in order, one at a time. No request needs a task:
 the dispatcher is called from `data_received`, so that a read under a lease is answered in the turn it came in.
 """
 
@@ -38,11 +38,11 @@ NO_REQUEST: Final = RequestHead("?", "", "1.1", read_header(b""), True)
 LONG_PIECE_BYTES: Final = 16 * 1024
 """After a piece of a stream with this many bytes, other requests have their turn."""
 WRITE_BUFFER_BYTES_MAX: Final = 64 * 1024
-"""Of a connection with TLS; without, it is that by itself."""
+"""The write buffer of a connection with TLS. Without TLS, this is the default."""
 PROBE_S: Final = 0.5
 """How often the server checks whether a client that sends no more still waits for its read."""
 FIRST_BYTE: Final = b"H"
-"""Of every answer."""
+"""The fixed start of every response."""
 SPEAKS_PLAIN: Final = "this port speaks plain HTTP, not TLS: the URL must begin with http://"
 
 
@@ -63,12 +63,12 @@ class Host(Protocol):
     def lost(self, connection: Connection) -> None: ...
 
     def refused(self, address: str, reason: str) -> None:
-        """Take note of a caller who was refused without an answer, or who speaks another protocol."""
+        """Log a client that was refused without a response, or that speaks another protocol."""
 
 
 class Connection(asyncio.Protocol):
     def __init__(self, host: Host, loop: asyncio.AbstractEventLoop, refusal: RaftdocError | None = None) -> None:
-        """`refusal`: the only answer, whatever the client asks."""
+        """`refusal`: the only response, whatever the client asks."""
         self._host = host
         self._loop = loop
         self._standstills_before = host.pause_detector.count
@@ -77,7 +77,7 @@ class Connection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._waiting: deque[tuple[RequestHead, Body]] = deque()
         self._payload: Body = NO_BODY
-        """Of the newest request: the one that may still be arriving."""
+        """The body of the newest request, which may still be arriving."""
         self._fault = refusal
         """The bytes after the last request were not HTTP, or were not wanted."""
         self.certificate_name = ""
@@ -91,21 +91,22 @@ class Connection(asyncio.Protocol):
         """The future that the newest read waits for."""
         self._is_taking_up = False
         self._is_deaf = False
-        """Later data is dropped: the connection ends after the answers to the requests that are here."""
+        """Later data is dropped: the connection ends after the responses to the requests that are here."""
         self._has_eof = False
         self._is_begun = False
-        """The first byte of this answer was sent ahead, or its stream has started."""
+        """The first byte of this response was sent ahead, or its stream has started."""
         self._has_answered = False
         self._is_over = False
-        """The last answer is sent."""
+        """The last response is sent."""
         self._is_payload_full = False
         self._is_queue_full = False
         self._drained: asyncio.Future[None] | None = None
         self._held = b""
-        """Answers that are written at the end of this turn of the loop."""
+        """Responses that are written at the end of this turn of the loop."""
         self._idle_checks = 0
-        """How often the server checked since the last sign of life: a complete header, or an answer that the client
-        received."""
+        """How often the server checked since the last sign of life: a complete header, or a response that the client
+        received.
+        """
         self._unsent_bytes = 0
         """The bytes that the client had not received at the last check."""
         self._taken_bytes = 0
@@ -113,7 +114,7 @@ class Connection(asyncio.Protocol):
 
     @property
     def address(self) -> str:
-        """Of the client, without its port; empty if it is gone."""
+        """The client's address, without its port. Empty: the client is gone."""
         peer = None if self._transport is None else self._transport.get_extra_info("peername")
         return str(peer[0]) if peer else ""
 
@@ -130,7 +131,7 @@ class Connection(asyncio.Protocol):
     # What the transport calls -----------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = transport = cast("asyncio.Transport", transport)  # uvloop's is one without saying so
+        self._transport = transport = cast("asyncio.Transport", transport)  # uvloop's transport is no subclass of it
         self.has_tls = transport.get_extra_info("ssl_object") is not None
         if self.has_tls:
             self._transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES_MAX)
@@ -168,9 +169,9 @@ class Connection(asyncio.Protocol):
             self._hold_queue(True)
 
     def eof_received(self) -> bool:
-        """Keep the other direction open for a client that sends no more but waits for its answers.
+        """Keep the other direction open for a client that sends no more but waits for its responses.
 
-        TLS cannot do that: such a client gets the answers that are there already.
+        TLS cannot do that: such a client gets the responses that are there already.
         """
         self._is_deaf = self._has_eof = True
         self._break_payload("the client ended in the middle of a body")
@@ -191,7 +192,7 @@ class Connection(asyncio.Protocol):
         self._wake_writer()
         if self._watched is not None:
             self._watched.cancel()
-            # It has this connection in its frames.
+            # The traceback of the error refers to this connection.
             self._watched = None
         self._host.lost(self)
 
@@ -242,7 +243,7 @@ class Connection(asyncio.Protocol):
     # Requests, in order -----------------------------------------------------------------------------
 
     def _take_up(self) -> None:
-        """Start the waiting requests, until one takes time or the client does not read its answers."""
+        """Start the waiting requests, until one takes time or the client does not read its responses."""
         if self._is_taking_up:
             return
         self._is_taking_up = True
@@ -300,32 +301,32 @@ class Connection(asyncio.Protocol):
             held, self._held = self._held, b""
             self._write(held, is_last=True)
         elif self._waiting:
-            # Whether a client that sends ahead reads its answers is known only after they are written.
+            # Whether a client that sends ahead reads its responses is known only after they are written.
             self.flush()
         else:
             self._host.outbox.add(self)
         self._answered(is_last)
 
     def _head(self, status: int, fields: str) -> bytes:
-        """Return the head of an answer, without what `_probe` has sent of it."""
+        """Return the head of a response, without what `_probe` has sent of it."""
         head = f"{self._host.heads.of(status)}{fields}\r\n".encode()
         return head.removeprefix(FIRST_BYTE) if self._is_begun else head
 
     def flush(self) -> None:
-        """Write the answers that were held back."""
+        """Write the responses that were held back."""
         if self._transport is not None and self._held:
             held, self._held = self._held, b""
             self._transport.write(held)
 
     def _write(self, data: bytes, *, is_last: bool) -> None:
-        """Write a part of an answer. `is_last`: the connection ends with this answer."""
+        """Write a part of a response. `is_last`: the connection ends with this response."""
         transport = self._transport
         assert transport is not None
         if not (is_last and self.has_tls):
             transport.write(data)
             return
-        # TLS hands one write on to the buffer of the socket, however long it is, and does not count it any more. It
-        # keeps the next byte until that buffer has room: only so `_drained` tells that the client is behind.
+        # TLS passes one write on to the socket's buffer, however long it is, and stops counting it. It holds the next
+        # byte back until that buffer has room. Only this lets `_drained` see that the client is behind.
         transport.set_write_buffer_limits(high=1)
         transport.write(memoryview(data)[:-1])
         transport.write(data[-1:])
@@ -333,13 +334,14 @@ class Connection(asyncio.Protocol):
     async def stream(
         self, call: Call, status: int, fields: str, pieces: AsyncIterator[bytes], length: int | None
     ) -> None:
-        """Send the answer piece by piece, no faster than the client reads. Ends early if the client is gone."""
+        """Send the response piece by piece, no faster than the client reads. Ends early if the client is gone."""
         is_chunked = length is None and call.message.version != "1.0"
         ends_with_connection = length is None and not is_chunked
         is_last = self._is_last(call) or ends_with_connection
         if ends_with_connection and self._transport is not None:
-            # Safety: only a reset tells a client of HTTP/1.0, such as nginx, that the answer is incomplete. That holds
-            # until the system has the last byte, so each piece is waited for. Below TLS, nginx overlooks the reset.
+            # Safety: only a reset tells a client of HTTP/1.0, such as nginx, that the response is incomplete. That
+            # holds until the system has the last byte, so each piece is waited for. Below TLS, nginx overlooks the
+            # reset.
             end_with_reset(self._transport)
             self._transport.set_write_buffer_limits(high=1)
         if length is not None:
@@ -369,7 +371,7 @@ class Connection(asyncio.Protocol):
             self._transport.write(head)
             if ends_with_connection:
                 end_with_reset(self._transport, is_wanted=False)
-            # Since the answer began, the server may have begun to close, or the connection to take no more requests.
+            # Since the response began, the server may have begun to close, or the connection to take no more requests.
             self._answered(is_last or self._is_last(call))
 
     async def _pause_after_piece(self, *, is_long: bool) -> None:
@@ -430,7 +432,7 @@ class Connection(asyncio.Protocol):
             self._transport.close()
 
     def end_if_outdated(self) -> bool:
-        """Take no more requests if the node has stood still since this connection was made. Return whether it has."""
+        """Take no more requests if the process was paused since this connection was opened. Return whether it has."""
         pause_detector = self._host.pause_detector
         pause_detector.notice()
         if pause_detector.count == self._standstills_before:
@@ -445,9 +447,10 @@ class Connection(asyncio.Protocol):
         return True
 
     def check_idle(self, checks_max: int) -> None:
-        """End the connection at the checks_max-th look in a row that found no life in it. Called at intervals.
+        """Close the connection if checks_max checks in a row find it idle. The server calls this at intervals.
 
-        While a request is being worked on its deadline holds. A client that takes nothing of its answer has none.
+        A request in progress is bounded by its deadline instead. A client that reads nothing of its response counts as
+        idle.
         """
         transport = self._transport
         if transport is None:
@@ -488,8 +491,9 @@ class Connection(asyncio.Protocol):
         self._loop.call_later(PROBE_S, self._probe)
 
     def _linger(self) -> None:
-        """Close the connection in a way that lets the last answer arrive: closing with unread bytes would destroy
-        it."""
+        """Close the connection in a way that lets the last response arrive: closing with unread bytes would destroy
+        it.
+        """
         transport = self._transport
         assert transport is not None
         has_unread = not self._payload.is_whole or self._is_deaf or self._host.is_closing
@@ -501,7 +505,7 @@ class Connection(asyncio.Protocol):
             self._drained.add_done_callback(lambda _: transport.close())
             return
         if self._has_eof or self.has_tls or not has_unread:
-            # With TLS it goes on reading by itself, until the client has closed its side too.
+            # With TLS the transport keeps reading by itself, until the client has closed its side too.
             transport.close()
             return
         if transport.can_write_eof():

@@ -1,4 +1,4 @@
-"""From a parsed request to its answer: the checks that all operations share, and the edge where errors end.
+"""Takes a parsed request to its response: runs the checks that all routes share, and turns errors into responses.
 
 A call is answered at once where its handler answers at once, without a task and without a turn of the loop.
 """
@@ -20,7 +20,6 @@ from raftdoc.api.forwarding import Forwarding, is_forwarded
 from raftdoc.api.http_metrics import HttpMetrics
 from raftdoc.api.in_flight import InFlight
 from raftdoc.api.operation import EVENTS, JSON, PATCH_MEDIA, Audience, Body, Operation
-from raftdoc.api.protocol.answers import state_fields
 from raftdoc.api.protocol.bodies import (
     check_length,
     discard,
@@ -42,6 +41,7 @@ from raftdoc.api.protocol.parsing import settle
 from raftdoc.api.protocol.pretty import NAME, prettified, take_pretty
 from raftdoc.api.protocol.refusals import RefusalLog
 from raftdoc.api.protocol.request_fields import AcceptedCoding, accepted_coding, accepted_media, media_type
+from raftdoc.api.protocol.responses import state_fields
 from raftdoc.api.protocol.restores import read_attempt
 from raftdoc.api.protocol.rights import check_rights
 from raftdoc.api.protocol.sessions import PAGE, take_session
@@ -93,10 +93,10 @@ HandlerResult: TypeAlias = "Reply | Later | Awaitable[Reply]"
 JSON_ONLY: Final = (JSON,)
 VERSIONS: Final = ("1.1", "1.0")
 _ABOUT_BODIES: Final = frozenset({b"accept", b"content-length", b"idempotency-key", b"transfer-encoding"})
-"""What is looked at in a request without a body."""
+"""The headers that are checked in a request without a body."""
 AS_IT_IS: Final = AcceptedCoding(None, False)
 STREAMED_BODIES: Final = frozenset({Body.DOCUMENTS, Body.LINES, Body.FILE})
-"""Read by their handlers as they arrive."""
+"""The bodies that their handlers read while they arrive."""
 
 
 class Dispatcher:
@@ -151,7 +151,7 @@ class Dispatcher:
         self._renamed_at = database.renamed_at
 
     def cancel(self) -> None:
-        """Give up every call that still waits; their connections end without an answer."""
+        """Give up every call that still waits; their connections end without a response."""
         for future in list(self.waiting):
             future.cancel()
 
@@ -169,26 +169,26 @@ class Dispatcher:
         """Answer a request on its channel: exactly once, now or later."""
         now_ns = self._now_ns()
         call = Call(message, payload, channel, now_ns, Request(now_ns + self._timeout_ns))
-        answer = self._attempt(call, self._check)
-        if type(answer) is Response:
-            self._respond(call, answer)
+        result = self._attempt(call, self._check)
+        if type(result) is Response:
+            self._respond(call, result)
         else:
-            self._answer(call, answer)
+            self._deliver(call, result)
 
     def refuse(self, message: RequestHead, channel: Channel, error: RaftdocError) -> None:
         """Answer bytes that are not a valid request."""
         now_ns = self._now_ns()
         call = Call(message, NO_BODY, channel, now_ns, Request(now_ns))
-        self._answer(call, self._problem(call, error))
+        self._deliver(call, self._problem(call, error))
 
-    def _answer(self, call: Call, answer: HandlerResult) -> None:
-        if type(answer) is Response or type(answer) is Streamed:
-            self._respond(call, answer)
+    def _deliver(self, call: Call, result: HandlerResult) -> None:
+        if type(result) is Response or type(result) is Streamed:
+            self._respond(call, result)
             return
-        if type(answer) is Later:
-            awaitable, finish = answer
+        if type(result) is Later:
+            awaitable, finish = result
         else:
-            awaitable, finish = answer, _as_it_is
+            awaitable, finish = result, _as_it_is
         future = asyncio.ensure_future(awaitable)
         self.waiting[future] = call
         future.add_done_callback(partial(self._finish, call, finish))
@@ -199,7 +199,7 @@ class Dispatcher:
     def _finish(self, call: Call, finish: Callable[[Call, Any], Reply], future: asyncio.Future[Any]) -> None:
         del self.waiting[future]
         if future.cancelled() and call.request.is_cancelled:
-            self._answer(call, self._problem(call, Cancelled(WHY)))
+            self._deliver(call, self._problem(call, Cancelled(WHY)))
             return
         if future.cancelled():
             # The server ends, so the outcome is not known here; or the client of a read is gone.
@@ -207,12 +207,12 @@ class Dispatcher:
                 self._audit.note_unanswered(call)
             call.channel.abort()
             return
-        self._answer(call, self._attempt(call, lambda call: finish(call, self._result(call, future))))
+        self._deliver(call, self._attempt(call, lambda call: finish(call, self._awaited(call, future))))
         if not self.waiting:
-            # No other answer is about to be written in this turn of the loop.
+            # No other response is about to be written in this turn of the loop.
             call.channel.flush()
 
-    def _result(self, call: Call, future: asyncio.Future[Any]) -> Any:
+    def _awaited(self, call: Call, future: asyncio.Future[Any]) -> Any:
         """Return what a call has waited for.
 
         Raises:
@@ -251,7 +251,7 @@ class Dispatcher:
             call.channel.watch(task)
 
     def _in_form(self, call: Call, reply: Reply) -> Reply:
-        """Return an answer in lines or compressed, as its client wants it."""
+        """Return a response pretty-printed or compressed, as the client asks."""
         if call.is_pretty:
             reply = prettified(reply)
         wish = call.fields.get(b"accept-encoding")
@@ -261,18 +261,18 @@ class Dispatcher:
         return reply
 
     def _may_have_coding(self, call: Call, reply: Reply) -> bool:
-        """Return whether an answer may be compressed, if its client takes it so.
+        """Return whether a response may be compressed for a client that accepts it.
 
-        Nodes of release 0.1.0 hand on what their clients accept, but not the coding of an answer, and know no entity
-        tag of a compressed document. A feed has no end, and a compressor would hold
-        more for each than it saves.
+        Nodes of release 0.1.0 forward the client's Accept-Encoding, but drop the Content-Encoding of the response. They
+        also do not know the entity tag of a compressed document. A feed has no end, and its compressor would cost more
+        memory than it saves.
         """
         if reply.status in WITHOUT_BODY or is_forwarded(call) or EVENTS in call.route.media:
             return False
         return "ETag: " not in reply.fields or self._database.level >= 2
 
     def _name(self, call: Call) -> str:
-        """Give a call an id that no other of this node has."""
+        """Give a call an id that is unique on this node."""
         self._id_count += 1
         call.request_id = name = f"{self._id_prefix}-{self._id_count:x}"
         return name
@@ -285,7 +285,7 @@ class Dispatcher:
             log.warning("answer broke off request_id=%s reason=%s", call.request_id, error)
             call.channel.abort()
         elif error is not None:
-            # It is too late for another status. The client sees that the answer is incomplete, because its last line
+            # It is too late for another status. The client sees that the response is incomplete, because its last line
             # and its last chunk are missing.
             self._bug(call, error)
             call.channel.abort()
@@ -321,12 +321,12 @@ class Dispatcher:
             call.query = read_query(query, route.query)
         if not known.is_plain:
             self._take_terms(call, known.terms(route.id, message.method, route.fields, is_write=route.is_write))
-        if route.needs is not Audience.EVERYBODY and not (known.is_guest and self._authenticator.is_open):
-            return self._let_in(call, known)
+        if route.needs is not Audience.EVERYBODY and not (known.is_origin_checked and self._authenticator.is_open):
+            return self._authenticate(call, known)
         return self._take_in(call)
 
     def _make_plain(self, call: Call, path: str, query: str) -> tuple[str, str]:
-        """Return a target without `pretty` and the prefix. To a retry and to another node, it was sent like that."""
+        """Return a target without `pretty` and the prefix. The fingerprint and forwarding use this target."""
         if NAME in query:
             query, call.is_pretty = take_pretty(query)
         if path.startswith(f"{self._prefix}/"):
@@ -342,29 +342,29 @@ class Dispatcher:
         request.max_staleness_ms = terms.max_staleness_ms
         request.min_index = terms.min_index
         if is_forwarded(call) and call.route.needs is not Audience.EVERYBODY and not self._authenticator.is_open:
-            raise InvalidRequest("only nodes of a cluster at level 1 send Raftdoc-Forwarded, and this one is locked")
+            raise InvalidRequest("only nodes of a cluster at version 1 send Raftdoc-Forwarded, and this one is locked")
 
-    def _let_in(self, call: Call, known: KnownHeader) -> HandlerResult:
-        """Find out who sends a call, and go on if he may."""
+    def _authenticate(self, call: Call, known: KnownHeader) -> HandlerResult:
+        """Authenticate the caller, check the rights, and continue with the call."""
         channel = call.channel
         admitted = channel.admitted
         if admitted is not None and admitted[0] == call.fields.get(b"authorization"):
             caller = admitted[1]
             if self._authenticator.still_admits(caller, call.started_ns):
-                call.request.caller = caller  # the audit says who was refused
+                call.request.caller = caller  # the audit names a refused caller
                 check_rights(caller, call.route, call.parameters)
                 return self._take_in(call)
         credential = credential_of(call.fields, channel.certificate_name)
         if self._authenticator.is_open and not credential.secret.startswith(CLUSTER):
             self._origin_checks.check(call)
-            known.is_guest = True
+            known.is_origin_checked = True
             return self._take_in(call)
         admission = self._authenticator.admit(credential, channel.address, call.request.deadline_ns)
         if admission is None or isinstance(admission, Caller):
             return self._admitted(call, admission)
-        return self._let_in_later(call, admission)
+        return self._authenticate_later(call, admission)
 
-    async def _let_in_later(self, call: Call, caller: Awaitable[Caller | None]) -> Reply:
+    async def _authenticate_later(self, call: Call, caller: Awaitable[Caller | None]) -> Reply:
         return await _settled(call, self._admitted(call, await caller))
 
     def _admitted(self, call: Call, caller: Caller | None) -> HandlerResult:
@@ -377,7 +377,7 @@ class Dispatcher:
         return self._take_in(call)
 
     def _take_in(self, call: Call) -> HandlerResult:
-        """Check what comes with a call, and handle it."""
+        """Check the body of a call, and run its handler."""
         route = call.route
         if self._audit is not None:
             self._audit.check(route)
@@ -386,7 +386,7 @@ class Dispatcher:
         return self._take_in_now(call, route)
 
     def _take_in_before_body(self, call: Call, route: Route) -> HandlerResult:
-        """Do first what has to be known before a body is asked for, or refused."""
+        """Run the checks that must come before the body is requested or refused."""
         # Java and some proxies send every request in chunks, also one that has no body.
         is_unwanted = route.is_bodiless or (route.body not in STREAMED_BODIES and b"content-type" not in call.fields)
         if is_unwanted and call.message.header.codings:
@@ -451,11 +451,11 @@ class Dispatcher:
         return self._handle(call, route)
 
     def _handle(self, call: Call, route: Route) -> HandlerResult:
-        # The route does not tell yet whether a pipeline writes.
+        # The route does not show yet whether a pipeline writes.
         if call.message.method not in ("GET", "HEAD") and call.channel.is_given_up(call):
             raise Unavailable(GIVEN_UP)
         if route.level > LEVEL_MIN and self._database.level < route.level:
-            # A node that is new, or behind, does not know the level of its cluster yet.
+            # A node that is new, or behind, does not know the cluster version yet.
             missing = self._database.readiness()
             raise NotReady(tuple(missing)) if missing else UpgradeUnfinished(route.level, self._database.level)
         restore = call.fields.get(b"raftdoc-restore")
@@ -476,7 +476,7 @@ class Dispatcher:
         return await _settled(call, self._call(call, route))
 
     async def _discard(self, call: Call, error: RaftdocError) -> Reply:
-        """Answer with a problem, and let the rest of a small body arrive first, so that the connection can go on.
+        """Answer with a problem, and let the rest of a small body arrive first, so that the connection stays usable.
 
         A client that waits for 100 or whose body is large or broken is answered at once, and its connection ends.
         """
@@ -495,7 +495,7 @@ class Dispatcher:
     # The edge -------------------------------------------------------------------------------------
 
     def _attempt(self, call: Call, act: Callable[[Call], HandlerResult]) -> HandlerResult:
-        """Return the answer of `act`, or the problem that it raised."""
+        """Return the response of `act`, or the problem that it raised."""
         try:
             return act(call)
         except Fatal as error:
@@ -527,8 +527,8 @@ class Dispatcher:
     def _bug(self, call: Call, error: BaseException) -> Response:
         """Answer 500, and log the reason under the same request id.
 
-        Only a Fatal stops the node. A bug in what is done for one request must not: its client sends it to the next
-        node, and so to all.
+        Only a Fatal stops the node. A bug in one request must not: the client would retry on the next node, and so stop
+        all nodes.
         """
         outcome: OutcomeKind = "unknown" if call.route.is_change else "not_applied"
         detail = "an internal error; the log of this node has more under this request id"
@@ -548,10 +548,10 @@ def _check_patch_media(fields: Fields) -> None:
         raise
 
 
-async def _settled(call: Call, answer: HandlerResult) -> Reply:
-    if isinstance(answer, Later):
-        return await settle(call, answer)
-    return answer if isinstance(answer, Response | Streamed) else await answer
+async def _settled(call: Call, result: HandlerResult) -> Reply:
+    if isinstance(result, Later):
+        return await settle(call, result)
+    return result if isinstance(result, Response | Streamed) else await result
 
 
 def _as_it_is(call: Call, reply: Reply) -> Reply:

@@ -150,7 +150,7 @@ def is_forwarded(call: Call) -> bool:
 
 
 def _text(value: bytes) -> str:
-    """Return the value of a field for aiohttp or for an answer. Both write only UTF-8."""
+    """Return the value of a field for aiohttp or for a response. Both write only UTF-8."""
     try:
         return value.decode()
     except UnicodeDecodeError:
@@ -159,7 +159,7 @@ def _text(value: bytes) -> str:
 
 
 def _is_write(call: Call) -> bool:
-    """Return whether a request writes. Of a pipeline, only its body tells that."""
+    """Return whether a request writes. For a pipeline, only the body shows that."""
     if call.route.id != "aggregate_documents":
         return call.route.is_write
     try:

@@ -1,4 +1,4 @@
-"""What is counted about HTTP."""
+"""The metrics of the HTTP server, and its plots in the history."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ MS_PER_S: Final = 1000
 def _kind(operation: Operation) -> Kind:
     """Return which plot the requests to an operation belong to."""
     if operation.collection == FILES:
-        # How long a file takes is up to its length, and to the connection of the client.
+        # How long a file takes depends on its length and on the client's connection.
         return "other"
     if operation.id == "do_batch":
         # It has no plot: its lines count as reads and writes.
@@ -58,7 +58,7 @@ class HttpMetrics:
         self._lines: dict[Kind, int] = {"read": 0, "write": 0}
 
     def remember(self, history: History) -> None:
-        """Have plots of the requests: how many a second, and how long half of them, and 99 of 100, took at most."""
+        """Add the plots of requests: their rate, and their p50 and p99 latency."""
         kinds: dict[Kind, str] = {"read": "reads", "query": "queries", "write": "writes"}
         for kind, several in kinds.items():
             history.add((f"{several}_per_s",), rate(partial(self._count, kind)))

@@ -1,4 +1,4 @@
-"""The HTTP calls that a node is working on: who sent them, what they cost so far, and how one is ended."""
+"""The in-flight HTTP requests of a node: diagnostics list and cancel them here."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ from raftdoc.cluster.diagnostics.activity import WHOLE, InFlightRequest
 from raftdoc.errors import Conflict
 
 LISTING: Final = "list_requests"
-"""The operation that shows all this leaves itself out."""
+"""The operation that lists the requests leaves itself out."""
 
 
 class InFlight:
-    """A `Door` of `activity`."""
+    """The in-flight requests of one HTTP server, for `cluster.diagnostics.activity`."""
 
     def __init__(self) -> None:
         self.calls: dict[asyncio.Future[Any], Call] = {}
-        """By what makes their answers, or sends them."""
+        """The calls, by the future that computes or streams their response."""
 
     def doing(self) -> Iterator[tuple[InFlightRequest, bool]]:
         for call in self.calls.values():
             if call.route.id != LISTING:
-                yield doing_of(call), not call.route.is_change or call.request.cancellation is not None
+                yield describe_call(call), not call.route.is_change or call.request.cancellation is not None
 
     def cancel(self, started_ns: int) -> bool:
         for future, call in self.calls.items():
@@ -40,14 +40,14 @@ class InFlight:
         return False
 
 
-def doing_of(call: Call) -> InFlightRequest:
-    """Return what diagnostics tell of a call."""
-    place = call.parameters[: call.route.place]
+def describe_call(call: Call) -> InFlightRequest:
+    """Return the description of a call for diagnostics."""
+    scope = call.parameters[: call.route.scope_length]
     return InFlightRequest(
         operation=call.route.id,
         address=call.channel.address,
-        database=place[0] if place else None,
-        collection=place[1] if len(place) > 1 else None,
+        database=scope[0] if scope else None,
+        collection=scope[1] if len(scope) > 1 else None,
         started_ns=call.started_ns,
         request=call.request,
     )

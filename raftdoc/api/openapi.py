@@ -57,15 +57,15 @@ REQUEST_HEADERS: Final[dict[str, tuple[str, Schema]]] = {
     "Raftdoc-Timeout": ("The time limit for the request on all nodes together: `500ms`, `2s`.", DURATION),
     "Raftdoc-Consistency": (
         "The consistency of a read. A write is always linearizable. `snapshot`: the same as `linearizable`, and in a "
-        "database with parts all of the answer is as of one moment.",
+        "sharded database the whole response is from one consistent snapshot.",
         {"enum": ["linearizable", "snapshot", "stale"], "default": "linearizable"},
     ),
     "Raftdoc-Max-Staleness": (
-        "With `stale`: the maximal age of the state. If it is older, the answer is 503.",
+        "With `stale`: the maximum age of the state. If it is older, the response is 503.",
         DURATION,
     ),
     "Raftdoc-Min-Index": (
-        "A `Raftdoc-Index` of an earlier answer. The read includes at least that state.",
+        "A `Raftdoc-Index` of an earlier response. The read includes at least that state.",
         {"type": "string", "pattern": "^[0-9]+:[0-9]+(,[0-9]+:[0-9]+)*$"},
     ),
     "Idempotency-Key": (
@@ -73,17 +73,17 @@ REQUEST_HEADERS: Final[dict[str, tuple[str, Schema]]] = {
         {"type": "string", "minLength": 1, "maxLength": limits.IDEMPOTENCY_KEY_BYTES_MAX},
     ),
     "Idempotency-Scope": (
-        "`request`: the client made the key for this request alone. In a database with parts, this saves a commit.",
+        "`request`: the client made the key for this request alone. In a sharded database, this saves a commit.",
         {"const": "request"},
     ),
     "Raftdoc-Restore": (
-        "The sender restores this database, and may use it before it is complete. In the place of `yes`, the writes of "
+        "The sender restores this database, and may use it before it is complete. Instead of `yes`, the writes of "
         "a restore name the `attempt` that the note of the database must have.",
         {"type": "string", "pattern": f"^(yes|{ATTEMPT_FORM.pattern})$"},
     ),
     "If-Match": ("The write is only done if the document has this entity tag.", {"type": "string"}),
     "If-None-Match": (
-        "On a read: the answer is 304 if the document still has this tag. On a PUT, `*` means: only create.",
+        "On a read: the response is 304 if the document still has this tag. On a PUT, `*` means: only create.",
         {"type": "string"},
     ),
     "Range": ("Which bytes: `bytes=0-499`, `bytes=500-`, `bytes=-500`.", {"type": "string"}),
@@ -95,19 +95,19 @@ REQUEST_HEADERS: Final[dict[str, tuple[str, Schema]]] = {
     "Repr-Digest": ("The same as Content-Digest.", {"type": "string"}),
     "Last-Event-ID": ("The last token of a feed, to continue after it. Browsers send it.", {"type": "string"}),
     "Raftdoc-Page": ("The admin page sends this. Its cookie counts only with it.", {"const": "1"}),
-    "X-Request-Id": ("The caller's name for this request in answers and logs.", {"type": "string"}),
+    "X-Request-Id": ("The caller's name for this request in responses and logs.", {"type": "string"}),
 }
 
 RESPONSE_HEADERS: Final[dict[str, tuple[str, Schema]]] = {
     "Raftdoc-Node": ("The node that answered.", {"type": "string"}),
-    "Cache-Control": ("Caches have to check the answer each time.", {"const": "no-cache"}),
+    "Cache-Control": ("Caches have to check the response each time.", {"const": "no-cache"}),
     "X-Request-Id": ("The name of this request in the log: that of the caller, or a new one.", {"type": "string"}),
     "Raftdoc-Index": (
-        "The state that this answer includes: a token for Raftdoc-Min-Index, on any node.",
+        "The state that this response includes: a token for Raftdoc-Min-Index, on any node.",
         {"type": "string", "pattern": "^[0-9]+:[0-9]+(,[0-9]+:[0-9]+)*$"},
     ),
     "Raftdoc-Leader": ("The leader of the group that answered.", {"type": "string"}),
-    "Raftdoc-Staleness": ("The maximal age of the state of a stale read.", {"type": "string"}),
+    "Raftdoc-Staleness": ("The maximum age of the state of a stale read.", {"type": "string"}),
     "Raftdoc-Violation": (
         "Documents were written although they break the schema of their collection: the violation of the first one.",
         {"type": "string"},
@@ -121,13 +121,13 @@ RESPONSE_HEADERS: Final[dict[str, tuple[str, Schema]]] = {
     "X-Content-Type-Options": ("The browser must not guess media types.", {"const": "nosniff"}),
     "Referrer-Policy": ("The browser tells no other site of the admin page.", {"const": "no-referrer"}),
     "Last-Modified": ("The time of the write, by the leader's clock.", {"type": "string"}),
-    "Accept-Ranges": ("Parts can be asked for.", {"const": "bytes"}),
+    "Accept-Ranges": ("Range requests are supported.", {"const": "bytes"}),
     "Content-Range": ("Which bytes these are, and how many there are.", {"type": "string"}),
     "Content-Disposition": ("Whether a browser shows the file or saves it, and its name.", {"type": "string"}),
     "Repr-Digest": ("The SHA-256 of the whole file.", {"type": "string"}),
     "X-Accel-Buffering": ("A proxy must hand on each change at once.", {"const": "no"}),
     "Location": ("The path of the created resource.", {"type": "string"}),
-    "Idempotency-Replayed": ("This is the answer of an earlier request with the same key.", {"enum": ["true"]}),
+    "Idempotency-Replayed": ("This is the response of an earlier request with the same key.", {"enum": ["true"]}),
     "Idempotency-Expires": ("The time at which the key may be forgotten.", {"type": "string"}),
     "Accept-Patch": ("With 415: the media types of a PATCH.", {"type": "string"}),
     "WWW-Authenticate": ("The supported ways to log in.", {"type": "string"}),
@@ -135,7 +135,7 @@ RESPONSE_HEADERS: Final[dict[str, tuple[str, Schema]]] = {
     "Retry-After": ("Seconds after which the same request may succeed.", {"type": "integer", "minimum": 1}),
 }
 
-_EVERY_ANSWER: Final = ("Raftdoc-Node", "X-Request-Id", "Cache-Control")
+_EVERY_RESPONSE: Final = ("Raftdoc-Node", "X-Request-Id", "Cache-Control")
 _STATE: Final = ("Raftdoc-Index", "Raftdoc-Leader")
 _SENT_WITH: Final = {
     Access.LOCAL: ("Raftdoc-Timeout", "Raftdoc-Page", "X-Request-Id"),
@@ -263,7 +263,7 @@ def _operation(operation: Operation) -> dict[str, Any]:
     described["parameters"] = parameters
     if operation.body is not Body.NONE:
         described["requestBody"] = _request_body(operation)
-    responses = {str(answer.status): _response(answer, operation) for answer in operation.responses}
+    responses = {str(response.status): _response(response, operation) for response in operation.responses}
     for status in sorted(_errors(operation)):
         responses[str(status)] = {"$ref": f"#/components/responses/{status}"}
     described["responses"] = responses
@@ -298,7 +298,7 @@ def _headers_of(operation: Operation) -> list[str]:
         names.append("Last-Event-ID")
     if operation.body is Body.FILE:
         names += ["Content-Digest", "Repr-Digest"]
-    if 206 in [answer.status for answer in operation.responses]:
+    if 206 in [response.status for response in operation.responses]:
         names += ["Range", "If-Range"]
     if operation.has_database or operation.id in FENCED_OPERATIONS:
         names.append("Raftdoc-Restore")
@@ -306,7 +306,7 @@ def _headers_of(operation: Operation) -> list[str]:
 
 
 def _is_condition(operation: Operation, name: str) -> bool:
-    is_tagged = name == "If-None-Match" and any(answer.status == 304 for answer in operation.responses)
+    is_tagged = name == "If-None-Match" and any(response.status == 304 for response in operation.responses)
     return is_tagged or name.lower().encode() in operation.preconditions
 
 
@@ -361,23 +361,23 @@ def _request_body(operation: Operation) -> dict[str, Any]:
     return {"required": True, "content": content}
 
 
-def _response(answer: ResponseSpec, operation: Operation) -> dict[str, Any]:
-    names = (*_EVERY_ANSWER, *answer.headers)
+def _response(response: ResponseSpec, operation: Operation) -> dict[str, Any]:
+    names = (*_EVERY_RESPONSE, *response.headers)
     if operation.access is not Access.LOCAL:
         names += _STATE
     if operation.access is Access.READ:
         names += ("Raftdoc-Staleness",)
     if operation.access is Access.WRITE:
         names += ("Raftdoc-Violation",)
-    described: dict[str, Any] = {"description": answer.text, "headers": _header_refs(names)}
-    if answer.schema is not None and ANY in answer.media:
+    described: dict[str, Any] = {"description": response.text, "headers": _header_refs(names)}
+    if response.schema is not None and ANY in response.media:
         described["content"] = _bytes()
-    elif answer.schema is not None:
+    elif response.schema is not None:
         described["content"] = {
-            media: _lines(answer.line or answer.schema, media)
+            media: _lines(response.line or response.schema, media)
             if media in (NDJSON, EVENTS)
-            else {"schema": ref(answer.schema)}
-            for media in answer.media
+            else {"schema": ref(response.schema)}
+            for media in response.media
         }
     return described
 
@@ -398,7 +398,7 @@ def _lines(name: str, media: str = NDJSON) -> dict[str, Any]:
 
 
 def _problem(status: int) -> dict[str, Any]:
-    names = (*_EVERY_ANSWER, *_STATE, *_ERROR_HEADERS.get(status, ()))
+    names = (*_EVERY_RESPONSE, *_STATE, *_ERROR_HEADERS.get(status, ()))
     return {
         "description": HTTPStatus(status).phrase + ".",
         "headers": _header_refs(names),

@@ -39,7 +39,7 @@ class Audience(Enum):
     EVERYBODY = "everybody"
     """Everybody, without any credential."""
     USERS = "users"
-    """Every known user. The answer may depend on the rights."""
+    """Every known user. The response may depend on the rights."""
     SIGHTED = "sighted"
     """Users with any right in the database, or in the collection, of the path. The body may need other rights."""
 
@@ -105,7 +105,7 @@ _FIELDS: Final = {
 
 
 REPLAY: Final = ("Idempotency-Replayed", "Idempotency-Expires")
-"""The headers of every answer to a write that may have an idempotency key."""
+"""The headers of every response to a write that may have an idempotency key."""
 TAG_HEADERS: Final = ("ETag", "Last-Modified")
 
 
@@ -116,7 +116,7 @@ class ResponseSpec(NamedTuple):
     """A name in SCHEMAS. None: there is no body."""
     media: tuple[str, ...] = (JSON,)
     headers: tuple[str, ...] = ()
-    """Names in `openapi.RESPONSE_HEADERS`, besides the headers that every answer of its access has."""
+    """Names in `openapi.RESPONSE_HEADERS`, besides the headers that every response of its access has."""
     line: str | None = None
     """The schema of one line of a streamed body, if that is not `schema`."""
 
@@ -146,9 +146,9 @@ class Operation:
     """For an object with a name: whether the body is required."""
     responses: tuple[ResponseSpec, ...]
     collection: str = ""
-    """The one in which that right is needed, if the path names none."""
+    """The collection in which that right is needed, if the path names none."""
     level: int = LEVEL_MIN
-    """The level of the cluster from which on the operation exists. Below it, older nodes may have the data."""
+    """The first cluster version that has the operation. Below it, older nodes may have the data."""
     errors: tuple[int, ...] = ()
     """The statuses of refusals, besides those that every operation of its access or with a body may answer."""
 
@@ -164,13 +164,13 @@ class Operation:
 
     @property
     def has_database(self) -> bool:
-        """Whether it is about what is in a database."""
+        """Whether the operation uses the contents of a database."""
         return self.path.startswith(DATABASE + "/")
 
     @property
     def media(self) -> tuple[str, ...]:
-        """The possible media types of a successful answer. The first one is the default. None: there is no choice."""
-        media = next((answer.media for answer in self.responses if answer.schema is not None), ())
+        """The possible media types of a successful response. The first one is the default. None: there is no choice."""
+        media = next((response.media for response in self.responses if response.schema is not None), ())
         return () if ANY in media else media
 
 

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 NodeResponse: TypeAlias = "ClientResponse"
 
 ASK_TIMEOUT_S: Final = 15.0
-ANSWER_BYTES_MAX: Final = 4 << 20
+RESPONSE_BYTES_MAX: Final = 4 << 20
 CONNECTIONS_MAX: Final = 256
 CHUNK_BYTES: Final = 64 * 1024
 
@@ -156,14 +156,14 @@ def _reason(error: BaseException) -> str:
     return str(error) or type(error).__name__
 
 
-class NodeAnswer(NamedTuple):
+class JsonResponse(NamedTuple):
     status: int
     body: Any
-    """Decoded JSON; an empty object if the answer has no JSON."""
+    """Decoded JSON; an empty object if the response has no JSON."""
 
     @property
     def code(self) -> str:
-        """Return the code of a problem, or nothing."""
+        """The code of a problem. Empty: the body is not a problem."""
         return str(self.body.get("code", "")) if isinstance(self.body, dict) else ""
 
     @property
@@ -180,8 +180,8 @@ async def ask_node(
     *,
     secret: str = "",
     tls: ssl.SSLContext | None = None,
-) -> NodeAnswer:
-    """Return the answer of a node, whatever its status.
+) -> JsonResponse:
+    """Return the response of a node, whatever its status.
 
     `secret` is a token, if one is needed. `tls` has the CAs that are trusted. None: those of the system.
 
@@ -201,9 +201,9 @@ async def ask_node(
             text = bytearray()
             async for piece in read_body(response):
                 text += piece
-                if len(text) > ANSWER_BYTES_MAX:
-                    raise ValueError(f"the answer has more than {ANSWER_BYTES_MAX} bytes")
-            return NodeAnswer(response.status, orjson.loads(text) if text else {})
+                if len(text) > RESPONSE_BYTES_MAX:
+                    raise ValueError(f"the response has more than {RESPONSE_BYTES_MAX} bytes")
+            return JsonResponse(response.status, orjson.loads(text) if text else {})
     except TlsFailed as error:
         raise Unavailable(f"{url}: {error}") from error
     except (NotConnected, ConnectionLost, TimeoutError, ValueError) as error:

@@ -15,7 +15,7 @@ PARENTS_KEPT: Final = 1024
 
 
 class Resource:
-    """What stands behind one path template: its operations by method."""
+    """The routes of one path template, by method."""
 
     __slots__ = ("methods", "routes")
 
@@ -46,7 +46,7 @@ class _Node:
 class Router:
     def __init__(self, handlers: Sequence[tuple[Operation, Handler]]) -> None:
         self.methods = (*sorted({operation.method for operation, _ in handlers} | {"HEAD"}), "OPTIONS")
-        """Those that any resource has."""
+        """The methods of all resources together."""
         self._root = _Node()
         self._parents: dict[str, tuple[Resource, tuple[str, ...]]] = {}
         """Raw paths whose children are all of one resource, with the parameters in them: collections of documents."""
@@ -63,7 +63,7 @@ class Router:
 
         Raises:
             InvalidRequest: it does not decode.
-            NotFound: there is nothing under this path; an empty segment never is.
+            NotFound: no resource has this path. An empty segment matches no parameter.
         """
         parent, _, last = path.rpartition("/")
         known = self._parents.get(parent)
@@ -86,7 +86,7 @@ class Router:
                 parameters.append(segment)
                 node = node.parameter
             elif segment and node.file is not None and node.file.resource is not None:
-                # Its parent says nothing: the next file below it may have another one.
+                # The parent is not cached: a file's name has slashes, so its parent identifies no resource.
                 return node.file.resource, (*parameters, "/".join(segments[position:]))
             else:
                 raise NotFound("path", path)

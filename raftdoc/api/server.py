@@ -1,4 +1,4 @@
-"""The HTTP server: where connections come in, and how they end."""
+"""The HTTP server: it accepts connections, and drains them when the node stops."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from raftdoc.transport.pause_detector import STOOD_STILL, PauseDetector
 __all__ = ["HttpServer", "HttpSettings"]
 
 IDLE_CHECKS: Final = 5
-"""In how many steps a connection's idleness is counted."""
+"""The number of checks in a row after which an idle connection is closed."""
 
 
 class HttpServer:
@@ -91,12 +91,12 @@ class HttpServer:
 
     @property
     def sockets(self) -> tuple[socket.socket, ...]:
-        """Where the server listens; none before `start` and after `close`."""
+        """The listening sockets; empty before `start` and after `close`."""
         return self._listener.sockets
 
     @property
     def port(self) -> int:
-        """The port that the server listens on, also where it was asked for any."""
+        """The port that the server listens on, also if `start` got port 0."""
         return self._listener.port
 
     @property
@@ -107,7 +107,7 @@ class HttpServer:
         """Listen. Port 0 is any free one.
 
         Raises:
-            OSError: the address cannot be had.
+            OSError: the address is not available.
         """
         assert not self.sockets, "started twice"
         loop = asyncio.get_running_loop()
@@ -118,7 +118,7 @@ class HttpServer:
         self._close_idle(loop)
 
     async def drain(self, drain_s: float) -> None:
-        """Stop accepting, let what is under way be answered for up to drain_s, then end every connection."""
+        """Stop accepting, let in-flight requests finish for up to drain_s, then end every connection."""
         self.is_closing = True
         self._feeds.end()
         loop = asyncio.get_running_loop()

@@ -1,4 +1,4 @@
-"""The settings of the HTTP floor."""
+"""The settings of the HTTP server."""
 
 from __future__ import annotations
 
@@ -12,30 +12,30 @@ from raftdoc.statemachine.transactions.transaction_limits import LARGE
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HttpSettings:
     document_bytes_max: int = limits.DOCUMENT_BYTES_MAX
-    """Of a document, as sent and as stored."""
+    """The size limit of a document, as sent and as stored."""
     bulk_bytes_max: int = limits.BULK_BYTES_MAX
     bulk_documents_max: int = limits.BULK_DOCUMENTS_MAX
     atomic_bytes_max: int = limits.ATOMIC_BATCH_BYTES_MAX
     transaction_bytes_max: int = LARGE.command_bytes
     request_timeout_ms: int = limits.REQUEST_TIMEOUT_MS
-    """Of a request that names no Raftdoc-Timeout."""
+    """The timeout of a request without Raftdoc-Timeout."""
     connections_max: int = limits.HTTP_CONNECTIONS_MAX
     idle_s_max: float = limits.HTTP_IDLE_S_MAX
     """A connection without a request for this long is closed."""
     linger_s_max: float = limits.HTTP_LINGER_S_MAX
     idempotency_retention_ms: int = limits.IDEMPOTENCY_RETENTION_MS
     http_names: frozenset[str] = frozenset()
-    """By which clients may call a node, beside its addresses and `advertised_name`."""
+    """The host names by which clients may call a node, besides its addresses and `advertised_name`."""
     advertised_name: str = ""
     """The host of the URL that the node advertises."""
     advertised_prefix: str = ""
     """The path of that URL. A request may have it before its own path."""
     cors_origins: frozenset[str] = frozenset()
-    """Of the web pages that may use the node; `*`: of all."""
+    """The origins of the web pages that may use the node. `*`: all."""
     audit_file: Path | None = None
     audit: frozenset[str] = frozenset()
-    """Which of read and write of documents are in the audit."""
+    """Which accesses to documents are audited: `read`, `write`, or both."""
     backup_folder: Path | None = None
-    """In which scheduled backups may be written, beside object stores."""
+    """The folder in which scheduled backups may be written, besides object stores."""
     is_exposed: bool = False
-    """Others than this machine reach the node, and nothing but raftdoc itself keeps them out."""
+    """Whether other machines reach the node, and only raftdoc itself keeps them out."""

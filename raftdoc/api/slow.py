@@ -1,4 +1,4 @@
-"""What the slow log has of an HTTP call."""
+"""Writes slow HTTP requests to the slow log."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any, Final
 
 import orjson
 
-from raftdoc.api.in_flight import doing_of
+from raftdoc.api.in_flight import describe_call
 from raftdoc.api.operation import EVENTS, Body
 from raftdoc.api.protocol.exchange import Call
 from raftdoc.cluster.diagnostics.slow import QUERY_BYTES_MAX, SlowLog
@@ -15,19 +15,19 @@ QUERY: Final = ("filter", "sort", "projection", "limit", "skip", "pipeline", "hi
 """The members of a body, or of a query string, that say what is read."""
 
 EXPLAINING: Final = "explain_query"
-"""Somebody is looking already at why it is slow."""
+"""Not logged: its caller is already investigating a slow query."""
 
 
 def note_slow(log: SlowLog, call: Call, status: int, took_ns: int) -> None:
-    """Note a call that took long. A feed waits for changes, and takes as long as it is told to."""
+    """Note a call that took long. A feed waits for changes, so it is never slow."""
     route = call.route
-    if not route.place or EVENTS in route.media or route.id == EXPLAINING:
+    if not route.scope_length or EVENTS in route.media or route.id == EXPLAINING:
         return
-    log.note(doing_of(call), took_ns, status=status, request_id=call.request_id, query=_query_of(call))
+    log.note(describe_call(call), took_ns, status=status, request_id=call.request_id, query=_query_of(call))
 
 
 def _query_of(call: Call) -> dict[str, Any] | None:
-    """Return what a call asks for; None: it is no query, or too long to be kept."""
+    """Return what a call asks for; None: it is not a query, or is too long to keep."""
     if call.route.body in (Body.OBJECT, Body.READ):
         if len(call.body) > QUERY_BYTES_MAX:
             return None

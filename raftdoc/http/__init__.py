@@ -3,9 +3,10 @@
     requests    finds the requests in the bytes of a connection
     responses   finds the responses
     fields      the header of a message
-    bodies      where a body ends, and flow control while it arrives
+    bodies      the framing of a body, and flow control while it arrives
     codings     gzip and zstd
     urls        the URL of a node
 
-aiohttp's parser is the judge of this one in the tests.
+Where it is decided: whether a request is valid, in `requests`; where a body ends, in `fields` and `bodies`. The tests
+compare this parser with that of aiohttp.
 """

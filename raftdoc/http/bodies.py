@@ -1,4 +1,4 @@
-"""The body of an HTTP/1.1 message while it arrives: where it ends, and who waits for it. Source: RFC 9112, 6 and 7."""
+"""The body of an HTTP/1.1 message while it arrives: its framing and flow control. Source: RFC 9112, 6 and 7."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ class Flow(Protocol):
     """The connection that a body comes on."""
 
     def pause_reading(self) -> None:
-        """Let no more arrive for now: more is here than was taken."""
+        """Pause reading: the buffer is full."""
 
     def resume_reading(self) -> None: ...
 
     def create_future(self) -> Future[None]:
-        """Return what a reader waits for."""
+        """Return a future for a reader to wait on."""
 
 
 class Body:
-    """One side feeds it what arrives; the other takes what is there, or waits for it."""
+    """The buffer of one body. The connection feeds it, and a reader takes the bytes or waits for them."""
 
     __slots__ = ("_bytes_max", "_flow", "_is_full", "_pieces", "_size", "_waiter", "fault", "is_whole")
 
@@ -60,7 +60,7 @@ class Body:
         return not self._pieces and not self.is_whole and self.fault is None
 
     def take(self) -> bytes:
-        """Return what is here.
+        """Return the buffered bytes.
 
         Raises:
             Exception: the fault that ended the body early.
@@ -127,10 +127,10 @@ class Body:
 
 
 def _anew(fault: Exception) -> Exception:
-    """Return the same error once more.
+    """Return a copy of an error.
 
-    One that was raised has the frames that it went through, and these have the body. If the body had this error too,
-    only the collector would free them.
+    The traceback of a raised error refers to the body. If the body referred to that error too, only the garbage
+    collector would free them.
     """
     same = type(fault).__new__(type(fault), *fault.args)
     vars(same).update(vars(fault))
@@ -141,10 +141,10 @@ NO_BODY: Final = Body(None, 0, b"")
 
 
 class Framing(Protocol):
-    """Tells where a body ends in the bytes of its connection."""
+    """Finds where a body ends in the bytes of its connection."""
 
     def take(self, data: bytes, start: int, body: Body) -> int | None:
-        """Feed a body with what data has of it from start on; return where it ends, or None if it goes on.
+        """Feed a body with what data has of it from start on; return where it ends, or None if it continues.
 
         Raises:
             MalformedHttp: nothing that follows can be trusted.
@@ -179,13 +179,13 @@ class Endless:
 
 
 class Chunked:
-    """A body in chunks. What is said beside them, in extensions and trailers, is passed over."""
+    """A body in chunks. Extensions and trailers are ignored."""
 
     __slots__ = ("_is_in_trailers", "_left", "_line", "_must_end")
 
     def __init__(self) -> None:
         self._left = 0
-        """Of the chunk that arrives."""
+        """The bytes that the current chunk still lacks."""
         self._must_end = False
         """The chunk is here, and the end of its line is not."""
         self._is_in_trailers = False
@@ -223,7 +223,7 @@ class Chunked:
             raise _no_size(self._line)
 
     def _read_line(self, line: bytes) -> bool:
-        """Read what stands between chunks; return whether the body is over."""
+        """Read a line between chunks. Return whether the body has ended."""
         text = line[:-2]
         if not line.endswith(b"\r\n"):
             raise MalformedHttp("the lines between chunks must end in CRLF")
@@ -250,7 +250,7 @@ def _no_size(line: bytes) -> MalformedHttp:
 
 
 def framing_of(header: Header) -> Framing | None:
-    """Return what tells where the body of a message ends; None: its header does not say."""
+    """Return the framing of a message's body. None: its header does not say."""
     if header.codings:
         return Chunked()
     return None if header.length is None else Sized(header.length)

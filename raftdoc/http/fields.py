@@ -32,20 +32,20 @@ _LOWER: Final = {
     )
     for spelled in (name, name.lower())
 }  # fmt: skip
-"""What most names are: these need no look at their letters."""
+"""Common names, which need no validation."""
 
 
 class Header(NamedTuple):
     fields: Fields
-    """They are shared by all messages that repeat them: nobody changes them."""
+    """Do not change them: all messages with the same header share them."""
     repeated: frozenset[bytes]
     """Names of fields that were sent in several lines: their values are joined by commas, as those of a list."""
     length: int | None
-    """Of the body, in bytes; None: the fields do not say."""
+    """The length of the body in bytes. None: the fields do not say."""
     codings: tuple[bytes, ...]
-    """Of the transfer, in lower case; with any, the last one is `chunked`, and tells where the body ends."""
+    """The transfer codings, in lower case. If there are any, the last one is `chunked`."""
     options: frozenset[bytes]
-    """Of the connection, in lower case, such as `close`."""
+    """The connection options, in lower case, such as `close`."""
     byte_count: int
 
     @property

@@ -15,13 +15,13 @@ from raftdoc.http.fields import FIELDS_MAX, Header, read_header
 from raftdoc.limits import HTTP_HEADER_BYTES_MAX, HTTP_HEADER_KEPT_BYTES_MAX, HTTP_PATH_BYTES_MAX
 
 BODY_BYTES_WAITING_MAX: Final = 128 * 1024
-"""Of a body that nobody reads yet. After that, the connection is not read any more."""
+"""The most that is buffered of an unread body. Then the connection pauses reading."""
 
 METHODS: Final = {
     name.encode(): name
     for name in (
         "GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "CONNECT", "TRACE",
-        # Of other protocols over HTTP: they are answered with the methods that there are.
+        # Methods of other protocols over HTTP: they get a 405 with the supported methods.
         "ACL", "BIND", "CHECKOUT", "COPY", "LINK", "LOCK", "M-SEARCH", "MERGE", "MKACTIVITY", "MKCALENDAR", "MKCOL",
         "MOVE", "NOTIFY", "PROPFIND", "PROPPATCH", "PURGE", "QUERY", "REBIND", "REPORT", "SEARCH", "SOURCE",
         "SUBSCRIBE", "UNBIND", "UNLINK", "UNLOCK", "UNSUBSCRIBE",
@@ -43,12 +43,12 @@ class RequestHead(NamedTuple):
 
     method: str
     target: str
-    """As it was sent: of printable ASCII."""
+    """The target as it was sent, in printable ASCII."""
     version: str
-    """Of HTTP: "1.1", mostly."""
+    """The HTTP version, usually "1.1"."""
     header: Header
     is_last: bool
-    """The connection ends with the answer."""
+    """The connection ends with the response."""
 
 
 class RequestParser:
@@ -63,16 +63,16 @@ class RequestParser:
         """A request whose header has not ended."""
         self._begun_lines = 0
         self._body = NO_BODY
-        """Of the newest request."""
+        """The body of the newest request."""
         self._framing: Framing | None = None
-        """Of a body that is arriving."""
+        """The framing of a body that is arriving."""
         self._repeated = b""
         """A header, as it was sent, that the next request may repeat; and what it says."""
         self._header = read_header(b"")
         self._is_last = False
         """The newest request is the last one."""
         self.is_over = False
-        """There were bytes behind the last request, or bytes that are no request: they are dropped."""
+        """Bytes came after the last request, or were not a valid request: they are dropped."""
         self.fault: RaftdocError | None = None
         """What is wrong with them, if that is not the fault of a request that was returned."""
 
@@ -171,7 +171,7 @@ class RequestParser:
         return RequestHead(method, target, version, header, is_last)
 
     def _check_begun(self, checked: int) -> None:
-        """Refuse what can become no request, although its header has not ended.
+        """Refuse bytes that cannot become a valid request, although its header has not ended.
 
         `checked`: the lines that end before this position were checked already.
 
@@ -215,13 +215,13 @@ def _read_line(line: bytes) -> tuple[str, str, str]:
 
 
 def _is_last(method: str, version: str, header: Header) -> bool:
-    """Return whether a client wants no more answers on its connection, or wants to go on in another protocol."""
+    """Return whether a client wants no more answers on its connection, or wants to switch to another protocol."""
     options = header.options
     if method == "CONNECT" or b"close" in options:
         return True
     if b"upgrade" in options and header.fields.get(b"upgrade", b"").lower() == b"websocket":
         return True
-    # What is in between may not understand chunks of HTTP/1.0, and see another end of the request (RFC 9112, 6.1).
+    # A proxy may not understand chunks of HTTP/1.0, and see another end of the request (RFC 9112, 6.1).
     return version != "1.1" and (version != "1.0" or b"keep-alive" not in options or bool(header.codings))
 
 

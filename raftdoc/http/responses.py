@@ -1,4 +1,4 @@
-"""Reads the answers on an HTTP/1.1 connection: one for each request, one after the other. Source: RFC 9112."""
+"""Reads the responses on an HTTP/1.1 connection: one for each request, one after the other. Source: RFC 9112."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _END: Final = b"\r\n\r\n"
 
 
 class AnswerHead(NamedTuple):
-    """An answer without its body."""
+    """A response without its body."""
 
     status: int
     header: Header
@@ -27,7 +27,7 @@ class AnswerHead(NamedTuple):
 
 
 class AnswerParser:
-    """Its connection calls `expect` with each request, and feeds it what arrives.
+    """Parses responses. Its connection calls `expect` with each request, and feeds it what arrives.
 
     After an error, nothing that follows on the connection can be trusted.
     """
@@ -35,18 +35,18 @@ class AnswerParser:
     __slots__ = ("_begun", "_body", "_body_bytes_max", "_flow", "_framing", "_has_body", "_is_expected", "has_more")
 
     def __init__(self, flow: Flow, body_bytes_max: int) -> None:
-        """`body_bytes_max`: above that, no more is read until somebody takes it."""
+        """`body_bytes_max`: above that, no more is read until the reader takes it."""
         self._flow = flow
         self._body_bytes_max = body_bytes_max
         self._begun = bytearray()
-        """An answer whose header has not ended."""
+        """A response whose header has not ended."""
         self._is_expected = False
         self._has_body = True
         self._body = NO_BODY
         self._framing: Framing | None = None
-        """Of a body that is arriving."""
+        """The framing of a body that is arriving."""
         self.has_more = False
-        """There were bytes behind an answer: nobody had asked for them."""
+        """Unexpected bytes came after a response."""
 
     def expect(self, *, has_body: bool) -> None:
         """Wait for the next answer. `has_body` is False for one to HEAD."""
@@ -54,10 +54,10 @@ class AnswerParser:
         self._has_body = has_body
 
     def feed(self, data: bytes) -> tuple[AnswerHead, Body] | None:
-        """Return the answer whose header ends in data, and its body, which may still be arriving.
+        """Return the response whose header ends in data, and its body, which may still be arriving.
 
         Raises:
-            MalformedHttp, HeadersTooLarge: this is no answer.
+            MalformedHttp, HeadersTooLarge: the bytes are not a valid response.
         """
         if self._framing is not None:
             self._read_body(self._framing, data, 0)
@@ -88,7 +88,7 @@ class AnswerParser:
         return None
 
     def end(self) -> None:
-        """Take note that the connection has ended.
+        """Note that the connection has ended.
 
         Raises:
             MalformedHttp: a body is not complete.
@@ -100,7 +100,7 @@ class AnswerParser:
             raise MalformedHttp("it ended in the middle of its body")
 
     def _answer(self, status: int, is_old: bool, header: Header, data: bytes, start: int) -> tuple[AnswerHead, Body]:
-        """Return an answer whose body begins at a position."""
+        """Return a response whose body begins at a position."""
         self._is_expected = False
         is_last = b"close" in header.options or (is_old and b"keep-alive" not in header.options)
         if not self._has_body or status in WITHOUT_BODY or header.length == 0:

@@ -1,4 +1,4 @@
-"""The URL of a node. Settings, commands and the client all read it here, so none takes what another refuses."""
+"""The URL of a node. Settings, commands and the client all read it here, so they accept the same URLs."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ _FORM: Final = "http://host:port or https://host:port"
 
 class NodeUrl(NamedTuple):
     host: str
-    """In lower case, without brackets."""
+    """The host, in lower case and without brackets."""
     port: int
     is_tls: bool
     prefix: str
-    """Stands before the path of each request, such as `/db`; mostly empty."""
+    """Comes before the path of each request, such as `/db`; mostly empty."""
 
 
 def parse_url(url: object) -> NodeUrl:

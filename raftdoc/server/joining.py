@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
 from raftdoc.access.tokens import CLUSTER, Claims, sign
-from raftdoc.api.other_nodes import NodeAnswer, ask_node
+from raftdoc.api.other_nodes import JsonResponse, ask_node
 from raftdoc.errors import ChangePending, JoinRefused, NodeTooOld, NodeUnreachable, Unavailable
 from raftdoc.ids import NodeId, StoreId
 from raftdoc.levels import LEVEL_MAX, LEVEL_MIN
@@ -74,7 +74,7 @@ def _check_reachable(settings: Settings) -> None:
         )
 
 
-async def _ask(settings: Settings, store_id: StoreId, level: int, tls: ssl.SSLContext | None) -> NodeAnswer:
+async def _ask(settings: Settings, store_id: StoreId, level: int, tls: ssl.SSLContext | None) -> JsonResponse:
     body: dict[str, object] = {
         "id": settings.node,
         "store_id": store_id,

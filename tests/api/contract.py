@@ -36,7 +36,7 @@ class Contract:
         """By the identity of the schema, which is a part of the description."""
 
     def check(self, method: str, target: str, body: bytes | None, headers: dict[str, str], answer: Answer) -> None:
-        """Check an exchange: the answer always, the request where it was answered with success."""
+        """Check an exchange: the response always, the request where it was answered with success."""
         path, operation, values = self._operation(method, target)
         if operation is None:
             assert method == "OPTIONS" or answer.code in ("path_not_found", "method_not_allowed", "invalid_request"), (

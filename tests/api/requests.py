@@ -21,7 +21,7 @@ def put(body: bytes = b"{}", *, path: str = f"{DOCS}/1", fields: str = "") -> by
 
 async def until(condition: Callable[[], bool]) -> None:
     async with asyncio.timeout(TIMEOUT_S):
-        while not condition():  # noqa: ASYNC110  # what is waited for is not told by an event
+        while not condition():  # noqa: ASYNC110  # no event signals the condition
             await asyncio.sleep(0.001)
 
 

@@ -1,4 +1,4 @@
-"""Schedules of backups: what they may say, and what is told of them."""
+"""Schedules of backups: their settings and their status."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ async def test_a_changed_schedule_keeps_its_backups_as_long_as_before_unless_it_
     assert (await shop("PUT", BACKUP, {"to": STORE, "keep": "7d"})).json()["keep"] == "7d"
 
 
-async def test_a_schedule_spares_earlier_backups_until_keep_is_named_for_its_place(
+async def test_a_schedule_spares_earlier_backups_until_keep_is_named_for_its_destination(
     shop: Api, database: Observed
 ) -> None:
     async def spares(**wanted: str) -> bool:

@@ -10,7 +10,7 @@ import pytest
 
 from raftdoc.access.caller import Caller, Identity
 from raftdoc.access.rights import Rights
-from raftdoc.api.routes.batch import Answers
+from raftdoc.api.routes.batch import ResultLines
 from raftdoc.errors import NoLeader
 
 from .conftest import Api
@@ -27,7 +27,7 @@ async def send(api: Api, *lines: Any) -> Answer:
 
 
 def results(answer: Answer) -> list[dict[str, Any]]:
-    """Return the answers in the order of their requests."""
+    """Return the responses in the order of their requests."""
     assert answer.status == 200, answer
     return sorted((orjson.loads(line) for line in answer.body.splitlines()), key=lambda line: line["n"])
 
@@ -129,19 +129,19 @@ async def test_a_node_reads_only_a_few_documents_ahead_of_the_client(
 ) -> None:
     await shop("PUT", f"{ORDERS}/42", {"text": "x" * 10_000})
     database.is_slow = is_slow
-    get, take, held = database.get_document, Answers.take, [0]
+    get, take, held = database.get_document, ResultLines.take, [0]
 
     def counted_get(*arguments: Any) -> Any:
         held.append(held[-1] + 1)
         return get(*arguments)
 
-    def counted_take(answers: Answers) -> bytes:
-        piece = take(answers)
+    def counted_take(lines: ResultLines) -> bytes:
+        piece = take(lines)
         held.append(held[-1] - piece.count(b"\n"))
         return piece
 
     monkeypatch.setattr(database, "get_document", counted_get)
-    monkeypatch.setattr(Answers, "take", counted_take)
+    monkeypatch.setattr(ResultLines, "take", counted_take)
     lines = results(await send(shop, *[{"collection": "orders", "get": "42"}] * 600, put("43", {})))
     assert [(line["n"], line["status"]) for line in lines] == list(enumerate([200] * 600 + [201]))
     assert max(held) < 400
@@ -151,13 +151,13 @@ async def test_reads_that_have_waited_for_the_client_need_its_rights_again(
     shop: Api, database: Observed, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await shop("PUT", f"{ORDERS}/42", {"text": "x" * 60_000})
-    take = Answers.take
+    take = ResultLines.take
 
-    def take_and_revoke(answers: Answers) -> bytes:
+    def take_and_revoke(lines: ResultLines) -> bytes:
         bob = Caller(Identity("bob", "password"), Rights("bob", []), 0)
         monkeypatch.setattr(database.access, "renewed", lambda _: bob)
-        return take(answers)
+        return take(lines)
 
-    monkeypatch.setattr(Answers, "take", take_and_revoke)
+    monkeypatch.setattr(ResultLines, "take", take_and_revoke)
     first, *_, last = results(await send(shop, *[{"collection": "orders", "get": "42"}] * 30))
     assert (first["status"], last["status"]) == (200, 403)

@@ -166,7 +166,7 @@ async def test_a_name_may_have_letters_digits_and_three_signs(api: Api, name: st
     assert (await api("PUT", f"/v1/dbs/{name}/collections/{name}", {})).status == 201
 
 
-async def test_a_database_with_parts_shows_where_they_are(shop: Api, database: Observed) -> None:
+async def test_a_database_with_shards_shows_where_they_are(shop: Api, database: Observed) -> None:
     load = Load(90, applying=41_300, serving=200_000)
     parts = (ShardInfo(GroupId(2), (NODE,), NODE, 3, 90, load), ShardInfo(GroupId(3), (NODE,), None))
     database.edit("database_info", lambda _, info: info._replace(parts=parts))

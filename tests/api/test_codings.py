@@ -1,4 +1,4 @@
-"""Compressed answers and bodies: who gets which, what conditions make of them, and how much comes out."""
+"""Compressed responses and bodies: the choice of a coding, entity tags, and size limits."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def unpacked(answer: Answer) -> bytes:
         (", ,", None),
     ],
 )
-async def test_an_answer_has_the_best_coding_that_is_accepted(
+async def test_a_response_has_the_best_coding_that_is_accepted(
     shop: Api, wire: Wire, accepted: str, coding: str | None
 ) -> None:
     await shop("PUT", f"{DOCS}/1", {"text": TEXT})
@@ -108,10 +108,10 @@ async def test_the_tag_of_a_compressed_document_is_its_own_and_good_for_every_co
 @pytest.mark.parametrize(
     ("path", "accepted"), [(f"{DOCS}/1", ""), (f"{DOCS}/1", "zstd, gzip;q=0"), ("/ui/shell.js", "")]
 )
-async def test_no_cache_is_told_to_give_a_compressed_answer_to_who_takes_none(
+async def test_no_cache_is_told_to_give_a_compressed_answer_to_a_client_that_takes_none(
     shop: Api, wire: Wire, path: str, accepted: str
 ) -> None:
-    """It asks with the tags of all answers that it has, and gives the client the one that is named."""
+    """It asks with the tags of all responses that it has, and gives the client the one that is named."""
     await shop("PUT", f"{DOCS}/1", {"text": TEXT})
     plain = await wire.call("GET", path)
     tag = (await wire.call("GET", path, Accept_Encoding="gzip"))["ETag"]
@@ -130,7 +130,7 @@ async def test_documents_are_not_compressed_while_older_nodes_may_see_their_tags
     assert "Content-Encoding" in await wire.call("GET", DOCS, Accept_Encoding="gzip")
 
 
-async def test_an_older_node_gets_an_answer_that_it_can_hand_on(shop: Api, wire: Wire) -> None:
+async def test_an_older_node_gets_a_response_that_it_can_hand_on(shop: Api, wire: Wire) -> None:
     await shop("PUT", f"{DOCS}/1", {"text": TEXT})
     answer = await wire.call("GET", DOCS, Accept_Encoding="gzip", Raftdoc_Forwarded="n2")
     assert "Content-Encoding" not in answer

@@ -148,7 +148,7 @@ async def test_a_client_that_has_closed_its_direction_gets_the_whole_answer_of_a
     assert (before, [b'{"_id":"1"}' in answer for answer in answers]) == (b"", [True, True])
 
 
-async def test_a_change_of_the_cluster_goes_on_when_its_client_is_gone(
+async def test_a_change_of_the_cluster_continues_when_its_client_is_gone(
     wire: Wire, database: Observed, server: HttpServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     transfer = asyncio.get_running_loop().create_future()
@@ -294,7 +294,7 @@ async def test_one_connection_too_many_is_told_so(connect: Connect, server: Http
     await until(lambda: server.connection_count == 2)
 
 
-async def test_a_draining_server_answers_what_is_under_way_and_then_ends(
+async def test_a_draining_server_answers_what_is_in_flight_and_then_ends(
     shop: Api, connect: Connect, database: Observed, server: HttpServer
 ) -> None:
     database.gate = asyncio.Event()

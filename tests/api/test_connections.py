@@ -53,7 +53,7 @@ def has_tls(request: pytest.FixtureRequest) -> bool:
         b"PUT /v1/dbs/a HTTP/1.1\r\nHost: t\r\nTransfer-Encoding: chunked, gzip\r\n\r\n",
     ],
 )
-async def test_what_is_no_http_is_a_problem_and_the_end_of_the_connection(
+async def test_what_is_not_http_is_a_problem_and_the_end_of_the_connection(
     wire: Wire, connect: Connect, bad: bytes
 ) -> None:
     await wire.send(bad)
@@ -136,7 +136,7 @@ async def test_a_chunked_body_is_a_body(shop: Api, wire: Wire) -> None:
     assert (await shop("GET", f"{DOCS}/1")).json() == {"_id": "1", "n": 1}
 
 
-async def test_a_chunk_that_is_none_fails_its_request(shop: Api, wire: Wire) -> None:
+async def test_a_chunk_that_is_not_valid_fails_its_request(shop: Api, wire: Wire) -> None:
     await wire.send(f"PUT {DOCS}/1 {HOST}{JSON}Transfer-Encoding: chunked\r\n\r\n".encode())
     await wire.send(b'3\r\n{"n\r\nzz\r\n')
     answer = await wire.answer()
@@ -151,7 +151,7 @@ async def test_a_declared_body_over_the_limit_is_refused_before_it_is_sent(shop:
 
 
 @pytest.mark.parametrize(("path", "limit"), [(f"{DOCS}/1", LIMIT), ("/v1/dbs/new", OPTIONS_BYTES_MAX)])
-async def test_a_chunked_body_over_the_limit_is_413_and_the_answer_arrives(
+async def test_a_chunked_body_over_the_limit_is_413_and_the_response_arrives(
     shop: Api, wire: Wire, path: str, limit: int
 ) -> None:
     await wire.send(f"PUT {path} {HOST}{JSON}Transfer-Encoding: chunked\r\n\r\n".encode())
@@ -236,7 +236,7 @@ async def test_lines_of_a_list_are_bounded_together(wire: Wire) -> None:
 
 
 @pytest.mark.parametrize("tail", ["x", "; charset", ";;", " x", '; charset="utf-8'])
-async def test_a_long_content_type_that_is_none_is_refused(shop: Api, tail: str) -> None:
+async def test_a_long_content_type_that_is_not_valid_is_refused(shop: Api, tail: str) -> None:
     answer = await shop("PUT", f"{DOCS}/1", b"{}", Content_Type="a" + " " * 8000 + tail)
     assert (answer.status, answer.code) == (415, "unsupported_media_type")
 
@@ -335,7 +335,7 @@ async def test_a_client_that_does_not_read_is_not_served_ahead(shop: Api, connec
 # Descriptors --------------------------------------------------------------------------------------
 
 
-async def test_a_client_gets_none_of_the_last_descriptors_and_the_others_go_on(wire: Wire, connect: Connect) -> None:
+async def test_a_client_gets_none_of_the_last_descriptors_and_the_others_continue(wire: Wire, connect: Connect) -> None:
     assert (await wire.call("GET", "/livez")).status == 200
     with few_descriptors_left():
         # With TLS the connection already ends in the handshake.

@@ -1,4 +1,4 @@
-"""Levels of consistency, deadlines and tokens: what a request asks for and what an answer says."""
+"""Levels of consistency, deadlines and tokens: what a request asks for and what a response says."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def answer_from_groups(database: Observed, indexes: Any, oldest: Any = ()) -> No
     database.edit("get_document", report)
 
 
-async def test_every_answer_of_a_group_says_which_state_it_includes(shop: Api, world: World) -> None:
+async def test_every_response_of_a_group_says_which_state_it_includes(shop: Api, world: World) -> None:
     put = await shop("PUT", f"{DOCS}/1", {})
     assert put["Raftdoc-Index"] == f"1:{applied_index(world, 1)}"
     for target in READS:
@@ -86,7 +86,7 @@ async def test_reads_are_linearizable_unless_they_say_otherwise(shop: Api, datab
     assert answer["Raftdoc-Staleness"] == f"{database.requests[-1].staleness_ms}ms"
 
 
-async def test_a_read_can_ask_for_one_moment_and_a_write_cannot(shop: Api, database: Observed) -> None:
+async def test_a_read_can_ask_for_a_snapshot_and_a_write_cannot(shop: Api, database: Observed) -> None:
     await shop("PUT", f"{DOCS}/1", {})
     for target in READS:
         assert (await shop("GET", target, Raftdoc_Consistency="snapshot")).status == 200
@@ -106,7 +106,7 @@ async def test_staleness_has_a_bound(shop: Api, database: Observed) -> None:
     assert old["Retry-After"] == "1"
 
 
-async def test_a_bound_without_stale_and_a_level_that_is_none_are_400(shop: Api) -> None:
+async def test_a_bound_without_stale_and_a_level_that_is_not_valid_are_400(shop: Api) -> None:
     assert (await shop("GET", DOCS, Raftdoc_Max_Staleness="1s")).code == "invalid_request"
     for level in ("eventual", "", "Stale"):
         assert (await shop("GET", DOCS, Raftdoc_Consistency=level)).code == "invalid_request"
@@ -153,7 +153,7 @@ async def test_what_is_no_timeout_is_400(shop: Api, timeout: str) -> None:
     assert (await shop("GET", "/livez", Raftdoc_Timeout=timeout)).code == "invalid_request"
 
 
-async def test_a_passed_deadline_is_504_with_what_became_of_the_write(shop: Api, database: Observed) -> None:
+async def test_a_passed_deadline_is_504_with_the_outcome_of_the_write(shop: Api, database: Observed) -> None:
     database.failures = [DeadlineExceeded("no answer in time", outcome="unknown")]
     answer = await shop("PUT", f"{DOCS}/1", {})
     assert (answer.status, answer.code, answer.json()["outcome"]) == (504, "deadline_exceeded", "unknown")

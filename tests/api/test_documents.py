@@ -208,7 +208,7 @@ async def test_a_tag_that_no_document_has_never_matches_a_write(shop: Api, tag: 
     assert (await shop("GET", f"{DOCS}/1", If_Match=tag.format(known))).status == 412
 
 
-async def test_who_sends_a_weak_tag_learns_which_one_is_meant(shop: Api) -> None:
+async def test_a_client_that_sends_a_weak_tag_learns_which_one_is_meant(shop: Api) -> None:
     """nginx makes weak tags where it compresses: such a client would be refused for ever."""
     etag = (await shop("PUT", f"{DOCS}/1", {}))["ETag"]
     answer = await shop("PUT", f"{DOCS}/1", {}, If_Match=f"W/{etag}")
@@ -273,7 +273,7 @@ async def test_conditions_by_date_guard_no_write(shop: Api) -> None:
         b'{"a":"\\ud800"}',
     ],
 )
-async def test_what_is_no_json_is_400_with_its_place(shop: Api, body: bytes) -> None:
+async def test_what_is_not_json_is_400_with_its_pointer(shop: Api, body: bytes) -> None:
     answer = await shop("PUT", f"{DOCS}/1", body, Content_Type=JSON)
     assert (answer.status, answer.code) == (400, "malformed_json")
     assert answer.json()["outcome"] == "not_applied"
@@ -301,7 +301,7 @@ async def test_a_body_of_another_type_is_415(shop: Api, kind: str) -> None:
     assert (answer.status, answer.code) == (415, "unsupported_media_type")
 
 
-async def test_who_forgets_the_type_with_curl_is_told_where_it_comes_from(shop: Api) -> None:
+async def test_a_client_that_forgets_the_type_with_curl_is_told_where_it_comes_from(shop: Api) -> None:
     answer = await shop("PUT", f"{DOCS}/1", b"{}", Content_Type="application/x-www-form-urlencoded")
     assert answer.json()["detail"].endswith("which curl sends unless another one is given with -H")
 

@@ -26,7 +26,7 @@ async def test_an_unexpected_error_is_500_and_logged_under_its_request_id(
     outcome: str,
     error: Exception,
 ) -> None:
-    """And the node goes on: the client sends its request to the next one, which would stop as well."""
+    """And the node continues: the client sends its request to the next one, which would stop as well."""
     database.failures = [error]
     with caplog.at_level(logging.ERROR, "raftdoc.api"):
         answer = await shop(method, f"{DOCS}/1", {} if method == "PUT" else None)

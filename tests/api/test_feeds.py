@@ -50,7 +50,7 @@ class Stream:
         return self
 
     async def piece(self) -> bytes:
-        """Return the next piece; empty: the answer is over."""
+        """Return the next piece; empty: the response is over."""
         size = int(await self._wire.until(b"\r\n"), 16)
         return (await self._wire.exactly(size + 2))[:-2]
 
@@ -108,7 +108,7 @@ async def test_curl_sees_events_at_once_and_each_with_its_token(stream: Any, dat
     }
 
 
-async def test_a_browser_that_comes_back_goes_on_where_it_was(stream: Any, database: Observed) -> None:
+async def test_a_browser_that_comes_back_continues_where_it_was(stream: Any, database: Observed) -> None:
     await insert(database, "a")
     await insert(database, "b")
     feed = await stream(CHANGES + "?since=start", Accept=NDJSON)
@@ -133,7 +133,7 @@ async def test_a_feed_that_comes_back_is_not_taken_back_to_where_others_were(str
     assert position(before) < position(told) <= position(after)
 
 
-async def test_a_poll_answers_with_one_batch_and_goes_on_behind_it(shop: Api, database: Observed) -> None:
+async def test_a_poll_answers_with_one_batch_and_continues_behind_it(shop: Api, database: Observed) -> None:
     await insert(database, "a")
     batch = (await shop("GET", CHANGES + "?since=start", Accept=JSON)).json()
     assert [change["_id"] for change in batch["changes"]] == ["a"]
@@ -230,7 +230,7 @@ async def test_a_feed_sends_what_the_request_asks_for(stream: Any, shop: Api, da
 
 
 async def test_tokens_within_a_snapshot_are_those_of_the_feed_that_is_told(shop: Api, database: Observed) -> None:
-    """Though another feed was told the same."""
+    """Even if another feed has sent the same events."""
     await insert(database, "a")
     for target in (CHANGES, "/v1/dbs/shop/changes"):
         batch = (await shop("GET", target + "?snapshot=true", Accept=JSON)).json()
@@ -244,7 +244,7 @@ async def replace_shop(shop: Api) -> None:
         assert (await shop("PUT", path, {})).status == 201
 
 
-async def test_a_token_is_of_the_life_that_is_told_though_an_earlier_one_told_the_same(shop: Api) -> None:
+async def test_a_token_is_of_the_current_epoch_though_an_earlier_one_sent_the_same_event(shop: Api) -> None:
     """Of an empty database, `ready` is all there is, and it stands where it stood before."""
     for _ in range(2):
         await replace_shop(shop)
@@ -254,7 +254,7 @@ async def test_a_token_is_of_the_life_that_is_told_though_an_earlier_one_told_th
 
 
 @pytest.mark.parametrize("accept", [EVENTS, NDJSON])
-async def test_a_feed_that_cannot_go_on_says_why_and_ends(stream: Any, database: Observed, accept: str) -> None:
+async def test_a_feed_that_cannot_continue_says_why_and_ends(stream: Any, database: Observed, accept: str) -> None:
     database.failures = [None, Compacted(3, 9, "no longer kept")]
     feed = await stream(Accept=accept)
     await feed.piece()
@@ -340,7 +340,7 @@ async def test_a_server_that_stops_ends_feeds_whole(stream: Any, server: HttpSer
     await stopping
 
 
-async def test_who_goes_away_leaves_nothing_behind(connect: Connect, server: HttpServer) -> None:
+async def test_a_client_that_goes_away_leaves_nothing_behind(connect: Connect, server: HttpServer) -> None:
     wire = await connect()
     await (await Stream(wire).begin()).piece()
     gone = asyncio.Event()
@@ -379,7 +379,7 @@ async def test_what_a_feed_cannot_do_is_refused(
         assert answer.json().get("errors", [{}])[0].get("pointer") == pointer
 
 
-async def test_tokens_of_other_databases_and_lives_and_changed_ones_are_refused(shop: Api) -> None:
+async def test_tokens_of_other_databases_and_epochs_and_changed_ones_are_refused(shop: Api) -> None:
     token = (await shop("GET", CHANGES, Accept=JSON, Raftdoc_Timeout="20ms")).json()["token"]
     for target in (f"/v1/dbs/other/changes?since={token}", f"{CHANGES}?since={token[:-4]}AAAA"):
         answer = await shop("GET", target, Accept=JSON)

@@ -164,7 +164,7 @@ async def test_a_date_does_not_prove_that_a_part_is_of_this_version(shop: Api) -
     assert (await shop("GET", f"{PATH}/film", Range="bytes=0-5", If_Range=modified)).status == 200
 
 
-async def test_a_tag_decides_alone_whether_a_download_goes_on(shop: Api) -> None:
+async def test_a_tag_decides_alone_whether_a_download_continues(shop: Api) -> None:
     """Firefox sends both the tag and the date when it resumes."""
     await shop("PUT", f"{PATH}/film", PICTURE)
     first = await shop("GET", f"{PATH}/film")
@@ -176,7 +176,7 @@ async def test_a_tag_decides_alone_whether_a_download_goes_on(shop: Api) -> None
     assert (await shop("PUT", f"{PATH}/film", b"", If_Match="*", If_Unmodified_Since=date)).code == "unknown_option"
 
 
-async def test_who_has_a_part_of_a_longer_earlier_version_gets_the_whole(shop: Api) -> None:
+async def test_a_client_that_has_a_part_of_a_longer_earlier_version_gets_the_whole(shop: Api) -> None:
     tag = (await shop("PUT", f"{PATH}/film", LARGE))["ETag"]
     await shop("PUT", f"{PATH}/film", PICTURE)
     newer = await shop("GET", f"{PATH}/film", Range=f"bytes={len(PICTURE)}-", If_Range=tag)
@@ -229,7 +229,7 @@ async def test_a_checksum_that_a_client_sends_is_checked(shop: Api) -> None:
 
 
 async def test_a_part_of_a_file_does_not_take_the_place_of_the_whole(shop: Api) -> None:
-    """As `curl -C 4 -T` sends it, which goes on with an upload. Source: RFC 9110, 14.5."""
+    """As `curl -C 4 -T` sends it, which continues with an upload. Source: RFC 9110, 14.5."""
     await shop("PUT", f"{PATH}/a", PICTURE)
     refused = await shop("PUT", f"{PATH}/a", PICTURE[4:], Content_Range=f"bytes 4-{len(PICTURE) - 1}/{len(PICTURE)}")
     assert (refused.status, refused.code) == (400, "unknown_option")
@@ -317,7 +317,7 @@ async def test_a_put_without_a_body_does_not_empty_a_file(shop: Api, wire: Wire)
     assert (await shop("PUT", f"{PATH}/a", b"")).json()["bytes"] == 0
 
 
-async def test_an_answer_ends_early_rather_than_with_other_bytes(shop: Api, wire: Wire) -> None:
+async def test_a_response_ends_early_rather_than_with_other_bytes(shop: Api, wire: Wire) -> None:
     await shop("PUT", f"{PATH}/a", LARGE)
     deleted = await shop("POST", f"/v1/dbs/shop/collections/{CHUNKS}/delete", {"filter": {"n": 4}})
     assert deleted.json() == {"deleted": 1}
@@ -327,7 +327,7 @@ async def test_an_answer_ends_early_rather_than_with_other_bytes(shop: Api, wire
     assert len(received.partition(b"\r\n\r\n")[2]) < len(LARGE)
 
 
-async def test_below_level_2_there_are_no_files(shop: Api, database: Observed) -> None:
+async def test_below_cluster_version_2_there_are_no_files(shop: Api, database: Observed) -> None:
     database.level = 1
     assert (await shop("PUT", f"{PATH}/a", b"x")).code == "upgrade_unfinished"
 
@@ -360,7 +360,7 @@ async def test_a_file_is_sent_without_a_date_that_no_header_can_have(shop: Api, 
     assert (await shop("GET", f"{PATH}/logo")).status == 200
 
 
-async def test_a_list_goes_on_behind_an_empty_name(shop: Api) -> None:
+async def test_a_list_continues_behind_an_empty_name(shop: Api) -> None:
     for name in ("", "logo"):
         await store_as_driver(shop, name, 0)
     cursor = (await shop("GET", f"{PATH}?limit=1")).json()["cursor"]

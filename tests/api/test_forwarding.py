@@ -1,4 +1,4 @@
-"""A node without a replica of a database sends requests about it on, one hop, and hands the answer back."""
+"""A node without a replica of a database sends requests about it on, one hop, and hands the response back."""
 
 from __future__ import annotations
 
@@ -124,13 +124,13 @@ async def test_an_idempotency_key_is_the_same_there(filled: Api) -> None:
 
 
 @pytest.mark.parametrize("query", ["?", "?id_type=json"])
-async def test_a_target_is_sent_on_as_it_came(dying: Dying, wire: Wire, query: str) -> None:
+async def test_a_target_is_forwarded_as_it_came(dying: Dying, wire: Wire, query: str) -> None:
     """It is part of what an idempotency key stands for, and a retry may go to the other node directly."""
     await wire.call("DELETE", f"{DOCS}/1{query}")
     assert dying.last_head.split()[1].decode() == f"{DOCS}/1{query}"
 
 
-async def test_a_header_in_utf_8_is_sent_on_as_it_came(dying: Dying, wire: Wire) -> None:
+async def test_a_header_in_utf_8_is_forwarded_as_it_came(dying: Dying, wire: Wire) -> None:
     await wire.call("DELETE", f"{DOCS}/1", Cookie="name=Zoë")
     assert "name=Zoë\r\n".encode() in dying.last_head
 
@@ -141,7 +141,7 @@ async def test_a_tag_does_not_match_by_losing_a_byte_on_the_way(filled: Api, wir
     assert (await wire.answer()).status == 412
 
 
-async def test_a_node_that_is_gone_is_passed_over(filled: Api) -> None:
+async def test_a_node_that_is_gone_is_skipped(filled: Api) -> None:
     assert (await filled("PUT", "/v1/dbs/second/collections/c/docs/1", {})).status == 201
 
 
@@ -275,7 +275,7 @@ Listing = asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]]
 
 @pytest_asyncio.fixture
 async def listing(urls: Urls) -> AsyncIterator[Listing]:
-    """Return the connections of a node that has `shop`, and that sends only the first line of each answer."""
+    """Return the connections of a node that has `shop`, and that sends only the first line of each response."""
     connections = Listing()
 
     async def begin(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

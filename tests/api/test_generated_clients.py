@@ -48,7 +48,7 @@ def test_the_client_of_openapi_python_client_does_the_tour(raftdoc_cluster: Loca
 )
 def test_the_client_of_openapi_generator_does_the_tour(raftdoc_cluster: LocalCluster, folder: Path) -> None:
     options = ["-i", "openapi.json", "-g", "python", "--additional-properties=generateSourceCodeOnly=true"]
-    # It goes on after an error, and leaves out what it has not understood.
+    # It continues after an error, and leaves out what it has not understood.
     assert " ERROR " not in run(folder, "openapi-generator-cli", "generate", *options)
     run(folder, sys.executable, "openapi_generator_tour.py", "tour_generator", *raftdoc_cluster.urls)
 

@@ -1,4 +1,4 @@
-"""Whatever arrives, the server answers with a client's error or ends the connection, and goes on serving."""
+"""Whatever arrives, the server answers with a client's error or ends the connection, and continues serving."""
 
 from __future__ import annotations
 
@@ -117,7 +117,7 @@ def nested(depth: int) -> dict[str, Any]:
         ("update", {"filter": {}, "update": {"$set": {"a": 1}, "$inc": {"a": 1}}}, "/update/$inc/a"),
     ],
 )
-async def test_hostile_query_is_refused_at_its_place_and_the_server_goes_on(
+async def test_hostile_query_is_refused_with_its_pointer_and_the_server_continues(
     shop: Api, target: str, body: Any, pointer: str
 ) -> None:
     answer = await shop("POST", f"/v1/dbs/shop/collections/orders/{target}", body)

@@ -157,7 +157,7 @@ async def test_no_cache_may_answer_without_asking(shop: Api, wire: Wire) -> None
 # Who comes without knowing -----------------------------------------------------------------------
 
 
-async def test_the_root_tells_where_to_go_on(shop: Api) -> None:
+async def test_the_root_tells_where_to_continue(shop: Api) -> None:
     answer = await shop("GET", "/")
     assert (answer.status, answer.json()["name"]) == (200, "raftdoc")
     for path in answer.json()["links"].values():

@@ -1,4 +1,4 @@
-"""The same key: the same answer, once executed."""
+"""The same key: the same response, once executed."""
 
 from __future__ import annotations
 
@@ -159,10 +159,10 @@ async def test_a_key_has_no_meaning_for_a_read(shop: Api) -> None:
     assert (answer.status, answer.code) == (400, "unknown_option")
 
 
-# What became of it --------------------------------------------------------------------------------
+# The outcome of it --------------------------------------------------------------------------------
 
 
-async def test_what_became_of_a_write_can_be_asked(shop: Api) -> None:
+async def test_the_outcome_of_a_write_can_be_asked(shop: Api) -> None:
     put = await shop("PUT", f"{DOCS}/1", {}, Idempotency_Key="a/b c")
     record = (await shop("GET", "/v1/dbs/shop/requests/a%2Fb%20c")).json()
     assert (record["key"], record["outcome"], record["code"], record["status"]) == ("a/b c", "applied", "ok", 201)
@@ -170,7 +170,7 @@ async def test_what_became_of_a_write_can_be_asked(shop: Api) -> None:
     assert record["expires_ms"] == record["time_ms"] + 24 * 3600 * 1000
 
 
-async def test_what_became_of_a_refused_write_can_be_asked(shop: Api) -> None:
+async def test_the_outcome_of_a_refused_write_can_be_asked(shop: Api) -> None:
     await shop("DELETE", f"{DOCS}/none", Idempotency_Key="k1")
     record = (await shop("GET", "/v1/dbs/shop/requests/k1")).json()
     assert (record["outcome"], record["code"], record["status"]) == ("not_applied", "document_not_found", 404)
@@ -190,7 +190,7 @@ async def test_what_became_of_a_refused_write_can_be_asked(shop: Api) -> None:
         (Outcome("ok"), 204),
     ],
 )
-async def test_what_became_of_a_write_has_the_status_that_it_was_answered_with(
+async def test_the_outcome_of_a_write_has_the_status_that_it_was_answered_with(
     shop: Api, database: Observed, outcome: Outcome, status: int
 ) -> None:
     remember(database, outcome)
@@ -198,7 +198,7 @@ async def test_what_became_of_a_write_has_the_status_that_it_was_answered_with(
     assert (record["outcome"], record["code"], record["status"]) == ("applied", "ok", status)
 
 
-async def test_what_became_of_a_bulk_is_told_of_the_whole(shop: Api, database: Observed) -> None:
+async def test_the_outcome_of_a_bulk_is_told_of_the_whole(shop: Api, database: Observed) -> None:
     async def told() -> list[object]:
         record = (await shop("GET", "/v1/dbs/shop/requests/k")).json()
         return [record[name] for name in ("outcome", "code", "status", "state", "done", "total")]
@@ -224,7 +224,7 @@ async def test_lines_without_ids_are_listed_in_their_order(shop: Api, path: str)
     assert [document["n"] for document in listed] == list(range(50))
 
 
-async def test_what_became_of_a_catalog_write_can_be_asked(api: Api) -> None:
+async def test_the_outcome_of_a_catalog_write_can_be_asked(api: Api) -> None:
     await api("PUT", "/v1/dbs/shop", {}, Idempotency_Key="k1")
     assert (await api("GET", "/v1/requests/k1")).json()["status"] == 201
     again = await api("PUT", "/v1/dbs/shop", {}, Idempotency_Key="k1")
@@ -242,7 +242,7 @@ async def test_an_unknown_key_is_404(shop: Api) -> None:
 
 @pytest.mark.parametrize("levels", [(1, 2), (2, 1)], ids=["after the upgrade", "on a node that is behind"])
 @pytest.mark.parametrize(("resource", "line"), [("docs", b"%b"), ("bulk", b'{"insert":%b}')], ids=["docs", "bulk"])
-async def test_a_retry_at_another_level_names_the_ids_of_the_first_attempt(
+async def test_a_retry_at_another_cluster_version_names_the_ids_of_the_first_attempt(
     api: Api, database: Observed, levels: tuple[int, int], resource: str, line: bytes
 ) -> None:
     await api("PUT", "/v1/dbs/shop", {})

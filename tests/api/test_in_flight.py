@@ -20,13 +20,13 @@ ORDERS = "/v1/dbs/shop/collections/orders"
 
 async def held(server: HttpServer, database: Observed) -> tuple[InFlightRequest, bool]:
     """Return the request that the database works on, and whether it can be cancelled."""
-    while not database.waiting_count:  # noqa: ASYNC110  # what is waited for is not told by an event
+    while not database.waiting_count:  # noqa: ASYNC110  # no event signals the condition
         await asyncio.sleep(0)
     (each,) = server.dispatcher.in_flight.doing()
     return each
 
 
-async def test_a_write_that_is_done_as_a_whole_goes_on(shop: Api, database: Observed, server: HttpServer) -> None:
+async def test_a_write_that_is_done_as_a_whole_continues(shop: Api, database: Observed, server: HttpServer) -> None:
     database.gate = asyncio.Event()
     writing = asyncio.ensure_future(shop("PUT", f"{ORDERS}/docs/1", {}))
     doing, can_cancel = await held(server, database)

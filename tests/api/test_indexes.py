@@ -47,7 +47,7 @@ async def test_other_index_of_the_same_name_is_a_conflict(shop: Api) -> None:
         ({"fields": {"a": 1}, "name": "a/b"}, "invalid_query", "/name"),
     ],
 )
-async def test_definition_that_cannot_be_is_refused_with_its_place(shop: Api, body, code, pointer) -> None:
+async def test_definition_that_cannot_be_is_refused_with_its_pointer(shop: Api, body, code, pointer) -> None:
     answer = await shop("POST", INDEXES, body)
     assert (answer.status, answer.code, answer.json()["errors"][0]["pointer"]) == (400, code, pointer)
     if code == "invalid_query":

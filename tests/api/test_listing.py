@@ -69,7 +69,7 @@ async def test_a_cursor_sees_later_writes(shop: Api) -> None:
 
 
 @pytest.mark.parametrize("limit", ["0", "-1", "1.5", "10001", "ten", "", "%31x", "1e2", "+1", "²"])
-async def test_a_limit_that_is_none_is_400(shop: Api, limit: str) -> None:
+async def test_a_limit_that_is_not_valid_is_400(shop: Api, limit: str) -> None:
     from urllib.parse import quote
 
     assert (await shop("GET", f"{DOCS}?limit={quote(limit, safe='%+')}")).code == "invalid_request"
@@ -106,7 +106,7 @@ async def test_ndjson_is_one_document_a_line_and_a_trailer(shop: Api) -> None:
     assert (end["$end"]["count"], end["$end"]["cursor"]) == (2, None)
 
 
-async def test_ndjson_goes_on_over_pages_up_to_the_limit(shop: Api, database: Observed) -> None:
+async def test_ndjson_continues_over_pages_up_to_the_limit(shop: Api, database: Observed) -> None:
     await fill(shop)
     database.page_bytes_max = 50
     answer = await shop("GET", f"{DOCS}?limit=20", Accept=NDJSON)

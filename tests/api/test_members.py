@@ -102,7 +102,7 @@ async def test_an_idempotency_key_means_nothing_here(api: Api) -> None:
     assert (await api("DELETE", f"{MEMBERS}/n1", Idempotency_Key="k")).code == "unknown_option"
 
 
-async def test_a_rebalancing_pass_says_its_steps_and_who_tells_how_far_it_is(api: Api, database: Observed) -> None:
+async def test_a_rebalancing_pass_says_its_steps_and_names_its_operation(api: Api, database: Observed) -> None:
     plan(database, RebalancingStep(GroupId(1), "shop", "replica", NODE, NodeId("n2"), "node n1 is draining"))
     steps = [
         {"group": 1, "database": "shop", "kind": "replica", "from": "n1", "to": "n2", "why": "node n1 is draining"}

@@ -55,7 +55,7 @@ def test_every_schema_and_parameter_is_used_and_every_reference_leads_somewhere(
     assert headers == set(description["components"]["headers"])
 
 
-def test_every_answer_names_its_node_and_its_request() -> None:
+def test_every_response_names_its_node_and_its_request() -> None:
     description = describe_api()
     responses: list[dict[str, Any]] = list(description["components"]["responses"].values())
     for path in description["paths"].values():

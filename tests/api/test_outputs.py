@@ -76,7 +76,7 @@ async def test_a_retry_does_nothing_twice(sales: Api, stage: dict[str, Any]) -> 
         ({"$merge": {"into": "report", "whenNotMatched": "fail"}}, "update_refused", "/pipeline/0/$merge"),
     ],
 )
-async def test_what_cannot_be_written_is_refused_by_its_place(
+async def test_what_cannot_be_written_is_refused_with_its_pointer(
     sales: Api, stage: dict[str, Any], code: str, pointer: str
 ) -> None:
     answer = await run(sales, stage)
@@ -107,7 +107,7 @@ async def test_a_pipeline_that_only_reads_takes_no_key(sales: Api) -> None:
     assert (await run(sales, *TOTALS, Idempotency_Key="k")).status == 400
 
 
-async def test_retry_of_an_out_in_several_steps_doubles_no_document_while_the_first_attempt_goes_on(
+async def test_retry_of_an_out_in_several_steps_doubles_no_document_while_the_first_attempt_continues(
     sales: Api, wire: Wire, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Both attempts have seen the old documents before one of them writes, and the new ones have no ids."""

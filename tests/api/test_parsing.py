@@ -150,7 +150,7 @@ async def test_every_operation_that_reads_something_large_does_so_in_the_thread(
 
 
 @pytest.mark.parametrize("name", LARGE)
-async def test_something_large_that_is_no_json_is_refused_as_something_small_is(shop: Api, name: str) -> None:
+async def test_something_large_that_is_not_json_is_refused_as_something_small_is(shop: Api, name: str) -> None:
     method, path, media, value, _ = LARGE[name]
     body = orjson.dumps(value)[:-1]
     answer = await shop(method, path, body, Content_Type=media)

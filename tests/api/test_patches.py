@@ -53,7 +53,7 @@ async def test_other_media_types_are_refused_with_those_there_are(shop: Api) -> 
         (UPDATE, {"$set": {"_id": 1}}, 422, "update_refused", ""),
     ],
 )
-async def test_refusals_name_their_place_in_the_body(
+async def test_refusals_name_their_pointer_in_the_body(
     shop: Api, media: str, body: Any, status: int, code: str, pointer: str
 ) -> None:
     await shop("PUT", DOC, {"qty": 3})

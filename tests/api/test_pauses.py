@@ -1,4 +1,4 @@
-"""A node that has stood still begins no request that has waited for it: its retry may be done and forgotten."""
+"""A node that has been paused begins no request that has waited for it: its retry may be done and forgotten."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ async def test_a_write_on_a_kept_connection_is_not_done(database: Observed, wire
 
 
 @pytest.mark.parametrize("has_tls", [False, True])
-async def test_a_write_behind_a_request_under_way_is_not_done(
+async def test_a_write_behind_a_request_in_flight_is_not_done(
     database: Observed, server: HttpServer, wire: Wire, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     written, of = len(database.requests), server.heads.of
@@ -94,7 +94,7 @@ async def test_a_write_behind_a_request_under_way_is_not_done(
     assert len(database.requests) == written
 
 
-async def test_a_node_without_requests_has_not_stood_still(server: HttpServer, database: Observed, wire: Wire) -> None:
+async def test_a_node_without_requests_was_not_paused(server: HttpServer, database: Observed, wire: Wire) -> None:
     for _ in range(60):
         database.ahead_ns += MINUTE_NS
         server.pause_detector.close()
@@ -104,7 +104,7 @@ async def test_a_node_without_requests_has_not_stood_still(server: HttpServer, d
 
 
 @pytest.mark.parametrize("has_tls", [False, True])
-async def test_a_connection_ends_with_the_stream_that_was_under_way(
+async def test_a_connection_ends_with_the_stream_that_was_in_flight(
     database: Observed, server: HttpServer, wire: Wire, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     documents, of = "/v1/dbs/shop/collections/orders/docs", server.heads.of
@@ -163,7 +163,7 @@ def test_only_requests_from_around_a_pause_may_have_waited() -> None:
     assert not pause_detector.may_have_waited(now_ns)
 
 
-async def test_a_slow_start_is_no_standstill(database: Observed, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_slow_start_is_no_pause(database: Observed, monkeypatch: pytest.MonkeyPatch) -> None:
     # A busy machine does not move this clock.
     start_ns = database.now_ns()
     monkeypatch.setattr(database, "now_ns", lambda: start_ns + database.ahead_ns)

@@ -42,7 +42,7 @@ async def test_a_note_that_is_not_valid_is_refused(shop: Api, body: dict[str, ob
 
 
 async def test_a_client_may_say_what_it_accepts(shop: Api) -> None:
-    """Most do, curl and requests among them; there is nothing to choose, as the answer is empty."""
+    """Most do, curl and requests among them; there is nothing to choose, as the response is empty."""
     assert (await shop("PUT", RESTORE, {"note": {"of": "shop"}}, Accept="*/*")).status == 204
 
 

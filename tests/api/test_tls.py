@@ -1,4 +1,4 @@
-"""HTTPS: who is at the other end, who speaks the wrong protocol, and what a handshake may cost."""
+"""HTTPS: client certificates, clients with the wrong protocol, and the cost of a handshake."""
 
 from __future__ import annotations
 

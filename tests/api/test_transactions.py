@@ -109,7 +109,9 @@ async def test_a_document_without_id_gets_one_and_a_retry_the_same(stock: Api) -
         ({"checks": [{"collection": "c", "id": 1, "filter": {"$expr": True}}]}, "invalid_query", "/checks/0/filter"),
     ],
 )
-async def test_what_a_body_cannot_say_is_refused_with_its_place(stock: Api, body: Any, code: str, pointer: Any) -> None:
+async def test_what_a_body_cannot_say_is_refused_with_its_pointer(
+    stock: Api, body: Any, code: str, pointer: Any
+) -> None:
     answer = await stock("POST", TXN, body)
     problem = answer.json()
     assert (problem["code"], problem["outcome"]) == (code, "not_applied")
@@ -124,7 +126,7 @@ async def test_body_may_be_as_large_as_an_atomic_bulk_and_no_larger(stock: Api) 
     assert (answer.status, answer.json()["limit"]) == (413, SMALL.transaction_bytes_max)
 
 
-async def test_lookup_of_its_key_tells_what_became_of_it(stock: Api) -> None:
+async def test_lookup_of_its_key_tells_the_outcome_of_it(stock: Api) -> None:
     wrong = {"collection": "stock", "id": "ink", "etag": '"1"'}
     assert (await commit(stock, wrong, Idempotency_Key="k1")).status == 409
     assert (await commit(stock, wrong, Idempotency_Key="k1"))["Idempotency-Replayed"] == "true"
@@ -147,7 +149,7 @@ async def test_pending_writes_of_a_read_are_checked(stock: Api, command: str, pe
     assert (answer.status, answer.json()["errors"][0]["pointer"]) == (400, pointer)
 
 
-async def test_a_cursor_goes_on_only_with_the_same_pending_writes(stock: Api) -> None:
+async def test_a_cursor_continues_only_with_the_same_pending_writes(stock: Api) -> None:
     for number in range(3):
         await stock("PUT", f"{STOCK}/{number}", {})
     query = "/v1/dbs/shop/collections/stock/query"
@@ -156,10 +158,10 @@ async def test_a_cursor_goes_on_only_with_the_same_pending_writes(stock: Api) ->
     assert (await stock("POST", query, {"limit": 1, "cursor": cursor})).json()["code"] == "invalid_cursor"
 
 
-async def test_what_apply_can_judge_of_the_filter_of_a_read_is_checked(
+async def test_what_apply_can_evaluate_of_the_filter_of_a_read_is_checked(
     stock: Api, database: Observed, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It may name the only parts of the database that the read has asked: its token has no others."""
+    """It may name the only shards that the read has asked: its token has no others."""
     asked: list[Any] = []
     do = database.commit_transaction
 

@@ -1,4 +1,4 @@
-"""update, delete, find-and-modify and bulk: their members, their answers, what is refused."""
+"""update, delete, find-and-modify and bulk: their members, their responses, what is refused."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ async def test_find_and_modify_shows_the_document(orders: Api) -> None:
         ("find-and-modify", "", {"filter": {}, "delete": True, "update": {}}, "invalid_request", "/update"),
     ],
 )
-async def test_bodies_that_mean_nothing_are_refused_with_their_place(
+async def test_bodies_that_mean_nothing_are_refused_with_their_pointer(
     orders: Api, path: str, query: str, body: Any, code: str, pointer: str
 ) -> None:
     answer = await orders("POST", f"{COLLECTION}/{path}{query}", orjson.dumps(body), Content_Type="application/json")

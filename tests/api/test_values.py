@@ -23,7 +23,7 @@ OF_0_1_0 = "7gSeXUEvlfQ_ZhNanqIrYjQy"
 
 
 @given(st.sampled_from(sorted(LEVELS)), st.binary(min_size=1, max_size=1100))
-def test_a_cursor_opens_to_its_position_at_every_level(level: int, position: bytes) -> None:
+def test_a_cursor_opens_to_its_position_at_every_cluster_version(level: int, position: bytes) -> None:
     cursor = KEYS[level].seal(SCOPE, position)
     assert {key.open(SCOPE, cursor) for key in KEYS.values()} == {position}
 

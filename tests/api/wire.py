@@ -77,7 +77,7 @@ class Wire:
         self._writer.transport.abort()
 
     async def answer(self, method: str = "GET") -> Answer:
-        """Read one answer to a request of that method."""
+        """Read one response to a request of that method."""
         async with asyncio.timeout(TIMEOUT_S):
             head = await self._reader.readuntil(b"\r\n\r\n")
             status_line, *lines = head.decode("latin-1").split("\r\n")[:-2]
@@ -116,7 +116,7 @@ class Wire:
             return await self._reader.read()
 
     async def call(self, method: str, target: str, body: bytes | None = None, **headers: str) -> Answer:
-        """Send a request and read its answer. Header names are written with underscores."""
+        """Send a request and read its response. Header names are written with underscores."""
         await self.send(request_bytes(method, target, body, **headers))
         return await self.answer(method)
 

@@ -86,7 +86,7 @@ def test_nothing_is_read_behind_the_last_request(option: bytes) -> None:
     assert (parser.is_over, parser.fault) == (True, None)
 
 
-def test_an_offer_to_speak_another_protocol_is_passed_over() -> None:
+def test_an_offer_to_speak_another_protocol_is_skipped() -> None:
     upgrade = b"Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nContent-Length"
     _, found = parsed(PUT.replace(b"Content-Length", upgrade) + GET)
     assert [body.take() for _, body in found] == [b"{}", b""]

@@ -1,4 +1,4 @@
-"""Answers are found in any stream of bytes, each with the end that its header tells."""
+"""Responses are found in any stream of bytes, each with the end that its header tells."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def parsed(data: bytes, size: int = 10_000, *, has_body: bool = True) -> tuple[A
         (b"HTTP/1.1 304 Not Modified\r\nContent-Length: 7\r\n\r\n", b""),
     ],
 )
-def test_an_answer_is_the_same_however_it_is_cut(data: bytes, body: bytes, size: int) -> None:
+def test_a_response_is_the_same_however_it_is_cut(data: bytes, body: bytes, size: int) -> None:
     parser, head, found = parsed(data, size)
     assert (found.is_whole, found.take(), head.is_last, parser.has_more) == (True, body, False, False)
     parser.feed(b"H")
@@ -71,7 +71,7 @@ def test_a_body_that_ended_early_is_freed_at_once_though_its_reader_was_told_twi
         gc.enable()
 
 
-def test_an_answer_to_head_has_only_the_length_of_a_body() -> None:
+def test_a_response_to_head_has_only_the_length_of_a_body() -> None:
     parser, head, body = parsed(OK + b"Content-Length: 7\r\n\r\n", has_body=False)
     assert (head.header.length, body.is_whole, body.take(), parser.has_more) == (7, True, b"", False)
 

@@ -10,7 +10,7 @@ from typing import Any
 import orjson
 import pytest
 
-from raftdoc.api.other_nodes import NodeAnswer, ask_node
+from raftdoc.api.other_nodes import JsonResponse, ask_node
 from raftdoc.errors import JoinRefused
 from raftdoc.ids import StoreId
 from raftdoc.levels import LEVEL_MAX, LEVEL_MIN
@@ -28,15 +28,17 @@ class Cluster:
     def __init__(self, *levels: int) -> None:
         self.levels = [*levels]
 
-    async def ask(self, method: str, url: str, body: dict[str, object] | None = None, **_: object) -> NodeAnswer:
+    async def ask(self, method: str, url: str, body: dict[str, object] | None = None, **_: object) -> JsonResponse:
         members: list[dict[str, Any]] = [{"id": "n1", "peer": "n1:7101", "state": "member"}]
         if method == "GET":
             told = self.levels.pop(0) if len(self.levels) > 1 and not url.endswith("members") else self.levels[0]
-            return NodeAnswer(HTTPStatus.OK, {"level": told, "members": members})
+            return JsonResponse(HTTPStatus.OK, {"level": told, "members": members})
         assert body is not None
         if body.get("level_max", LEVEL_MIN) < self.levels[0]:  # type: ignore[operator]  # a number
-            return NodeAnswer(HTTPStatus.CONFLICT, {"code": "node_too_old", "detail": "n4 has to run another release"})
-        return NodeAnswer(HTTPStatus.ACCEPTED, {})
+            return JsonResponse(
+                HTTPStatus.CONFLICT, {"code": "node_too_old", "detail": "n4 has to run another release"}
+            )
+        return JsonResponse(HTTPStatus.ACCEPTED, {})
 
 
 async def join(monkeypatch: pytest.MonkeyPatch, cluster: Cluster) -> joining.JoinedCluster:
@@ -69,8 +71,8 @@ async def test_node_without_the_secret_of_a_locked_cluster_is_told_what_it_needs
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     class Locked(Cluster):
-        async def ask(self, *_: object, **__: object) -> NodeAnswer:
-            return NodeAnswer(HTTPStatus.UNAUTHORIZED, {"code": "login_required", "detail": "send a password"})
+        async def ask(self, *_: object, **__: object) -> JsonResponse:
+            return JsonResponse(HTTPStatus.UNAUTHORIZED, {"code": "login_required", "detail": "send a password"})
 
     with pytest.raises(JoinRefused, match="secret_file must be that of the other nodes"):
         await join(monkeypatch, Locked())

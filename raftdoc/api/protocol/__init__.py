@@ -1,1 +1,35 @@
-"""What HTTP says: requests and answers as bytes, header fields, conditions, errors."""
+"""The parts of HTTP that all routes share: headers, bodies, conditions and errors.
+
+    exchange        `Call`, `Response` and `Route`: a request and its response, as handlers see them
+    targets         splits and decodes the path and the query
+    request_fields  parses request headers
+    known_header    caches the parsed header of a connection
+    credentials     reads `Authorization`
+    sessions        the cookie of the admin page
+    origin_checks   Host and Origin checks, and CORS
+    rights          compares the caller's rights with what a route needs
+    preconditions   entity tags, `If-Match` and `If-None-Match`
+    idempotency     the fingerprint of a request with an idempotency key
+    restores        the header `Raftdoc-Restore`
+    ranges          `Range` and `If-Range`
+    digests         `Content-Digest` and `Repr-Digest`
+    bodies          reads a body within its limit and deadline
+    parsing         parses a large body in a thread
+    responses       builds header lines and JSON responses
+    errors          turns an error into a status and problem details
+    refusals        logs refused requests
+    pretty          indents JSON
+    packing         compresses responses
+    heads           caches the first lines of a response
+    outbox          writes the responses of one turn of the loop together
+
+Where it is decided:
+
+- which HTTP status an error gets: `errors.status_of`
+- whether a caller may use a route: `rights.check_rights`
+- whether a web page of another site may use a node: `origin_checks.OriginChecks.check_origin`
+- whether a request under a used key is the same request: `idempotency.begin_fingerprint`
+- how a revision becomes an ETag: `preconditions.tag_of`
+- which bytes of a file a `Range` gets: `ranges.range_of` and `ranges.is_of_version`
+- what `Raftdoc-Index` names: `responses.state_fields`
+"""

@@ -1,6 +1,6 @@
 """Reads the body of a request, within its limits and its deadline.
 
-`limit` is what a refusal names. `room` is how much longer a body may be by what does not count: see
+`limit` is what a refusal names. `room` is the allowance for bytes that do not count, such as white space: see
 `document.document.text_room`.
 """
 
@@ -74,7 +74,7 @@ async def read_whole(call: Call, limit: int, now_ns: Callable[[], int], room: in
     """Return the body when it has arrived, unpacked where it came compressed.
 
     Raises:
-        UnsupportedMediaType: its coding is not undone here.
+        UnsupportedMediaType: its coding is not supported.
         InvalidRequest: it is not in the coding that it is said to be in.
         TooLarge: it is over the limit, as sent or unpacked; that counts without a Content-Length as well.
         DeadlineExceeded: it did not arrive in time; nothing was done.
@@ -165,11 +165,11 @@ def parse_object(body: bytes, *, depth_max: int = DOCUMENT_DEPTH_MAX) -> dict[st
     """Return the JSON object of a body; none at all counts as `{}`.
 
     Raises:
-        MalformedJson, InvalidRequest: it is no JSON, or no object.
+        MalformedJson, InvalidRequest: it is not valid JSON, or not an object.
     """
     if not body.strip():
         return {}
-    # The quick parser holds Python's lock to its end. The strict one lets the loop run after each object.
+    # The quick parser holds the GIL until it is done. The strict one lets the loop run after each object.
     parse = parse_json if len(body) <= QUERY_BODY_BYTES_MAX else parse_strictly
     value = parse(body, depth_max=depth_max)
     if not isinstance(value, dict):

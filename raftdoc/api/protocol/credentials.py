@@ -1,4 +1,4 @@
-"""Reads what a request brings to say who sends it: `Authorization: Basic` or `Bearer` (RFC 7617, RFC 6750)."""
+"""Reads the credential of a request: `Authorization: Basic` or `Bearer` (RFC 7617, RFC 6750)."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ PAGE_CHALLENGE: Final = 'WWW-Authenticate: Bearer realm="raftdoc"\r\n'
 
 
 def credential_of(fields: Fields, certificate: str) -> Credential:
-    """Return the credential of a request; `certificate` is the name in that of its connection.
+    """Return the credential of a request; `certificate` is the name in the client certificate of its connection.
 
     Raises:
-        LoginRequired: the header is not what it has to be. What it holds is never repeated.
+        LoginRequired: the header is not valid. The message never repeats its value.
     """
     value = fields.get(b"authorization")
     if value is None:

@@ -19,19 +19,19 @@ def digest_text(sha256: str) -> str:
 
 
 class Digests(NamedTuple):
-    """The SHA-256 that a client has given; None: it has not."""
+    """The SHA-256 that a client has given; None: the client has given none."""
 
     content: bytes | None
-    """Of the body as it is sent: compressed, if it has a Content-Encoding."""
+    """The digest of the body as it is sent: compressed, if it has a Content-Encoding."""
     representation: bytes | None
-    """Of the whole file."""
+    """The digest of the whole file."""
 
 
 def wanted_digests(fields: Mapping[bytes, bytes]) -> Digests | None:
     """Return the SHA-256 that a client has given for its body. None: the client has given none.
 
     Raises:
-        InvalidRequest: a header has none. It would say that somebody checks what nobody does.
+        InvalidRequest: a header has no SHA-256. The client would rely on a check that never happens.
     """
     wanted = Digests(*[_digest(name, fields[name]) if name in fields else None for name in NAMES])
     return wanted if any(wanted) else None

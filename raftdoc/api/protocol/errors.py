@@ -1,4 +1,4 @@
-"""Every error as an answer: RFC 9457 problem details, with one table from class to status."""
+"""Every error as a response: RFC 9457 problem details, with one table from class to status."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ STATUS: Final[dict[type[RaftdocError], int]] = {
     errors.DatabaseReplaced: 410,
     errors.Fatal: 500,
 }
-"""A class that is not here has the status of the nearest above it that is."""
+"""A class that is not here has the status of its nearest base class that is."""
 
 PROBLEM_JSON: Final = "Content-Type: application/problem+json\r\n"
 RETRY_AFTER_MS: Final = 1000
@@ -128,7 +128,7 @@ def _data(error: RaftdocError) -> dict[str, Any]:
 
 
 def problem_response(error: RaftdocError, *, node: NodeId, request_id: str, is_of_page: bool = False) -> Response:
-    """Return the whole answer for an error. `is_of_page`: the admin page asked, which has a login of its own."""
+    """Return the whole response for an error. `is_of_page`: the admin page asked, which has a login of its own."""
     body = describe(error) | {"node": node, "request_id": request_id}
     return Response(body["status"], _fields(error, is_of_page), orjson.dumps(body))
 

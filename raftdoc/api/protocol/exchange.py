@@ -1,4 +1,4 @@
-"""One request and its answer, as the handlers see them."""
+"""One request and its response, as the handlers see them."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ NDJSON_FIELD = "Content-Type: application/x-ndjson\r\n"
 
 @final
 class Response(NamedTuple):
-    """A complete answer. `fields` are header lines, each with its line end; the length is added later."""
+    """A complete response. `fields` are header lines, each with its line end; the length is added later."""
 
     status: int
     fields: str
@@ -34,13 +34,13 @@ class Response(NamedTuple):
 
 @final
 class Streamed(NamedTuple):
-    """An answer that is written piece by piece. The pieces end early only by an exception."""
+    """A response that is written piece by piece. The pieces end early only by an exception."""
 
     status: int
     fields: str
     pieces: AsyncIterator[bytes]
     length: int | None = None
-    """Of all pieces together, where that is known. Such an answer is sent as it is, never compressed."""
+    """The length of all pieces together, if it is known. Such a response is sent as it is, never compressed."""
 
 
 Reply: TypeAlias = Response | Streamed
@@ -62,7 +62,7 @@ class Channel(Protocol):
 
     @property
     def address(self) -> str:
-        """Of the client, without its port."""
+        """The client's address, without its port."""
 
     @property
     def certificate_name(self) -> str:
@@ -70,18 +70,20 @@ class Channel(Protocol):
 
     @property
     def nodes_tls(self) -> ssl.SSLContext | None:
-        """What the node that it came to uses to call others by HTTPS."""
+        """The TLS context with which this node calls other nodes."""
 
     @property
     def has_tls(self) -> bool:
         """Whether it is encrypted up to this node."""
 
     known: KnownHeader | None
-    """What the header of its newest request says; None: there is none yet, or it is too long to be kept."""
+    """The parsed header of its newest request. None: there is none yet, or it is too long to be kept."""
 
     admitted: tuple[bytes | None, Caller] | None
-    """The value of Authorization in its newest request to a locked cluster, and who proved to be there with it: a
-    client brings the same one each time."""
+    """The value of Authorization in its newest request to a locked cluster, and the caller that it authenticated.
+
+    A client sends the same value each time.
+    """
 
     @property
     def is_local(self) -> bool:
@@ -91,27 +93,27 @@ class Channel(Protocol):
         """Return whether the client has closed its side."""
 
     def is_given_up(self, call: Call) -> bool:
-        """Return whether the client may have given up a call while this node stood still."""
+        """Return whether the client may have given up a call while this process was paused."""
 
     def respond(self, call: Call, status: int, fields: str, body: bytes) -> None:
-        """Send the answer. Exactly once for each call either this, `stream` or `abort` is called."""
+        """Send the response. Exactly once for each call either this, `stream` or `abort` is called."""
 
     async def stream(
         self, call: Call, status: int, fields: str, pieces: AsyncIterator[bytes], length: int | None
     ) -> None:
-        """Send the answer piece by piece. `length` is that of all pieces, if it is known."""
+        """Send the response piece by piece. `length` is that of all pieces, if it is known."""
 
     def flush(self) -> None:
-        """Write the answers that were held back."""
+        """Write the responses that were held back."""
 
     def write_continue(self) -> None:
         """Tell the client to send its body, if it waits for that."""
 
     def abort(self) -> None:
-        """Close the connection without an answer, because no answer would be true."""
+        """Close the connection without a response, because no response would be true."""
 
     def watch(self, work: asyncio.Future[Any] | None) -> None:
-        """Cancel work for the call under way if the client goes away before it is done. None: it goes on."""
+        """Cancel the work of the current call if the client disconnects first. None: the work continues."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,13 +130,13 @@ class Route:
     query: frozenset[str]
     media: tuple[str, ...]
     has_database: bool = False
-    """It is about what is in a database: its first parameter."""
+    """It uses the contents of the database that its first parameter names."""
     level: int = LEVEL_MIN
     needs: Audience | tuple[Verb, ...] = Audience.EVERYBODY
     is_change: bool = False
     """It changes something: access, schema, members or documents."""
-    place: int = 0
-    """How many of its parameters say where it is done: the database, and the collection."""
+    scope_length: int = 0
+    """How many of its first parameters name its scope: 1 for a database, 2 for a collection."""
     collection: str = ""
     """See `Operation.collection`."""
 
@@ -177,12 +179,12 @@ class Call:
         self.request_id = ""
         self.route = NO_ROUTE
         self.parameters: Sequence[str] = ()
-        """Of the path, in order, decoded."""
+        """The path parameters, in order and decoded."""
         self.query: Mapping[str, str] = NOTHING
         self.fields: Fields = {}
         self.body = b""
         self.is_pretty = False
-        """The answer is for a person to read."""
+        """The response is for a person to read."""
         self.is_resting = False
         """Its stream waits for the client to read, and will then check whether the request was cancelled."""
         self.to = ""

@@ -1,21 +1,21 @@
-"""The first lines of an answer, made once a second for each status."""
+"""The first lines of a response, made once a second for each status."""
 
 from __future__ import annotations
 
 from http import HTTPStatus
 from typing import Final
 
-from raftdoc.api.protocol.answers import http_date
+from raftdoc.api.protocol.responses import http_date
 from raftdoc.ids import NodeId
 
 CACHEABLE: Final = frozenset({200, 206, 304, 404, 405, 410, 414, 501})
-"""By default, caches may keep an answer for a time that they choose themselves (RFC 9110, 15.1; RFC 9111, 4.2.2)."""
+"""By default, caches may keep a response for a time that they choose themselves (RFC 9110, 15.1; RFC 9111, 4.2.2)."""
 
 
 class Heads:
-    """Status line, `Date`, `Raftdoc-Node` and `Cache-Control`. Somebody has to call `set_time` every second.
+    """Status line, `Date`, `Raftdoc-Node` and `Cache-Control`. The server calls `set_time` every second.
 
-    Every answer is true of the moment it is given, that nothing is there included: a cache has to ask again each time,
+    Every response, a 404 included, is true only when it is given: a cache has to ask again each time,
     and an entity tag makes that cheap.
     """
 
@@ -25,7 +25,7 @@ class Heads:
         self._heads: dict[int, str] = {}
 
     def set_time(self, time_s: int) -> None:
-        """Set the date of the answers from now on, in seconds since 1970."""
+        """Set the date of the responses from now on, in seconds since 1970."""
         date = http_date(time_s)
         if date != self._date:
             self._date = date

@@ -16,12 +16,13 @@ def begin_fingerprint(call: Call) -> Fingerprint:
     """Return the fingerprint of method, path, query, content type, conditions and user; the raw body is to be added."""
     parts = [call.message.method.encode(), call.message.target.encode()]
     parts += [call.fields.get(name, b"") for name in _FIELDS]
-    # Another user's key is used, and tells nothing more.
+    # The key of another user counts as reused, and reveals nothing else.
     return Fingerprint(parts, call.request.caller)
 
 
 def note_key(call: Call, retention_ms: int) -> None:
-    """Put the idempotency key of a call, if it has one, with its fingerprint into its request. The body is here.
+    """Put the idempotency key of a call, if it has one, with its fingerprint into its request. The body must have
+    arrived.
 
     Raises:
         InvalidRequest: the key is not valid.

@@ -1,4 +1,4 @@
-"""What the header of a request says, worked out once: most clients send the same one again and again."""
+"""Caches the parsed header of a request: most clients send the same one again and again."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ PLAIN_FIELDS: Final = frozenset({b"accept", b"accept-encoding", b"authorization"
 
 
 class Terms(NamedTuple):
-    """How a request is to be answered."""
+    """The timeout and the consistency that a request asks for."""
 
     timeout_ms: int | None
     consistency: Consistency
@@ -33,27 +33,27 @@ class Terms(NamedTuple):
 
 
 class KnownHeader:
-    """Of the newest request on a connection.
+    """The parsed header of the newest request on a connection.
 
     Safety: a proxy sends the requests of many clients over one connection. So what is found out about a request is kept
     here, where it counts only for a header with the very same bytes, and not with the connection.
     """
 
-    __slots__ = ("_operation", "_terms", "fields", "header", "is_guest", "is_plain", "request_id")
+    __slots__ = ("_operation", "_terms", "fields", "header", "is_origin_checked", "is_plain", "request_id")
 
     def __init__(self, message: RequestHead) -> None:
         """Read the fields. Raises as `read_fields` does."""
         self.header = message.header
         self.fields = fields = read_fields(message.header)
-        """Those that raftdoc reads. Nobody changes them: other requests have them too."""
+        """The fields that raftdoc reads. Do not change them: other requests share them."""
         if message.version == "1.0":
-            # Such a client does not know the answer 100 (RFC 9110, 10.1.1).
+            # Such a client does not know the response 100 (RFC 9110, 10.1.1).
             fields.pop(b"expect", None)
         self.is_plain = fields.keys() <= PLAIN_FIELDS and b"raftdoc-forwarded" not in message.header.fields
         self.request_id = request_id(fields)
         """The client's own name for the request; empty: it has none."""
-        self.is_guest = False
-        """Whether an open cluster has taken a request with this header."""
+        self.is_origin_checked = False
+        """Whether a request with this header has passed the origin checks of an open cluster."""
         self._operation = ""
         self._terms: Terms | None = None
 

@@ -1,13 +1,14 @@
-"""Who may use a node of an open cluster, where nobody has to say who he is; and what a web page may do.
+"""Origin checks: which requests a cluster without users accepts, and what a web page may do (CORS).
 
 A page of any site runs in browsers that reach this node. Two things keep it out:
 
 - Host. By its own name, which it points at this node's address (DNS rebinding), a page would be of the same origin. So
   a request has to call the node by an address, by a name without a dot, such as localhost, or by one in `http_names`.
-- Origin. A browser sends writes of a page to other sites too, only without showing it the answer. So a write that comes
+- Origin. A browser sends writes of a page to other sites too, only without showing it the response. So a write that
+comes
   from another origin is refused, unless that is in `cors_origins`.
 
-A node that others can reach answers only its own machine until there is a first user: to create him.
+A node that others can reach answers only its own machine until the first user is created.
 """
 
 from __future__ import annotations
@@ -51,8 +52,8 @@ class OriginChecks:
     ) -> None:
         """`names`, `origins`, `advertised_name` and `is_exposed` are as in `HttpSettings`.
 
-        `is_strict`: whether an unknown Host is refused. Clusters of the first release may stand behind a proxy whose
-        name nobody has told them: there it is only logged.
+        `is_strict`: whether an unknown Host is refused. A cluster of release 0.1.0 may run behind a proxy whose name it
+        does not know, so it only logs the Host.
         """
         self._names = names
         self._advertised_name = advertised_name
@@ -62,7 +63,7 @@ class OriginChecks:
         self._has_warned = False
 
     def check(self, call: Call) -> None:
-        """Look at a request to an open cluster.
+        """Check a request to an open cluster.
 
         Raises:
             AccessDenied: says what helps.
@@ -95,7 +96,7 @@ class OriginChecks:
         return origin in self._origins or ANY_ORIGIN in self._origins
 
     def fields(self, call: Call, origin: str) -> str:
-        """Return the header lines by which a browser shows an answer to a page."""
+        """Return the header lines by which a browser shows a response to a page."""
         if not self.allows(origin):
             return ""
         fields = f"Access-Control-Allow-Origin: {origin}\r\nVary: Origin\r\n"

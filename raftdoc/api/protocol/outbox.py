@@ -1,7 +1,7 @@
-"""The answers of one turn of the loop, written together at its end.
+"""The responses of one turn of the loop, written together at its end.
 
-An answer that is written at once wakes its client, which reads, asks again and sleeps again, all on a core that the
-node would use; sixty answers written one after the other wake it once. Measured: 40 % more reads at 64 connections.
+A response that is written at once wakes its client, which reads, asks again and sleeps again, all on a core that the
+node would use; sixty responses written one after the other wake it once. Measured: 40 % more reads at 64 connections.
 """
 
 from __future__ import annotations
@@ -11,10 +11,10 @@ from typing import Protocol
 
 
 class Holder(Protocol):
-    """A connection with an answer that was held back."""
+    """A connection with a response that was held back."""
 
     def flush(self) -> None:
-        """Write the answer that was held back."""
+        """Write the response that was held back."""
 
 
 class Outbox:

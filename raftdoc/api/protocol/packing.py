@@ -1,8 +1,8 @@
-"""Answers above 1 KiB, compressed where the client takes them so: RFC 9110, 12.5.3.
+"""Compresses responses above 1 KiB for clients that accept it: RFC 9110, 12.5.3.
 
-A large answer is compressed in a thread; a stream piece by piece, so that each line can be read when it was written.
-Packed, an answer is another representation with an entity tag of its own: `"3e0-gzip"` beside `"3e0"`, and a condition
-takes either (see `preconditions`).
+A large response is compressed in a thread; a stream piece by piece, so that each line can be read when it was written.
+A compressed response is another representation with an entity tag of its own: `"3e0-gzip"` beside `"3e0"`, and a
+condition takes either (see `preconditions`).
 """
 
 from __future__ import annotations
@@ -18,17 +18,17 @@ from raftdoc.http.codings import Packer, pack
 from raftdoc.limits import PACKED_AT_ONCE_BYTES_MAX, PACKED_BYTES_MIN
 
 VARY: Final = "Vary: Accept-Encoding\r\n"
-"""The header of every answer that is compressed for some clients, even if it is not compressed for this one."""
+"""The header of every response that is compressed for some clients, even if it is not compressed for this one."""
 _TAG: Final = re.compile(r'^(ETag: "[^"]*)"', re.MULTILINE)
 
 
 def may_be_packed(reply: Reply) -> bool:
-    """Return whether to compress an answer. The length of a stream is not known in advance."""
+    """Return whether to compress a response. The length of a stream is not known in advance."""
     return isinstance(reply, Streamed) or len(reply.body) > PACKED_BYTES_MIN
 
 
 def packed(reply: Reply, accepted: AcceptedCoding) -> Reply:
-    """Return an answer in the accepted coding, with the headers that caches need."""
+    """Return a response in the accepted coding, with the headers that caches need."""
     if not (may_be_packed(reply) or accepted.is_needed):
         return reply
     coding, fields = accepted.coding, reply.fields + VARY

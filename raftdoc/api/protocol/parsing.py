@@ -1,4 +1,4 @@
-"""Calls that continue when their bodies are parsed: at once where these are small (`node.parser`)."""
+"""Continues a call when its body is parsed. A small body is parsed at once, a large one in a thread (`node.parser`)."""
 
 from __future__ import annotations
 

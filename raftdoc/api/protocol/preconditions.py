@@ -1,7 +1,8 @@
 """Entity tags and the conditions on them.
 
 The tag of a document is its revision in hexadecimal: opaque to callers, strong, and never the same for two
-versions. That of a compressed answer names the coding as well, for its bytes are others, and means the same document.
+versions. The tag of a compressed response also names the coding, because its bytes differ. It matches the same
+revision.
 Source: RFC 9110, 8.8.3 and 13.1.
 """
 
@@ -35,7 +36,7 @@ def parse_tags(name: str, value: bytes) -> list[EntityTag] | None:
     """Return the entity tags of a field, None for `*`.
 
     Raises:
-        InvalidRequest: it is no list of entity tags.
+        InvalidRequest: it is not a list of entity tags.
     """
     if value == b"*":
         return None
@@ -48,7 +49,7 @@ def parse_tags(name: str, value: bytes) -> list[EntityTag] | None:
         tags.append(EntityTag(match[1] is not None, match[2]))
         position = _after_commas(value, match.end())
     if not tags:
-        # Such a tag would be the condition of a caller who has lost the real one.
+        # An empty list probably comes from a caller that has lost its tag.
         raise InvalidRequest(f"{name} must be an entity tag in double quotes, and it is empty")
     return tags
 

@@ -1,4 +1,4 @@
-"""`?pretty`: JSON for a person at a terminal, in lines, with a line end behind it.
+"""`?pretty`: JSON for a person at a terminal, indented, with a final line break.
 
 Without it a document is answered byte for byte as it is kept, which programs and entity tags rely on.
 """
@@ -39,7 +39,7 @@ def take_pretty(query: str) -> tuple[str, bool]:
 
 
 def prettified(reply: Reply) -> Reply:
-    """Return an answer in lines, if it is JSON and whole; NDJSON has its lines already."""
+    """Return an indented response, if it is JSON and whole; NDJSON has its lines already."""
     if not isinstance(reply, Response) or not reply.body or not reply.fields.startswith((JSON_FIELD, PROBLEM_JSON)):
         return reply
     if len(reply.body) <= PARSED_AT_ONCE_BYTES_MAX:
@@ -52,5 +52,5 @@ def _indent(body: bytes) -> bytes:
 
 
 async def _indent_later(body: bytes) -> AsyncIterator[bytes]:
-    """Yield the whole from a thread: it would take the loop long."""
+    """Yield the indented body. A thread indents it, because that would block the loop."""
     yield await asyncio.to_thread(_indent, body)

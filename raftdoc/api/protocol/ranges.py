@@ -1,4 +1,4 @@
-"""Some bytes of a file: the headers Range and If-Range. Source: RFC 9110, 14."""
+"""Range requests for files: the headers Range and If-Range. Source: RFC 9110, 14."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ _RANGE: Final = re.compile(rb"bytes=\s*(\d{0,18})-(\d{0,18})\s*", re.IGNORECASE)
 
 
 def range_of(value: bytes | None, length: int) -> tuple[int, int] | None:
-    """Return the start and the stop that a Range names; None: the whole, as for a unit or a form not known here.
+    """Return the start and the stop that a Range names; None: the whole file, also for an unknown unit or form.
 
-    A client has to be ready to get the whole. Several ranges at once are answered so as well, and so is any range of an
-    empty file: players and download tools ask for `bytes=0-` of whatever it is.
+    A client must accept the whole file. It also gets the whole for several ranges at once, and for any range of an
+    empty file: players and download tools ask for `bytes=0-` of every file.
 
     Raises:
         RangeNotSatisfiable: none of these bytes exist.

@@ -1,4 +1,4 @@
-"""Logs refused requests: enough for an operator to find out who sends what, but never a flood."""
+"""Logs refused requests: enough for an operator to find a faulty client, but never a flood."""
 
 from __future__ import annotations
 

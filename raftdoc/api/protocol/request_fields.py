@@ -77,8 +77,8 @@ def read_fields(header: Header) -> Fields:
     """Return the fields that raftdoc reads.
 
     Raises:
-        InvalidRequest: one that is no list stands there twice.
-        HeadersTooLarge: the lines of a list are too much together.
+        InvalidRequest: a field that is not a list is repeated.
+        HeadersTooLarge: the lines of a list are too long together.
         UnknownOption: a `Raftdoc-` header that does not exist.
     """
     fields: Fields = {}
@@ -147,9 +147,9 @@ def min_index(fields: Fields) -> tuple[tuple[GroupId, Index], ...]:
 
 
 def indexes_of(name: str, value: bytes, pick: Callable[[int, int], int] = max) -> tuple[tuple[GroupId, Index], ...]:
-    """Return what a token says: (group, index) pairs, each group once. `name` is where it stands.
+    """Return what a token says: (group, index) pairs, each group once. `name` names its header or member.
 
-    If the answer has read a group more than once, `pick` chooses between its newest and its oldest state.
+    If the response has read a group more than once, `pick` chooses between its newest and its oldest state.
 
     Raises:
         InvalidRequest: the value is not a token.
@@ -238,9 +238,9 @@ class AcceptedCoding(NamedTuple):
     """The preferences in an Accept-Encoding."""
 
     coding: str | None
-    """The best of CODINGS, or None if the answer should not be compressed."""
+    """The best of CODINGS, or None if the response should not be compressed."""
     is_needed: bool
-    """The client accepts only compressed answers."""
+    """The client accepts only compressed responses."""
 
 
 @lru_cache(maxsize=256)
@@ -256,9 +256,9 @@ def accepted_coding(value: bytes) -> AcceptedCoding:
 
 
 def accepts_tag(fields: Fields, tag: bytes) -> bool:
-    """Return whether a client can use the answer that had an entity tag: that of a compressed one ends in its coding.
+    """Return whether a client can use the response that had an entity tag: that of a compressed one ends in its coding.
 
-    A cache asks with the tags of all answers that it has, and gives its client the one that is named (RFC 9111, 4.1).
+    A cache asks with the tags of all responses that it has, and gives its client the one that is named (RFC 9111, 4.1).
     """
     coding = tag.partition(b"-")[2].decode("latin-1")
     qualities = _qualities(fields.get(b"accept-encoding", b"")) if coding else {}
@@ -290,7 +290,7 @@ def accepted_media(fields: Fields, available: tuple[str, ...]) -> str:
 
 
 def _range(part: str) -> tuple[str, float]:
-    """Return (range, quality) of one part of Accept or Accept-Encoding; a quality that is no number counts as 0."""
+    """Return (range, quality) of one part of Accept or Accept-Encoding; a quality that is not a number counts as 0."""
     media, *parameters = (piece.strip() for piece in part.split(";"))
     for parameter in parameters:
         name, _, value = parameter.partition("=")

@@ -1,4 +1,4 @@
-"""Compares what an operation needs with what its caller may do."""
+"""Checks that a caller has the rights that an operation needs."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from raftdoc.api.protocol.exchange import Route
 
 
 def check_rights(caller: Caller, route: Route, parameters: Sequence[str]) -> None:
-    """Refuse a caller who may not use an operation in the place that its path names.
+    """Refuse a caller that may not use an operation on the database or collection of the path.
 
     Raises:
         AccessDenied: names the right that is missing.
     """
     needs, rights = route.needs, caller.rights
-    database = parameters[0] if route.place else ""
-    collection = parameters[1] if route.place > 1 else route.collection
-    place = route.id, database, collection
-    if place in rights.passed:
+    database = parameters[0] if route.scope_length else ""
+    collection = parameters[1] if route.scope_length > 1 else route.collection
+    scope = route.id, database, collection
+    if scope in rights.passed:
         return
     if database and not rights.sees(database, collection or None):
-        # The same for a place that does not exist: the answer must not tell which ones do.
+        # The same refusal if it does not exist: the response must not reveal which names exist.
         raise rights.refusal(f"has no right in {f'{database}.{collection}' if collection else database}")
     for verb in () if isinstance(needs, Audience) else needs:
         if verb in CLUSTER_VERBS:
@@ -33,4 +33,4 @@ def check_rights(caller: Caller, route: Route, parameters: Sequence[str]) -> Non
             rights.require(verb, database, collection)
     if len(rights.passed) >= PERMITS_KEPT:
         rights.passed.clear()
-    rights.passed.add(place)
+    rights.passed.add(scope)

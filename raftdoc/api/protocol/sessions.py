@@ -2,7 +2,7 @@
 
 A browser adds a cookie to whatever any page makes it send, pages on other ports of this host included. So the cookie
 counts only together with the header `Raftdoc-Page`, which a browser lets no page of another origin send: it would first
-have to ask this node, and is refused (see `guests`).
+have to ask this node, and is refused (see `origin_checks`).
 """
 
 from __future__ import annotations

@@ -34,7 +34,7 @@ def decode(text: str) -> str:
     """Return text with its percent-encoding undone, once.
 
     Raises:
-        InvalidRequest: a percent sign without two hexadecimal digits, or bytes that are no UTF-8.
+        InvalidRequest: a percent sign without two hexadecimal digits, or bytes that are not UTF-8.
     """
     if "%" not in text:
         return text
@@ -61,7 +61,7 @@ def read_query(query: str, allowed: frozenset[str]) -> Mapping[str, str]:
 
     Raises:
         UnknownOption: one that the operation does not have.
-        InvalidRequest: one stands there twice.
+        InvalidRequest: a parameter is repeated.
     """
     if not query:
         return NOTHING

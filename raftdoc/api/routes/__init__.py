@@ -1,1 +1,50 @@
-"""The resources of the API: one module for each kind."""
+"""The routes of the HTTP API. Each resource has one module with its declarations, schemas and handlers.
+
+To add a route, write its handler as a method of the resource's class, and decorate it with an `Operation`. Put new
+schemas into the module's SCHEMAS, and new query parameters into its PARAMETERS. The router, the checks of headers and
+rights, and `/openapi.json` follow from that. A new resource also needs a line in `table.RESOURCES`.
+
+The resources:
+
+    node              `/`, liveness, readiness, metrics and the OpenAPI description
+    databases         databases, their change logs and their restores
+    collections       collections and their options
+    documents         GET, PUT and DELETE of one document: the hot path
+    bulk              POST of one or many new documents
+    patches           PATCH of one document
+    updates           update, delete and find-and-modify by filter
+    bulk_writes       mixed writes by id, one a line
+    batch             independent reads and writes, one a line
+    transactions      checks and writes that commit together
+    request_statuses  the outcome of a write, by its idempotency key
+    queries           lists, queries and pipelines
+    indexes           indexes and the progress of their builds
+    feeds             change feeds
+    files             uploads and downloads
+    cluster           status, groups, leader transfer and upgrade
+    members           joining, draining, removing and rebalancing
+    access            users, roles, tokens and sessions
+    backups           scheduled backups
+    diagnostics       health, history, in-flight and slow requests
+    page              the files of the admin page
+
+What they share:
+
+    table             the list of resources
+    dependencies      what the server gives to each resource
+    shapes            building blocks of schemas
+    ndjson            reads the lines of a bulk or a batch
+    bulk_lines        parses one write of a bulk, a batch or a transaction
+    generated_ids     ids for documents that have none
+    page_cursors      the contents of a cursor
+    query_parameters  a query in the parameters of a URL
+
+Where it is decided:
+
+- which id a document without one gets: `generated_ids`
+- which lines of a batch share a command: `batch.Batches._shares`
+- how a list in NDJSON gets its next page, and how it ends: `queries.Queries._lines`
+- how far a find is sorted ahead: `page_cursors.rows_expected`
+- how often an idle feed sends a token: `feeds.TOKEN_EVERY_MS`
+- whether a browser shows or saves a file: `files._shown_fields`
+"""

@@ -1,4 +1,4 @@
-"""Users, roles and tokens, and who one is."""
+"""Users, roles and tokens, and the caller's own identity and session."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from raftdoc.access.grants import Grant, Verb, check_variables, parse_grants, sh
 from raftdoc.access.passwords import parse_keys
 from raftdoc.access.roles import BUILT_IN, check_new_role, parse_roles
 from raftdoc.api.operation import ADMIN, Access, Audience, Body, Operation, ResponseSpec
-from raftdoc.api.protocol.answers import json_response
 from raftdoc.api.protocol.bodies import members_of
 from raftdoc.api.protocol.exchange import Call, Response
 from raftdoc.api.protocol.preconditions import is_create_only
+from raftdoc.api.protocol.responses import json_response
 from raftdoc.api.protocol.sessions import begin_session, end_session, is_of_page
 from raftdoc.api.routes.dependencies import Dependencies
 from raftdoc.api.routes.documents import checked_name
@@ -26,7 +26,7 @@ from raftdoc.errors import AccessDenied, Conflict, InvalidName, InvalidRequest, 
 from raftdoc.statemachine.catalog.access_records import RoleRecord, TokenRecord, UserRecord
 
 TOKEN_MS: Final = 90 * 24 * 3600 * 1000
-"""How long a token is valid if nothing else is said."""
+"""How long a token is valid by default."""
 TOKEN_MS_MAX: Final = 100 * 365 * 24 * 3600 * 1000
 _HASH: Final = re.compile(r"[0-9a-f]{64}")
 _USER: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.@+-]{0,119}")
@@ -98,7 +98,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
             "password": TEXT | {"minLength": 8, "description": "By default, the old password stays."},
             "roles": _ROLES,
             "grants": _GRANTS,
-            "keys": TEXT | {"description": "Only for PUT, in the place of a password: what a backup has of it."},
+            "keys": TEXT | {"description": "Only for PUT, instead of a password: what a backup has of it."},
         },
         optional=("password", "roles", "grants", "keys"),
     ),
@@ -224,7 +224,7 @@ class Users:
     )
     def log_out(self, call: Call) -> Response:
         if not is_of_page(call):
-            raise InvalidRequest("only the admin page logs out here: who has a session just forgets it")
+            raise InvalidRequest("only the admin page logs out here: other clients just discard their session")
         return Response(204, end_session(call, self._authenticator.session_name), b"")
 
     # Users ------------------------------------------------------------------------------------------
@@ -404,7 +404,7 @@ class Users:
         id="create_token",
         method="PUT",
         path=TOKEN,
-        summary="Create a token for a program. Only this answer contains the secret.",
+        summary="Create a token for a program. Only this response contains the secret.",
         access=Access.MEMBERSHIP,
         needs=Audience.USERS,
         body=Body.OPTIONS,
@@ -441,7 +441,7 @@ class Users:
         """Return when a new token ends; None: never.
 
         Raises:
-            AccessDenied: that is after the token that is to make it.
+            AccessDenied: the new token would outlive the token that creates it.
         """
         ttl_ms = _ttl_ms(body.get("ttl_ms", TOKEN_MS))
         end_ms = None if ttl_ms is None else self._wall_ms() + ttl_ms
@@ -450,7 +450,7 @@ class Users:
         last_ms = caller.identity.expires_ms
         if last_ms is None or (end_ms is not None and end_ms <= last_ms):
             return end_ms
-        # Clients and commands send the default if their user has named no time.
+        # Clients and commands send the default if their user has given no lifetime.
         if ttl_ms != TOKEN_MS:
             raise AccessDenied(
                 f"the token {caller.identity.token} ends before that: it creates none that outlives it. Choose a "

@@ -7,9 +7,9 @@ from typing import Any, Final
 import orjson
 
 from raftdoc.api.operation import ADMIN, DATABASE, MONITOR, Access, Body, Operation, ResponseSpec
-from raftdoc.api.protocol.answers import json_response
 from raftdoc.api.protocol.bodies import members_of
 from raftdoc.api.protocol.exchange import Call, Response
+from raftdoc.api.protocol.responses import json_response
 from raftdoc.api.routes.dependencies import Dependencies
 from raftdoc.api.routes.documents import checked_name
 from raftdoc.api.routes.shapes import TEXT, Schema, array_of, object_of, options_of, ref
@@ -25,8 +25,8 @@ PERIODS: Final = {
     "verify": (60 * SECOND_MS, 365 * DAY_MS),
     "drill": (60 * SECOND_MS, 365 * DAY_MS),
 }
-"""The least and the most of each, in milliseconds."""
-TOLD: Final = ("node", "until_ms", "verified_until_ms", "drilled_ms", "fault")
+"""The minimum and maximum of each period, in milliseconds."""
+STATUS_MEMBERS: Final = ("node", "until_ms", "verified_until_ms", "drilled_ms", "fault")
 
 
 BACKUP: Final = DATABASE + "/backup"
@@ -39,7 +39,7 @@ _SETTINGS: Final[dict[str, Any]] = {
     "keep": TEXT
     | {
         "description": "How far back one can go: by default as before, or `30d` for a new schedule. "
-        "Backups that were in the place before the schedule stay until it is named."
+        "Backups that were at the destination before the schedule stay until it is named."
     },
     "verify": TEXT | {"description": "How often the newest base and what follows it are checked: `1d` by default."},
     "drill": {
@@ -113,10 +113,12 @@ class Backups:
     async def put(self, call: Call) -> Response:
         """`{"to": "s3://bucket/backups", "base": "7d", "keep": "30d"}`."""
         name, body = checked_name(call.parameters[0]), members_of(call, ("to", *PERIODS))
-        place = body.pop("to", None)
-        if not isinstance(place, str):
-            raise InvalidRequest(f"to must say where the backups go (a string), not {shown(place)}", pointer="/to")
-        check_place(place, self._folder)
+        destination = body.pop("to", None)
+        if not isinstance(destination, str):
+            raise InvalidRequest(
+                f"to must say where the backups go (a string), not {shown(destination)}", pointer="/to"
+            )
+        check_place(destination, self._folder)
         if body.get("drill", "") is None:
             del body["drill"]
         given = {
@@ -124,7 +126,7 @@ class Backups:
             for member, value in body.items()
         }
         settings = Schedule(spares_earlier="keep_ms" not in given)._asdict() | given
-        created, schedule = await self._schedules.set(call.request, name, place, settings)
+        created, schedule = await self._schedules.set(call.request, name, destination, settings)
         return json_response(_shown(schedule), 201 if created else 200)
 
     @Operation(
@@ -149,5 +151,5 @@ def _shown(schedule: BackupSchedule) -> dict[str, Any]:
         "database": schedule.database,
         "to": schedule.place,
         **periods,
-        **{name: status.get(name) for name in TOLD},
+        **{name: status.get(name) for name in STATUS_MEMBERS},
     }

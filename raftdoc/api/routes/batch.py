@@ -7,7 +7,7 @@
 Writes have the forms of the lines of a bulk. Each line is an operation of its own, with its own outcome: one that fails
 or takes long holds up no other. All writes are proposed together, so that they share an entry of the log and an fsync.
 Puts whose keys have one stem also share a command and an idempotency record (`database.writes.shared_puts`).
-Reads begin only as fast as the client takes their answers: a short line can ask for a large document.
+Reads begin only as fast as the client takes their results: a short line can ask for a large document.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ BEGUN_AT_ONCE: Final = 128
 OPEN_READS_MAX: Final = 256
 """Reads of one batch that wait for their documents. A batch of the Python client has no more lines."""
 PIECE_BYTES: Final = MIB
-"""Answers are sent in pieces of about this size. No read begins while a whole piece waits for the client."""
+"""Results are sent in pieces of about this size. No read begins while a whole piece waits for the client."""
 
 
 SCHEMAS: Final[dict[str, Schema]] = {
@@ -131,14 +131,14 @@ class Batches:
         lines = await self._receive(call)
         read_count = sum([line.is_read for line in lines])
         self._count_lines(read_count, len(lines) - read_count)
-        is_fresh, answers = is_key_fresh(call.fields), Answers(len(lines))
+        is_fresh, results = is_key_fresh(call.fields), ResultLines(len(lines))
         reads = deque[tuple[int, Line]]()
 
         def request() -> Request:
             return Request(call.request.deadline_ns, caller=call.request.caller, is_key_fresh=is_fresh)
 
         def begin_alone(number: int) -> None:
-            self._begin(request(), database, lines[number], answers.expect(number, lines[number]))
+            self._begin(request(), database, lines[number], results.expect(number, lines[number]))
 
         shared = set[int]()
         for number, line in enumerate(lines):
@@ -147,43 +147,43 @@ class Batches:
             if read_count < len(lines) and not number % BEGUN_AT_ONCE:
                 for share in self._shares(request(), database, lines, number):
                     shared.update([put.number for put in share.puts])
-                    self._begin_share(request(), database, share, answers, begin_alone)
-            if line.is_read and not answers.has_room:
+                    self._begin_share(request(), database, share, results, begin_alone)
+            if line.is_read and not results.has_room:
                 reads.append((number, line))
             elif number not in shared:
                 begin_alone(number)
-        if answers.is_one_piece:
-            return Response(200, NDJSON_FIELD, answers.take())
-        return Streamed(200, NDJSON_FIELD, self._pieces(call, database, reads, answers))
+        if results.is_one_piece:
+            return Response(200, NDJSON_FIELD, results.take())
+        return Streamed(200, NDJSON_FIELD, self._pieces(call, database, reads, results))
 
     async def _pieces(
-        self, call: Call, database: str, reads: deque[tuple[int, Line]], answers: Answers
+        self, call: Call, database: str, reads: deque[tuple[int, Line]], results: ResultLines
     ) -> AsyncIterator[bytes]:
-        """Yield all answers, each as soon as it is ready. Begin the remaining reads when there is room for them."""
+        """Yield all results, each as soon as it is ready. Begin the remaining reads when there is room for them."""
         deadline_ns = call.request.deadline_ns
         while True:
-            if piece := answers.take():
+            if piece := results.take():
                 sent_ns = self._now_ns()
                 yield piece
                 # A slow client does not use up the time of the reads that wait for it.
                 deadline_ns += self._now_ns() - sent_ns
-            elif not answers.left:
+            elif not results.left:
                 return
-            elif not (reads and answers.has_room):
-                await answers.wait()
+            elif not (reads and results.has_room):
+                await results.wait()
             if reads:
                 await asyncio.sleep(0)
-                self._begin_reads(call, database, reads, answers, deadline_ns)
+                self._begin_reads(call, database, reads, results, deadline_ns)
 
     def _begin_reads(
-        self, call: Call, database: str, reads: deque[tuple[int, Line]], answers: Answers, deadline_ns: int
+        self, call: Call, database: str, reads: deque[tuple[int, Line]], results: ResultLines, deadline_ns: int
     ) -> None:
         """Begin the next reads, with the rights that the caller has now."""
         for _ in range(BEGUN_AT_ONCE):
-            if not (reads and answers.has_room):
+            if not (reads and results.has_room):
                 return
             number, line = reads.popleft()
-            put = answers.expect(number, line)
+            put = results.expect(number, line)
             try:
                 call.request.caller = self._database.access.renewed(call.request.caller)
             except LoginRequired as error:
@@ -192,7 +192,7 @@ class Batches:
                 self._begin(Request(deadline_ns, caller=call.request.caller), database, line, put)
 
     async def _receive(self, call: Call) -> list[Line]:
-        """Return what every line asks for; nothing is done before the last one is known to be good."""
+        """Return what every line asks for; nothing is done before the last one is known to be valid."""
         settings = self._settings
         parts = [b"batch", call.path.encode()]
 
@@ -206,7 +206,7 @@ class Batches:
         """Return what a line asks for; pointers in errors lead into the line.
 
         Raises:
-            InvalidRequest: it asks for nothing that there is.
+            InvalidRequest: the line is not valid.
         """
         value = parse_json(line, depth_max=BODY_DEPTH_MAX)
         if not isinstance(value, dict):
@@ -257,27 +257,27 @@ class Batches:
         return [share for share in shares if _may_write(request, database, share.collection)]
 
     def _begin_share(
-        self, request: Request, database: str, share: Share, answers: Answers, begin_alone: Callable[[int], None]
+        self, request: Request, database: str, share: Share, results: ResultLines, begin_alone: Callable[[int], None]
     ) -> None:
-        """Begin the command of several puts. Those that it leaves begin alone when it has ended."""
+        """Begin the command of several puts. The puts that it leaves out begin one by one when it has ended."""
 
         def answer(written: asyncio.Future[list[Outcome | None]]) -> None:
             error = asyncio.CancelledError() if written.cancelled() else written.exception()
             if error is not None:
                 for put in share.puts:
-                    answers.put(put.number, False, _refusal(error) if isinstance(error, RaftdocError) else error)
+                    results.put(put.number, False, _refusal(error) if isinstance(error, RaftdocError) else error)
                 return
             for put, outcome in zip(share.puts, written.result(), strict=True):
                 if outcome is None:
                     begin_alone(put.number)
                 else:
-                    answers.put(put.number, False, _put_line(put.id, outcome, outcome.violations))
+                    results.put(put.number, False, _put_line(put.id, outcome, outcome.violations))
 
         writing = self._database.shared_puts.write(request, database, share, self._settings.idempotency_retention_ms)
         asyncio.ensure_future(writing).add_done_callback(answer)
 
     def _begin(self, request: Request, database: str, line: Line, put: Callable[[bytes], None]) -> None:
-        """Begin what a line asks for; `put` is called with its answer, at once or later."""
+        """Begin what a line asks for; `put` is called with its result, at once or later."""
         if line.key is not None:
             request.idempotency = Idempotency(line.key, line.fingerprint, self._settings.idempotency_retention_ms)
         try:
@@ -293,7 +293,7 @@ class Batches:
     def _do(
         self, request: Request, database: str, line: Line
     ) -> tuple[StoredDocument | Awaitable[Any] | None, Callable[[Any], bytes]]:
-        """Begin an operation; return what it comes to, and what makes a line of that."""
+        """Begin an operation; return its result or awaitable, and the function that makes a line of the result."""
         collection, asked = line.collection, line.asked
         if request.caller is not None:
             filter_of(request, Verb.READ if line.is_read else Verb.WRITE, database, collection)
@@ -328,8 +328,8 @@ class Batches:
         return _document_line(id, document)
 
 
-class Answers:
-    """The lines of the answer, in the order in which they are ready. Each begins with the number of its request."""
+class ResultLines:
+    """The lines of the response, in the order in which they are ready. Each begins with the number of its request."""
 
     def __init__(self, count: int) -> None:
         self.left = count
@@ -346,16 +346,16 @@ class Answers:
 
     @property
     def is_one_piece(self) -> bool:
-        """Whether `take` returns all answers."""
+        """Whether `take` returns all results."""
         return not self.left and self._ready_bytes <= PIECE_BYTES
 
     def expect(self, number: int, line: Line) -> Callable[[bytes | BaseException], None]:
-        """Note that a line begins, and return what takes its answer."""
+        """Note that a line begins, and return what takes its result."""
         self._open_read_count += line.is_read
         return partial(self.put, number, line.is_read)
 
     def put(self, number: int, is_read: bool, line: bytes | BaseException) -> None:
-        """Take the answer to a line: an object without its first brace, or what is no answer but a fault."""
+        """Take the result of a line: a JSON object without its first brace, or an unexpected exception."""
         self.left -= 1
         self._open_read_count -= is_read
         if isinstance(line, bytes):

@@ -9,7 +9,6 @@ from typing import Any, Final
 import orjson
 
 from raftdoc.api.operation import DOCUMENTS, JSON, NDJSON, REPLAY, WRITE, Access, Body, Operation, ResponseSpec
-from raftdoc.api.protocol.answers import replay_fields
 from raftdoc.api.protocol.bodies import check_length, has_arrived, read_whole, take
 from raftdoc.api.protocol.errors import status_of_code, title_of_code, urn
 from raftdoc.api.protocol.exchange import NDJSON_FIELD, Call, Later, Reply, Response, Streamed
@@ -17,6 +16,7 @@ from raftdoc.api.protocol.idempotency import note_key
 from raftdoc.api.protocol.parsing import settle
 from raftdoc.api.protocol.preconditions import tag_of
 from raftdoc.api.protocol.request_fields import accepted_media, media_type
+from raftdoc.api.protocol.responses import replay_fields
 from raftdoc.api.protocol.targets import read_flag
 from raftdoc.api.routes.dependencies import Dependencies
 from raftdoc.api.routes.documents import checked_name, created
@@ -179,7 +179,7 @@ async def _lines_of_results(items: Sequence[Item], outcomes: Sequence[Outcome]) 
 
 
 def _problem(outcome: Outcome) -> dict[str, Any]:
-    """Return the problem of one document of a bulk, without what is the same for the whole answer."""
+    """Return the problem of one document of a bulk, without what is the same for the whole response."""
     cls = CATALOGUE.get(outcome.code, RaftdocError)
     return {
         "type": urn(outcome.code),

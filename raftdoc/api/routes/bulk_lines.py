@@ -35,7 +35,7 @@ def parse_bulk_line(line: bytes, position: int, *, identify: Identifier, bytes_m
     """Return the item that a line describes; pointers in errors lead into the line.
 
     Raises:
-        InvalidRequest: it describes none.
+        InvalidRequest: the line is not valid.
     """
     value = parse_json(line, depth_max=BODY_DEPTH_MAX)
     if not isinstance(value, dict) or len(value) != 1 or next(iter(value)) not in VERBS:
@@ -159,7 +159,7 @@ def _replacement(arguments: _Arguments, bytes_max: int) -> Put:
 
 
 def _update(arguments: _Arguments, bytes_max: int, byte_count: int) -> BulkItem:
-    wanted = UpdateSpec(
+    spec = UpdateSpec(
         filter=arguments.filter(),
         update=arguments.needed("update"),
         array_filters=arguments.members.get("array_filters"),
@@ -167,7 +167,7 @@ def _update(arguments: _Arguments, bytes_max: int, byte_count: int) -> BulkItem:
         if_match=arguments.if_match,
         bytes_max=bytes_max,
     )
-    return _item(arguments, wanted, byte_count)
+    return _item(arguments, spec, byte_count)
 
 
 def _delete(arguments: _Arguments, byte_count: int) -> BulkItem:
@@ -176,16 +176,16 @@ def _delete(arguments: _Arguments, byte_count: int) -> BulkItem:
     )
 
 
-def _item(arguments: _Arguments, wanted: UpdateSpec, byte_count: int) -> BulkItem:
-    # The moment counts for nothing here: what needs it is done at apply, by log time.
-    plan = Plan(wanted, 0)
+def _item(arguments: _Arguments, spec: UpdateSpec, byte_count: int) -> BulkItem:
+    # The time is unused here: apply evaluates the operators that need it, with the time of the log.
+    plan = Plan(spec, 0)
     step = plan.by_id_step()
     if step is None:
         # If the line is too long for apply, these say so.
-        parse_filter(wanted.filter, "/filter", limits=PORTABLE)
-        if not wanted.is_delete:
-            parse_update(wanted.update, wanted.array_filters, "/update", limits=PORTABLE)
-        if wanted.upsert:
+        parse_filter(spec.filter, "/filter", limits=PORTABLE)
+        if not spec.is_delete:
+            parse_update(spec.update, spec.array_filters, "/update", limits=PORTABLE)
+        if spec.upsert:
             # If the new document cannot be made, this says why.
             plan.upsert_step()
         raise InvalidRequest(

@@ -1,4 +1,4 @@
-"""POST C/bulk: inserts, replacements, updates and deletions by id, one a line."""
+"""POST to a collection's `/bulk`: inserts, replacements, updates and deletions by id, one a line."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from typing import Any, Final
 import orjson
 
 from raftdoc.api.operation import COLLECTION, NDJSON, REPLAY, WRITE, Access, Body, Operation, ResponseSpec
-from raftdoc.api.protocol.answers import replay_fields
 from raftdoc.api.protocol.errors import describe
 from raftdoc.api.protocol.exchange import NDJSON_FIELD, Call, Reply, Streamed
 from raftdoc.api.protocol.preconditions import tag_of
 from raftdoc.api.protocol.request_fields import accepted_media, media_type
+from raftdoc.api.protocol.responses import replay_fields
 from raftdoc.api.protocol.targets import read_flag
 from raftdoc.api.routes.bulk_lines import parse_bulk_line
 from raftdoc.api.routes.dependencies import Dependencies
@@ -135,7 +135,7 @@ class BulkWrites:
         return Streamed(200 if is_done else 207, NDJSON_FIELD + fields, _lines(collection, items, bulk.results))
 
     async def _receive(self, call: Call, mode: Mode, identify: LineIdentifier) -> list[BulkItem]:
-        """Return all items; nothing is sent before the last line is known to be good."""
+        """Return all items; nothing is sent before the last line is known to be valid."""
         settings = self._settings
         parse = partial(parse_bulk_line, identify=identify, bytes_max=settings.document_bytes_max)
 
@@ -148,7 +148,7 @@ class BulkWrites:
 
 
 def _at_other_level(identify: LineIdentifier, item: BulkItem, position: int) -> BulkItem:
-    """Return an insert with the id that the other level gives its document."""
+    """Return an insert with the id that the other cluster version gives its document."""
     id_, document = identify.at_other_level((item.id, item.step[2]), position)
     return item._replace(id=id_, step=update_steps.insert(id_, document))
 
@@ -179,7 +179,7 @@ async def _lines(collection: str, items: Sequence[BulkItem], results: Sequence[S
 
 
 def result_line(collection: str, item: BulkItem, result: StepResult) -> dict[str, Any]:
-    """Return what is told of one item."""
+    """Return the result line of one item."""
     if result.code != "ok":
         error = error_of(result.code, {"collection": collection, "document": id_text(item.id)}, result.reason)
         problem = describe(error)

@@ -6,9 +6,9 @@ from typing import Any, Final
 
 from raftdoc.access.caller import Caller
 from raftdoc.api.operation import ADMIN, MONITOR, Access, Audience, Body, Operation, ResponseSpec
-from raftdoc.api.protocol.answers import json_response
 from raftdoc.api.protocol.bodies import members_of
 from raftdoc.api.protocol.exchange import Call, Response
+from raftdoc.api.protocol.responses import json_response
 from raftdoc.api.routes.dependencies import Dependencies
 from raftdoc.api.routes.shapes import (
     ADDRESSES,
@@ -41,8 +41,8 @@ SCHEMAS: Final[dict[str, Schema]] = {
             "replicas": array_of(ref("Replica")),
             "part": {
                 "type": ["integer", "null"],
-                "description": "The part of the database that it serves, from 1 on. null: it serves all of it, or is "
-                "the home group of the parts.",
+                "description": "The shard of the database that it serves, from 1 on. null: it serves all of it, or is "
+                "the primary shard.",
             },
             "document_bytes": {
                 "type": ["integer", "null"],
@@ -69,13 +69,13 @@ SCHEMAS: Final[dict[str, Schema]] = {
             "members": array_of(ref("Member")),
             "groups": array_of(ref("Group")),
             "limits": {"type": "object", "additionalProperties": {"type": "integer"}},
-            "level": COUNT | {"description": "The level that determines what the cluster writes and does."},
+            "level": COUNT | {"description": "The cluster version, which determines what the cluster writes and does."},
             "upgrade": {
                 "type": ["object", "null"],
-                "description": "null: the cluster is at the highest level that this node knows.",
+                "description": "null: the cluster is at the highest cluster version that this node knows.",
                 "required": ["level", "waits_for"],
                 "properties": {
-                    "level": COUNT | {"description": "The level that `finish-upgrade` leads to."},
+                    "level": COUNT | {"description": "The cluster version that `finish-upgrade` leads to."},
                     "waits_for": array_of(TEXT)
                     | {"description": "The reasons why the upgrade cannot be finished; empty: it can be."},
                 },
@@ -85,7 +85,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
     ),
     "FinishUpgradeRequest": object_of({}),
     "FinishedUpgrade": object_of(
-        {"level": COUNT, "raised": {"type": "boolean", "description": "false: the cluster had this level already."}}
+        {"level": COUNT, "raised": {"type": "boolean", "description": "false: the cluster had this version already."}}
     ),
     "Transfer": object_of({"group": COUNT, "to": NODE_OR_NULL}),
     "TransferRequest": object_of(
@@ -167,13 +167,13 @@ class Cluster:
         id="finish_upgrade",
         method="POST",
         path="/v1/cluster/finish-upgrade",
-        summary="Bring the cluster to the level of this release, once every node runs it.",
+        summary="Bring the cluster to the cluster version of this release, once every node runs it.",
         access=Access.MEMBERSHIP,
         needs=ADMIN,
         body=Body.OPTIONS,
         request="FinishUpgradeRequest",
         is_body_required=False,
-        responses=(ResponseSpec(200, "The cluster is at that level.", "FinishedUpgrade"),),
+        responses=(ResponseSpec(200, "The cluster is at that version.", "FinishedUpgrade"),),
     )
     async def finish_upgrade(self, call: Call) -> Response:
         """`{}`, or nothing."""
@@ -192,7 +192,7 @@ def _group(group: GroupStatus, caller: Caller | None) -> dict[str, Any]:
 
 
 def shown_load(load: Load | None) -> dict[str, float] | None:
-    """Return the shares of a processor core that a group takes where it is led, and on each other node."""
+    """Return the shares of a CPU core that a group takes on its leader, and on each other node."""
     if load is None:
         return None
     return {

@@ -15,9 +15,9 @@ from raftdoc.api.operation import (
     Operation,
     ResponseSpec,
 )
-from raftdoc.api.protocol.answers import json_response, replay_fields
 from raftdoc.api.protocol.bodies import members_of, parse_object
 from raftdoc.api.protocol.exchange import Call, Response
+from raftdoc.api.protocol.responses import json_response, replay_fields
 from raftdoc.api.routes.databases import new_name, put_response
 from raftdoc.api.routes.dependencies import Dependencies
 from raftdoc.api.routes.documents import checked_name
@@ -140,7 +140,7 @@ class Collections:
         id="rename_collection",
         method="POST",
         path=COLLECTION + "/rename",
-        summary="Give a collection another name. It keeps its documents, options and indexes, and takes a moment.",
+        summary="Give a collection another name. It keeps its documents, options and indexes, and the rename is quick.",
         access=Access.WRITE,
         needs=SCHEMA,
         body=Body.OPTIONS,
@@ -179,8 +179,7 @@ class Collections:
 
 
 def _shown(call: Call, info: CollectionInfo) -> dict[str, Any]:
-    """Return what the sender of a call may know of a collection. By its digest he could tell whether he guesses right
-    what is in a document."""
+    """Return what the caller may know of a collection. Its digest would confirm a guess about a document."""
     return {
         "name": info.name,
         "created_ms": info.created_ms,

@@ -17,9 +17,9 @@ from raftdoc.api.operation import (
     Operation,
     ResponseSpec,
 )
-from raftdoc.api.protocol.answers import json_response, replay_fields
 from raftdoc.api.protocol.bodies import members_of, parse_object
 from raftdoc.api.protocol.exchange import Call, Response
+from raftdoc.api.protocol.responses import json_response, replay_fields
 from raftdoc.api.routes.cluster import shown_load
 from raftdoc.api.routes.dependencies import Dependencies
 from raftdoc.api.routes.documents import checked_name
@@ -41,13 +41,13 @@ SCHEMAS: Final[dict[str, Schema]] = {
     "Database": object_of(
         {
             "name": TEXT,
-            "group": COUNT | {"description": "Its home group."},
+            "group": COUNT | {"description": "The group of its primary shard."},
             "created_ms": TIME_MS,
-            "options": {"type": "object", "description": "`parts`: into how many groups its documents are spread."},
-            "replicas": array_of(NODE) | {"description": "Of its home group."},
-            "parts": array_of(ref("Part")) | {"description": "Only of a database that has several."},
+            "options": {"type": "object", "description": "`parts`: the number of its shards."},
+            "replicas": array_of(NODE) | {"description": "The replicas of its primary shard."},
+            "parts": array_of(ref("Part")) | {"description": "The shards. Only a sharded database has this member."},
             "changes": {
-                "description": "The change log; false: it is off. Only in the answer for a single database.",
+                "description": "The change log; false: it is off. Only in the response for a single database.",
                 "anyOf": [
                     {"const": False},
                     object_of({**_CHANGES_SETTINGS, "always": {"type": "boolean"}, "bytes": COUNT}),
@@ -63,7 +63,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
             "leader": NODE_OR_NULL,
             "document_count": {
                 "type": ["integer", "null"],
-                "description": "null: the part does not answer now, or the answer is about several databases.",
+                "description": "null: the shard does not answer now, or the response is about several databases.",
             },
             "document_bytes": {"type": ["integer", "null"]},
             "load": LOAD,
@@ -117,7 +117,7 @@ class Databases:
         id="create_database",
         method="PUT",
         path=DATABASE,
-        summary="Create a database. The answer comes when it accepts writes.",
+        summary="Create a database. The response comes when it accepts writes.",
         access=Access.WRITE,
         needs=SCHEMA,
         body=Body.OPTIONS,
@@ -223,7 +223,7 @@ class Databases:
         summary="Compute a checksum of the documents of each collection: the same for the same ones anywhere.",
         access=Access.READ,
         needs=READ,
-        responses=(ResponseSpec(200, "All checksums, as of one moment.", "Checksums"),),
+        responses=(ResponseSpec(200, "All checksums, from one consistent snapshot.", "Checksums"),),
         level=2,
         errors=(409,),
     )
@@ -265,7 +265,7 @@ def _shown(info: DatabaseInfo) -> dict[str, Any]:
         "replicas": list(info.replicas),
     }
     if info.parts:
-        shown["parts"] = [part._asdict() | {"load": shown_load(part.load)} for part in info.parts]
+        shown["parts"] = [shard._asdict() | {"load": shown_load(shard.load)} for shard in info.parts]
     return shown if info.changes is None else shown | {"changes": shown_changes(info.changes)}
 
 
@@ -278,7 +278,7 @@ def put_response(call: Call, shown: dict[str, Any], outcome: Outcome, retention_
 
 
 class ChangeLogOptions(NamedTuple):
-    """None: as it is."""
+    """The wanted settings of a change log. None leaves a setting unchanged."""
 
     is_on: bool
     keep_ms: int | None = None
@@ -286,10 +286,10 @@ class ChangeLogOptions(NamedTuple):
 
 
 def parse_changes(body: dict[str, Any]) -> ChangeLogOptions | None:
-    """Return what the settings of a database say of its change log; None: nothing.
+    """Return the wanted settings of the change log, such as `{"keep": "7d"}`. None: the body names none.
 
     Raises:
-        UnknownOption, InvalidRequest: they cannot be so.
+        UnknownOption, InvalidRequest: the settings are not valid.
     """
     for name in body:
         if name != "changes":

@@ -1,4 +1,4 @@
-"""How the cluster is, and what its nodes do now."""
+"""Diagnostics: the health and history of the cluster, in-flight and slow requests, and the use of indexes."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from operator import itemgetter
 from typing import Any, Final
 
 from raftdoc.api.operation import ADMIN, MONITOR, Access, Body, Operation, ResponseSpec
-from raftdoc.api.protocol.answers import json_response
 from raftdoc.api.protocol.bodies import members_of
 from raftdoc.api.protocol.exchange import Call, Response
+from raftdoc.api.protocol.responses import json_response
 from raftdoc.api.routes.dependencies import Dependencies
 from raftdoc.api.routes.shapes import COUNT, COUNT_OR_NULL, TEXT, Parameter, Schema, array_of, object_of, ref
 from raftdoc.cluster.diagnostics.findings import worst
@@ -19,7 +19,7 @@ from raftdoc.levels import CALLS_SINCE
 from raftdoc.limits import REQUEST_TIMEOUT_MS_MAX
 from raftdoc.telemetry.history import STEP_MS
 
-TOLD = (
+REPORT_MEMBERS = (
     "version",
     "started_ms",
     "wall_ms",
@@ -29,7 +29,7 @@ TOLD = (
     "disk_size_bytes",
     "clock_skew_ms",
 )
-"""Of the report of a node."""
+"""The members of a node's report that the response shows."""
 
 
 DIAGNOSTICS: Final = "/v1/diagnostics"
@@ -195,9 +195,9 @@ class Diagnostics:
     )
     async def get_history(self, call: Call) -> Response:
         since_ms = _number(call, "since_ms", 0)
-        told = await self._diagnostics.past(call.request, since_ms, only=call.query.get("node"))
-        nodes = [{"node": node, **answer} for node, answer in told.answers.items()]
-        return json_response({"step_ms": STEP_MS, "nodes": nodes, "unreachable": told.unreachable})
+        replies = await self._diagnostics.past(call.request, since_ms, only=call.query.get("node"))
+        nodes = [{"node": node, **answer} for node, answer in replies.answers.items()]
+        return json_response({"step_ms": STEP_MS, "nodes": nodes, "unreachable": replies.unreachable})
 
     @Operation(
         id="list_requests",
@@ -211,9 +211,11 @@ class Diagnostics:
         level=CALLS_SINCE,
     )
     async def list_requests(self, call: Call) -> Response:
-        told = await self._diagnostics.activity.requests(call.request, only=call.query.get("node"))
-        requests = sorted((each for answer in told.answers.values() for each in answer), key=itemgetter("started_ms"))
-        return json_response({"requests": requests, "unreachable": told.unreachable})
+        replies = await self._diagnostics.activity.requests(call.request, only=call.query.get("node"))
+        requests = sorted(
+            (each for answer in replies.answers.values() for each in answer), key=itemgetter("started_ms")
+        )
+        return json_response({"requests": requests, "unreachable": replies.unreachable})
 
     @Operation(
         id="cancel_request",
@@ -243,10 +245,10 @@ class Diagnostics:
     )
     async def list_slow(self, call: Call) -> Response:
         slow = self._diagnostics.slow
-        told = await slow.requests(call.request, only=call.query.get("node"))
-        requests = [each for answer in told.answers.values() for each in answer]
+        replies = await slow.requests(call.request, only=call.query.get("node"))
+        requests = [each for answer in replies.answers.values() for each in answer]
         requests.sort(key=itemgetter("started_ms"), reverse=True)
-        return json_response({"slow_ms": slow.after_ms, "requests": requests, "unreachable": told.unreachable})
+        return json_response({"slow_ms": slow.after_ms, "requests": requests, "unreachable": replies.unreachable})
 
     @Operation(
         id="set_slow",
@@ -266,8 +268,8 @@ class Diagnostics:
         if type(slow_ms) is not int or not 0 <= slow_ms <= REQUEST_TIMEOUT_MS_MAX:
             detail = f"slow_ms must be a number of milliseconds, up to {REQUEST_TIMEOUT_MS_MAX}, not {shown(slow_ms)}"
             raise InvalidRequest(detail, pointer="/slow_ms")
-        told = await self._diagnostics.slow.begin_everywhere(call.request, slow_ms)
-        return json_response({"slow_ms": slow_ms, "unreachable": told.unreachable})
+        replies = await self._diagnostics.slow.begin_everywhere(call.request, slow_ms)
+        return json_response({"slow_ms": slow_ms, "unreachable": replies.unreachable})
 
     @Operation(
         id="list_all_indexes",
@@ -287,7 +289,7 @@ class Diagnostics:
 
 
 def _shown(node: NodeId, report: Report) -> dict[str, Any]:
-    return {"node": node} | {name: getattr(report, name) for name in TOLD}
+    return {"node": node} | {name: getattr(report, name) for name in REPORT_MEMBERS}
 
 
 def _number(call: Call, name: str, default: int) -> int:

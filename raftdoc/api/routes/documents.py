@@ -9,10 +9,10 @@ from typing import Final
 import orjson
 
 from raftdoc.api.operation import DOCUMENT, READ, REPLAY, TAG_HEADERS, WRITE, Access, Body, Operation, ResponseSpec
-from raftdoc.api.protocol.answers import http_date, location, replay_fields
 from raftdoc.api.protocol.exchange import JSON_FIELD, Call, Later, Reply, Response
 from raftdoc.api.protocol.packing import VARY
 from raftdoc.api.protocol.preconditions import is_create_only, known_tag, revision_to_match
+from raftdoc.api.protocol.responses import http_date, location, replay_fields
 from raftdoc.api.routes.dependencies import Dependencies
 from raftdoc.api.routes.shapes import TAG, Parameter, Schema, object_of, ref
 from raftdoc.document import DocumentId, id_key, parse_document, parse_id, parse_name, with_id
@@ -22,7 +22,7 @@ from raftdoc.statemachine.outcome import Outcome, StoredDocument
 
 NAMES_KEPT: Final = 4096
 ID_CHARS_SHOWN: Final = 60
-"""Of the JSON of an id in a message."""
+"""How much of an id's JSON an error message shows."""
 
 CONDITIONS: Final = frozenset({b"if-match", b"if-none-match"})
 
@@ -46,7 +46,7 @@ def document_id(call: Call) -> DocumentId:
     """Return the id that the last segment of the path names, as `id_type` says.
 
     Raises:
-        InvalidRequest: `id_type` is something else, or the segment is no id.
+        InvalidRequest: `id_type` is something else, or the segment is not a valid id.
     """
     text = call.parameters[-1]
     if not call.query:
@@ -185,11 +185,11 @@ class Documents:
 
 
 def written(status: int, id: DocumentId, revision: int, fields: str) -> Response:
-    """Return the answer to a write of one document: its id and its entity tag, ready to be sent as If-Match."""
+    """Return the response to a write of one document: its id and its entity tag, ready to be sent as If-Match."""
     body = b'{"_id":%b,"etag":"\\"%x\\""}' % (orjson.dumps(id), revision)
     return Response(status, f'{JSON_FIELD}ETag: "{revision:x}"\r\n{fields}', body)
 
 
 def created(call: Call, id: DocumentId, revision: int, fields: str) -> Response:
-    """Return the answer to a POST that created one document."""
+    """Return the response to a POST that created one document."""
     return written(201, id, revision, fields + location(call.path, id))

@@ -1,6 +1,6 @@
-"""What changes, told as it happens: server-sent events, NDJSON, or one batch for who asks again and again.
+"""Change feeds: as server-sent events, as NDJSON, or as one batch for a client that polls.
 
-All three have the same JSON for a change. Each has a token, with which a feed goes on behind it, on any node.
+All three have the same JSON for a change. Each change has a token, with which a feed resumes after it, on any node.
 """
 
 from __future__ import annotations
@@ -38,15 +38,15 @@ from raftdoc.routing.requests import Request
 from raftdoc.statemachine.documents.guards import check_size_with_grants
 
 TOKEN_EVERY_MS: Final = 4500
-"""A stream without changes tells this often how far it is."""
+"""A stream without changes sends its position at this interval."""
 QUIET_NS: Final = NS_PER_S
-"""The maximal age of the position that a feed tells."""
+"""The maximum age of the position that a feed sends."""
 AT_ONCE: Final = "X-Accel-Buffering: no\r\n"
-"""Else nginx hands nothing on before it has some KiB: ngx_http_proxy_module, proxy_buffering."""
+"""Without it, nginx buffers some KiB before it sends anything: ngx_http_proxy_module, proxy_buffering."""
 POLL_MARGIN_MS: Final = 500
 """A request for one batch is answered this long before its deadline."""
 PIECE_BYTES: Final = MIB
-"""A larger batch is written in pieces, and other requests run in between. Each part can add a large document to it."""
+"""A larger batch is written in pieces, and other requests run in between. Each shard can add a large document to it."""
 
 
 MEDIA: Final = EVENTS, NDJSON, JSON
@@ -102,7 +102,7 @@ PARAMETERS: Final[dict[str, Parameter]] = {
         {"enum": ["true", "false"], "default": "false"},
     ),
     "until": (
-        "The end of a feed: the `Raftdoc-Index` of an answer. It tells all that this state has, then `end`.",
+        "The end of a feed: the `Raftdoc-Index` of a response. It sends all changes up to that state, then `end`.",
         {"type": "string", "pattern": "^[0-9]+:[0-9]+(,[0-9]+:[0-9]+)*$"},
     ),
 }
@@ -125,12 +125,12 @@ SCHEMAS: Final[dict[str, Schema]] = {
                 "enum": list(_OPERATIONS),
                 "description": "`enter`, `leave`: the document matches the filter from now on, or no longer does. "
                 "`drop`: the collection was deleted. `rename`: it is called `to` from now on. `ready`: the snapshot is "
-                "complete. `token`: nothing happened up to here. `end`: all up to `until` was told.",
+                "complete. `token`: nothing happened up to here. `end`: all changes up to `until` were sent.",
             },
             "at": TEXT
             | {
                 "pattern": "^([0-9]+|home):[0-9]+$",
-                "description": "The part of the database, and the position in it: that of a later change is higher.",
+                "description": "The shard of the database, and the position in it: that of a later change is higher.",
             },
             "collection": TEXT,
             "to": TEXT | {"description": "The new name of a collection that was renamed."},
@@ -139,7 +139,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
             "together": COUNT
             | {"description": "The number of documents that the same write changed, if more than one."},
             "transaction": TEXT
-            | {"description": "Of a transaction over several parts: the same for all of its changes."},
+            | {"description": "Of a transaction over several shards: the same for all of its changes."},
             "etag": TEXT,
             "document": {"type": "object", "description": "The document after the change."},
             "waits_for": _WAITS_FOR,
@@ -164,7 +164,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
 
 
 class Feed(NamedTuple):
-    """One reader's."""
+    """The feed of one reader."""
 
     database: str
     scope: Scope
@@ -172,16 +172,16 @@ class Feed(NamedTuple):
 
 
 class Line(NamedTuple):
-    """What is told of one event."""
+    """One event as it is sent."""
 
     operation: str
     token: bytes
     text: bytes
-    """JSON, which has both as well."""
+    """The JSON of the event, which includes its operation and its token."""
 
 
-class Quiet(NamedTuple):
-    """A line that says only how far feeds are. It is told to many."""
+class IdleLine(NamedTuple):
+    """A line with only a token. Many idle feeds share it."""
 
     holder: Holder
     epoch: bytes
@@ -189,21 +189,21 @@ class Quiet(NamedTuple):
     made_ns: int
     line: Line
 
-    def serves(self, feed: Feed, told: FeedBatch, shown: int, now_ns: int) -> bool:
-        """Return whether a feed may tell it that has shown a position, and has come to another."""
+    def serves(self, feed: Feed, result: FeedBatch, shown: int, now_ns: int) -> bool:
+        """Return whether a feed may send this line, if it last sent the position `shown` and has now read `result`."""
         return (
             self.holder == feed.holder
-            and self.epoch == told.epoch
-            and shown <= self.position <= told.batch.reached.position
+            and self.epoch == result.epoch
+            and shown <= self.position <= result.batch.reached.position
             and now_ns - self.made_ns < QUIET_NS
-            and told.batch.reached.watermark is None
-            and not told.missing
-            and isinstance(told.batch.reached, Reached)
+            and result.batch.reached.watermark is None
+            and not result.missing
+            and isinstance(result.batch.reached, Reached)
         )
 
 
 class Feeds:
-    """The handlers of feeds. `end` has every stream end after what it has told."""
+    """The handlers of feeds. `end` makes every stream end after its current batch."""
 
     def __init__(self, dependencies: Dependencies) -> None:
         self._database = dependencies.database
@@ -212,8 +212,8 @@ class Feeds:
         self._is_ending = False
         self._random = Random()
         self._lines: tuple[object, Holder | None, bytes, list[Line]] = None, None, b"", []
-        """Of the last batch: it is mostly told to many."""
-        self._quiet: Quiet | None = None
+        """The lines of the last batch: many feeds usually send the same batch."""
+        self._idle: IdleLine | None = None
 
     def end(self) -> None:
         self._is_ending = True
@@ -241,7 +241,7 @@ class Feeds:
         if media == JSON:
             return await self._poll(call, feed, since)
         try:
-            told = await self._database.follow(call.request, database, feed.scope, since, wait_ms=0)
+            result = await self._database.follow(call.request, database, feed.scope, since, wait_ms=0)
         except RaftdocError as error:
             if error.retryable and EVENTS.encode() in call.fields.get(b"accept", b"").lower():
                 # A browser comes back by itself after the end of a stream, and never after another status
@@ -249,17 +249,17 @@ class Feeds:
                 return Response(200, f"Content-Type: {EVENTS}\r\n", _event_of_problem(error))
             raise
         if media == NDJSON:
-            return Streamed(200, NDJSON_FIELD + AT_ONCE, self._stream(call, feed, told, _ndjson, _line_of_problem))
+            return Streamed(200, NDJSON_FIELD + AT_ONCE, self._stream(call, feed, result, _ndjson, _line_of_problem))
         fields = f"Content-Type: {EVENTS}\r\n{AT_ONCE}"
-        return Streamed(200, fields, self._stream(call, feed, told, _events, _event_of_problem))
+        return Streamed(200, fields, self._stream(call, feed, result, _events, _event_of_problem))
 
     def _since(self, call: Call, feed: Feed) -> Since:
         """Return where a feed begins.
 
-        A browser that comes back sends the same URL, and where it was in `Last-Event-ID`: that counts.
+        A browser that comes back sends the same URL, and its last token in `Last-Event-ID`, which takes precedence.
 
         Raises:
-            InvalidRequest: it is asked to begin at two places.
+            InvalidRequest: the request names two starts.
             InvalidCursor: the token was not given by this cluster for this database.
             AccessDenied: the reader could see other documents then.
         """
@@ -284,31 +284,31 @@ class Feeds:
             )
             raise InvalidCursor(detail, pointer="/since") from None
 
-    # Answers --------------------------------------------------------------------------------------
+    # Responses ------------------------------------------------------------------------------------
 
     async def _poll(self, call: Call, feed: Feed, since: Since) -> Reply:
         request, now_ns = call.request, self._database.now_ns
         until_ns = request.deadline_ns - min(POLL_MARGIN_MS * NS_PER_MS, (request.deadline_ns - now_ns()) // 2)
         # Safety: wait only behind a token. A replica that takes the wait over would begin with a later "now".
-        told = await self._wait(request, feed, since, 0)
-        while not told.batch.events and not self._is_ending and (left_ms := (until_ns - now_ns()) // NS_PER_MS) > 0:
-            since = encode_token(told.epoch, feed.scope.name, told.batch.reached)
+        result = await self._wait(request, feed, since, 0)
+        while not result.batch.events and not self._is_ending and (left_ms := (until_ns - now_ns()) // NS_PER_MS) > 0:
+            since = encode_token(result.epoch, feed.scope.name, result.batch.reached)
             # Only the end of a wait shows that a replica stays behind.
-            told = await self._next(self._wait(request, feed, since, min(left_ms, TOKEN_EVERY_MS))) or told
+            result = await self._next(self._wait(request, feed, since, min(left_ms, TOKEN_EVERY_MS))) or result
         self._renew(call, feed)
-        pieces = told.batch.pieces(PIECE_BYTES)
-        texts = self._polled(feed, told, pieces)
+        pieces = result.batch.pieces(PIECE_BYTES)
+        texts = self._polled(feed, result, pieces)
         if len(pieces) > 1 and not call.is_pretty:
             return Streamed(200, JSON_FIELD, texts)
         return Response(200, JSON_FIELD, b"".join([text async for text in texts]))
 
-    async def _polled(self, feed: Feed, told: FeedBatch, pieces: list[Batch]) -> AsyncIterator[bytes]:
-        """Yield the answer to a request for one batch."""
+    async def _polled(self, feed: Feed, result: FeedBatch, pieces: list[Batch]) -> AsyncIterator[bytes]:
+        """Yield the response to a request for one batch."""
         before = b'{"changes":['
         for piece in pieces:
-            yield before + b",".join([line.text for line in self._lines_of(feed, told, piece)])
+            yield before + b",".join([line.text for line in self._lines_of(feed, result, piece)])
             before = b","
-        yield b']%b,"token":"%b"}' % (_waits_for(told), self._token(feed, told, told.batch.reached))
+        yield b']%b,"token":"%b"}' % (_waits_for(result), self._token(feed, result, result.batch.reached))
 
     async def _stream(
         self,
@@ -319,30 +319,30 @@ class Feeds:
         show: Callable[[RaftdocError], bytes],
     ) -> AsyncIterator[bytes]:
         """Yield batch after batch, as fast as they are taken, until the reader goes or this node stops."""
-        # Feeds that began together, as after a failure, do not all say how far they are in the same moment.
+        # Feeds that began together, as after a failure, do not all send their tokens at the same time.
         wait_ms = int(self._random.uniform(0, TOKEN_EVERY_MS))
-        # A feed may begin with a token, and must not be taken back behind it.
+        # A feed may begin with a token, and must never send an earlier position.
         shown = first.batch.reached.position
-        told: FeedBatch | None = first
+        result: FeedBatch | None = first
         del first
         has_waited = False
-        while told is not None:
-            pieces = told.batch.pieces(PIECE_BYTES)
+        while result is not None:
+            pieces = result.batch.pieces(PIECE_BYTES)
             call.is_resting = True
             while len(pieces) > 1:
-                yield join(self._lines_of(feed, told, pieces.pop(0)))
-            lines = self._lines_of(feed, told, pieces.pop())
+                yield join(self._lines_of(feed, result, pieces.pop(0)))
+            lines = self._lines_of(feed, result, pieces.pop())
             # Only such a line says that the feed waits no more, and a busy feed has no other reason to send one.
-            if not lines or told.missing or has_waited:
-                lines = [*lines, self._quiet_line(feed, told, shown)]
-            has_waited = bool(told.missing)
+            if not lines or result.missing or has_waited:
+                lines = [*lines, self._idle_line(feed, result, shown)]
+            has_waited = bool(result.missing)
             texts = [join(lines)]
             del lines
-            shown = told.batch.reached.position
-            since = encode_token(told.epoch, feed.scope.name, told.batch.reached)
-            is_over = bool(told.batch.events) and told.batch.events[-1].operation == "end"
-            # The reader may take his time. Meanwhile nothing is held here for him.
-            del told
+            shown = result.batch.reached.position
+            since = encode_token(result.epoch, feed.scope.name, result.batch.reached)
+            is_over = bool(result.batch.events) and result.batch.events[-1].operation == "end"
+            # The reader may be slow, so hold no batch in memory meanwhile.
+            del result
             yield texts.pop()
             call.is_resting = False
             if self._is_ending or is_over:
@@ -352,7 +352,7 @@ class Feeds:
                 call.request.check_not_cancelled()
                 request = Request(deadline_ns, caller=self._renew(call, feed))
                 work = self._wait(request, feed, since, wait_ms)
-                told = await report_cancellation(self._next(work), lambda: call.request.is_cancelled)
+                result = await report_cancellation(self._next(work), lambda: call.request.is_cancelled)
                 self._renew(call, feed)
             except Fatal:
                 raise
@@ -363,10 +363,10 @@ class Feeds:
 
     async def _wait(self, request: Request, feed: Feed, since: Since, wait_ms: int) -> FeedBatch:
         """Return what comes next, once this node knows whether the reader may still have it."""
-        told = await self._database.follow(request, feed.database, feed.scope, since, wait_ms=wait_ms)
+        result = await self._database.follow(request, feed.database, feed.scope, since, wait_ms=wait_ms)
         # A node that has lost only the leader of the catalog still gets the changes of the database.
         await self._database.access.inform_for(request)
-        return told
+        return result
 
     @staticmethod
     def _row_filter(call: Call, database: str, collection: str = "") -> JsonValue:
@@ -375,10 +375,10 @@ class Feeds:
         return filter_of(call.request, Verb.READ, database, collection)
 
     def _renew(self, call: Call, feed: Feed) -> Caller | None:
-        """Look at the reader's rights again: they may have changed while he waited.
+        """Check the reader's rights again: they may have changed during the wait.
 
         Raises:
-            LoginRequired, AccessDenied: he may not follow this any more.
+            LoginRequired, AccessDenied: the reader may no longer follow this feed.
         """
         caller = call.request.caller = self._database.access.renewed(call.request.caller)
         if caller is not None:
@@ -388,7 +388,7 @@ class Feeds:
         return caller
 
     async def _next(self, work: Awaitable[FeedBatch]) -> FeedBatch | None:
-        """Return what comes next; None: this node stops, and the feed goes on elsewhere."""
+        """Return what comes next; None: this node stops, and the reader resumes on another node."""
         waiting = asyncio.current_task()
         assert waiting is not None
         self._waiting.add(waiting)
@@ -397,7 +397,7 @@ class Feeds:
         except asyncio.CancelledError:
             if waiting in self._waiting:
                 raise
-            # It was `end` that did it.
+            # `end` has cancelled the task.
             waiting.uncancel()
             return None
         finally:
@@ -406,42 +406,42 @@ class Feeds:
             # read would stay in memory.
             del waiting
 
-    def _lines_of(self, feed: Feed, told: FeedBatch, batch: Batch) -> list[Line]:
-        """Return a line for each event of a piece of what was told."""
-        if self._lines[:3] == (batch, feed.holder, told.epoch):
+    def _lines_of(self, feed: Feed, result: FeedBatch, batch: Batch) -> list[Line]:
+        """Return a line for each event in one piece of a batch."""
+        if self._lines[:3] == (batch, feed.holder, result.epoch):
             return self._lines[3]
-        lines = [_line(event, self._token(feed, told, event.reached)) for event in batch.events]
+        lines = [_line(event, self._token(feed, result, event.reached)) for event in batch.events]
         if lines and batch.events[0].reached.watermark is None:
             # Tokens within a snapshot are of one feed, also in the batch that ends it.
-            self._lines = batch, feed.holder, told.epoch, lines
+            self._lines = batch, feed.holder, result.epoch, lines
         return lines
 
-    def _quiet_line(self, feed: Feed, told: FeedBatch, shown: int) -> Line:
-        """Return a line that says how far a feed is, which has shown a position before."""
-        now_ns, quiet = self._database.now_ns(), self._quiet
-        if quiet is not None and quiet.serves(feed, told, shown, now_ns):
-            return quiet.line
-        reached = told.batch.reached
-        line = _line(Event("token", reached), self._token(feed, told, reached), _waits_for(told))
-        if reached.watermark is None and isinstance(reached, Reached) and not told.missing:
-            # Feeds over parts are hardly ever at the same place.
-            self._quiet = Quiet(feed.holder, told.epoch, reached.position, now_ns, line)
+    def _idle_line(self, feed: Feed, result: FeedBatch, shown: int) -> Line:
+        """Return a line with the current token of a feed that last sent the position `shown`."""
+        now_ns, idle = self._database.now_ns(), self._idle
+        if idle is not None and idle.serves(feed, result, shown, now_ns):
+            return idle.line
+        reached = result.batch.reached
+        line = _line(Event("token", reached), self._token(feed, result, reached), _waits_for(result))
+        if reached.watermark is None and isinstance(reached, Reached) and not result.missing:
+            # Feeds over shards are hardly ever at the same position.
+            self._idle = IdleLine(feed.holder, result.epoch, reached.position, now_ns, line)
         return line
 
-    def _token(self, feed: Feed, told: FeedBatch, reached: Reached | Joint) -> bytes:
-        token = encode_token(told.epoch, feed.scope.name, reached)
+    def _token(self, feed: Feed, result: FeedBatch, reached: Reached | Joint) -> bytes:
+        token = encode_token(result.epoch, feed.scope.name, reached)
         return feed.holder.seal(self._database.cursor_key(), token).encode()
 
 
-def _waits_for(told: FeedBatch) -> bytes:
+def _waits_for(result: FeedBatch) -> bytes:
     """Return a member that names the groups whose changes come later, or nothing if no group has such changes."""
-    return b',"waits_for":%b' % orjson.dumps(told.missing) if told.missing else b""
+    return b',"waits_for":%b' % orjson.dumps(result.missing) if result.missing else b""
 
 
 def _line(event: Event, token: bytes, more: bytes = b"") -> Line:
-    # The position stands behind the first place of its part. Without parts, that is 0.
-    place: int | str | None = event.reached.place if isinstance(event.reached, Joint) else 0
-    at = f"{'home' if place is None else place}:{event.reached.position}"
+    # `at` is the first hash of the shard's range, then the position. Without shards, that hash is 0.
+    first_hash: int | str | None = event.reached.place if isinstance(event.reached, Joint) else 0
+    at = f"{'home' if first_hash is None else first_hash}:{event.reached.position}"
     text = b'{"op":"%b","at":"%b"' % (event.operation.encode(), at.encode())
     if event.collection:
         text += b',"collection":"%b"' % event.collection.encode()

@@ -1,7 +1,7 @@
 """Files: streamed in both directions, whole or in part.
 
-What somebody has stored must never run as a page of this node, whose origin has the rights of whoever looks at it. So
-browsers are told to take the media type as it is, to show only what has no scripts, and to give the rest no origin.
+A stored file must never run as a page of this node: that origin has the rights of the user who views it. So the headers
+make browsers take the media type as it is, to show only what has no scripts, and to give the rest no origin.
 """
 
 from __future__ import annotations
@@ -25,7 +25,6 @@ from raftdoc.api.operation import (
     Operation,
     ResponseSpec,
 )
-from raftdoc.api.protocol.answers import http_date, json_response, replay_fields
 from raftdoc.api.protocol.bodies import read_pieces
 from raftdoc.api.protocol.digests import Digests, digest_text, refuse_trailing_digests, wanted_digests
 from raftdoc.api.protocol.exchange import Call, Reply, Response, Streamed
@@ -33,6 +32,7 @@ from raftdoc.api.protocol.idempotency import begin_fingerprint
 from raftdoc.api.protocol.preconditions import parse_tags
 from raftdoc.api.protocol.ranges import is_of_version, range_of
 from raftdoc.api.protocol.request_fields import idempotency_key, is_key_fresh
+from raftdoc.api.protocol.responses import http_date, json_response, replay_fields
 from raftdoc.api.routes.dependencies import Dependencies
 from raftdoc.api.routes.documents import checked_name
 from raftdoc.api.routes.query_parameters import read_number
@@ -54,12 +54,12 @@ from raftdoc.routing.cancellation import Cancellation
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 
 OWN_FIELDS: Final = frozenset({b"range", b"if-range", b"content-digest", b"repr-digest"})
-"""Headers that only files have. Elsewhere they are passed over."""
+"""Headers that only files have. Other routes ignore them."""
 SHOWN_TYPES: Final = ("image/", "audio/", "video/", "text/plain", "application/pdf")
-"""What a browser may show in place of saving it, but for SVG, which can have scripts."""
+"""The types that a browser may show instead of saving them, except SVG, which can have scripts."""
 HIDDEN_TYPE: Final = "image/svg"
 NO_TYPES: Final = frozenset({b"", b"application/x-www-form-urlencoded"})
-"""What `curl --data-binary` says of everything."""
+"""Types that mean nothing: `curl --data-binary` sends the second for every file."""
 FORM: Final = b"multipart/form-data"
 MARK: Final = b"/"
 """Comes before the name in a cursor. A cursor cannot be empty, but the name that a driver gives a file can."""
@@ -100,7 +100,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
 
 
 class Checksum(Protocol):
-    """As `hashlib` has it."""
+    """A hash object of `hashlib`."""
 
     def update(self, data: bytes, /) -> None: ...
 
@@ -173,7 +173,7 @@ class Files:
             fields += f"Content-Range: bytes {start}-{stop - 1}/{file.length}\r\n"
         pieces = self._database.files.read(call.request, database, file, start, stop)
         if call.message.method == "GET":
-            # What is missing is told by the status as long as that is possible.
+            # Read the first chunk now, so that its absence still gives an error status.
             pieces = _with_first(await anext(pieces, b""), pieces)
         return Streamed(status, fields + _shown_fields(file), pieces, stop - start)
 
@@ -181,7 +181,7 @@ class Files:
         id="put_file",
         method="PUT",
         path=ONE,
-        summary="Store a file under a name, in the place of an earlier one.",
+        summary="Store a file under a name, replacing an earlier one.",
         access=Access.WRITE,
         needs=WRITE,
         collection=FILES,
@@ -240,7 +240,7 @@ class Files:
     async def _arriving(self, call: Call, packed: Checksum | None) -> AsyncIterator[bytes]:
         """Yield the body. Its deadline is that of each piece: a large file may take any time.
 
-        `packed` is of a compressed body as it was sent; None: nobody wants that.
+        `packed` hashes a compressed body as it was sent. None: no such digest is needed.
         """
         now_ns = self._database.now_ns
         patience_ns = call.request.deadline_ns - call.started_ns
@@ -291,7 +291,7 @@ def _own_fields(call: Call) -> Fields:
     """Return the headers that are not kept for every request.
 
     Raises:
-        InvalidRequest: one stands there twice.
+        InvalidRequest: a header is repeated.
     """
     header = call.message.header
     for name in header.repeated & OWN_FIELDS:
@@ -303,7 +303,7 @@ def condition_of(fields: Fields, *, is_write: bool) -> Condition | None:
     """Return what a request demands of the file that is there.
 
     Raises:
-        InvalidRequest: If-None-Match of a write is not *, or a tag is none.
+        InvalidRequest: If-None-Match of a write is not *, or a tag is not valid.
     """
     wanted, unwanted = fields.get(b"if-match"), fields.get(b"if-none-match") if is_write else None
     if unwanted not in (None, b"*"):
@@ -338,8 +338,8 @@ def _is_known(fields: Fields, file: StoredFile) -> bool:
 def _check(wanted: Digests | None, packed: Checksum | None, sha256: bytes) -> None:
     """Compare what arrived with what the client has said. `sha256` is of the file.
 
-    What was sent may be the file, compressed: that is what Content-Digest is of. Repr-Digest may be of either: the file
-    has it when it is fetched.
+    Content-Digest covers the body as sent, which may be compressed. Repr-Digest may cover that body or the file itself:
+    a download returns the file's digest in that header.
 
     Raises:
         WrongChecksum: other bytes arrived.
@@ -355,7 +355,7 @@ def _media_type(fields: Fields, name: str) -> str:
     """Return the type that a file is stored with.
 
     Raises:
-        InvalidRequest: it is no media type.
+        InvalidRequest: it is not a media type.
         UnsupportedMediaType: a form has the file in it, between lines of its own that would be stored too.
     """
     sent = fields.get(b"content-type", b"")

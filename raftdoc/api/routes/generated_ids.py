@@ -2,7 +2,8 @@
 
 Without an idempotency key: UUIDv7, in rising order on one node, so that new documents lie side by side. With a key
 the ids are derived from the key and the request, because a retry has to name the same documents: a UUIDv7 with the
-time of the key where the key is one itself, else a UUIDv8. Those of a bulk rise in its order from level 2 on.
+time of the key where the key is one itself, else a UUIDv8. From cluster version 2 on, the ids of a bulk increase in the
+order of its lines.
 Source: RFC 9562, 5.7, 5.8 and 6.2 (method 1).
 """
 
@@ -22,7 +23,7 @@ _COUNTER_BITS: Final = 12
 _RANDOM_BITS: Final = 62
 _RANDOM: Final = (1 << _RANDOM_BITS) - 1
 _LINE_HASH_BITS: Final = 54
-"""Of the 74 bits behind the time; the 20 before them number the lines of a bulk."""
+"""The hash takes the last of the 74 bits after the time. The other 20 number the lines of a bulk."""
 
 
 class IdSource:
@@ -53,7 +54,8 @@ def derived_id(key: str, path: str, position: int, document: bytes) -> str:
 
 
 def derived_line_id(key: str, path: str, position: int, document: bytes) -> str:
-    """Return the id of a line of a bulk with an idempotency key: the same for every retry, and above that before it."""
+    """Return the id of a line of a bulk with an idempotency key: the same for every retry, and greater than the id of
+    the line before."""
     request = blake2b(b"\0".join((key.encode(), path.encode())), digest_size=6).digest()
     seed = b"\0".join((key.encode(), path.encode(), b"%d" % position, document))
     rest = position << _LINE_HASH_BITS | int.from_bytes(blake2b(seed, digest_size=8).digest()) >> 64 - _LINE_HASH_BITS

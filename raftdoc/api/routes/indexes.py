@@ -1,4 +1,4 @@
-"""Indexes: POST creates, GET tells how far the build is, DELETE drops."""
+"""Indexes: POST creates, GET shows the progress of the build, DELETE drops."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from typing import Any, Final
 
 from raftdoc import limits
 from raftdoc.api.operation import COLLECTION, REPLAY, SCHEMA, Access, Audience, Body, Operation, ResponseSpec
-from raftdoc.api.protocol.answers import json_response, replay_fields
 from raftdoc.api.protocol.bodies import parse_object
 from raftdoc.api.protocol.exchange import Call, Response
+from raftdoc.api.protocol.responses import json_response, replay_fields
 from raftdoc.api.routes.dependencies import Dependencies
 from raftdoc.api.routes.documents import checked_name
 from raftdoc.api.routes.shapes import COUNT, COUNT_OR_NULL, TEXT, TIME_MS, Schema, array_of, object_of, ref
@@ -124,8 +124,10 @@ class Indexes:
 
 
 def _shown(call: Call, status: IndexStatus) -> dict[str, Any]:
-    """Return what the sender of a call may know of an index. The entries of a partial one tell how many documents have
-    the values that it names."""
+    """Return what the caller may know of an index.
+
+    The entry count of a partial index reveals how many documents match.
+    """
     info = status.info
     knows_all = reads_all(call.request, call.parameters[0], call.parameters[1])
     definition = info.definition

@@ -1,13 +1,13 @@
-"""The members of the cluster: who they are, how one comes and goes, who has what, and how far that is."""
+"""The members of the cluster: list, add, drain, remove and rebalance them, and show the progress of an operation."""
 
 from __future__ import annotations
 
 from typing import Any, Final
 
 from raftdoc.api.operation import ADMIN, MONITOR, Access, Audience, Body, Operation, ResponseSpec
-from raftdoc.api.protocol.answers import json_response
 from raftdoc.api.protocol.bodies import members_of
 from raftdoc.api.protocol.exchange import Call, Response
+from raftdoc.api.protocol.responses import json_response
 from raftdoc.api.routes.dependencies import Dependencies
 from raftdoc.api.routes.shapes import (
     ADDRESSES,
@@ -56,7 +56,8 @@ SCHEMAS: Final[dict[str, Schema]] = {
             "store_id": TEXT | {"description": "The id of its data directory."},
             "cluster_id": TEXT,
             **ADDRESSES,
-            "level_max": COUNT | {"description": "The highest level that it knows; the default is the first one."},
+            "level_max": COUNT
+            | {"description": "The highest cluster version that it knows; the default is the first one."},
         },
         optional=("level_max",),
     ),
@@ -205,7 +206,7 @@ class Members:
         ),
     )
     async def rebalance(self, call: Call) -> Response:
-        """With `{"dry_run": true}` it is only said what there is to do."""
+        """With `{"dry_run": true}` the steps are only returned."""
         dry_run = _flag(members_of(call, ("dry_run",)), "dry_run")
         info = await self._database.rebalance(call.request, dry_run=dry_run)
         steps = [_step(step) for step in info.steps]

@@ -36,7 +36,7 @@ Written = TypeVar("Written")
 Item: TypeAlias = tuple[DocumentId, bytes]
 Identifier: TypeAlias = Callable[[ParsedDocument, int], Item]
 LineReader: TypeAlias = Callable[[bytes, int], tuple[T, int]]
-"""From a line and its position among those that say something, to what it says and its size in bytes."""
+"""Takes a line and its position among the non-empty lines. Returns the parsed line and its size in bytes."""
 
 
 def identifier(call: Call, ids: IdSource) -> Identifier:
@@ -45,7 +45,7 @@ def identifier(call: Call, ids: IdSource) -> Identifier:
 
 
 def identifier_of(key: str | None, path: str, ids: IdSource) -> Identifier:
-    """Return the same for an idempotency key and the place where it counts."""
+    """Return the same for an idempotency key and the path in which it is unique."""
 
     def identify(parsed: ParsedDocument, position: int) -> Item:
         normal, id_ = parsed
@@ -66,11 +66,11 @@ class LineIdentifier:
         self._path = call.path
         self._ids = ids
         self.is_ordered = level >= 2
-        """At level 1 the ids are those of older nodes, which may get the retry."""
+        """At cluster version 1 the ids are those of release 0.1.0, which may have done an earlier attempt."""
         self.derived: list[int] = []
         """The positions of the lines whose ids are derived from the idempotency key."""
         self.other_fingerprint = b""
-        """That of the same request at the other level."""
+        """The fingerprint of the same request at the other cluster version."""
 
     def __call__(self, parsed: ParsedDocument, position: int) -> Item:
         normal, id_ = parsed
@@ -83,7 +83,7 @@ class LineIdentifier:
         return id_, with_id(normal, id_)
 
     def at_other_level(self, item: Item, position: int) -> Item:
-        """Return a document that got a derived id with the id that the other level gives it."""
+        """Return a document that got a derived id with the id that the other cluster version gives it."""
         id_, document = item
         # Behind the id comes a comma, or the end.
         normal = b"{" + document[len(with_id(b"{}", id_)) - 1 :].removeprefix(b",")
@@ -102,7 +102,8 @@ async def write_lines(
 ) -> Written:
     """Return the result of `write`, which writes `items`.
 
-    If an attempt at the other level has the key, the items get the ids of that attempt, and this one continues it.
+    If an attempt at the other cluster version has the key, the items get the ids of that attempt, and this one
+    continues it.
     """
     request = call.request
     try:
@@ -145,7 +146,7 @@ class Slices:
 
 
 class Lines(Generic[T]):
-    """What the lines of an NDJSON body say. Lines end in LF or CRLF; empty ones are passed over, and counted."""
+    """Parses the lines of an NDJSON body. Lines end in LF or CRLF. Empty lines are skipped, but counted."""
 
     def __init__(
         self, settings: HttpSettings, read: LineReader[T], parser: Parser, deadline_ns: int, *, is_atomic: bool
@@ -162,7 +163,7 @@ class Lines(Generic[T]):
         self._bytes = 0
         self._items: list[T] = []
         self._arrived_count = 0
-        """Of lines that say something, parsed or not."""
+        """The non-empty lines that have arrived, parsed or not."""
         self._is_in_text = False
         """Whether the last of them has no end yet."""
 
@@ -185,7 +186,7 @@ class Lines(Generic[T]):
         """Parse the lines that end in a piece. Other pieces may arrive meanwhile. `check` runs between two slices.
 
         Raises:
-            InvalidLine: a line is no document; names it.
+            InvalidLine: a line is not valid; the error has its number.
             TooLarge: a line, the number of documents that have arrived, or an atomic batch.
         """
         slices = Slices()
@@ -302,7 +303,7 @@ async def read_lines(
         await arriving
         return await lines.end()
     finally:
-        # Nobody else can read the rest of the body before this has ended.
+        # The rest of the body can be read only after this task has ended.
         arriving.cancel()
         await asyncio.wait([arriving])
         if not arriving.cancelled():
@@ -312,7 +313,7 @@ async def read_lines(
 async def receive_lines(
     call: Call, lines: Lines[T], identify: LineIdentifier, settings: HttpSettings, now_ns: Callable[[], int]
 ) -> list[T]:
-    """Return what every line of a body says, and note under which key; nothing is sent before all are known to be good.
+    """Return the parsed lines of a body, and set the idempotency key of the request.
 
     Raises as `Lines` does.
     """
@@ -321,7 +322,8 @@ async def receive_lines(
     call.request.check_not_cancelled()
     digest = fingerprint.digest()
     if identify.derived:
-        # Safety: the levels give other ids to the same lines, so an attempt must not continue that of the other one.
+        # Safety: the cluster versions give different ids to the same lines, so an attempt must not continue that of the
+        # other one.
         fingerprint.update(b"ids in the order of the lines")
         ordered = fingerprint.digest()
         digest, identify.other_fingerprint = (ordered, digest) if identify.is_ordered else (digest, ordered)

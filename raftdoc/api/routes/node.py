@@ -10,8 +10,8 @@ import orjson
 
 import raftdoc
 from raftdoc.api.operation import MONITOR, PLAIN_TEXT, Access, Audience, Operation, ResponseSpec
-from raftdoc.api.protocol.answers import json_response
 from raftdoc.api.protocol.exchange import JSON_FIELD, Call, Response
+from raftdoc.api.protocol.responses import json_response
 from raftdoc.api.routes.dependencies import Dependencies
 from raftdoc.api.routes.shapes import NODE, TEXT, Schema, object_of
 from raftdoc.errors import NotReady

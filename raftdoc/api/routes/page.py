@@ -1,4 +1,4 @@
-"""The files of the admin page: they come with the package, and are read when somebody first asks for one.
+"""The files of the admin page: they come with the package, and are read at the first request.
 
 The page holds no data: what it shows, it asks for with the rights of its user. Its policy keeps the browser from
 running other scripts and from asking other hosts, whatever the data may say.

@@ -1,6 +1,6 @@
-"""What the cursor of a page has in it, and how far a find that has to sort is computed ahead.
+"""The contents of a page's cursor, and how far a find that has to sort is computed ahead.
 
-a position                                      the list goes on without any state
+a position                                      the list continues without any state
 "k" | msgpack [node, result, offset, position]  a node keeps the result; a pipeline has no position
 """
 
@@ -20,7 +20,10 @@ from raftdoc.query.reads.paging import NO_LIMIT, Bookmark
 KEPT: Final = b"k"
 """No position begins with it."""
 PAGES_AHEAD: Final = 1000
-"""Who asks for a second page may want a few more, or all. So this many are kept, and all others if he reads on."""
+"""A client that asks for a second page may want a few more, or all.
+
+So the node keeps this many, and the rest if the client reads past them.
+"""
 _READ_AHEAD: Final = re.compile(rb"(?:^|,)\s*read-ahead=(all|[0-9]{1,15})\s*(?:$|[,;])")
 
 
@@ -59,17 +62,17 @@ def decode_continuation(data: bytes) -> Continuation:
 
 
 def rows_wanted(prefer: bytes, limit: int) -> int | None:
-    """Return how many documents the caller will read, from a page of `limit` on. None: he does not tell.
+    """Return how many documents the caller will read, from a page of `limit` on. None: the caller does not say.
 
     `prefer` is the header (RFC 7240). Unlike a member of the body, it does no harm at a node of an earlier release.
     """
-    if (told := _READ_AHEAD.search(prefer)) is None:
+    if (match := _READ_AHEAD.search(prefer)) is None:
         return None
-    return NO_LIMIT if told[1] == b"all" else max(limit, int(told[1]))
+    return NO_LIMIT if match[1] == b"all" else max(limit, int(match[1]))
 
 
 def rows_expected(limit: int, begin: Continuation) -> int | None:
-    """Return for how many documents to sort if the caller does not tell. None: for this page alone."""
+    """Return for how many documents to sort if the caller does not say. None: for this page alone."""
     if begin.after is None:
         return None
     return PAGES_AHEAD * limit if begin.bookmark is None else NO_LIMIT

@@ -18,10 +18,10 @@ from raftdoc.api.operation import (
     Operation,
     ResponseSpec,
 )
-from raftdoc.api.protocol.answers import replay_fields
 from raftdoc.api.protocol.exchange import Call, Later, Reply, Response
 from raftdoc.api.protocol.preconditions import revision_to_match
 from raftdoc.api.protocol.request_fields import media_type
+from raftdoc.api.protocol.responses import replay_fields
 from raftdoc.api.routes.dependencies import Dependencies
 from raftdoc.api.routes.documents import checked_name, document_id, written
 from raftdoc.api.routes.shapes import UPDATE_VALUE, Schema
@@ -35,7 +35,7 @@ from raftdoc.statemachine.documents.update_steps import ChangeKind
 from raftdoc.statemachine.outcome import Outcome
 
 UPDATE_POINTER: Final = "/update"
-"""Where an update stands in the commands; here it is the whole body."""
+"""The JSON Pointer of an update in a command. In a PATCH, the update is the whole body."""
 
 
 SCHEMAS: Final[dict[str, Schema]] = {

@@ -24,11 +24,11 @@ from raftdoc.api.operation import (
     Operation,
     ResponseSpec,
 )
-from raftdoc.api.protocol.answers import replay_fields
 from raftdoc.api.protocol.bodies import parse_object
 from raftdoc.api.protocol.errors import describe
 from raftdoc.api.protocol.exchange import JSON_FIELD, NDJSON_FIELD, Call, Reply, Response, Streamed
 from raftdoc.api.protocol.request_fields import accepted_media
+from raftdoc.api.protocol.responses import replay_fields
 from raftdoc.api.routes.dependencies import Dependencies
 from raftdoc.api.routes.documents import checked_name
 from raftdoc.api.routes.generated_ids import derived_line_id
@@ -106,7 +106,7 @@ _PENDING: Final[Schema] = {
     "pending": {
         "type": ["array", "null"],
         "items": ref("TransactionWrite"),
-        "description": "Writes of a transaction that is not committed yet. The answer is as if they were done.",
+        "description": "Writes of a transaction that is not committed yet. The response is as if they were done.",
     }
 }
 _BUDGETS: Final[Schema] = _LIMITS | _PENDING
@@ -127,7 +127,7 @@ _PAGE: Final[Schema] = {
         "type": ["integer", "null"],
         "minimum": 1,
         "maximum": limits.LIST_LIMIT_MAX,
-        "description": "The documents of a page. Without it and a cursor, the answer has the whole result.",
+        "description": "The documents of a page. Without it and a cursor, the response has the whole result.",
     },
     "cursor": {"type": ["string", "null"]},
 }
@@ -164,7 +164,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
                 "items": options_of(
                     {
                         "_id": {},
-                        "pointer": {"type": "string", "description": "The place in the document, a JSON Pointer."},
+                        "pointer": {"type": "string", "description": "The location in the document, a JSON Pointer."},
                         "rule": {"type": "string", "description": "The keyword of the schema, a JSON Pointer."},
                         "detail": {"type": "string"},
                     },
@@ -207,8 +207,8 @@ SCHEMAS: Final[dict[str, Schema]] = {
                 "description": "The index that would help, with the number of documents that would be examined; null: "
                 "none would help much.",
             },
-            "parts": _OBJECTS | {"description": "In a database with parts: the plans and the costs of each part."},
-            "merge": {"type": "object", "description": "What the parts send, and what is done with it."},
+            "parts": _OBJECTS | {"description": "In a sharded database: the plans and the costs of each shard."},
+            "merge": {"type": "object", "description": "What the shards send, and what is done with it."},
         },
     ),
     "GetManyRequest": options_of(
@@ -372,7 +372,7 @@ class Queries:
         yield self._trailer(call, count, None, first.stats)
 
     async def _long_json(self, call: Call, first: FindAnswer) -> AsyncIterator[bytes]:
-        """Yield a whole result as one object. If a later page fails, the answer breaks off, and is not valid JSON."""
+        """Yield a whole result as one object. If a later page fails, the response breaks off, and is not valid JSON."""
         before = b'{"documents":['
         async with aclosing(self._all_pages(call, first)) as pages:
             async for documents in pages:
@@ -388,7 +388,7 @@ class Queries:
                 call.is_resting = True
                 yield page
                 call.is_resting = False
-                # His rights may have changed while he read.
+                # The caller's rights may have changed meanwhile.
                 request.caller = self._database.access.renewed(request.caller)
                 request.deadline_ns = self._database.now_ns() + span_ns
 
@@ -416,7 +416,7 @@ class Queries:
             nonlocal stats
             answer = await self._run(call, request, answers.aggregate_work, STREAMED)
             stats = answer.stats
-            # It goes on if its client goes.
+            # The write continues even if the client disconnects.
             call.channel.watch(None)
             return answer
 
@@ -468,7 +468,7 @@ class Queries:
             if row_count := rows_wanted(call.message.header.fields.get(b"prefer", b""), limit):
                 return await self._run(call, request, answers.find_work, Paging(limit, query.bytes_max, row_count))
             if row_count := rows_expected(limit, begin):
-                # Later pages may need room that the node lacks, or fail at a document. Nobody has asked for them.
+                # Later pages may need room that the node lacks, or fail at a document. That must not fail this page.
                 with suppress(InvalidQuery):
                     return await self._run(call, request, answers.find_work, Paging(limit, query.bytes_max, row_count))
         return await self._run(call, request, answers.find_work)
@@ -492,7 +492,7 @@ class Queries:
                 break
             try:
                 call.request.check_not_cancelled()
-                # His rights may have changed while he read.
+                # The caller's rights may have changed meanwhile.
                 call.request.caller = self._database.access.renewed(call.request.caller)
                 following = self._page(call, request, query, Continuation.of(page), query.limit - count)
                 page = await report_cancellation(following, lambda: call.request.is_cancelled)
@@ -513,7 +513,7 @@ class Queries:
         yield b"".join([document + b"\n" for document in answer.documents])
         yield self._trailer(call, len(answer.documents), cursor, answer.stats)
 
-    # Answers --------------------------------------------------------------------------------------
+    # Responses ------------------------------------------------------------------------------------
 
     def _json(self, call: Call, page: FindAnswer, cursor: str | None) -> Response:
         documents = b",".join(page.documents)
@@ -570,8 +570,7 @@ class Queries:
     def _aggregation(
         self, database: str, collection: str, body: JsonObject
     ) -> tuple[ReadRequest[AggregateQuery], Output | None, int | None, str | None]:
-        """Return the request of a pipeline without a last stage that writes; what that says; the limit and the cursor
-        of the wanted page."""
+        """Return the pipeline without its `$out` or `$merge`, that stage, and the limit and cursor of the page."""
         body, limit, cursor = requests.split_page(body)
         pipeline, output = split_output(body.get("pipeline"), database, collection)
         given = body if output is None else {**body, "pipeline": pipeline}
@@ -596,9 +595,9 @@ class Queries:
 
 
 def _knows_costs(call: Call) -> bool:
-    """Return whether the sender of a call may know what its answer costs.
+    """Return whether the caller may know the cost of a query.
 
-    The entries of an index that are read for a value tell whether a document has it that he must not see.
+    The number of index entries read for a value reveals whether a hidden document has that value.
     """
     database, collection = call.parameters
     return reads_all(call.request, database, collection)

@@ -19,7 +19,7 @@ def find_body(query: Mapping[str, str]) -> dict[str, Any]:
     """Return the body of `C/query` that says the same.
 
     Raises:
-        InvalidRequest: a parameter is not what it has to be.
+        InvalidRequest: a parameter is not valid.
     """
     body: dict[str, Any] = {}
     if "filter" in query:
@@ -48,7 +48,7 @@ def _object_or(name: str, text: str, read: Callable[[list[str]], dict[str, int]]
     """Return the object that a parameter is, or what `read` makes of the names in it.
 
     Raises:
-        InvalidRequest: a name is empty, or stands there twice: one of the two would be passed over. Or the parameter
+        InvalidRequest: a name is empty, or repeated, so that one would be ignored. Or the parameter
             is a JSON array of names.
     """
     if text.lstrip().startswith("{"):
@@ -73,7 +73,7 @@ def _is_array(text: str) -> bool:
 
 
 def _sort(parts: list[str]) -> dict[str, int]:
-    """`-created,name`: descending where a minus stands before the name."""
+    """`-created,name`: descending if the name begins with a minus."""
     return {part.removeprefix("-"): -1 if part.startswith("-") else 1 for part in parts}
 
 

@@ -8,11 +8,11 @@ from typing import Any, Final
 import orjson
 
 from raftdoc.api.operation import DATABASE, Access, Audience, Operation, ResponseSpec
-from raftdoc.api.protocol.answers import json_response
 from raftdoc.api.protocol.errors import codes, status_of_code
 from raftdoc.api.protocol.exchange import Call, Response
 from raftdoc.api.protocol.preconditions import tag_of
 from raftdoc.api.protocol.request_fields import check_idempotency_key
+from raftdoc.api.protocol.responses import json_response
 from raftdoc.api.routes.dependencies import Dependencies
 from raftdoc.api.routes.documents import checked_name
 from raftdoc.api.routes.shapes import TEXT, TIME_MS, Schema, object_of
@@ -31,7 +31,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
                 "description": "`unknown`: the write is unfinished.",
             },
             "code": {"enum": ["ok", *codes()]},
-            "status": {"type": "integer", "description": "The answer to the write."},
+            "status": {"type": "integer", "description": "The response to the write."},
             "etag": {"type": ["string", "null"]},
             "entry": {
                 "type": ["integer", "null"],
@@ -95,7 +95,7 @@ class RequestStatuses:
             if begun is None:
                 raise
             request_status = begun
-        return json_response(_told(request_status._replace(key=key)))
+        return json_response(_shown(request_status._replace(key=key)))
 
 
 def _key(text: str) -> str:
@@ -104,11 +104,11 @@ def _key(text: str) -> str:
     return check_idempotency_key(text.encode())
 
 
-def _told(request_status: RequestStatus) -> dict[str, Any]:
+def _shown(request_status: RequestStatus) -> dict[str, Any]:
     outcome = request_status.outcome
     is_ok = outcome.is_ok
     answer = outcome.data.get("answer") if isinstance(outcome.data, dict) else None
-    told: dict[str, Any] = {
+    members: dict[str, Any] = {
         "key": request_status.key,
         "outcome": "applied" if is_ok else "not_applied" if request_status.is_finished else "unknown",
         "code": outcome.code,
@@ -123,9 +123,9 @@ def _told(request_status: RequestStatus) -> dict[str, Any]:
         "answer": None if answer is None else orjson.loads(answer),
     }
     if answer is None or not answer.startswith(OWN_ANSWER):
-        return told
-    kept = told["answer"]
-    return told | {"done": None, "total": None, "answer": None} | (_of_file(kept) if "file" in kept else {})
+        return members
+    kept = members["answer"]
+    return members | {"done": None, "total": None, "answer": None} | (_of_file(kept) if "file" in kept else {})
 
 
 def _of_file(kept: dict[str, Any]) -> dict[str, Any]:
@@ -143,7 +143,7 @@ def _status(request_status: RequestStatus) -> int:
     if not outcome.is_ok:
         return status_of_code(outcome.code)
     if isinstance(outcome.data, dict | tuple):
-        # An answer of several parts is that of a change in place, or of many documents.
+        # Only an update, or a write of many documents, has such data.
         return 200
     if outcome.created:
         return 201

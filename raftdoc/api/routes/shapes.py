@@ -99,7 +99,7 @@ TAG: Final[Schema] = TEXT | {
 
 
 LOAD: Final[Schema] = {
-    "description": "The shares of a processor core that the group takes on its leader, and on each other node. An "
+    "description": "The shares of a CPU core that the group takes on its leader, and on each other node. An "
     "estimate, and a mean over about 30 s. null: the answering node does not know it yet.",
     "anyOf": [
         {"type": "null"},
@@ -109,7 +109,7 @@ LOAD: Final[Schema] = {
 
 COMMON_PARAMETERS: Final[dict[str, Parameter]] = {
     "limit": (
-        "The maximal number of documents.",
+        "The maximum number of documents.",
         {"type": "integer", "minimum": 1, "maximum": limits.LIST_LIMIT_MAX, "default": limits.LIST_LIMIT_DEFAULT},
     ),
     "cursor": (
@@ -119,7 +119,7 @@ COMMON_PARAMETERS: Final[dict[str, Parameter]] = {
     "filter": ("The filter for the documents, as JSON.", TEXT),
     "atomic": ("Whether all documents are written or none.", {"enum": ["true", "false"], "default": "false"}),
     "pretty": (
-        "Whether a JSON answer is indented and ends with a line break.",
+        "Whether a JSON response is indented and ends with a line break.",
         {"enum": ["", "true", "false"], "default": "false"},
     ),
 }

@@ -7,10 +7,10 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from raftdoc.api.operation import DATABASE, REPLAY, Access, Audience, Body, Operation, ResponseSpec
-from raftdoc.api.protocol.answers import json_response, replay_fields
 from raftdoc.api.protocol.exchange import Call, Later, Reply, Response
 from raftdoc.api.protocol.preconditions import revision_to_match
 from raftdoc.api.protocol.request_fields import indexes_of
+from raftdoc.api.protocol.responses import json_response, replay_fields
 from raftdoc.api.routes.bulk_lines import VERBS, parse_write
 from raftdoc.api.routes.bulk_writes import result_line
 from raftdoc.api.routes.dependencies import Dependencies
@@ -117,8 +117,8 @@ SCHEMAS: Final[dict[str, Schema]] = {
 }
 
 
-class _Asked(NamedTuple):
-    """What a body says."""
+class _Transaction(NamedTuple):
+    """The parsed body of a transaction."""
 
     checks: list[TransactionCheck]
     writes: list[TransactionWrite]
@@ -149,14 +149,19 @@ class Transactions:
         parse = partial(_read, identify=LineIdentifier(call, self._ids), bytes_max=self._bytes_max)
         return self._parser.then(call, parse, self._commit)
 
-    def _commit(self, call: Call, asked: _Asked) -> Later:
+    def _commit(self, call: Call, transaction: _Transaction) -> Later:
         (database,) = map(checked_name, call.parameters)
         done = self._database.commit_transaction(
-            call.request, database, asked.checks, asked.writes, bytes_max=self._bytes_max, answer=asked.answer
+            call.request,
+            database,
+            transaction.checks,
+            transaction.writes,
+            bytes_max=self._bytes_max,
+            answer=transaction.answer,
         )
-        if len(asked.writes) > ON_LOOP_STEPS_MAX:
-            return Later(self._answer_beside(call, asked.writes, done), lambda _, response: response)
-        return Later(done, partial(self._done, asked.writes))
+        if len(transaction.writes) > ON_LOOP_STEPS_MAX:
+            return Later(self._answer_beside(call, transaction.writes, done), lambda _, response: response)
+        return Later(done, partial(self._done, transaction.writes))
 
     async def _answer_beside(self, call: Call, writes: list[TransactionWrite], done: Awaitable[BulkResult]) -> Response:
         return await self._parser.run_in_turn(partial(self._done, writes, call, await done))
@@ -167,17 +172,17 @@ class Transactions:
         return json_response({"results": lines}, fields=fields)
 
 
-def _read(body: bytes, *, identify: Identifier, bytes_max: int) -> _Asked:
+def _read(body: bytes, *, identify: Identifier, bytes_max: int) -> _Transaction:
     members = Members(body, MEMBERS)
     LARGE.check_counts(len(_list(members, "checks")), len(_list(members, "writes")))
-    asked = _Asked(
+    transaction = _Transaction(
         [_check(value, f"/checks/{position}") for position, value in enumerate(_list(members, "checks"))],
         parse_writes(_list(members, "writes"), "/writes", identify=identify, bytes_max=bytes_max),
         _answer(members.optional("answer")),
     )
-    if not (asked.checks or asked.writes):
+    if not (transaction.checks or transaction.writes):
         raise InvalidRequest("a transaction must have writes, or checks, or both")
-    return asked
+    return transaction
 
 
 def _answer(value: Any) -> bytes | None:
@@ -278,11 +283,11 @@ def _since(value: dict[str, Any]) -> TransactionCheck:
         if name in value:
             raise InvalidRequest(f"a check with since is for many documents: it cannot have {name}", pointer=f"/{name}")
     condition = value.get("filter", {})
-    is_judged = is_portable(parse_filter(condition, "/filter").checked().root) and fits(condition, SHORT)
-    judged = condition if is_judged else portable_part(condition)
-    # Between two looks of one read at a group, a document may have changed.
+    is_whole = is_portable(parse_filter(condition, "/filter").checked().root) and fits(condition, SHORT)
+    portable = condition if is_whole else portable_part(condition)
+    # If one read visited a group twice, a document may have changed in between: take the older index.
     indexes = indexes_of("since", token.encode(), min)
-    return TransactionCheck(_collection(value), None, checks.unchanged(judged, indexes))
+    return TransactionCheck(_collection(value), None, checks.unchanged(portable, indexes))
 
 
 def _condition(kind: str, value: Any, key: bytes) -> checks.Check:

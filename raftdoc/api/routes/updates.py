@@ -9,11 +9,11 @@ from typing import Any, Final
 import orjson
 
 from raftdoc.api.operation import COLLECTION, READ_WRITE, REPLAY, WRITE, Access, Body, Operation, ResponseSpec
-from raftdoc.api.protocol.answers import json_response, replay_fields
 from raftdoc.api.protocol.bodies import parse_object
 from raftdoc.api.protocol.errors import describe
 from raftdoc.api.protocol.exchange import JSON_FIELD, Call, Later, Reply, Response
 from raftdoc.api.protocol.preconditions import tag_of
+from raftdoc.api.protocol.responses import json_response, replay_fields
 from raftdoc.api.protocol.targets import read_flag
 from raftdoc.api.routes.dependencies import Dependencies
 from raftdoc.api.routes.documents import checked_name
@@ -177,7 +177,7 @@ class Updates:
 
     def _update(self, call: Call, members: Members) -> Later:
         multi, atomic = _extent(call, members)
-        wanted = UpdateSpec(
+        spec = UpdateSpec(
             filter=members.needed("filter"),
             update=members.needed("update"),
             array_filters=members.optional("array_filters"),
@@ -188,13 +188,13 @@ class Updates:
             new_id=self._new_id(call),
             bytes_max=self._bytes_max,
         )
-        return self._change(call, wanted, self._updated)
+        return self._change(call, spec, self._updated)
 
     def _delete(self, call: Call, members: Members) -> Later:
         multi, atomic = _extent(call, members)
         sort = _sort(members, multi=multi)
-        wanted = UpdateSpec(filter=members.needed("filter"), is_delete=True, sort=sort, multi=multi, atomic=atomic)
-        return self._change(call, wanted, self._deleted)
+        spec = UpdateSpec(filter=members.needed("filter"), is_delete=True, sort=sort, multi=multi, atomic=atomic)
+        return self._change(call, spec, self._deleted)
 
     def _find_and_modify(self, call: Call, members: Members) -> Later:
         is_delete = members.flag("delete")
@@ -203,7 +203,7 @@ class Updates:
         answer = members.optional("return") or "before"
         if not isinstance(answer, str) or answer not in ANSWERS:
             raise InvalidRequest(f"return must be before or after, not {shown(answer)}", pointer="/return")
-        wanted = UpdateSpec(
+        spec = UpdateSpec(
             filter=members.needed("filter"),
             update=None if is_delete else members.needed("update"),
             array_filters=members.optional("array_filters"),
@@ -215,12 +215,12 @@ class Updates:
             new_id=self._new_id(call),
             bytes_max=self._bytes_max,
         )
-        return self._change(call, wanted, self._found)
+        return self._change(call, spec, self._found)
 
-    def _change(self, call: Call, wanted: UpdateSpec, finish: Any) -> Later:
+    def _change(self, call: Call, spec: UpdateSpec, finish: Any) -> Later:
         database, collection = map(checked_name, call.parameters)
         call.request.cancellation = Cancellation()
-        return Later(self._database.change_documents(call.request, database, collection, wanted), finish)
+        return Later(self._database.change_documents(call.request, database, collection, spec), finish)
 
     def _new_id(self, call: Call) -> DocumentId:
         """Return the id of a document that an upsert may make: a retry names the same."""
@@ -271,7 +271,7 @@ class Members:
         """Check their names.
 
         Raises:
-            MalformedJson, InvalidRequest: the body is no JSON object.
+            MalformedJson, InvalidRequest: the body is not a JSON object.
             UnknownOption: a member that means nothing here.
         """
         self._members: dict[str, Any] = parse_object(body, depth_max=BODY_DEPTH_MAX)

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from raftdoc.api.protocol.answers import state_fields
+from raftdoc.api.protocol.responses import state_fields
 from raftdoc.api.protocol.request_fields import indexes_of
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
 from raftdoc.routing.requests import Request

@@ -1,4 +1,4 @@
-"""The parts that answers are made of: header lines and JSON bodies, as bytes."""
+"""Builds the parts of responses: header lines and JSON bodies, as bytes."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def state_fields(request: Request, renamed_at: Callable[[GroupId], Index | None]
     if not indexes:
         return ""
     if request.oldest and request.oldest != indexes:
-        # A group that was read more than once stands there twice: with the newest state and with the oldest.
+        # A group that was read more than once appears twice: with the newest state and with the oldest.
         indexes = (*indexes, *[each for each in request.oldest if each not in indexes])
     group, index = indexes[-1]
     at = renamed_at(group) if len(indexes) == 1 else max(renamed_at(each) or 0 for each, _ in indexes)

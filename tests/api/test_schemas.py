@@ -13,7 +13,7 @@ ORDERS = "/v1/dbs/shop/collections/orders"
 QTY = {"properties": {"qty": {"minimum": 0}}}
 
 
-async def test_beside_older_nodes_there_are_no_rules(shop: Api, database: Observed) -> None:
+async def test_beside_older_nodes_there_are_no_schemas(shop: Api, database: Observed) -> None:
     database.level = LEVEL_MIN
     for answer in (await shop("PATCH", ORDERS, {"schema": QTY}), await shop("GET", f"{ORDERS}/violations")):
         assert (answer.status, answer.code) == (409, "upgrade_unfinished")
@@ -28,14 +28,14 @@ async def test_a_schema_is_set_shown_and_taken_away(shop: Api) -> None:
     assert (await shop("PATCH", ORDERS, {"schema": None})).json()["options"] == {}
 
 
-async def test_a_fault_in_a_schema_is_told_with_its_place(shop: Api) -> None:
+async def test_a_fault_in_a_schema_is_told_with_its_pointer(shop: Api) -> None:
     answer = await shop("PATCH", ORDERS, {"schema": {"properties": {"qty": {"minimun": 0}}}})
     assert (answer.status, answer.code) == (400, "unknown_option")
     (error,) = answer.json()["errors"]
     assert (error["pointer"], "use 'minimum'" in error["detail"]) == ("/schema/properties/qty/minimun", True)
 
 
-async def test_violations_come_in_pages_with_their_place_and_rule(shop: Api) -> None:
+async def test_violations_come_in_pages_with_their_pointer_and_rule(shop: Api) -> None:
     for number in range(5):
         await shop("PUT", f"{DOCS}/{number}", {"qty": number - 3})
     assert (await shop("GET", f"{ORDERS}/violations")).json()["violations"] == []
