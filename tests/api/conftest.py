@@ -26,7 +26,6 @@ from .observed import Observed
 from .wire import Answer, Wire
 
 JSON = "application/json"
-ON_BOTH_LOOPS = ("test_connection_ends.py", "test_pauses.py", "test_tls.py")
 SMALL = HttpSettings(
     document_bytes_max=64 * 1024,
     bulk_bytes_max=1 << 20,
@@ -40,8 +39,8 @@ SMALL = HttpSettings(
 def pytest_asyncio_loop_factories(
     config: pytest.Config, item: pytest.Item
 ) -> dict[str, Callable[[], asyncio.AbstractEventLoop]]:
-    """Nodes run on uvloop. The transports of asyncio end connections in another way, so some tests run on both."""
-    if config.getoption("--long") or item.path.name in ON_BOTH_LOOPS:
+    """Nodes run on uvloop. The transports of asyncio end connections in another way, so `--long` runs both."""
+    if config.getoption("--long"):
         return {"asyncio": asyncio.new_event_loop, "uvloop": uvloop.new_event_loop}
     return {"uvloop": uvloop.new_event_loop}
 

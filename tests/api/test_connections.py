@@ -12,6 +12,7 @@ from raftdoc.api.connection import Connection
 from raftdoc.api.server import HttpServer
 from raftdoc.limits import HTTP_HEADER_BYTES_MAX, HTTP_PIPELINE_MAX, OPTIONS_BYTES_MAX
 from tests.descriptors import few_descriptors_left
+from tests.long import long
 
 from .conftest import SMALL, Api
 from .observed import Observed
@@ -21,7 +22,7 @@ from .wire import Wire, request_bytes
 LIMIT = SMALL.document_bytes_max
 
 
-@pytest.fixture(params=[False, True], ids=["http", "https"])
+@pytest.fixture(params=[pytest.param(False, id="http"), long(True, id="https")])
 def has_tls(request: pytest.FixtureRequest) -> bool:
     return bool(request.param)
 
@@ -318,6 +319,7 @@ async def test_what_precedes_garbage_is_answered_first(shop: Api, wire: Wire, da
     assert await wire.rest() == b""
 
 
+@pytest.mark.parametrize("has_tls", [False, True], ids=["http", "https"])
 async def test_a_client_that_does_not_read_is_not_served_ahead(shop: Api, connect: Connect, database: Observed) -> None:
     await shop("PUT", f"{DOCS}/1", {"a": "x" * 60_000})
     slow, other = await connect(), await connect()
@@ -335,6 +337,7 @@ async def test_a_client_that_does_not_read_is_not_served_ahead(shop: Api, connec
 # Descriptors --------------------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize("has_tls", [False, True], ids=["http", "https"])
 async def test_a_client_gets_none_of_the_last_descriptors_and_the_others_continue(wire: Wire, connect: Connect) -> None:
     assert (await wire.call("GET", "/livez")).status == 200
     with few_descriptors_left():

@@ -14,6 +14,7 @@ import pytest
 
 from raftdoc.api.server import HttpServer
 from raftdoc.limits import QUERY_PARTS_MAX, QUERY_VALUES_MAX
+from tests.long import sampled
 
 from .conftest import Api
 from .wire import Wire, request_bytes
@@ -24,7 +25,7 @@ CONFORMANCE = next(
 )
 DUPLICATE_NAMES = "y_object_duplicated_key"
 """Cases of the data that are JSON, but that raftdoc refuses: one name twice in an object."""
-SEEDS = range(6)
+SEEDS = sampled(range(6), every=3)
 PIECES = [
     b"GET ", b"PUT ", b"POST ", b"/", b"/v1/dbs/shop", b"/collections/orders/docs", b"/1", b"?limit=1", b"%", b"%2F",
     b" HTTP/1.1\r\n", b"\r\n", b"\r\n\r\n", b"Host: t\r\n", b"Content-Length: 2\r\n", b"Content-Length: 999999\r\n",

@@ -66,8 +66,9 @@ def test_every_response_names_its_node_and_its_request() -> None:
 
 
 def test_every_operation_with_a_body_describes_it() -> None:
+    paths = describe_api()["paths"]
     for operation in OPERATIONS:
-        described = describe_api()["paths"][operation.path][operation.method.lower()]
+        described = paths[operation.path][operation.method.lower()]
         assert ("requestBody" in described) == (operation.body is not Body.NONE)
         assert ("413" in described["responses"]) == (operation.body is not Body.NONE)
 

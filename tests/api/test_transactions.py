@@ -172,7 +172,7 @@ async def test_what_apply_can_evaluate_of_the_filter_of_a_read_is_checked(
     monkeypatch.setattr(database, "commit_transaction", note)
     filter = {"_id": "ink", "name": {"$regex": "^I"}}
     # Only the change log shows that no matching document has changed.
-    await stock("PATCH", "/v1/dbs/shop", {"changes": True})
+    await stock("PATCH", "/v1/dbs/shop", {"changes": {"old": True}})
     since = (await stock("GET", f"{STOCK}/ink"))["Raftdoc-Index"]
     assert (await commit(stock, {"collection": "stock", "filter": filter, "since": since})).status == 200
     ((_, _, (_, judged, _)),) = asked
