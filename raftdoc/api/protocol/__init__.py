@@ -25,7 +25,7 @@
 
 Where it is decided:
 
-- which HTTP status an error gets: `errors.status_of`
+- which HTTP status an error gets: `status_of` in `errors`
 - whether a caller may use a route: `rights.check_rights`
 - whether a web page of another site may use a node: `origin_checks.OriginChecks.check_origin`
 - whether a request under a used key is the same request: `idempotency.begin_fingerprint`
