@@ -74,12 +74,12 @@ class Pool:
         return connection or await self._open(min(left_s, self._options.connect_timeout_s))
 
     def set_aside(self, connection: Connection) -> None:
-        """Stop counting a connection against the limit. Its response never ends, so other calls must not wait for it."""
+        """Stop counting a connection against the limit. Its response never ends, so calls must not wait for it."""
         self._aside.add(connection)
         self._free()
 
     def give_back(self, connection: Connection) -> None:
-        """Take a connection back whose response was read; one that cannot be used again, or is one too many, is ended."""
+        """Take a connection back after its response; one that cannot be used again, or is one too many, is ended."""
         if connection in self._aside:
             self.drop(connection)
             # The node stops, and one of another cluster may take its address.

@@ -113,7 +113,7 @@ class Contents:
             OSError: there is no room for the temporary file.
         """
         with room_told():
-            for name, run in groupby(records, key=attrgetter("collection", "place")):
+            for name, run in groupby(records, key=attrgetter("collection", "shard")):
                 self._add_run(*name, list(run))
 
     def _add_run(self, name: str, place: str, records: list[Record]) -> None:

@@ -33,7 +33,7 @@ NO_LOCKS: Final = frozenset({errno.ENOLCK, errno.EOPNOTSUPP, errno.ENOSYS})
 
 
 def beside(path: Path, ending: str) -> Path:
-    """Return the temporary path of a file until it is complete: in the same folder, with a name that is not too long."""
+    """Return the path of a file until it is complete: in the same folder, with a name that is not too long."""
     name = os.fsencode(path.name)[: NAME_BYTES_MAX - len(ending)].decode(sys.getfilesystemencoding(), "ignore")
     return path.with_name(name + ending)
 

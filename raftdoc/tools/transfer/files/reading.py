@@ -1,4 +1,4 @@
-"""The entry point for reading files: chooses the reader by a file's name and content, and joins the files of a folder."""
+"""The entry point: chooses the reader by a file's name and content, and joins the files of a folder."""
 
 from __future__ import annotations
 
