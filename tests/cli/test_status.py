@@ -55,9 +55,9 @@ NODE  HTTP                   PEER            HOST  ALIVE  VERSION  REPLICAS  LEA
 n1    http://127.0.0.1:8101  127.0.0.1:7101  box   yes    0.2.0    0         0      0      0%
 n2    http://127.0.0.1:8102  127.0.0.1:7102  box   NO     ?        1         0      500    12%
 
-GROUP  DATABASE        BYTES  LOAD  LEADER  TERM  COMMITTED  APPLIED
-0      (catalog)                    n1      3     42         n1 42, n2 ?
-1      orders, part 2  500    31%   NONE    4     7          n2 7"""
+GROUP  DATABASE         BYTES  LOAD  LEADER  TERM  COMMITTED  APPLIED
+0      (catalog)                     n1      3     42         n1 42, n2 ?
+1      orders, shard 2  500    31%   NONE    4     7          n2 7"""
 
 
 def test_tables_show_leaders_and_indexes() -> None:
