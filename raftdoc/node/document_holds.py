@@ -11,11 +11,10 @@ from typing import Final
 
 import msgpack
 
-from raftdoc.statemachine.commands import Op, op_of, unordered_bulk_of
+from raftdoc.statemachine.commands import op_of, unordered_bulk_of
+from raftdoc.statemachine.commands.ops import OVERWRITING_OPS, TRANSACTION_ENDING_OPS
 
-HELD_OPS: Final = frozenset(
-    {Op.PUT, Op.PUT_IF, Op.PUT_MANY, Op.DELETE, Op.MODIFY, Op.WRITE_MANY, Op.TRANSACTION, Op.PREPARE}
-)
+HELD_OPS: Final = OVERWRITING_OPS - TRANSACTION_ENDING_OPS
 
 
 class DocumentHold:

@@ -28,6 +28,7 @@ from raftdoc.node.admission import admit
 from raftdoc.node.proposals import Proposal, Waiter, cut
 from raftdoc.node.replica import Replica
 from raftdoc.statemachine.commands import Op, bulk_size, is_known, unguarded
+from raftdoc.statemachine.commands.ops import BULK_OPS
 from raftdoc.statemachine.documents.updates import Modify
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.wire.messages import Forward, Forwarded
@@ -142,7 +143,7 @@ def _weight(command: bytes) -> int:
         return size
     if command[1] == Op.GUARDED:
         command = unguarded(command)
-    if command[1] in (Op.CREATE_MANY, Op.WRITE_MANY):
+    if command[1] in BULK_OPS:
         return ENTRY_BYTES_MAX if size > SMALL_WRITE_BYTES_MAX or bulk_size(command)[1] > 1 else size
     return ENTRY_BYTES_MAX if command[1] == Op.MODIFY and Modify(*msgpack.unpackb(command)).answer else size
 

@@ -20,7 +20,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import compress
 from operator import not_
-from typing import Final, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 from raftdoc.errors import DeadlineExceeded, NotLeader, OutcomeUnknown, RaftdocError
 from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Index, NodeId, Term
@@ -28,11 +28,9 @@ from raftdoc.limits import ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX, LONG_IN_FLIGHT_U
 from raftdoc.node.document_holds import DocumentHold
 from raftdoc.raft.messages import Entry
 from raftdoc.statemachine.commands import Op, op_of, unordered_bulk_of
+from raftdoc.statemachine.commands.ops import TRANSACTION_ENDING_OPS
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.transactions.locks import BUSY
-
-PASS_HOLDS: Final = (Op.DECIDE, Op.FINISH, Op.RESOLVE)
-"""The commands that end transactions: whoever holds a group waits for them."""
 
 
 class Waiter(Protocol):
@@ -148,7 +146,8 @@ class Proposals:
         taken, held = [], []
         for proposal in queued:
             op = op_of(proposal.command)
-            if op in PASS_HOLDS:
+            # The holder of the group waits for open transactions to end.
+            if op in TRANSACTION_ENDING_OPS:
                 taken.append(proposal)
             elif op != Op.PREPARE:
                 held.append(proposal)

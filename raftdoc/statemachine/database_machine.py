@@ -24,7 +24,13 @@ from raftdoc.statemachine.changes.retention import DEFAULT_BOUNDS as DEFAULT_CHA
 from raftdoc.statemachine.changes.retention import ChangeBounds, ChangeLog, end_of, is_overdue, load_log, log_digest
 from raftdoc.statemachine.collection import Collection, load_collections, stored_document
 from raftdoc.statemachine.commands import Described, Op, bulk_size, change_count, unfenced, unguarded
-from raftdoc.statemachine.database_commands import handlers_of
+from raftdoc.statemachine.commands.ops import (
+    BULK_OPS,
+    ONE_DOCUMENT_OPS,
+    OVERWRITING_OPS,
+    OWN_ENTRY_OPS,
+    TRANSACTION_OPS,
+)
 from raftdoc.statemachine.database_slice import (
     ANEW_NAME,
     CLOSED_NAME,
@@ -52,6 +58,7 @@ from raftdoc.statemachine.effort import (
     TakesLong,
     effort_of_updates,
 )
+from raftdoc.statemachine.handlers import handlers_of
 from raftdoc.statemachine.idempotency.records import DEFAULT_BOUNDS, RequestBounds, Requests
 from raftdoc.statemachine.indexes.estimate import KeptEstimates
 from raftdoc.statemachine.indexes.reads import (
@@ -99,12 +106,11 @@ SWEEP_PER_ENTRY_MAX: Final = 256
 """The number of keys of dropped collections and indexes that each entry of commands removes in addition."""
 
 
-_WITH_SIZE: Final = frozenset((Op.CREATE_MANY, Op.WRITE_MANY, Op.TRANSACTION, Op.PREPARE, Op.DECIDE))
+_WITH_SIZE: Final = BULK_OPS | TRANSACTION_OPS
 """The commands whose number of documents `bulk_size` knows."""
-_OF_MANY_DOCUMENTS: Final = _WITH_SIZE - {Op.CREATE_MANY} | {Op.GUARDED, Op.BUILD_INDEX}
 _SHARING_BYTES_MAX: Final = 8 * KIB
 """A transaction of up to this size shares its entry with other commands."""
-_WITH_OLD: Final = frozenset((Op.PUT, Op.PUT_IF, Op.DELETE))
+_WITH_OLD: Final = ONE_DOCUMENT_OPS & OVERWRITING_OPS
 """The commands that end one document, whatever it holds."""
 _FINISH_WEIGHT_MIN: Final = ENTRY_BYTES_MAX * 2 * ATOMIC_STEPS_MAX >> REVISION_ORDINAL_BITS
 """With this weight, the FINISH commands of an entry use at most half of its positions in the change log. It does not
@@ -277,7 +283,7 @@ class DatabaseMachine:
             return max(size, self.weight(unfenced(command)))
         if op == Op.TRANSACTION and size <= _SHARING_BYTES_MAX and self._progress.feature_level >= LARGE_LEVEL:
             return size + self._bytes_of_writes(Transaction(*msgpack.unpackb(command)))
-        if op in _OF_MANY_DOCUMENTS or (op == Op.CREATE_MANY and self.estimate(command)):
+        if op in OWN_ENTRY_OPS or (op == Op.CREATE_MANY and self.estimate(command)):
             return max(size, ENTRY_BYTES_MAX)
         if size >= ENTRY_BYTES_MAX:
             return size

@@ -27,8 +27,8 @@ from raftdoc.statemachine.changes.retention import (
     is_due,
 )
 from raftdoc.statemachine.collection import Collection
-from raftdoc.statemachine.commands import Op
-from raftdoc.statemachine.dispatch import Command, Handler
+from raftdoc.statemachine.commands.ops import ONE_DOCUMENT_OPS, Command
+from raftdoc.statemachine.dispatch import Handler
 from raftdoc.statemachine.documents.guards import Guards
 from raftdoc.statemachine.documents.validation import rules_of
 from raftdoc.statemachine.indexes.records import CollectionIndex
@@ -63,7 +63,6 @@ TIMED_MAX: Final = 1 << 42
 
 EMPTY_OPTIONS: Final = b"{}"
 
-ABOUT_ONE_DOCUMENT: Final = frozenset((Op.PUT, Op.PUT_IF, Op.CREATE, Op.DELETE))
 """The commands (op, level, request, collection, id key, ...) that look up this one document."""
 
 
@@ -143,7 +142,7 @@ class DatabaseSlice:
         for command in commands:
             if command[2] is not None:
                 foreseen.append(record_key(command[2][0]))
-            if command[0] in ABOUT_ONE_DOCUMENT and (collection := collections.get(command[3])) is not None:
+            if command[0] in ONE_DOCUMENT_OPS and (collection := collections.get(command[3])) is not None:
                 foreseen.append(collection.prefix + command[4])
 
     def collection(self, name: str) -> Collection | None:

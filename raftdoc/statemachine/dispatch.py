@@ -10,13 +10,11 @@ import msgpack
 from raftdoc.errors import FormatTooNew, StateCorrupt
 from raftdoc.levels import LEVEL_MAX
 from raftdoc.raft.messages import Entry, EntryKind
+from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.idempotency.records import Requests
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.refusal import Refused, Undecided
 from raftdoc.statemachine.staging import Staged
-
-Command: TypeAlias = Sequence[Any]
-"""op, level, request, fields of the op: see `commands`."""
 
 _T = TypeVar("_T", bound="Target")
 Handler: TypeAlias = Callable[[_T, Command], Outcome]

@@ -32,7 +32,7 @@ from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.raft.messages import Entry, EntryKind
 from raftdoc.simulation.nodes.event_loop import OWNER, VirtualLoop
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.commands import ChangesAction, Op, Part
+from raftdoc.statemachine.commands import ChangesAction, Op, ParticipantShare
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import recompute_digest
 from raftdoc.statemachine.documents import update_steps
@@ -218,14 +218,14 @@ class World:
             group: self.random.choice(LISTS) for group in self.random.sample([A, B, HOME], self.random.choice((2, 3)))
         }
         self.where[key] = where
-        parts: dict[GroupId, Part] = {}
+        parts: dict[GroupId, ParticipantShare] = {}
         unused = [group for group in (A, B) if group not in where]
         if unused:
             group, id = unused[0], self.random.choice(LISTS)
             found = self.groups[group].machine.get("lists", id_key(id))
             assert found is not None
             self.seen[key] = group, id, self.groups[group].keys_in(id)
-            parts[group] = Part([("lists", checks.revision(id_key(id), found.revision))], numbers=([9], []))
+            parts[group] = ParticipantShare([("lists", checks.revision(id_key(id), found.revision))], numbers=([9], []))
         for position, (group, id) in enumerate(where.items()):
             found = self.groups[group].machine.get("lists", id_key(id))
             assert found is not None
@@ -247,11 +247,14 @@ class World:
                 return
         insert = ("slots", update_steps.insert(key, with_id(b'{"slot":%d}' % slot, key)))
         check = ("slots", checks.unchanged({"slot": slot}, [(there, index)]))
-        parts = {here: Part([], [insert], numbers=([], [0])), there: Part([check], numbers=([0], []))}
+        parts = {
+            here: ParticipantShare([], [insert], numbers=([], [0])),
+            there: ParticipantShare([check], numbers=([0], [])),
+        }
         await self._commit(key, parts, 1)
 
-    async def _commit(self, key: str, parts: dict[GroupId, Part], write_count: int) -> None:
-        own = parts.pop(HOME, Part())
+    async def _commit(self, key: str, parts: dict[GroupId, ParticipantShare], write_count: int) -> None:
+        own = parts.pop(HOME, ParticipantShare())
         work = Work(HOME, own, parts, [None] * write_count, 1 << 20, Idempotency(key, b"f" * 16, 10_000_000), self.ask)
         for _ in range(12):
             answer = await self._attempt(work)
@@ -379,10 +382,10 @@ class World:
         return "not serializable" if before else None
 
 
-def _append(key: str, id: str, checked: Sequence[Any], position: int) -> Part:
+def _append(key: str, id: str, checked: Sequence[Any], position: int) -> ParticipantShare:
     change = update_steps.change(ChangeKind.UPDATE, {"$push": {"keys": key}})
     writes = [("lists", update_steps.update(id_key(id)))]
-    return Part(checked, writes, [change], ([position] * len(checked), [position]))
+    return ParticipantShare(checked, writes, [change], ([position] * len(checked), [position]))
 
 
 def _answer(answer: asyncio.Future[Outcome], outcome: Outcome) -> None:

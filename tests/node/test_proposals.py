@@ -14,7 +14,7 @@ from raftdoc.limits import ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX, LONG_IN_FLIGHT_U
 from raftdoc.node.proposals import Hold, Proposal, Proposals
 from raftdoc.raft.messages import Entry, EntryKind
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.commands import Part
+from raftdoc.statemachine.commands import ParticipantShare
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_steps import Mode
 from raftdoc.statemachine.idempotency.records import PART_MARK
@@ -256,7 +256,7 @@ def test_a_command_that_takes_longer_than_any_allowance_is_taken_when_it_is_alon
 def test_a_hold_lets_transactions_end_but_not_begin_and_keeps_other_writes_waiting() -> None:
     """Else it would wait for the locks of those who wait for it."""
     id, key = commands.transaction_id(1, b"x" * 7), Idempotency("k", bytes(16))
-    part = Part([], [("a", update_steps.insert("1", b'{"_id":"1"}'))], numbers=([], [0]))
+    part = ParticipantShare([], [("a", update_steps.insert("1", b'{"_id":"1"}'))], numbers=([], [0]))
     ends = [
         commands.decide(id, part, groups=(), results=(), idempotency=key),
         commands.finish(id, is_committed=True),

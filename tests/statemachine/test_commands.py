@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import re
 
 import msgpack
@@ -16,13 +17,11 @@ from raftdoc.levels import LEVEL_MAX, LEVEL_MIN
 from raftdoc.limits import COMMAND_BYTES_MAX
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.catalog.access_handlers import ACCESS_HANDLERS
-from raftdoc.statemachine.catalog.backup_schedules import BACKUP_HANDLERS
-from raftdoc.statemachine.catalog.handlers import CATALOG_HANDLERS
 from raftdoc.statemachine.commands import AccessKind, Op
-from raftdoc.statemachine.database_commands import CLOSED_HANDLERS, OPEN_HANDLERS
+from raftdoc.statemachine.commands.ops import OPS, Trait
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_steps import Aim, ChangeKind, Mode, ReturnDocument
+from raftdoc.statemachine.handlers import CATALOG_HANDLERS, DATABASE_HANDLERS
 from raftdoc.statemachine.outcome import Idempotency
 from raftdoc.statemachine.transactions import checks
 
@@ -82,12 +81,16 @@ EXAMPLES = [
     ),
     (
         commands.prepare(
-            b"t" * 16, commands.Part(writes=[("c", update_steps.delete(A))], numbers=((), (4,))), bytes_max=90
+            b"t" * 16,
+            commands.ParticipantShare(writes=[("c", update_steps.delete(A))], numbers=((), (4,))),
+            bytes_max=90,
         ),
         [10, 2, None, ["c"], [], [], [[0, [3, A, None, -1]]], 90, None, b"t" * 16, [[], [4]]],
     ),
     (
-        commands.decide(b"t" * 16, commands.Part(), groups=[GroupId(3)], results=[7], bytes_max=90, idempotency=KEY),
+        commands.decide(
+            b"t" * 16, commands.ParticipantShare(), groups=[GroupId(3)], results=[7], bytes_max=90, idempotency=KEY
+        ),
         [11, 2, ["k", b"f" * 16, 7], [], [], [], [], 90, None, b"t" * 16, [[], []], [3], [7], None],
     ),
     (
@@ -182,14 +185,54 @@ def test_command_is_an_array_that_begins_with_op_and_level(encoded, fields) -> N
     assert commands.is_known(encoded)
 
 
-def test_every_op_has_an_example_a_handler_and_a_line_in_the_table() -> None:
+def test_every_op_has_an_encoder_with_an_example() -> None:
     assert {fields[0] for _, fields in EXAMPLES} == set(Op)
-    of_the_catalog = CATALOG_HANDLERS.keys() | ACCESS_HANDLERS.keys() | BACKUP_HANDLERS.keys()
-    assert OPEN_HANDLERS.keys() | of_the_catalog == set(Op)
-    assert CLOSED_HANDLERS.keys() == OPEN_HANDLERS.keys()
-    assert not OPEN_HANDLERS.keys() & CATALOG_HANDLERS.keys()
-    table = re.findall(r"^ +(\d+)  ([A-Z_]+) +\d", commands.__doc__ or "", re.MULTILINE)
-    assert {(int(number), name) for number, name in table} == {(op.value, op.name) for op in Op}
+
+
+def test_no_two_rows_have_the_same_number() -> None:
+    assert len(Op.__members__) == len(Op)
+
+
+def test_every_row_lists_its_fields() -> None:
+    documented = re.findall(r'^    ([A-Z_]+) = Row\([^"]*?\)\n    """', inspect.getsource(Op), re.MULTILINE)
+    assert documented == [op.name for op in Op]
+
+
+def test_the_plainest_command_of_an_op_needs_the_cluster_version_of_its_row() -> None:
+    for op in Op:
+        assert min(command[2] for command, _ in EXAMPLES if command[1] == op) == op.level, op
+
+
+def test_every_op_has_a_handler_in_the_one_machine_that_applies_it() -> None:
+    of_the_catalog = {op for op in Op if Trait.CATALOG in op.row.traits}
+    assert CATALOG_HANDLERS.keys() == of_the_catalog
+    assert DATABASE_HANDLERS.keys() == set(Op) - of_the_catalog
+
+
+def test_the_number_of_an_op_says_what_kind_it_is() -> None:
+    for op in Op:
+        assert (Trait.WRITES in op.row.traits, Trait.CATALOG in op.row.traits) == (op < 32, op >= 64), op
+
+
+def test_a_write_names_its_documents_unless_the_handlers_of_other_ops_do_its_work() -> None:
+    unnamed = {op for op in Op if Trait.WRITES in op.row.traits and op.row.documents is None}
+    assert unnamed == {Op.GUARDED, Op.PUT_MANY}
+
+
+def test_a_row_finds_the_documents_and_collections_that_a_command_names() -> None:
+    for command, _ in EXAMPLES:
+        row, decoded = OPS[command[1]].row, msgpack.unpackb(command)
+        if row.documents is not None:
+            assert set(row.documents(decoded)) <= {("c", A), ("d", A), ("e", A)}
+            assert row.documents(decoded) or command[1] == Op.DECIDE
+        if row.collections is not None:
+            assert row.collections(decoded) == (["c", "d"] if command[1] in (Op.ALIGN, Op.RENAME_COLLECTION) else ["c"])
+
+
+def test_the_secret_of_a_row_is_the_field_with_the_key_or_hash() -> None:
+    rows = [(OPS[fields[0]].row, fields) for _, fields in EXAMPLES]
+    secrets = {row.number: fields[3 + row.secret] for row, fields in rows if row.secret is not None}
+    assert secrets == {Op.INITIALISE: b"k" * 32, Op.SET_USER: [b"s", 9, b"k", b"v"], Op.ADD_TOKEN: b"h"}
 
 
 @pytest.mark.parametrize("count", [0, 1, 15, 16, 300, 70_000])
@@ -289,6 +332,6 @@ def test_size_of_a_bulk_is_told_without_decoding_it() -> None:
 def test_a_leader_takes_the_command_with_the_most_fields() -> None:
     """A longer array has another header, and then the operation is not the second byte."""
     key = Idempotency("k", b"f" * 16, 7)
-    command = commands.decide(b"t" * 16, commands.Part(skips_missing=True), idempotency=key)
+    command = commands.decide(b"t" * 16, commands.ParticipantShare(skips_missing=True), idempotency=key)
     assert msgpack.unpackb(command)[9:11] == [True, b"t" * 16]
     assert commands.is_known(command)

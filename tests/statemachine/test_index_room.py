@@ -11,7 +11,7 @@ from raftdoc.document import id_key
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.routing.outcomes import error_of
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.commands import Part
+from raftdoc.statemachine.commands import ParticipantShare
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_steps import ChangeKind, Mode, decode_results
 from raftdoc.statemachine.outcome import Idempotency
@@ -119,6 +119,6 @@ def test_the_end_of_a_transaction_weighs_what_its_index_entries_take() -> None:
     """It cannot be refused any more, so the leader must not put many of them into one entry."""
     runner, id = filled(2, INDEX), commands.transaction_id(60_000, bytes(7))
     tagged = orjson.dumps({"_id": 3, "tags": list(range(200)), "title": "x" * 1000})
-    part = Part([], [("c", update_steps.insert(3, tagged))], numbers=([], [0]))
+    part = ParticipantShare([], [("c", update_steps.insert(3, tagged))], numbers=([], [0]))
     assert runner.one(commands.prepare(id, part, bytes_max=len(tagged))).is_ok
     assert runner.machine.weight(commands.finish(id, is_committed=True)) > 200 * 1000

@@ -15,7 +15,7 @@ from raftdoc.ids import GroupId, Index
 from raftdoc.levels import LEVEL_MAX
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.commands import ChangesAction, Part
+from raftdoc.statemachine.commands import ChangesAction, ParticipantShare
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import recompute_digest
 from raftdoc.statemachine.documents import update_steps
@@ -86,7 +86,7 @@ class Shard:
         }
         return Plan(random.sample(DOCUMENTS, random.choice((0, 0, 1, 2))), conditions, writes)
 
-    def encode(self, plan: Plan) -> Part:
+    def encode(self, plan: Plan) -> ParticipantShare:
         machine, checked, writes = self.runner.machine, [], []
         for name, digit in plan.conditions:
             filter = None if digit is None else {"digit": digit}
@@ -99,7 +99,7 @@ class Shard:
             writes.append(
                 (name, step if value is None else update_steps.replace(id_key(id), body(id, value), upsert=True))
             )
-        return Part(checked, writes, numbers=(range(len(checked)), range(len(writes))))
+        return ParticipantShare(checked, writes, numbers=(range(len(checked)), range(len(writes))))
 
     def at_once(self, plan: Plan, id: bytes, random: Random) -> bytes:
         """Return one of the commands that do all of a plan in one entry."""
@@ -255,7 +255,7 @@ def with_conditions(count: int, level: int = LEVEL_MAX) -> Shard:
     shard.apply(commands.put("stock", 0, body(0, 1)))
     read = [(GroupId(7), shard.runner.machine.applied_index)]
     checked = [("stock", checks.unchanged({"digit": {"$lt": -number}}, read)) for number in range(count)]
-    assert shard.apply(commands.prepare(HOLDER, Part(checked, numbers=(range(count), ())))).is_ok
+    assert shard.apply(commands.prepare(HOLDER, ParticipantShare(checked, numbers=(range(count), ())))).is_ok
     return shard
 
 
@@ -307,7 +307,7 @@ def test_work_on_many_locks_leaves_the_event_loop_before_it_begins() -> None:
         (commands.drop_collection("stock"), DOCUMENT),
         (commands.prepare(OTHER, reads), DOCUMENT),
         (commands.prepare(OTHER, writes), DOCUMENT),
-        (commands.decide(OTHER, Part(), results=[("",)] * len(documents), idempotency=key), 1),
+        (commands.decide(OTHER, ParticipantShare(), results=[("",)] * len(documents), idempotency=key), 1),
         (commands.finish(HOLDER, is_committed=False), LOCK_EFFORT),
     ):
         assert takes_long(shard, command, effort * len(documents) - 1)
@@ -331,7 +331,7 @@ def test_a_vote_has_its_own_revisions_and_its_own_size_among_the_commands_of_an_
         change = update_steps.change(update_steps.ChangeKind.UPDATE, {"$set": {"tags": list(range(50))}})
         for number, id in enumerate(ids):
             shard.apply(commands.put("stock", number, body(number, 1)))
-            part = Part([], [("stock", update_steps.update(id_key(number)))], [change], ([], [0]))
+            part = ParticipantShare([], [("stock", update_steps.update(id_key(number)))], [change], ([], [0]))
             prepares.append(commands.prepare(id, part))
         votes, locked = shard.runner.run(*prepares), shard.runner.machine.transactions.locked
         revisions = [update_steps.decode_results(vote.data["results"])[0].revision for vote in votes]
@@ -391,7 +391,7 @@ def test_a_change_of_collections_that_meets_a_lock_only_closes_them() -> None:
         return runner.one(commands.align(Index(as_of), [("stock", (5, 1000, options, (), is_closed))]))
 
     align(1)
-    write = Part([], [("stock", update_steps.insert(0, body(0, 1)))], numbers=([], [0]))
+    write = ParticipantShare([], [("stock", update_steps.insert(0, body(0, 1)))], numbers=([], [0]))
     assert runner.one(commands.prepare(HOLDER, write)).is_ok
     assert align(2, b'{"on_violation":"refuse","schema":{"required":["digit"]}}').is_ok
     before = runner.machine.service
@@ -420,5 +420,5 @@ def test_the_change_log_has_the_writes_that_follow_a_commit_in_its_entry() -> No
 def test_only_the_outcome_of_a_commit_by_the_primary_shard_is_a_decision() -> None:
     shard = Shard()
     plain = commands.put("stock", 0, body(0, 1)), commands.transaction([], [])
-    decide = commands.decide(HOLDER, Part(), idempotency=Idempotency("k", bytes(16)))
+    decide = commands.decide(HOLDER, ParticipantShare(), idempotency=Idempotency("k", bytes(16)))
     assert [is_decision(shard.apply(each).data) for each in (*plain, decide)] == [False, False, True]

@@ -58,7 +58,7 @@ def test_a_list_that_is_only_stored_stays_on_the_loop(machine: DatabaseMachine) 
 
 
 def test_a_write_does_not_parse_the_long_condition_of_a_lock_on_the_loop(machine: DatabaseMachine) -> None:
-    part = commands.Part(SINCE, numbers=([0], []))
+    part = commands.ParticipantShare(SINCE, numbers=([0], []))
     machine.work_out(prepared := entry(2, [commands.prepare(commands.transaction_id(60_000, bytes(7)), part)]))
     assert machine.apply([prepared])[0][0].is_ok
     write = entry(3, [commands.put("c", "b", b'{"_id":"b","x":1}')])

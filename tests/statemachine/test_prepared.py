@@ -19,7 +19,7 @@ from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.changes.log import Change
 from raftdoc.statemachine.changes.retention import load_log
-from raftdoc.statemachine.commands import ChangesAction, Part
+from raftdoc.statemachine.commands import ChangesAction, ParticipantShare
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import recompute_digest
 from raftdoc.statemachine.documents import update_steps
@@ -60,8 +60,8 @@ def key(name: str = "k") -> Idempotency:
     return Idempotency(name, b"f" * 16, 600_000)
 
 
-def part(checked: Sequence[tuple[str, Check]] = (), writes: Sequence[tuple[str, Step]] = (TAKEN,)) -> Part:
-    return Part(checked, writes, [TAKE], (range(len(checked)), range(len(writes))))
+def part(checked: Sequence[tuple[str, Check]] = (), writes: Sequence[tuple[str, Step]] = (TAKEN,)) -> ParticipantShare:
+    return ParticipantShare(checked, writes, [TAKE], (range(len(checked)), range(len(writes))))
 
 
 def prepare(id: bytes = T, *checked: tuple[str, Check], writes: Sequence[tuple[str, Step]] = (TAKEN,)) -> bytes:
@@ -69,7 +69,7 @@ def prepare(id: bytes = T, *checked: tuple[str, Check], writes: Sequence[tuple[s
 
 
 def decide(id: bytes = T, *, name: str = "k", results: Sequence[Any] = (("", 2, 9),)) -> bytes:
-    return commands.decide(id, Part(), groups=[GroupId(7)], results=results, idempotency=key(name))
+    return commands.decide(id, ParticipantShare(), groups=[GroupId(7)], results=results, idempotency=key(name))
 
 
 def insert(id: str, **members: object) -> tuple[str, Step]:
@@ -172,9 +172,11 @@ def test_ended_transactions_are_forgotten_when_their_time_is_over_and_not_before
 
 def test_what_refuses_a_part_is_named_by_its_place_in_the_whole_request(runner) -> None:
     numbers = ([4], [9])
-    failed = commands.prepare(T, Part([("stock", checks.revision(INK, 7))], [TAKEN], [TAKE], numbers))
+    failed = commands.prepare(T, ParticipantShare([("stock", checks.revision(INK, 7))], [TAKEN], [TAKE], numbers))
     assert (runner.one(failed).code, runner.one(failed).data) == ("transaction_conflict", {"failed": (4,)})
-    taken = commands.prepare(T, Part([("stock", checks.matches(INK, {}))], [insert("ink")], numbers=numbers))
+    taken = commands.prepare(
+        T, ParticipantShare([("stock", checks.matches(INK, {}))], [insert("ink")], numbers=numbers)
+    )
     assert (runner.one(taken).code, runner.one(taken).data["position"]) == ("duplicate_key", 9)
     assert runner.machine.apply([]) == []
     assert runner.one(commands.put("stock", "ink", b'{"_id":"ink"}')).is_ok
@@ -664,7 +666,7 @@ def test_a_part_is_made_like_home_only_while_that_concerns_no_open_transaction()
 
 
 def test_the_home_group_writes_its_part_commits_and_remembers_the_answer_in_one_entry(home) -> None:
-    own = Part([], [insert("pen", qty=1)], numbers=([], [1]))
+    own = ParticipantShare([], [insert("pen", qty=1)], numbers=([], [1]))
     results = [("", 2, 9), None]
     command = commands.decide(T, own, groups=[GroupId(7)], results=results, answer=b'"x"', idempotency=key())
     outcome = home.one(command)
@@ -676,7 +678,7 @@ def test_the_home_group_writes_its_part_commits_and_remembers_the_answer_in_one_
 
 
 def test_a_refusal_at_home_is_remembered_under_the_key_and_no_later_try_commits(home) -> None:
-    own = Part([("stock", checks.matches(INK, {}))], numbers=([3], []))
+    own = ParticipantShare([("stock", checks.matches(INK, {}))], numbers=([3], []))
     refused = home.one(commands.decide(T, own, groups=[GroupId(7)], idempotency=key()))
     assert (refused.code, refused.data) == ("transaction_conflict", {"failed": (3,)})
     assert home.one(decide(U)) == refused._replace(replayed=True)
@@ -686,9 +688,13 @@ def test_a_refusal_at_home_is_remembered_under_the_key_and_no_later_try_commits(
 def test_before_a_refusal_is_answered_the_home_group_is_asked_under_the_key(home) -> None:
     """An earlier attempt may have committed, and have changed what this one was refused for."""
     committed = home.one(decide(T))
-    refusal = commands.decide(U, Part(), refusal=("transaction_conflict", {"failed": (0,)}), idempotency=key())
+    refusal = commands.decide(
+        U, ParticipantShare(), refusal=("transaction_conflict", {"failed": (0,)}), idempotency=key()
+    )
     assert home.one(refusal) == committed._replace(replayed=True)
-    first = commands.decide(U, Part(), refusal=("transaction_conflict", {"failed": (0,)}), idempotency=key("new"))
+    first = commands.decide(
+        U, ParticipantShare(), refusal=("transaction_conflict", {"failed": (0,)}), idempotency=key("new")
+    )
     assert (home.one(first).code, home.one(first).data) == ("transaction_conflict", {"failed": (0,)})
     assert home.one(decide(V, name="new")).code == "transaction_conflict"
 

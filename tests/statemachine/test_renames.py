@@ -141,7 +141,7 @@ def test_a_transaction_that_has_read_either_name_does_not_hold(runner: Runner, n
 def test_a_transaction_that_waits_for_its_decision_keeps_both_names(runner: Runner) -> None:
     runner.one(commands.put("d", "x", b'{"_id":"x"}'))
     id = commands.transaction_id(31_000, b"t" * 8)
-    part = commands.Part((), [("d", update_steps.insert("y", b'{"_id":"y"}'))], (), ((), [0]))
+    part = commands.ParticipantShare((), [("d", update_steps.insert("y", b'{"_id":"y"}'))], (), ((), [0]))
     runner.one(commands.prepare(id, part))
     rename = commands.rename_collection("c", "d", drop_target=True)
     assert runner.one(rename).code == "locked"

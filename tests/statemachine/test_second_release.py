@@ -13,7 +13,7 @@ import pytest
 from raftdoc.document import DocumentId, encode_json, id_key, with_id
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.commands import ChangesAction, Op, Part
+from raftdoc.statemachine.commands import ChangesAction, Op, ParticipantShare
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_steps import Aim, ChangeKind, Mode, ReturnDocument, Step
 from raftdoc.statemachine.outcome import Idempotency, Whole
@@ -98,7 +98,7 @@ class Asker:
         checked = [(self._name(), self._check()) for _ in range(choice((0, 0, 1, 2)))]
         writes = [(choice("cddd"), self._step()) for _ in range(choice((1, 2, 4)))]
         numbers = range(len(checked)), range(len(writes))
-        part = Part(checked, writes, self._changes(), numbers, skips_missing=choice((False, True)))
+        part = ParticipantShare(checked, writes, self._changes(), numbers, skips_missing=choice((False, True)))
         id = commands.transaction_id(self.time_ms + 2_000, self.random.randbytes(7))
         match self.random.randrange(9):
             case 0 | 1:

@@ -22,7 +22,7 @@ from raftdoc.limits import KIB, MIB, NS_PER_MS, NS_PER_S, TRANSACTION_MS
 from raftdoc.pauses import doubled
 from raftdoc.routing.fan_out import check_answers, fan_out
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.commands import Part
+from raftdoc.statemachine.commands import ParticipantShare
 from raftdoc.statemachine.fencing.output_leases import PASSED
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.statemachine.refusal import LOCKED
@@ -73,9 +73,9 @@ class Work(NamedTuple):
     """One request, divided by the groups of its documents."""
 
     primary: GroupId
-    own: Part
+    own: ParticipantShare
     """The checks and writes of the primary shard; there may be none."""
-    participants: Mapping[GroupId, Part]
+    participants: Mapping[GroupId, ParticipantShare]
     """Those of the other groups."""
     results: Sequence[Any]
     """The result of each write of the request, encoded, as far as it is known before. None: it is not."""
@@ -97,7 +97,7 @@ class Work(NamedTuple):
         return encode() if self.aside is None or self.step_count <= ON_LOOP_STEPS_MAX else await self.aside(encode)
 
 
-def step_count(participant: Part) -> int:
+def step_count(participant: ParticipantShare) -> int:
     return len(participant.checks) + len(participant.writes)
 
 
@@ -232,7 +232,7 @@ class Coordinator:
         """Wait while a group says that another transaction is still prepared there."""
         # Safety: this changes nothing, like any late copy of a PREPARE. The group has prepared the holder, so it
         # repeats the vote until the holder is finished, and answers ABORTED from then on.
-        question, attempt = commands.prepare(holder, Part()), 0
+        question, attempt = commands.prepare(holder, ParticipantShare()), 0
         while (await self._ask(group, question, deadline_ns)).is_ok:
             await self._rest(attempt, deadline_ns, "a document is locked by another transaction")
             attempt += 1

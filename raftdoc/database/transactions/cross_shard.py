@@ -41,7 +41,7 @@ from raftdoc.routing.placement import Placement, Placements, numbered
 from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.commands import Part
+from raftdoc.statemachine.commands import ParticipantShare
 from raftdoc.statemachine.documents.update_steps import StepResult, creates_document, encode_results, reason_of
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.shards.service import Distribution, is_claim
@@ -87,7 +87,7 @@ class CrossShardTransactions:
         remains free for another search.
 
         `last_refused` is the result of the last write, if that was refused before. It is not done, and the key
-        remembers this result with the others. `skips_missing`: see `Part`.
+        remembers this result with the others. `skips_missing`: see `ParticipantShare`.
 
         Raises:
             TooLarge: the share of a group is too large for a command.
@@ -182,7 +182,7 @@ class CrossShardTransactions:
         request: Request,
         database: str,
         primary: GroupId,
-        participants: dict[GroupId, Part],
+        participants: dict[GroupId, ParticipantShare],
         results: Sequence[Any],
         bytes_max: int,
         answer: bytes | None,
@@ -204,7 +204,7 @@ class CrossShardTransactions:
             # At the same time as the shards are prepared, so that nobody waits longer.
             claiming = asyncio.ensure_future(self._primary.claim_in(to_claim, request, database))
             ask, undecided = partial(_ask_beside, claiming, primary, ask), (KEPT,)
-        own = participants.pop(primary, Part())
+        own = participants.pop(primary, ParticipantShare())
         decisive = key or self._router.own_key(primary)
         work = Work(
             primary, own, participants, results, bytes_max, decisive, ask, answer, undecided, self._queries.aside
@@ -223,7 +223,7 @@ class CrossShardTransactions:
         self,
         request: Request,
         database: str,
-        participants: Mapping[GroupId, Part],
+        participants: Mapping[GroupId, ParticipantShare],
         bytes_max: int,
         answer: bytes | None,
     ) -> Decided:
@@ -248,7 +248,7 @@ class CrossShardTransactions:
 
     async def _divide(
         self, database: str, checks: Sequence[TransactionCheck], writes: Sequence[TransactionWrite]
-    ) -> dict[GroupId, Part]:
+    ) -> dict[GroupId, ParticipantShare]:
         """Return what each group has to check and to write."""
         # Safety: nothing waits before this, so that all checks and writes use the same placement.
         placements = self._placements
@@ -295,7 +295,7 @@ class _Layout(NamedTuple):
 
 def _divide(
     layouts: Mapping[str, _Layout], checks: Sequence[TransactionCheck], writes: Sequence[TransactionWrite]
-) -> dict[GroupId, Part]:
+) -> dict[GroupId, ParticipantShare]:
     checked: dict[GroupId, dict[int, tuple[str, Check]]] = {}
     written: dict[GroupId, list[int]] = {}
     for position, (collection, id, check) in enumerate(checks):
@@ -335,7 +335,7 @@ def _queried_groups(
     return [placements[number] for number in queried]
 
 
-def _could_decide(participants: Mapping[GroupId, Part], primary: GroupId) -> list[GroupId]:
+def _could_decide(participants: Mapping[GroupId, ParticipantShare], primary: GroupId) -> list[GroupId]:
     """Return the shards that could do a transaction alone if its other collections were distributed in another way.
 
     These have all its documents of a collection in which it writes. The check of a query does not count: the sender's
@@ -364,10 +364,10 @@ async def _ask_beside(
 
 def _participant(
     checks: Mapping[int, tuple[str, Check]], writes: Sequence[TransactionWrite], written: Sequence[int]
-) -> Part:
+) -> ParticipantShare:
     """Return these checks, which are given by their positions, and the writes at the positions `written`."""
     steps, changes = encode_items([writes[position].item for position in written])
-    return Part(
+    return ParticipantShare(
         list(checks.values()),
         [(writes[position].collection, step) for position, step in zip(written, steps, strict=True)],
         changes,

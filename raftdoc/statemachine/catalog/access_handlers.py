@@ -20,8 +20,8 @@ from raftdoc.statemachine.catalog.access_records import (
     UserRecord,
 )
 from raftdoc.statemachine.catalog.slice import CatalogSlice
-from raftdoc.statemachine.commands import AccessKind, Op
-from raftdoc.statemachine.dispatch import Command, Handler
+from raftdoc.statemachine.commands import AccessKind
+from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.outcome import OK, Outcome
 
 NO_GRANTS: Final = b"[]"
@@ -151,11 +151,3 @@ def _without(records: Mapping[str, Record], *names: str) -> dict[str, Record]:
     for name in names:
         del kept[name]
     return kept
-
-
-ACCESS_HANDLERS: Final[dict[int, Handler[CatalogSlice]]] = {
-    Op.SET_USER: set_user,
-    Op.SET_ROLE: set_role,
-    Op.ADD_TOKEN: add_token,
-    Op.DROP_ACCESS: drop_access,
-}

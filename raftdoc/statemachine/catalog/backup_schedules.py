@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import orjson
 
-from raftdoc.statemachine.commands import Op, encode_options
-from raftdoc.statemachine.dispatch import Command, Handler
+from raftdoc.statemachine.commands import encode_options
+from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.outcome import OK, Outcome
 
 if TYPE_CHECKING:
@@ -85,9 +85,3 @@ def note_backup(target: CatalogSlice, command: Command) -> Outcome:
         status = encode_options(orjson.loads(status) | {"is_encrypted": True})
     target.set_backup(known._replace(status_json=status))
     return Outcome(OK, time_ms=time_ms)
-
-
-BACKUP_HANDLERS: Final[dict[int, Handler[CatalogSlice]]] = {
-    Op.SET_BACKUP: set_backup,
-    Op.NOTE_BACKUP: note_backup,
-}

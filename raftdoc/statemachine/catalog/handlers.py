@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from itertools import chain
-from typing import Final
 
 import orjson
 
@@ -14,12 +13,7 @@ from raftdoc.levels import LEVEL_MIN
 from raftdoc.limits import DATABASES_MAX, GROUPS_MAX, REPLICAS
 from raftdoc.statemachine.catalog.backup_schedules import NOTHING_YET, ONLY_ENCRYPTED
 from raftdoc.statemachine.catalog.membership import (
-    add_node,
     is_removed,
-    place_group,
-    register_node,
-    set_node_state,
-    settle_group,
 )
 from raftdoc.statemachine.catalog.records import (
     RESTORING,
@@ -32,8 +26,8 @@ from raftdoc.statemachine.catalog.records import (
     attempt_of,
 )
 from raftdoc.statemachine.catalog.slice import CatalogSlice
-from raftdoc.statemachine.commands import Op, encode_options
-from raftdoc.statemachine.dispatch import Command, Handler
+from raftdoc.statemachine.commands import encode_options
+from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.outcome import OK, Outcome
 
 
@@ -215,23 +209,3 @@ def keep_leader(target: CatalogSlice, command: Command) -> Outcome:
 def raise_level(target: CatalogSlice, _: Command) -> Outcome:
     # The level is the highest of all applied commands, so this command has already raised it.
     return Outcome(OK, data=target.staged.progress.feature_level, time_ms=target.staged.time_ms)
-
-
-CATALOG_HANDLERS: Final[dict[int, Handler[CatalogSlice]]] = {
-    Op.INITIALISE: initialise,
-    Op.REGISTER_NODE: register_node,
-    Op.CREATE_DATABASE: create_database,
-    Op.DROP_DATABASE: drop_database,
-    Op.FORGET_DATABASE: forget_database,
-    Op.RENAME_DATABASE: rename_database,
-    Op.NOTE_RESTORE: note_restore,
-    Op.OPEN_DATABASE: open_database,
-    Op.ADD_NODE: add_node,
-    Op.SET_NODE_STATE: set_node_state,
-    Op.PLACE_GROUP: place_group,
-    Op.SETTLE_GROUP: settle_group,
-    Op.BEGIN_REBALANCING: begin_rebalancing,
-    Op.END_REBALANCING: end_rebalancing,
-    Op.KEEP_LEADER: keep_leader,
-    Op.RAISE_LEVEL: raise_level,
-}

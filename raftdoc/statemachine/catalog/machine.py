@@ -4,15 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from types import MappingProxyType
-from typing import Final
 
 from raftdoc.ids import ClusterId, GroupId, Index, NodeId
 from raftdoc.levels import LEVEL_MIN
 from raftdoc.raft.messages import Entry
-from raftdoc.statemachine.catalog.access_handlers import ACCESS_HANDLERS
 from raftdoc.statemachine.catalog.access_records import AccessState
-from raftdoc.statemachine.catalog.backup_schedules import BACKUP_HANDLERS, BackupSchedule
-from raftdoc.statemachine.catalog.handlers import CATALOG_HANDLERS
+from raftdoc.statemachine.catalog.backup_schedules import BackupSchedule
 from raftdoc.statemachine.catalog.records import (
     FIRST_GROUP,
     NEXT_GROUP_NAME,
@@ -33,6 +30,7 @@ from raftdoc.statemachine.catalog.records import (
 from raftdoc.statemachine.catalog.slice import CatalogSlice
 from raftdoc.statemachine.digest import machine_digest
 from raftdoc.statemachine.dispatch import apply_commands, holds_commands
+from raftdoc.statemachine.handlers import CATALOG_HANDLERS
 from raftdoc.statemachine.idempotency.records import DEFAULT_BOUNDS, RequestBounds, Requests
 from raftdoc.statemachine.outcome import Outcome, RequestRecord, RequestUsage
 from raftdoc.statemachine.staging import Ahead, Staged, load_number, load_progress, state_format
@@ -48,9 +46,6 @@ __all__ = [
     "RebalancingRecord",
     "ShardRecord",
 ]
-
-
-HANDLERS: Final = {**CATALOG_HANDLERS, **ACCESS_HANDLERS, **BACKUP_HANDLERS}
 
 
 class CatalogMachine:
@@ -220,7 +215,7 @@ class CatalogMachine:
             self._rebalancing,
             self._access,
             self._backups,
-            HANDLERS,
+            CATALOG_HANDLERS,
         )
 
     def _apply_entry(self, target: CatalogSlice, entry: Entry) -> list[Outcome]:

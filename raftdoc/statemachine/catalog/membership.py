@@ -22,7 +22,7 @@ from raftdoc.limits import CLUSTER_NODES_MAX, REMOVED_NODES_MAX, REPLICAS_MAX
 from raftdoc.sharding.view import NodeState
 from raftdoc.statemachine.catalog.records import NodeRecord
 from raftdoc.statemachine.catalog.slice import CatalogSlice
-from raftdoc.statemachine.dispatch import Command
+from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.outcome import OK, Outcome
 
 WAYS: Final[frozenset[tuple[NodeState, NodeState]]] = frozenset(

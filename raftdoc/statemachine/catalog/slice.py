@@ -33,7 +33,8 @@ from raftdoc.statemachine.catalog.records import (
     encode_record,
 )
 from raftdoc.statemachine.commands import AccessKind
-from raftdoc.statemachine.dispatch import Command, Handler
+from raftdoc.statemachine.commands.ops import Command
+from raftdoc.statemachine.dispatch import Handler
 from raftdoc.statemachine.staging import Staged
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from raftdoc.levels import LEVEL_MAX
 from raftdoc.statemachine.changes.retention import ChangeLog, end_of
 from raftdoc.statemachine.commands import ChangesAction, Op
+from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.database_slice import DatabaseSlice
-from raftdoc.statemachine.dispatch import Command
 from raftdoc.statemachine.outcome import OK, Outcome
 
 

@@ -6,11 +6,11 @@ from typing import Final
 
 from raftdoc.statemachine.changes.log import WRITER_WITH_OLD
 from raftdoc.statemachine.collection import Collection, revision_of
-from raftdoc.statemachine.commands import Op
+from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.database_slice import DatabaseSlice
-from raftdoc.statemachine.dispatch import Command, Handler
 from raftdoc.statemachine.documents.atomic_limit import TOO_MANY_KEYS, key_count_min, keys_max
 from raftdoc.statemachine.documents.batches import create_together
+from raftdoc.statemachine.documents.guards import read_guards
 from raftdoc.statemachine.documents.results import ItemResult
 from raftdoc.statemachine.documents.writes import check_room, create_plain, delete_document, write_document
 from raftdoc.statemachine.indexes.room import check_index_room, has_insert_room
@@ -159,10 +159,24 @@ def _first_existing(target: DatabaseSlice, name: str, id_keys: tuple[bytes, ...]
     return None
 
 
-DOCUMENT_HANDLERS: Final[dict[int, Handler[DatabaseSlice]]] = {
-    Op.PUT: put,
-    Op.PUT_IF: put_if,
-    Op.CREATE: create,
-    Op.CREATE_MANY: create_many,
-    Op.DELETE: delete,
-}
+def do_guarded(target: DatabaseSlice, command: Command) -> Outcome:
+    """Do the inner command for a user who may not write every document."""
+    _, level, _, guards, (op, _, _, *fields) = command
+    missing = [name for name, _ in guards if target.collection(name) is None]
+    savepoint = target.savepoint() if missing else None
+    try:
+        target.guards = read_guards(target.staged, guards)
+        outcome = target.handlers[op](target, (op, level, None, *fields))
+    except Refused as refusal:
+        outcome = refusal.outcome
+    finally:
+        target.guards = None
+    # The handlers create a missing collection before a document is judged. If no document was written, only that is
+    # taken back: the change log stays on for the next attempt if a check has asked for it.
+    if (
+        savepoint is not None
+        and target.staged.ordinal == savepoint.ordinal
+        and any(target.collection(name) is not None for name in missing)
+    ):
+        target.roll_back(savepoint)
+    return outcome

@@ -9,8 +9,8 @@ from __future__ import annotations
 from typing import Any
 
 from raftdoc.statemachine.commands import Op
+from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.database_slice import DatabaseSlice
-from raftdoc.statemachine.dispatch import Command
 from raftdoc.statemachine.idempotency.records import STEM_LENGTH
 from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.refusal import Refused, Undecided

@@ -12,9 +12,8 @@ from raftdoc.errors import InvalidRequest, PatchConflict, TooLarge
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, MIB
 from raftdoc.statemachine.changes.log import DELETE, INSERT, REPLACE, UPDATE
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection, revision_of
-from raftdoc.statemachine.commands import Op
+from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.database_slice import DatabaseSlice
-from raftdoc.statemachine.dispatch import Command, Handler
 from raftdoc.statemachine.documents.atomic_limit import keys_max, too_many_bytes, too_many_keys
 from raftdoc.statemachine.documents.batches import do_together
 from raftdoc.statemachine.documents.update_changes import Change
@@ -454,9 +453,3 @@ def _bounded(data: Any) -> dict[str, Any] | None:
     if not isinstance(data, dict):
         return None
     return {name: value[:200] if isinstance(value, str) else value for name, value in data.items() if name != "key"}
-
-
-UPDATE_HANDLERS: Final[dict[int, Handler[DatabaseSlice]]] = {
-    Op.MODIFY: modify,
-    Op.WRITE_MANY: write_many,
-}

@@ -13,8 +13,8 @@ from typing import Final
 
 import msgpack
 
+from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.database_slice import DatabaseSlice
-from raftdoc.statemachine.dispatch import Command
 from raftdoc.statemachine.fencing.output_leases import check_epoch
 from raftdoc.statemachine.outcome import OK, Outcome
 

@@ -12,8 +12,8 @@ from typing import Final, NamedTuple
 import msgpack
 from xxhash import xxh3_64_intdigest
 
+from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.database_slice import DatabaseSlice
-from raftdoc.statemachine.dispatch import Command
 from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.refusal import Undecided
 

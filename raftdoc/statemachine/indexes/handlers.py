@@ -23,9 +23,8 @@ from raftdoc.query.indexes.definition import IndexDefinition, IndexState
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine.changes.log import CREATE_INDEX, DROP_INDEX
 from raftdoc.statemachine.collection import Collection
-from raftdoc.statemachine.commands import Op
+from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.database_slice import DatabaseSlice
-from raftdoc.statemachine.dispatch import Command, Handler
 from raftdoc.statemachine.documents.writes import delete_document
 from raftdoc.statemachine.indexes.batches import build_together
 from raftdoc.statemachine.indexes.maintenance import DOCUMENT_BODY, add_document, is_indexable
@@ -217,11 +216,3 @@ def _find(collection: Collection | None, collection_id: int, index_id: int) -> C
     if collection is None or collection.id != collection_id:
         return None
     return next((index for index in collection.indexes if index.definition.id == index_id), None)
-
-
-INDEX_HANDLERS: Final[dict[int, Handler[DatabaseSlice]]] = {
-    Op.CREATE_INDEX: create_index,
-    Op.DROP_INDEX: drop_index,
-    Op.BUILD_INDEX: build_index,
-    Op.EXPIRE: expire,
-}

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Final, TypeAlias
 
 import orjson
 
@@ -15,8 +14,9 @@ from raftdoc.statemachine.changes.handlers import set_changes
 from raftdoc.statemachine.changes.retention import ChangeLog
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.commands import ChangesAction, Described, Op
+from raftdoc.statemachine.commands.ops import TRANSACTION_OPS, Command, Documents
 from raftdoc.statemachine.database_slice import DatabaseSlice, documents_name
-from raftdoc.statemachine.dispatch import Command, Handler
+from raftdoc.statemachine.dispatch import Handler
 from raftdoc.statemachine.indexes.handlers import add_index, create_index, remove_index
 from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.refusal import LOCKED, Undecided
@@ -35,50 +35,23 @@ from raftdoc.statemachine.shards.service import (
 from raftdoc.statemachine.transactions.checks import CheckKind
 from raftdoc.statemachine.transactions.locks import BUSY
 
-Documents: TypeAlias = Iterable[tuple[str, bytes]]
-"""(collection, id key)."""
-
-
 # Documents ----------------------------------------------------------------------------------------
 
 
-def _one(command: Command) -> Documents:
-    return ((command[3], command[4]),)
+def only_served(op: Op, handler: Handler[DatabaseSlice]) -> Handler[DatabaseSlice]:
+    """Wrap the handler of an op, so that it refuses to write or check documents that this group does not serve."""
+    written = op.row.documents
+    if written is None:
+        return handler
+    if op in TRANSACTION_OPS:
+        return _of_own(_of_own_collections(handler), lambda command: [*written(command), *_checked(command)])
+    return _of_own(handler, written)
 
 
-def _created(command: Command) -> Documents:
-    return [(command[3], key) for key in command[4][::2]]
-
-
-def _modified(command: Command) -> Documents:
-    return ((command[3], command[5][1]),)
-
-
-def _written(command: Command) -> Documents:
-    return [(command[3], step[1]) for step in command[5]]
-
-
-def _of_transaction(command: Command) -> Documents:
-    _, _, _, names, checks, _, writes, *_ = command
-    found = [(names[collection], step[1]) for collection, step in writes]
-    return found + [(names[check[0]], check[2]) for check in checks if check[1] != CheckKind.SINCE]
-
-
-DOCUMENTS_OF: Final[dict[int, Callable[[Command], Documents]]] = {
-    Op.PUT: _one,
-    Op.PUT_IF: _one,
-    Op.CREATE: _one,
-    Op.DELETE: _one,
-    Op.CREATE_MANY: _created,
-    Op.MODIFY: _modified,
-    Op.WRITE_MANY: _written,
-    Op.TRANSACTION: _of_transaction,
-    Op.PREPARE: _of_transaction,
-    Op.DECIDE: _of_transaction,
-}
-
-TRANSACTIONS: Final = (Op.TRANSACTION, Op.PREPARE, Op.DECIDE)
-ABOUT_COLLECTIONS: Final = (Op.CREATE_COLLECTION, Op.SET_COLLECTION, Op.DROP_COLLECTION, Op.DROP_INDEX)
+def _checked(command: Command) -> Documents:
+    """Return the single documents that a transaction checks."""
+    _, _, _, names, checks, *_ = command
+    return [(names[check[0]], check[2]) for check in checks if check[1] != CheckKind.SINCE]
 
 
 def _of_own(handler: Handler[DatabaseSlice], documents_of: Callable[[Command], Documents]) -> Handler[DatabaseSlice]:
@@ -131,7 +104,7 @@ def refuse_moved(target: DatabaseSlice, _: Command) -> Outcome:
 # Collections, in home -----------------------------------------------------------------------------
 
 
-def _noted(handler: Handler[DatabaseSlice]) -> Handler[DatabaseSlice]:
+def noted(handler: Handler[DatabaseSlice]) -> Handler[DatabaseSlice]:
     """Return a handler that notes the collection it is about: the parts have to be made alike."""
 
     def handle(target: DatabaseSlice, command: Command) -> Outcome:
@@ -151,7 +124,7 @@ def _note(target: DatabaseSlice, name: str, *, is_closed: bool = False) -> None:
     target.set_service(service._replace(unsettled=unsettled, closed=closed))
 
 
-def _arriving(create: Handler[DatabaseSlice]) -> Handler[DatabaseSlice]:
+def arriving(create: Handler[DatabaseSlice]) -> Handler[DatabaseSlice]:
     """Return a handler that keeps a new `near` or `whole` collection closed, until it is settled."""
 
     def handle(target: DatabaseSlice, command: Command) -> Outcome:
@@ -165,7 +138,7 @@ def _arriving(create: Handler[DatabaseSlice]) -> Handler[DatabaseSlice]:
     return handle
 
 
-def _when_free(create: Handler[DatabaseSlice]) -> Handler[DatabaseSlice]:
+def when_free(create: Handler[DatabaseSlice]) -> Handler[DatabaseSlice]:
     """Return a handler that creates no collection while a part may still have the documents of an earlier one."""
 
     def handle(target: DatabaseSlice, command: Command) -> Outcome:
@@ -178,7 +151,7 @@ def _when_free(create: Handler[DatabaseSlice]) -> Handler[DatabaseSlice]:
     return handle
 
 
-def _when_closed(drop: Handler[DatabaseSlice]) -> Handler[DatabaseSlice]:
+def when_closed(drop: Handler[DatabaseSlice]) -> Handler[DatabaseSlice]:
     """Return a handler that closes a collection, and drops it when every part has closed it."""
 
     def handle(target: DatabaseSlice, command: Command) -> Outcome:
@@ -380,33 +353,3 @@ def _align_indexes(
             del missing[wanted.name]
     for definition in missing.values():
         add_index(target, collection, definition)
-
-
-def handlers_on_primary(handlers: dict[int, Handler[DatabaseSlice]]) -> dict[int, Handler[DatabaseSlice]]:
-    """Return what home does, from what the group of a database with one part does."""
-    noted = {op: _noted(handlers[op]) for op in (Op.SET_COLLECTION, Op.DROP_INDEX)}
-    return (
-        _of_own_documents(handlers)
-        | noted
-        | {
-            Op.CREATE_COLLECTION: _arriving(_noted(_when_free(handlers[Op.CREATE_COLLECTION]))),
-            Op.DROP_COLLECTION: _noted(_when_closed(handlers[Op.DROP_COLLECTION])),
-            Op.CREATE_INDEX: _noted(_when_free(create_index_on_primary)),
-            Op.RENAME_COLLECTION: refuse_to_rename,
-            Op.SET_CHANGES: set_changes_on_primary,
-            Op.SETTLE: settle,
-            Op.CLAIM: claim,
-        }
-    )
-
-
-def handlers_of_shard(handlers: dict[int, Handler[DatabaseSlice]]) -> dict[int, Handler[DatabaseSlice]]:
-    """Return what a part does, from what the group of a database with one part does."""
-    decided_on_primary = dict.fromkeys((*ABOUT_COLLECTIONS, Op.CREATE_INDEX), refuse_moved)
-    own = {Op.ALIGN: align, Op.CLAIM: claim, Op.RENAME_COLLECTION: refuse_to_rename}
-    return _of_own_documents(handlers) | decided_on_primary | own
-
-
-def _of_own_documents(handlers: dict[int, Handler[DatabaseSlice]]) -> dict[int, Handler[DatabaseSlice]]:
-    own = handlers | {op: _of_own_collections(handlers[op]) for op in TRANSACTIONS}
-    return own | {op: _of_own(own[op], documents_of) for op, documents_of in DOCUMENTS_OF.items()}

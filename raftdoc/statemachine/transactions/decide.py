@@ -12,8 +12,8 @@ from bisect import bisect_left
 import msgpack
 
 from raftdoc.statemachine.commands import Op
+from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.database_slice import DatabaseSlice
-from raftdoc.statemachine.dispatch import Command
 from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.refusal import Undecided
 from raftdoc.statemachine.transactions.handlers import Transaction, begin, do_writes, judge

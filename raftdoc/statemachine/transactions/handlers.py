@@ -16,8 +16,8 @@ from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.spec_size import SHORT
 from raftdoc.statemachine.changes.since import outdated, query_of
 from raftdoc.statemachine.collection import stored_document
+from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.database_slice import DatabaseSlice
-from raftdoc.statemachine.dispatch import Command
 from raftdoc.statemachine.documents.update_steps import EncodedChange, Step, stored_reason
 from raftdoc.statemachine.documents.updates import Run, do_all
 from raftdoc.statemachine.documents.writes import check_room
@@ -44,7 +44,7 @@ class Transaction(NamedTuple):
     answer: bytes | None
     """What the client wants to find with the key, if all was done."""
     skips_missing: bool = False
-    """See `commands.Part`. A command has this field only if it is true."""
+    """See `commands.ParticipantShare`. A command has this field only if it is true."""
 
 
 def transact(target: DatabaseSlice, command: Command) -> Outcome:

@@ -14,7 +14,7 @@ proposer tries again.
     earlier write   [revision, operation, collection, id key, document or nil]
 
 The id of a transaction begins with its deadline, so ended ones are forgotten in the order of their keys. Databases
-without open transactions never come here: their commands have other handlers (`database_commands`).
+without open transactions never come here: their commands have other handlers (`statemachine.handlers`).
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ from raftdoc.statemachine.changes.filter_index import LEVEL, FilterIndex
 from raftdoc.statemachine.changes.log import REPLACE
 from raftdoc.statemachine.changes.since import matches, parsed
 from raftdoc.statemachine.collection import DOCUMENT_HEADER
-from raftdoc.statemachine.commands import Op
-from raftdoc.statemachine.database_slice import ABOUT_ONE_DOCUMENT, DatabaseSlice
-from raftdoc.statemachine.dispatch import Command, Handler
+from raftdoc.statemachine.commands.ops import Command, Documents, Op
+from raftdoc.statemachine.database_slice import DatabaseSlice
+from raftdoc.statemachine.dispatch import Handler
 from raftdoc.statemachine.documents.updates import Written
 from raftdoc.statemachine.documents.validation import check_document
 from raftdoc.statemachine.effort import BYTES_PER_US, DOCUMENT, ENDLESS, PARSED_UPDATE, effort_of_parsing
@@ -230,18 +230,22 @@ def is_held(target: DatabaseSlice, document: Document, old: bytes) -> bool:
     return _Tests(target.staged).holder(conditions_in(target, document[0]), old, None) is not None
 
 
-def beside_locks(handler: Handler[DatabaseSlice]) -> Handler[DatabaseSlice]:
+def beside_locks(
+    handler: Handler[DatabaseSlice], documents_of: Callable[[Command], Documents]
+) -> Handler[DatabaseSlice]:
     """Return a handler that writes documents as the given one does, and respects locks."""
 
     def handle(target: DatabaseSlice, command: Command) -> Outcome:
         if command[0] == Op.TRANSACTION:
             judge_beside_locks(target, Transaction(*command))
-        return write_beside_locks(target, _documents_of(command), partial(handler, target, command))
+        return write_beside_locks(target, dict.fromkeys(documents_of(command)), partial(handler, target, command))
 
     return handle
 
 
-def change_beside_locks(handler: Handler[DatabaseSlice]) -> Handler[DatabaseSlice]:
+def change_beside_locks(
+    handler: Handler[DatabaseSlice], collections_of: Callable[[Command], Sequence[str]]
+) -> Handler[DatabaseSlice]:
     """Return a handler that changes or drops collections, unless that concerns an open transaction.
 
     A collection is not dropped or renamed while something in it is locked, and gets no rule that a prepared document
@@ -249,7 +253,7 @@ def change_beside_locks(handler: Handler[DatabaseSlice]) -> Handler[DatabaseSlic
     """
 
     def handle(target: DatabaseSlice, command: Command) -> Outcome:
-        names = _collections_of(command)
+        names = collections_of(command)
         if EVERYTHING in names:
             names = [*names, *target.collections()]
         before = {name: target.collection(name) for name in names}
@@ -268,13 +272,6 @@ def change_beside_locks(handler: Handler[DatabaseSlice]) -> Handler[DatabaseSlic
         return outcome
 
     return handle
-
-
-def _collections_of(command: Command) -> Sequence[str]:
-    """Return the collections that a command creates, changes or drops."""
-    if command[0] == Op.ALIGN:
-        return [name for name, _ in command[4]]
-    return command[3:5] if command[0] == Op.RENAME_COLLECTION else command[3:4]
 
 
 def _concerned(target: DatabaseSlice, name: str, id_before: int | None) -> bytes | None:
@@ -309,21 +306,6 @@ def forget_ended(staged: Staged) -> None:
     for key in over:
         staged.put_meta(key, None)
     staged.progress.ended_count -= len(over)
-
-
-def _documents_of(command: Command) -> Collection[Document]:
-    """Return the documents that a command may write. They are all named in it."""
-    op, _, _, name, *fields = command
-    if op in ABOUT_ONE_DOCUMENT:
-        return ((name, fields[0]),)
-    if op == Op.CREATE_MANY:
-        return dict.fromkeys([(name, id_key) for id_key in fields[0][::2]])
-    if op == Op.MODIFY:
-        return ((name, fields[1][1]),)
-    if op == Op.WRITE_MANY:
-        return dict.fromkeys([(name, step[1]) for step in fields[1]])
-    assert op == Op.TRANSACTION, op
-    return dict.fromkeys([(name[number], step[1]) for number, step in fields[2]])
 
 
 class _Tests:

@@ -17,8 +17,8 @@ from typing import Any, Final
 import msgpack
 
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection
+from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.database_slice import DatabaseSlice
-from raftdoc.statemachine.dispatch import Command
 from raftdoc.statemachine.documents.update_steps import creates_document
 from raftdoc.statemachine.documents.updates import Written
 from raftdoc.statemachine.documents.writes import delete_document, write_document

@@ -20,7 +20,7 @@ from raftdoc.raft.membership import decode_configuration
 from raftdoc.raft.messages import Entry, EntryKind
 from raftdoc.statemachine.catalog.machine import CatalogMachine
 from raftdoc.statemachine.catalog.records import NodeRecord
-from raftdoc.statemachine.commands import Op
+from raftdoc.statemachine.commands.ops import ONE_DOCUMENT_OPS, OPS
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import differing, recompute_digest
 from raftdoc.storage.data_directory import DataDirectory
@@ -35,9 +35,8 @@ from raftdoc.storage.rocksdb import RocksEngine
 ENTRIES_READ_BYTES = 1 << 20
 ENTRIES_REPLAYED_MAX = 1 << 40
 SHOWN_CHARS_MAX = 60
-OPS_ON_ONE_DOCUMENT = (Op.PUT, Op.PUT_IF, Op.CREATE, Op.DELETE)
 ID_KEY_POSITION = 1
-"""Among the fields of those."""
+"""Among the fields of ONE_DOCUMENT_OPS."""
 
 
 class GroupReport(NamedTuple):
@@ -246,19 +245,15 @@ def _commands(entry: Entry) -> list[list[Any]]:
 
 def _describe_command(command: list[Any]) -> str:
     op, _, request, *fields = command
-    name = Op(op).name.lower() if op in set(Op) else f"op {op}"
+    name = OPS[op].name.lower() if op in OPS else f"op {op}"
     shown = ", ".join(_describe_field(op, position, field) for position, field in enumerate(fields))
     return f"{name} {shown}" + (f"  key {request[0]}" if request else "")
 
 
-SECRET_FIELDS: dict[int, int] = {Op.SET_USER: 1, Op.ADD_TOKEN: 2, Op.INITIALISE: 1}
-"""The positions of secrets, which are not shown: keys of passwords, hashes of tokens, the key of cursors."""
-
-
 def _describe_field(op: int, position: int, field: Any) -> str:
-    if op in OPS_ON_ONE_DOCUMENT and position == ID_KEY_POSITION:
+    if op in ONE_DOCUMENT_OPS and position == ID_KEY_POSITION:
         return repr(decode_key(field)[0])
-    if position == SECRET_FIELDS.get(op) and field is not None:
+    if op in OPS and position == OPS[op].row.secret and field is not None:
         return "(secret)"
     if isinstance(field, list):
         return f"[{len(field)} items]"

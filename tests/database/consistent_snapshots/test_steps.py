@@ -50,7 +50,9 @@ class Bank:
         """Prepare a transaction that stays for 16 s, and return the command that ends it."""
         id = commands.transaction_id(self.world.database("n1").wall_ms() + TRANSACTION_MS, bytes(7), 4)
         await self.write(
-            commands.prepare(id, commands.Part([("c", checks.revision(IN_FIRST_SHARD, 0))], numbers=([0], [])))
+            commands.prepare(
+                id, commands.ParticipantShare([("c", checks.revision(IN_FIRST_SHARD, 0))], numbers=([0], []))
+            )
         )
         return commands.finish(id, is_committed=False)
 

@@ -557,7 +557,7 @@ async def test_missing_documents_do_not_make_an_ordered_bulk_prepare_again(
     prepared: list[int] = []
     prepare = commands.prepare
 
-    def noting(id: bytes, part: commands.Part, *, bytes_max: int) -> bytes:
+    def noting(id: bytes, part: commands.ParticipantShare, *, bytes_max: int) -> bytes:
         prepared.extend(part.numbers[1])
         return prepare(id, part, bytes_max=bytes_max)
 

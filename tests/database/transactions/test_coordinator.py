@@ -30,7 +30,7 @@ from raftdoc.errors import AccessDenied, DeadlineExceeded, NoLeader
 from raftdoc.ids import GroupId
 from raftdoc.limits import MIB, NS_PER_S, TRANSACTION_MS
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.commands import Op, Part
+from raftdoc.statemachine.commands import Op, ParticipantShare
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.statemachine.transactions.locks import PATIENCE_MS, deadline_ms, patience_ms
@@ -89,8 +89,10 @@ class Groups:
         return answer or Outcome("ok", data=data, violations=WARNED)
 
     async def commit(self, timeout_s: float = 60, **members: Any) -> Decided:
-        parts = {group: Part(writes=[DELETE], numbers=([], [position])) for position, group in enumerate((B, A))}
-        work = Work(PRIMARY, Part(), parts, [None, None], MIB, Idempotency("k", bytes(16)), self.ask)
+        parts = {
+            group: ParticipantShare(writes=[DELETE], numbers=([], [position])) for position, group in enumerate((B, A))
+        }
+        work = Work(PRIMARY, ParticipantShare(), parts, [None, None], MIB, Idempotency("k", bytes(16)), self.ask)
         try:
             return await self.coordinator.commit(work._replace(**members), self.now_ns() + int(timeout_s * NS_PER_S))
         finally:
@@ -283,7 +285,7 @@ LARGE_COUNT = SMALL.write_count + SMALL.check_count
 )
 async def test_the_first_attempt_has_time_by_its_size(step_count: int, expected: int) -> None:
     groups = Groups({(A, "prepare"): [vote("moved")]})
-    await groups.commit(own=Part(checks=[None] * (step_count - 3), writes=[DELETE]))
+    await groups.commit(own=ParticipantShare(checks=[None] * (step_count - 3), writes=[DELETE]))
     assert doublings(groups) == [expected]
     assert deadline_ms(groups.sent[0].id) - WALL_MS == TRANSACTION_MS * (2 if expected == 5 else 1)
 
@@ -297,15 +299,17 @@ async def test_only_long_commands_are_encoded_in_a_thread(step_count: int, aside
         return encoded[-1]
 
     for given in (None, aside):
-        assert (await Groups().commit(own=Part(writes=[DELETE] * (step_count - 2)), aside=given)).outcome.is_ok
+        assert (
+            await Groups().commit(own=ParticipantShare(writes=[DELETE] * (step_count - 2)), aside=given)
+        ).outcome.is_ok
     assert len(encoded) == aside_count
 
 
-def part_of_size(byte_count: int) -> Part:
+def part_of_size(byte_count: int) -> ParticipantShare:
     """Return a part whose PREPARE has this size."""
 
-    def padded(count: int) -> Part:
-        return Part(writes=[("c", update_steps.insert(1, bytes(count)))], numbers=([], [0]))
+    def padded(count: int) -> ParticipantShare:
+        return ParticipantShare(writes=[("c", update_steps.insert(1, bytes(count)))], numbers=([], [0]))
 
     count = byte_count - 40
     while (surplus := len(commands.prepare(bytes(16), padded(count), bytes_max=MIB)) - byte_count) != 0:

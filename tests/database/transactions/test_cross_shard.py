@@ -721,7 +721,7 @@ async def test_a_part_gets_only_its_own_index_with_the_check_of_a_query(
     """Otherwise the bytes of a check grow with the square of the number of parts."""
     sent, prepare = [], commands.prepare
 
-    def noting(id: bytes, part: commands.Part, **options: Any) -> bytes:
+    def noting(id: bytes, part: commands.ParticipantShare, **options: Any) -> bytes:
         sent.append(part)
         return prepare(id, part, **options)
 
@@ -806,7 +806,9 @@ async def prepared(world: World, name: str) -> tuple[GroupId, bytes, Any]:
     """Prepare a part of a transaction that adds 50. Return its group, its id and the result."""
     seen = world.request()
     await transfer(world, "n1", name, name, 0, seen)
-    part = commands.Part([], [("accounts", update_steps.update(id_key(name)))], [add(name, 50).item.change], ([], [0]))
+    part = commands.ParticipantShare(
+        [], [("accounts", update_steps.update(id_key(name)))], [add(name, 50).item.change], ([], [0])
+    )
     id = commands.transaction_id(world.database("n1").wall_ms() + TRANSACTION_MS, b"1234567")
     ((group, _),) = seen.indexes
     vote = await world.router("n1").write(group, commands.prepare(id, part), seen.deadline_ns, has_key=True)
@@ -862,7 +864,7 @@ async def test_a_read_sees_what_is_committed_although_its_group_has_not_heard_of
     group, id, results = await prepared(world, NAMES[0])
     home = world.processes[world.ids[0]].directory.catalog.databases["bank"].group
     decide = commands.decide(
-        id, commands.Part(), groups=[group], results=results, idempotency=Idempotency("k", bytes(16))
+        id, commands.ParticipantShare(), groups=[group], results=results, idempotency=Idempotency("k", bytes(16))
     )
     request = world.request()
     assert (await world.router("n1").write(home, decide, request.deadline_ns, has_key=True)).is_ok

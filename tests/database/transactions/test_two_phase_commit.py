@@ -23,7 +23,7 @@ from raftdoc.errors import DeadlineExceeded, KeyExpired, KeysFull
 from raftdoc.ids import GroupId
 from raftdoc.limits import MIB, NS_PER_S, TRANSACTION_MS
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.commands import Op, Part
+from raftdoc.statemachine.commands import Op, ParticipantShare
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import CHANGES, recompute_digest
 from raftdoc.statemachine.documents import update_steps
@@ -72,8 +72,8 @@ async def test_a_node_whose_clock_is_slow_commits_by_the_time_of_the_groups() ->
 
     coordinator = Coordinator(ask, lambda work: work.close(), time.monotonic_ns, slow_ms, Random(1))
     write = "slots", update_steps.insert("s", with_id(b"{}", "s"))
-    parts = {group: Part([], [write], numbers=([], [position])) for position, group in enumerate((A, B))}
-    work = Work(HOME, Part(), parts, [None, None], MIB, Idempotency("t", bytes(16)), ask)
+    parts = {group: ParticipantShare([], [write], numbers=([], [position])) for position, group in enumerate((A, B))}
+    work = Work(HOME, ParticipantShare(), parts, [None, None], MIB, Idempotency("t", bytes(16)), ask)
     decided = await coordinator.commit(work, time.monotonic_ns() + PATIENCE_NS)
     assert decided.outcome.is_ok
 
@@ -95,8 +95,8 @@ async def test_a_transaction_that_always_takes_seconds_is_not_aborted_for_ever()
 
     coordinator = Coordinator(ask, lambda work: work.close(), time.monotonic_ns, world.wall_ms, Random(1))
     write = "slots", update_steps.insert("s", with_id(b"{}", "s"))
-    parts = {group: Part([], [write], numbers=([], [position])) for position, group in enumerate((A, B))}
-    work = Work(HOME, Part(), parts, [None, None], MIB, Idempotency("t", bytes(16)), ask)
+    parts = {group: ParticipantShare([], [write], numbers=([], [position])) for position, group in enumerate((A, B))}
+    work = Work(HOME, ParticipantShare(), parts, [None, None], MIB, Idempotency("t", bytes(16)), ask)
     decided = await coordinator.commit(work, time.monotonic_ns() + PATIENCE_NS)
     assert (decided.outcome.code, aborted) == ("ok", 3)
 
@@ -112,8 +112,8 @@ async def test_a_conflict_is_not_decided_until_each_group_has_confirmed_that_it_
 
     coordinator = Coordinator(ask, lambda work: work.close(), time.monotonic_ns, world.wall_ms, Random(1))
     check = "slots", checks.revision(id_key("s"), 1)
-    parts = {group: Part([check], numbers=([position], [])) for position, group in enumerate((A, B))}
-    work = Work(HOME, Part(), parts, [], MIB, Idempotency("t", bytes(16)), ask)
+    parts = {group: ParticipantShare([check], numbers=([position], [])) for position, group in enumerate((A, B))}
+    work = Work(HOME, ParticipantShare(), parts, [], MIB, Idempotency("t", bytes(16)), ask)
     decided = await coordinator.commit(work, time.monotonic_ns() + PATIENCE_NS)
     assert (decided.outcome.code, world.groups[HOME].machine.request_outcome("t")) == (MOVED, None)
 
@@ -125,8 +125,10 @@ def divided(checked: Sequence[Any], writes: Sequence[Any], groups: Sequence[Grou
         of_checks = [position for position in range(len(checked)) if groups[position] == group]
         of_writes = [position for position in range(len(writes)) if groups[len(checked) + position] == group]
         own_checks, own_writes = [checked[each] for each in of_checks], [writes[each] for each in of_writes]
-        parts[group] = Part(own_checks, own_writes, numbers=(of_checks, of_writes))
-    return Work(HOME, parts.pop(HOME, Part()), parts, [None] * len(writes), MIB, Idempotency(key, bytes(16)), ask)
+        parts[group] = ParticipantShare(own_checks, own_writes, numbers=(of_checks, of_writes))
+    return Work(
+        HOME, parts.pop(HOME, ParticipantShare()), parts, [None] * len(writes), MIB, Idempotency(key, bytes(16)), ask
+    )
 
 
 HOLDS = "lists", checks.revision(id_key("absent"), 0)
@@ -205,10 +207,10 @@ async def test_a_read_looks_again_if_home_has_forgotten_a_commit_when_it_answers
     part, home = world.groups[A], world.groups[HOME]
     id = commands.transaction_id(max(part.time_ms, home.time_ms) + TRANSACTION_MS, bytes(7))
     write = "slots", update_steps.insert("s", with_id(b"{}", "s"))
-    vote = part.apply(commands.prepare(id, Part([], [write], numbers=([], [0])), bytes_max=MIB))
+    vote = part.apply(commands.prepare(id, ParticipantShare([], [write], numbers=([], [0])), bytes_max=MIB))
     decide = commands.decide(
         id,
-        Part(),
+        ParticipantShare(),
         groups=(A,),
         results=vote.data["results"],
         idempotency=Idempotency("t", bytes(16)),
@@ -245,8 +247,8 @@ async def test_a_commit_whose_key_is_forgotten_before_its_answer_comes_is_not_ta
 
     coordinator = Coordinator(ask, begun.append, time.monotonic_ns, world.wall_ms, Random(1))
     write = "slots", update_steps.insert("s", with_id(b"{}", "s"))
-    parts = {group: Part([], [write], numbers=([], [position])) for position, group in enumerate((A, B))}
-    work = Work(HOME, Part(), parts, [None, None], MIB, Idempotency("t", bytes(16)), ask)
+    parts = {group: ParticipantShare([], [write], numbers=([], [position])) for position, group in enumerate((A, B))}
+    work = Work(HOME, ParticipantShare(), parts, [None, None], MIB, Idempotency("t", bytes(16)), ask)
     decided = await coordinator.commit(work, time.monotonic_ns() + PATIENCE_NS)
     assert decided.outcome.code == KeyExpired.code
     for left in begun:
@@ -270,7 +272,7 @@ async def test_a_commit_whose_own_key_expires_before_its_answer_comes_is_not_tak
 
     coordinator = Coordinator(ask, begun.append, lambda: 0, world.wall_ms, Random(1))
     write = "slots", update_steps.insert("s", with_id(b"{}", "s"))
-    own, other = (Part([], [write], numbers=([], [position])) for position in range(2))
+    own, other = (ParticipantShare([], [write], numbers=([], [position])) for position in range(2))
     key = Idempotency("t", bytes(16), retention_ms=0)
     with pytest.raises(DeadlineExceeded) as raised:
         await coordinator.commit(Work(HOME, own, {A: other}, [None, None], MIB, key, ask), 0)
@@ -295,8 +297,8 @@ async def test_a_commit_that_home_has_no_room_for_is_done_by_no_late_copy_of_its
 
     coordinator = Coordinator(ask, begun.append, time.monotonic_ns, world.wall_ms, Random(1))
     write = "slots", update_steps.insert("s", with_id(b"{}", "s"))
-    parts = {group: Part([], [write], numbers=([], [position])) for position, group in enumerate((A, B))}
-    work = Work(HOME, Part(), parts, [None, None], MIB, Idempotency("t", bytes(16)), ask)
+    parts = {group: ParticipantShare([], [write], numbers=([], [position])) for position, group in enumerate((A, B))}
+    work = Work(HOME, ParticipantShare(), parts, [None, None], MIB, Idempotency("t", bytes(16)), ask)
     decided = await coordinator.commit(work, time.monotonic_ns() + PATIENCE_NS)
     assert decided.outcome.code == KeysFull.code
     for left in begun:
@@ -323,7 +325,7 @@ async def test_a_commit_that_meets_a_closed_collection_in_home_is_done_by_no_lat
 
     coordinator = Coordinator(ask, begun.append, lambda: 0, world.wall_ms, Random(1))
     write = "slots", update_steps.insert("s", with_id(b"{}", "s"))
-    own, other = (Part([], [write], numbers=([], [position])) for position in range(2))
+    own, other = (ParticipantShare([], [write], numbers=([], [position])) for position in range(2))
     with pytest.raises(DeadlineExceeded, match="locked") as raised:
         await coordinator.commit(Work(HOME, own, {A: other}, [None, None], MIB, Idempotency("t", bytes(16)), ask), 0)
     # Home has not been asked yet to give it up for good.
@@ -344,8 +346,10 @@ async def test_a_large_share_is_not_proposed_again_while_it_waits_for_a_lock(is_
     holder = commands.transaction_id(world.wall_ms() + TRANSACTION_MS, bytes(7), 0)
     small, large = with_id(b"{}", "s"), with_id(b'{"text":"%b"}' % (b"x" * 500_000), "s")
 
-    def part(text: bytes) -> Part:
-        return Part([], [("slots", update_steps.replace(id_key("s"), text, upsert=True))], numbers=([], [0]))
+    def part(text: bytes) -> ParticipantShare:
+        return ParticipantShare(
+            [], [("slots", update_steps.replace(id_key("s"), text, upsert=True))], numbers=([], [0])
+        )
 
     async def ask(group: GroupId, command: bytes, deadline_ns: int) -> Outcome:
         sizes.append(len(command))
@@ -355,7 +359,7 @@ async def test_a_large_share_is_not_proposed_again_while_it_waits_for_a_lock(is_
 
     assert world.groups[A].apply(commands.prepare(holder, part(small))).is_ok
     coordinator = Coordinator(ask, begun.append, lambda: 0, world.wall_ms, Random(1))
-    work = Work(HOME, Part(), {A: part(large)}, [None], MIB, Idempotency("t", bytes(16)), ask)
+    work = Work(HOME, ParticipantShare(), {A: part(large)}, [None], MIB, Idempotency("t", bytes(16)), ask)
     assert (await coordinator.commit(work, PATIENCE_NS)).outcome.is_ok
     for left in begun:
         await left
@@ -372,9 +376,11 @@ async def test_a_large_share_gets_its_turn_among_short_transactions() -> None:
     begun: list[Coroutine[Any, Any, None]] = []
     rivals = [commands.transaction_id(world.wall_ms() + TRANSACTION_MS, bytes([n] * 7), 0) for n in range(10)]
 
-    def part(size: int) -> Part:
+    def part(size: int) -> ParticipantShare:
         text = with_id(b'{"text":"%b"}' % (b"x" * size), "s")
-        return Part([], [("slots", update_steps.replace(id_key("s"), text, upsert=True))], numbers=([], [0]))
+        return ParticipantShare(
+            [], [("slots", update_steps.replace(id_key("s"), text, upsert=True))], numbers=([], [0])
+        )
 
     steps = [step for id in rivals for step in (commands.prepare(id, part(1)), commands.finish(id, is_committed=True))]
     # The first rival also outlasts the attempt that does not wait.
@@ -386,7 +392,7 @@ async def test_a_large_share_gets_its_turn_among_short_transactions() -> None:
         return world.groups[group].apply(command)
 
     coordinator = Coordinator(ask, begun.append, lambda: 0, world.wall_ms, Random(1))
-    work = Work(HOME, Part(), {A: part(100_000)}, [None], MIB, Idempotency("t", bytes(16)), ask)
+    work = Work(HOME, ParticipantShare(), {A: part(100_000)}, [None], MIB, Idempotency("t", bytes(16)), ask)
     assert (await coordinator.commit(work, PATIENCE_NS)).outcome.is_ok
     for left in begun:
         await left

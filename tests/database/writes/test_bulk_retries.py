@@ -35,7 +35,7 @@ async def insert(world: World, request: Request, mode: Mode = Mode.ORDERED) -> B
 
 
 async def test_each_retry_of_an_ordered_bulk_gets_further(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    encode, keys = commands._encode, set[str]()
+    encode, keys = commands.envelope.encode, set[str]()
 
     def send_five(op: Any, key: Any, *fields: Any, **terms: Any) -> bytes:
         if key is not None and key.key.startswith("k"):
@@ -44,7 +44,8 @@ async def test_each_retry_of_an_ordered_bulk_gets_further(world: World, monkeypa
                 raise DeadlineExceeded("the time is over")
         return encode(op, key, *fields, **terms)
 
-    monkeypatch.setattr(commands, "_encode", send_five)
+    monkeypatch.setattr(commands.documents, "encode", send_five)
+    monkeypatch.setattr(commands.shards, "encode", send_five)
     counts = []
     for _ in range(3):
         keys.clear()

@@ -1,0 +1,207 @@
+"""The replicated commands: what each operation is, and its encoding. Callers use this package, not its modules.
+
+A command is a msgpack array that is encoded once, at the edge. The same bytes go to the log, to the peers and to apply:
+
+    [op, level, request, fields of the op ...]
+
+- `op` is the number of the operation. The meaning of a number never changes.
+- `level` is the cluster version at which the command is applied (`raftdoc.levels`). The *effect* of an op changes only
+  with a new version. Its *fields* change only with a new op, or if their number or type shows the difference. A command
+  is encoded with the lowest version that it needs, and `batch` raises it to that of the cluster.
+- `request` is nil, or [idempotency key, fingerprint, retention in ms]. From version 2 on, the first command of several
+  may add [commands, documents, is ordered, goes past missing] about the whole request.
+
+The payload of an entry is an array of commands. Every node has to know an op before any node proposes it, because apply
+stops at an unknown one. So a node proposes nothing that needs a higher version than its cluster has (`refuse_early`).
+
+    ops            the table: the number, cluster version, fields and traits of each op
+    envelope       what all commands share, and the payload of an entry
+    inspection     questions about an encoded command
+    documents      puts, deletes, updates and bulks
+    transactions   transactions, and the steps of a two-phase commit
+    collections    collections and indexes
+    databases      a group's change log, restores, epochs and closing
+    shards         what keeps the groups of a sharded database in step
+    fencing        fences of restores, and leases of `$out`
+    catalog        the cluster, its nodes, databases and backups
+    access         users, roles and tokens
+
+To add an operation:
+1. Give it a row in `ops.Op`. Its traits decide how locks, shards, holds and the tools treat it.
+2. Write its encoder in the module of its subject, and export it here.
+3. Write its handler in the folder of its feature, and enter it in the table of `statemachine.handlers`.
+4. Add a line to the unreleased version in `raftdoc.levels`, and an example of its bytes to the tests of this package.
+"""
+
+from raftdoc.statemachine.commands.access import AccessKind, add_token, drop_access, set_role, set_user
+from raftdoc.statemachine.commands.catalog import (
+    CURSOR_KEY_BYTES,
+    add_node,
+    begin_rebalancing,
+    create_database,
+    drop_database,
+    end_rebalancing,
+    forget_database,
+    initialise,
+    keep_leader,
+    note_backup,
+    note_restore,
+    open_database,
+    place_group,
+    raise_level,
+    register_node,
+    rename_database,
+    set_backup,
+    set_node_state,
+    settle_group,
+)
+from raftdoc.statemachine.commands.collections import (
+    build_index,
+    create_collection,
+    create_index,
+    drop_collection,
+    drop_failed_index,
+    drop_index,
+    drop_index_of,
+    expire,
+    rename_collection,
+    set_collection,
+    sweep,
+)
+from raftdoc.statemachine.commands.databases import (
+    ANEW_MAX,
+    ChangesAction,
+    begin_epoch,
+    begin_restore,
+    close_database,
+    set_changes,
+)
+from raftdoc.statemachine.commands.documents import (
+    CREATE_MANY_ITEMS_MAX,
+    NEVER,
+    create,
+    create_many,
+    delete,
+    expected_revision,
+    guarded,
+    modify,
+    put,
+    put_many,
+    write_many,
+)
+from raftdoc.statemachine.commands.envelope import at_least, batch, encode_options
+from raftdoc.statemachine.commands.fencing import fenced, leased, raise_epoch, renew_lease, set_fence, take_lease
+from raftdoc.statemachine.commands.inspection import (
+    bulk_size,
+    change_count,
+    drops_documents,
+    is_about_collections,
+    is_known,
+    op_of,
+    refuse_early,
+    unfenced,
+    unguarded,
+    unordered_bulk_of,
+    writes_documents,
+)
+from raftdoc.statemachine.commands.ops import Op
+from raftdoc.statemachine.commands.shards import Described, align, claim, serve, settle
+from raftdoc.statemachine.commands.transactions import (
+    ParticipantShare,
+    decide,
+    finish,
+    prepare,
+    refuse,
+    resolve,
+    transaction,
+    transaction_id,
+)
+
+__all__ = [
+    "ANEW_MAX",
+    "CREATE_MANY_ITEMS_MAX",
+    "CURSOR_KEY_BYTES",
+    "NEVER",
+    "AccessKind",
+    "ChangesAction",
+    "Described",
+    "Op",
+    "ParticipantShare",
+    "add_node",
+    "add_token",
+    "align",
+    "at_least",
+    "batch",
+    "begin_epoch",
+    "begin_rebalancing",
+    "begin_restore",
+    "build_index",
+    "bulk_size",
+    "change_count",
+    "claim",
+    "close_database",
+    "create",
+    "create_collection",
+    "create_database",
+    "create_index",
+    "create_many",
+    "decide",
+    "delete",
+    "drop_access",
+    "drop_collection",
+    "drop_database",
+    "drop_failed_index",
+    "drop_index",
+    "drop_index_of",
+    "drops_documents",
+    "encode_options",
+    "end_rebalancing",
+    "expected_revision",
+    "expire",
+    "fenced",
+    "finish",
+    "forget_database",
+    "guarded",
+    "initialise",
+    "is_about_collections",
+    "is_known",
+    "keep_leader",
+    "leased",
+    "modify",
+    "note_backup",
+    "note_restore",
+    "op_of",
+    "open_database",
+    "place_group",
+    "prepare",
+    "put",
+    "put_many",
+    "raise_epoch",
+    "raise_level",
+    "refuse",
+    "refuse_early",
+    "register_node",
+    "rename_collection",
+    "rename_database",
+    "renew_lease",
+    "resolve",
+    "serve",
+    "set_backup",
+    "set_changes",
+    "set_collection",
+    "set_fence",
+    "set_node_state",
+    "set_role",
+    "set_user",
+    "settle",
+    "settle_group",
+    "sweep",
+    "take_lease",
+    "transaction",
+    "transaction_id",
+    "unfenced",
+    "unguarded",
+    "unordered_bulk_of",
+    "write_many",
+    "writes_documents",
+]

@@ -1,0 +1,80 @@
+"""Encodes the catalog's commands about users, roles and tokens."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from enum import IntEnum
+
+from raftdoc.access.passwords import PasswordKeys
+from raftdoc.statemachine.commands.envelope import encode
+from raftdoc.statemachine.commands.ops import (
+    Op,
+)
+from raftdoc.statemachine.outcome import Idempotency
+
+
+class AccessKind(IntEnum):
+    """The kinds of DROP_ACCESS."""
+
+    USER = 0
+    ROLE = 1
+    TOKEN = 2
+
+
+def set_user(
+    name: str,
+    *,
+    keys: PasswordKeys | None,
+    roles: Sequence[str] | None,
+    grants: bytes | None,
+    must_exist: bool,
+    must_be_new: bool = False,
+    epoch: int | bytes | None = None,
+    idempotency: Idempotency | None = None,
+) -> bytes:
+    """Create or change a user. None leaves a part unchanged.
+
+    With `must_exist`, no user is created. With `must_be_new`, none is changed. With `epoch`, he must still have that
+    password.
+
+    Outcome: ok with created, data = number of the change; user_not_found; role_not_found with data = the role;
+    precondition_failed; login_required; last_administrator; limit_reached.
+    """
+    roles = None if roles is None else tuple(roles)
+    epochs = () if epoch is None else (epoch,)
+    return encode(Op.SET_USER, idempotency, name, keys, roles, grants, must_exist, must_be_new, *epochs)
+
+
+def set_role(name: str, grants: bytes, *, must_be_new: bool = False, idempotency: Idempotency | None = None) -> bytes:
+    """Create or change a role. With `must_be_new`, none is changed.
+
+    Outcome: ok with created, data = number of the change; precondition_failed; last_administrator; limit_reached.
+    """
+    return encode(Op.SET_ROLE, idempotency, name, grants, must_be_new)
+
+
+def add_token(
+    name: str,
+    user: str,
+    hash: bytes,
+    *,
+    roles: Sequence[str] | None,
+    expires_ms: int | None,
+    idempotency: Idempotency | None = None,
+) -> bytes:
+    """Create a token of a user.
+
+    Outcome: ok with created, data = number of the change; conflict (another token has this name); user_not_found;
+    role_not_found with data = the role; limit_reached.
+    """
+    roles = None if roles is None else tuple(roles)
+    return encode(Op.ADD_TOKEN, idempotency, name, user, hash, roles, expires_ms)
+
+
+def drop_access(kind: AccessKind, name: str, token_hash: bytes | None = None) -> bytes:
+    """Delete a role, a token, or a user with all tokens. With `token_hash`, another token of the name is not found.
+
+    Outcome: ok, data = number of the change; user_not_found, role_not_found, token_not_found; last_administrator;
+    role_in_use.
+    """
+    return encode(Op.DROP_ACCESS, None, int(kind), name, *((token_hash,) if token_hash else ()))

@@ -1,0 +1,104 @@
+"""Encodes the commands about collections and their indexes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from raftdoc.document.json_writer import encode_json
+from raftdoc.levels import LEVEL_MIN
+from raftdoc.query.indexes.definition import IndexDefinition
+from raftdoc.statemachine.commands.envelope import encode, encode_options
+from raftdoc.statemachine.commands.ops import (
+    Op,
+)
+from raftdoc.statemachine.outcome import Idempotency
+
+
+def create_collection(
+    name: str, options: dict[str, Any] | None = None, *, idempotency: Idempotency | None = None
+) -> bytes:
+    """Create a collection. Outcome: ok, created or not, data = its id; conflict (other options); limit_reached."""
+    needs = 2 if options else LEVEL_MIN
+    return encode(Op.CREATE_COLLECTION, idempotency, name, encode_options(options), needs=needs)
+
+
+def set_collection(name: str, changes: dict[str, Any], *, idempotency: Idempotency | None = None) -> bytes:
+    """Change options of a collection; null removes one. Outcome: ok, data = its id; collection_not_found;
+    invalid_request with the reason (the resulting options contradict each other)."""
+    return encode(Op.SET_COLLECTION, idempotency, name, encode_options(changes))
+
+
+def drop_collection(name: str, *, idempotency: Idempotency | None = None) -> bytes:
+    """Drop a collection with its documents. Outcome: ok; collection_not_found."""
+    return encode(Op.DROP_COLLECTION, idempotency, name)
+
+
+def rename_collection(
+    name: str, to: str, *, drop_target: bool = False, idempotency: Idempotency | None = None
+) -> bytes:
+    """Give a collection another name. With `drop_target`, one that has this name is dropped first.
+
+    Outcome: ok, data = its id; collection_not_found; conflict with the reason (there is a collection of the new name);
+    one_part_only with the reason.
+    """
+    return encode(Op.RENAME_COLLECTION, idempotency, name, to, drop_target)
+
+
+def sweep(keys_max: int) -> bytes:
+    """Remove a number of keys of dropped collections and indexes. Outcome: ok, data = whether some are left."""
+    return encode(Op.SWEEP, None, keys_max)
+
+
+def create_index(collection: str, definition: IndexDefinition, *, idempotency: Idempotency | None = None) -> bytes:
+    """Create an index, and its collection if it does not exist. An index whose build failed is built again.
+
+    Outcome: ok, created or not; conflict (another index has the name, or the index has another name); limit_reached.
+    If parts build the index, the data of ok is the `last_request` for `drop_failed_index`.
+    """
+    return encode(Op.CREATE_INDEX, idempotency, collection, encode_json(definition.specification()))
+
+
+def drop_index(collection: str, name: str, *, idempotency: Idempotency | None = None) -> bytes:
+    """Drop an index at once. Its entries are removed later. Outcome: ok; index_not_found; collection_not_found."""
+    return encode(Op.DROP_INDEX, idempotency, collection, name)
+
+
+def drop_index_of(
+    collection: str, name: str, fields: Sequence[tuple[str, int]], *, idempotency: Idempotency | None = None
+) -> bytes:
+    """Drop an index if it has these fields. Outcome: ok; index_not_found; collection_not_found."""
+    return encode(Op.DROP_INDEX, idempotency, collection, name, fields, needs=2)
+
+
+def drop_failed_index(collection: str, name: str, last_request: str | None) -> bytes:
+    """Drop an index whose build the proposer has seen fail, unless somebody has asked for it again.
+
+    `last_request` is the data of the proposer's CREATE_INDEX. Outcome: ok; index_not_found; collection_not_found.
+    """
+    return encode(Op.DROP_INDEX, None, collection, name, last_request, needs=2)
+
+
+def build_index(collection: str, collection_id: int, index_id: int, start: bytes, stop: bytes | None) -> bytes:
+    """Index the documents with start <= id key < stop. Without stop, index all others; then the index is ready.
+
+    `start` must be the position of the build, or nothing is done. So a step may be proposed twice, and several steps
+    may be on their way at once. Outcome: ok, data = state of the index, or None if the index does not exist any more.
+    """
+    return encode(Op.BUILD_INDEX, None, collection, collection_id, index_id, start, stop)
+
+
+def expire(
+    collection: str, collection_id: int, index_id: int, documents_max: int, bounds: tuple[bytes, int] | None = None
+) -> bytes:
+    """Delete at most this many documents that have expired by log time, according to a time-to-live index. Large
+    documents count more.
+
+    `bounds`: the entry of the index at which to begin, and the leader's clock. From the first entry on, every replica
+    would go over all that were deleted before. And log time never goes back: after a clock that was ahead, documents
+    have expired by log time that have not expired. Needs level 2.
+
+    Outcome: ok, data = the number of deleted documents.
+    """
+    fields: tuple[Any, ...] = (collection, collection_id, index_id, documents_max)
+    return encode(Op.EXPIRE, None, *fields, *bounds, needs=2) if bounds else encode(Op.EXPIRE, None, *fields)

@@ -1,0 +1,70 @@
+"""Encodes the commands about a database's group as a whole: its change log, restores, epochs and closing."""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import Final
+
+from raftdoc.ids import Index
+from raftdoc.statemachine.commands.envelope import encode
+from raftdoc.statemachine.commands.ops import (
+    Op,
+)
+from raftdoc.statemachine.outcome import Idempotency
+
+ANEW_MAX: Final = 1 << 42
+"""The `lost_max` of a group that begins anew: nobody knows how many lives it had. The revisions of others begin by the
+time (`DatabaseSlice`), and are above this in 2060."""
+
+
+class ChangesAction(IntEnum):
+    """The actions of SET_CHANGES."""
+
+    FOLLOW = 0
+    KEEP = 1
+    STOP = 2
+
+
+def set_changes(
+    action: ChangesAction,
+    *,
+    old: bool | None = None,
+    keep_ms: int | None = None,
+    idempotency: Idempotency | None = None,
+) -> bytes:
+    """Switch the change log on or off, or report a reader.
+
+    FOLLOW: there is a reader. The log is on from now on, with old documents if the reader needs them. A reader repeats
+    this daily. KEEP: the log stays on with these settings, with or without readers. None: the setting does not change.
+    STOP: the log is switched off and deleted.
+
+    Outcome: ok, created if the log was off, data = {"first", "first_old"} of `changes.ChangeView`, or nil if the log is
+    off.
+    """
+    return encode(Op.SET_CHANGES, idempotency, int(action), old, keep_ms)
+
+
+def begin_restore(above: Index, *, idempotency: Idempotency | None = None) -> bytes:
+    """Prepare an empty database for the documents of an earlier one.
+
+    Their revisions are above all that the earlier one had, up to the log index `above`, so that no ETag of it ever fits
+    another version of a document. Idempotency keys of before this moment are refused: what they did is not remembered.
+
+    Outcome: ok; conflict: the database has collections.
+    """
+    return encode(Op.BEGIN_RESTORE, idempotency, above)
+
+
+def begin_epoch(lost_max: int) -> bytes:
+    """Continue a log whose end is lost: at most `lost_max` entries. See `tools.recovery.rewrite`.
+
+    What was told of the lost end must not be taken for what comes in its place. So new revisions are above all lost
+    ones, and feeds refuse the tokens of before. In a database with parts, all are made like home again. With 0, home
+    does only that: a part has lost something. Outcome: ok.
+    """
+    return encode(Op.BEGIN_EPOCH, None, lost_max)
+
+
+def close_database(name: str, *, idempotency: Idempotency | None = None) -> bytes:
+    """Close the database of this group. All later commands answer database_not_found. Outcome: ok."""
+    return encode(Op.CLOSE_DATABASE, idempotency, name)

@@ -1,0 +1,199 @@
+"""Encodes the commands that write documents of one collection."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final
+
+import msgpack
+
+from raftdoc.document import DocumentId, id_key
+from raftdoc.document.types import KEY_OBJECT
+from raftdoc.errors import TooLarge
+from raftdoc.levels import LEVEL_MIN
+from raftdoc.limits import DOCUMENT_BYTES_MAX
+from raftdoc.statemachine.commands.envelope import encode
+from raftdoc.statemachine.commands.ops import (
+    TRANSACTION_OPS,
+    Op,
+)
+from raftdoc.statemachine.documents.update_steps import (
+    ATOMIC_STEPS_MAX,
+    PREFIX_LEVEL,
+    STEPS_MAX,
+    UPDATED_LEVEL,
+    Aim,
+    EncodedChange,
+    Mode,
+    ReturnDocument,
+    Step,
+    StepKind,
+    creates_document,
+)
+from raftdoc.statemachine.outcome import Idempotency
+
+NEVER: Final = -1
+"""An expected revision that no document has: the condition always fails."""
+
+CREATE_MANY_ITEMS_MAX: Final = 16_384
+"""The maximal number of items in one command. Its answer has to fit a stored answer, and it is applied in one go."""
+
+
+def put(
+    collection: str,
+    id: DocumentId,
+    document: bytes,
+    *,
+    if_match: int | None = None,
+    if_none_match: bool = False,
+    idempotency: Idempotency | None = None,
+) -> bytes:
+    """Create or replace a document; `document` is normal JSON with `_id` first.
+
+    Outcome: ok with revision and created; precondition_failed; limit_reached (of collections).
+    """
+    key = id_key(id)
+    needs = _level_for(key)
+    if if_match is None and not if_none_match:
+        return encode(Op.PUT, idempotency, collection, key, document, needs=needs)
+    expected = 0 if if_match is None else NEVER if if_none_match else expected_revision(if_match)
+    return encode(Op.PUT_IF, idempotency, collection, key, document, expected, needs=needs)
+
+
+def put_many(collection: str, puts: Sequence[tuple[str, bytes, bytes, bytes]], idempotency: Idempotency) -> bytes:
+    """Do independent puts: key, fingerprint, id key and document of each. `idempotency` has their `shared_key`.
+
+    Outcome: ok, data = {ending of the key: (fingerprint, revision, created, broken rule or None)} of those done.
+    """
+    return encode(Op.PUT_MANY, idempotency, collection, puts)
+
+
+def expected_revision(if_match: int | None) -> int | None:
+    """Return the expected revision for an If-Match. None: no condition. An impossible revision matches nothing."""
+    return if_match if if_match is None or 0 < if_match < 1 << 64 else NEVER
+
+
+def create(
+    collection: str,
+    id: DocumentId,
+    document: bytes,
+    *,
+    idempotency: Idempotency | None = None,
+) -> bytes:
+    """Create a document. Outcome: ok with revision; duplicate_key; limit_reached."""
+    key = id_key(id)
+    return encode(Op.CREATE, idempotency, collection, key, document, needs=_level_for(key))
+
+
+def create_many(
+    collection: str,
+    items: Sequence[tuple[DocumentId, bytes]],
+    *,
+    atomic: bool,
+    idempotency: Idempotency | None = None,
+) -> bytes:
+    """Create documents in their order, either one by one, or all or none.
+
+    Outcome: ok, data = ((code, revision), ...) per item, with code ok or duplicate_key; limit_reached. Atomic: ok only
+    if all were created; else duplicate_key with data = position of the first that exists, and none was created.
+
+    Raises:
+        TooLarge: more than CREATE_MANY_ITEMS_MAX items.
+    """
+    if len(items) > CREATE_MANY_ITEMS_MAX:
+        raise TooLarge("one command", limit=CREATE_MANY_ITEMS_MAX, unit="documents", came=len(items))
+    flat = [field for id_, document in items for field in (id_key(id_), document)]
+    needs = max(map(_level_for, flat[::2]), default=LEVEL_MIN)
+    return encode(Op.CREATE_MANY, idempotency, collection, flat, atomic, needs=needs)
+
+
+def delete(
+    collection: str,
+    id: DocumentId,
+    *,
+    if_match: int | None = None,
+    idempotency: Idempotency | None = None,
+) -> bytes:
+    """Delete a document. Outcome: ok; document_not_found; collection_not_found; precondition_failed."""
+    return encode(Op.DELETE, idempotency, collection, id_key(id), expected_revision(if_match))
+
+
+def modify(
+    collection: str,
+    step: Step,
+    changes: Sequence[EncodedChange] = (),
+    *,
+    answer: ReturnDocument = ReturnDocument.NONE,
+    bytes_max: int = DOCUMENT_BYTES_MAX,
+    aim: Aim = Aim.NAMED,
+    idempotency: Idempotency | None = None,
+) -> bytes:
+    """Change one document in place. `bytes_max` limits its new size. Steps and changes: see `update_steps`.
+
+    With Aim.FOUND, the step expects the revision that was found.
+
+    Outcome: ok with revision and created, data = {"modified", "document": bytes or None, "id": JSON, if created}; with
+    Aim.FILTERED, if nothing matched: ok with the data of a WRITE_MANY without steps; collection_not_found;
+    document_not_found; precondition_failed; duplicate_key; or the code of another refusal, with its reason.
+    """
+    fields = collection, tuple(changes), step, int(answer), bytes_max, int(aim)
+    return encode(Op.MODIFY, idempotency, *fields, needs=_level_of(step))
+
+
+def write_many(
+    collection: str,
+    steps: Sequence[Step],
+    changes: Sequence[EncodedChange] = (),
+    *,
+    mode: Mode,
+    resume: bytes | None = None,
+    bytes_max: int = DOCUMENT_BYTES_MAX,
+    idempotency: Idempotency | None = None,
+) -> bytes:
+    """Do several steps. The outcome returns `resume`, so that a retry knows where to continue.
+
+    An atomic command with a resume is about documents that were found by a filter, as in `modify`.
+
+    Outcome: ok, data = {"results": see `decode_results`, "resume"}. An ordered command that stopped has fewer results
+    than steps. Atomic: the code of the refused step, with its reason and `position` as data, and nothing was done.
+
+    Raises:
+        TooLarge: more steps than one command may have.
+    """
+    steps_max = ATOMIC_STEPS_MAX if mode == Mode.ATOMIC else STEPS_MAX
+    if len(steps) > steps_max:
+        raise TooLarge("one command", limit=steps_max, unit="documents", came=len(steps))
+    fields = collection, tuple(changes), tuple(steps), int(mode), resume, bytes_max
+    needs = 2 if mode == Mode.ORDERED_PAST_MISSING else max(map(_level_of, steps), default=LEVEL_MIN)
+    return encode(Op.WRITE_MANY, idempotency, *fields, needs=PREFIX_LEVEL if mode == Mode.PREFIX else needs)
+
+
+def guarded(command: bytes, guard: Callable[[str], bytes | None]) -> bytes:
+    """Return a command that writes documents for a user who may not write all of them.
+
+    `guard` returns the filter for the documents of a collection that the user may write, as JSON. None: all of them.
+    The outcome is that of the command, or access_denied.
+    """
+    op, level, request, named, *fields = msgpack.unpackb(command, use_list=False)
+    names = [named]
+    if op in TRANSACTION_OPS:
+        # The user need not be allowed to write in a collection that is only checked.
+        _, _, steps, *_ = fields
+        names = [named[position] for position in sorted({position for position, _ in steps})]
+    guards = tuple([(name, filter) for name in names if (filter := guard(name)) is not None])
+    if not guards:
+        return command
+    inner = op, level, None, named, *fields
+    encoded: bytes = msgpack.packb((Op.GUARDED.number, max(level, Op.GUARDED.level), request, guards, inner))
+    return encoded
+
+
+def _level_for(key: bytes) -> int:
+    """Return the level from which a document with this id key can be created: older nodes have no objects as ids."""
+    return 2 if key[0] == KEY_OBJECT else LEVEL_MIN
+
+
+def _level_of(step: Step) -> int:
+    if step[0] == StepKind.UPDATED:
+        return UPDATED_LEVEL
+    return 2 if step[1][0] == KEY_OBJECT and creates_document(step) else LEVEL_MIN

@@ -1,0 +1,72 @@
+"""What all commands share: the op, cluster version and request in front of the fields, and the payload of an entry."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+import msgpack
+
+from raftdoc.document.json_writer import encode_json
+from raftdoc.levels import LEVEL_MAX
+from raftdoc.statemachine.commands.ops import (
+    Op,
+)
+from raftdoc.statemachine.outcome import Idempotency
+
+_LEVEL_BYTES: Final = tuple(bytes((level,)) for level in range(LEVEL_MAX + 1))
+
+
+def encode(op: Op, idempotency: Idempotency | None, *fields: Any, needs: int | None = None) -> bytes:
+    """Return a command. `needs` is its cluster version, if its fields decide that. By default it is that of the op."""
+    level = needs or op.level
+    request: tuple[Any, ...] | None = idempotency
+    if idempotency is not None:
+        if idempotency.whole is None:
+            request = idempotency[:3]
+        else:
+            level = max(level, 2)
+    encoded: bytes = msgpack.packb((op.number, level, request, *fields))
+    return encoded
+
+
+def at_least(level: int, command: bytes) -> bytes:
+    """Return a command that is proposed only if the cluster has this level, because older nodes would do it
+    differently.
+
+    Do not use it for a command that could also be done in the old way. Such a command checks its level at apply.
+    """
+    return command if command[2] >= level else b"%b%c%b" % (command[:2], level, command[3:])
+
+
+def batch(commands: Sequence[bytes], level: int = LEVEL_MAX) -> bytes:
+    """Return the payload of an entry: an array of encoded commands, to be applied at the cluster's level.
+
+    This is the one place where a command gets its level. Commands that need a higher one keep it.
+    """
+    count = len(commands)
+    if count < 16:
+        head = bytes((0x90 | count,))
+    elif count < 1 << 16:
+        head = b"\xdc" + count.to_bytes(2, "big")
+    else:
+        head = b"\xdd" + count.to_bytes(4, "big")
+    pieces = [head]
+    for command in commands:
+        if command[2] >= level:
+            pieces.append(command)
+        else:
+            pieces += command[:2], _LEVEL_BYTES[level], command[3:]
+    return b"".join(pieces)
+
+
+def encode_options(options: dict[str, Any] | None) -> bytes:
+    """Return options as the bytes that are compared and stored."""
+    return encode_json(_in_order(options or {}))
+
+
+def _in_order(value: Any) -> Any:
+    """Return a value with the members of all objects in the order of their names."""
+    if isinstance(value, list):
+        return [_in_order(element) for element in value]
+    return {name: _in_order(value[name]) for name in sorted(value)} if isinstance(value, dict) else value

@@ -1,0 +1,156 @@
+"""Encodes transactions: TRANSACTION in one group, and the steps of a two-phase commit across shards."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from raftdoc.ids import GroupId
+from raftdoc.limits import DOCUMENT_BYTES_MAX
+from raftdoc.statemachine.commands.envelope import encode
+from raftdoc.statemachine.commands.ops import (
+    Op,
+)
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import (
+    EncodedChange,
+    Step,
+)
+from raftdoc.statemachine.outcome import Idempotency
+from raftdoc.statemachine.transactions.checks import Check
+from raftdoc.statemachine.transactions.transaction_limits import LARGE, LARGE_LEVEL, SMALL
+
+
+class ParticipantShare(NamedTuple):
+    """One group's part of a transaction over several groups: its checks and writes, each with its collection."""
+
+    checks: Sequence[tuple[str, Check]] = ()
+    writes: Sequence[tuple[str, Step]] = ()
+    changes: Sequence[EncodedChange] = ()
+    numbers: tuple[Sequence[int], Sequence[int]] = ((), ())
+    """The positions of these checks and writes in the whole request."""
+    skips_missing: bool = False
+    """Whether a write that finds no document only gets that as its result, and does not refuse the others."""
+
+
+def transaction(
+    checks: Sequence[tuple[str, Check]],
+    writes: Sequence[tuple[str, Step]],
+    changes: Sequence[EncodedChange] = (),
+    *,
+    bytes_max: int = DOCUMENT_BYTES_MAX,
+    answer: bytes | None = None,
+    skips_missing: bool = False,
+    idempotency: Idempotency | None = None,
+) -> bytes:
+    """Do all writes if all checks pass, else nothing. Each write and check has its collection. Checks: see `checks`.
+
+    Outcome: ok, data = {"results"} as in `write_many`, with `answer` as {"answer"}; transaction_conflict, data =
+    {"failed": positions of checks}; or the code of a refused write, with its reason and `position`.
+
+    Raises:
+        TooLarge: more writes or checks than one command may have.
+    """
+    fields = _transaction_fields(
+        ParticipantShare(checks, writes, changes, skips_missing=skips_missing), bytes_max, answer
+    )
+    return encode(Op.TRANSACTION, idempotency, *fields, needs=_level_of_size(len(checks), len(writes)))
+
+
+def transaction_id(deadline_ms: int, random: bytes, slow_count: int = 0) -> bytes:
+    """Return the id of a transaction over several groups. It can be committed until this log time of its home group.
+
+    `random` has 7 bytes. `slow_count` tells how many earlier attempts at the same request took too long.
+    """
+    return deadline_ms.to_bytes(8, "big") + random + bytes((slow_count,))
+
+
+def prepare(
+    id: bytes,
+    share: ParticipantShare,
+    *,
+    bytes_max: int = DOCUMENT_BYTES_MAX,
+) -> bytes:
+    """Lock one group's part of a transaction, if its checks pass and its writes are possible.
+
+    Outcome: that of `transaction`, with positions of the whole request, and {"collections"}: their ids; locked with
+    {"transaction"}: another one has locked a document; aborted: the transaction is over.
+    """
+    fields = _transaction_fields(share, bytes_max)
+    needs = _level_of_size(len(share.checks), len(share.writes))
+    return encode(Op.PREPARE, None, *fields, id, tuple(map(tuple, share.numbers)), needs=needs)
+
+
+def decide(
+    id: bytes,
+    share: ParticipantShare,
+    *,
+    groups: Sequence[GroupId] = (),
+    results: Sequence[Any] = (),
+    refusal: tuple[str, Any] | None = None,
+    bytes_max: int = DOCUMENT_BYTES_MAX,
+    answer: bytes | None = None,
+    idempotency: Idempotency,
+) -> bytes:
+    """Commit a transaction that is prepared in `groups`, if the home group's own part is possible.
+
+    `results` has the results of all writes of the request, encoded, and None for those of the home group. With a
+    refusal, its code and data are the outcome, unless the key has another one, or a check or an earlier write of
+    `share` fails.
+
+    Outcome: that of `transaction` with all results and {"transaction"}, the id under which it was committed; or locked,
+    or aborted, which are not remembered.
+    """
+    fields = _transaction_fields(share, bytes_max, answer)
+    return encode(
+        Op.DECIDE,
+        idempotency,
+        *fields,
+        id,
+        tuple(map(tuple, share.numbers)),
+        tuple(groups),
+        tuple(results),
+        refusal,
+        needs=_level_of_size(len(share.checks), max(len(share.writes), len(results))),
+    )
+
+
+def refuse(code: str, data: Any = None, *, about: tuple[str, bytes] | None = None, idempotency: Idempotency) -> bytes:
+    """Have a key remember a refusal, unless it has an outcome already. This is a DECIDE that ends no transaction.
+
+    `about` is the collection and the id key of a document: a group that does not serve it answers moved.
+    """
+    writes = [] if about is None else [(about[0], update_steps.delete(about[1]))]
+    return decide(bytes(16), ParticipantShare(writes=writes), refusal=(code, data), idempotency=idempotency)
+
+
+def finish(id: bytes, *, is_committed: bool) -> bytes:
+    """Make the writes of a prepared transaction visible, or forget them. In the home group: all others have done so.
+
+    Outcome: ok, also if it is finished already.
+    """
+    return encode(Op.FINISH, None, id, is_committed)
+
+
+def resolve(id: bytes) -> bytes:
+    """Ask the home group for its decision. If there is none yet, the transaction is aborted.
+
+    Outcome: ok, data = whether it is committed.
+    """
+    return encode(Op.RESOLVE, None, id)
+
+
+def _level_of_size(check_count: int, write_count: int) -> int:
+    """Return the level that a transaction of this size needs."""
+    return 2 if SMALL.has_room(check_count, write_count) else LARGE_LEVEL
+
+
+def _transaction_fields(share: ParticipantShare, bytes_max: int, answer: bytes | None = None) -> tuple[Any, ...]:
+    checks, writes = share.checks, share.writes
+    LARGE.check_counts(len(checks), len(writes))
+    names = dict.fromkeys([name for name, _ in (*checks, *writes)])
+    positions = {name: position for position, name in enumerate(names)}
+    numbered = [(positions[name], *check) for name, check in checks]
+    steps = [(positions[name], step) for name, step in writes]
+    fields = tuple(names), numbered, tuple(share.changes), steps, bytes_max, answer
+    return (*fields, True) if share.skips_missing else fields

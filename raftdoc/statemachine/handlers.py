@@ -1,0 +1,210 @@
+"""Which handler applies which op: one table for the groups of a database, and one for the catalog.
+
+A group of a database is in one of a few states: unsharded, primary shard or other shard; with or without locks; or
+closed. `handlers_of` returns the handlers for a state. They are derived once, from the table here and the traits in
+`commands.ops`, so a group without shards and locks pays for neither. The commands that change the state are here too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from typing import Final, NamedTuple, TypeAlias
+
+from raftdoc.document.shard_hash import HashRange
+from raftdoc.statemachine import database_handlers as database
+from raftdoc.statemachine.catalog import access_handlers, backup_schedules, membership
+from raftdoc.statemachine.catalog import handlers as catalog
+from raftdoc.statemachine.catalog.slice import CatalogSlice
+from raftdoc.statemachine.changes import handlers as changes
+from raftdoc.statemachine.commands.ops import DEFINING_OPS, Command, Op, Trait
+from raftdoc.statemachine.database_slice import CLOSED_NAME, DatabaseSlice
+from raftdoc.statemachine.dispatch import Handler
+from raftdoc.statemachine.documents import handlers as documents
+from raftdoc.statemachine.documents import shared_puts, updates
+from raftdoc.statemachine.fencing import fences, output_leases
+from raftdoc.statemachine.indexes import handlers as indexes
+from raftdoc.statemachine.outcome import OK, Outcome
+from raftdoc.statemachine.shards import handlers as shards
+from raftdoc.statemachine.shards.service import Service
+from raftdoc.statemachine.transactions import decide, locks, prepare
+from raftdoc.statemachine.transactions import handlers as transactions
+
+DatabaseHandler: TypeAlias = Handler[DatabaseSlice]
+
+
+class Handlers(NamedTuple):
+    """The handlers of one op. Most ops need only the first."""
+
+    unsharded: DatabaseHandler
+    on_primary: DatabaseHandler | None = None
+    """By default the first. If the op DEFINES a collection, the primary shard also notes that others must follow."""
+    on_shard: DatabaseHandler | None = None
+    """By default the first. If the op DEFINES a collection, the shard refuses it."""
+    beside_locks: DatabaseHandler | None = None
+    """For an op that works around locks, and does not wait for them."""
+
+
+def _serve(target: DatabaseSlice, command: Command) -> Outcome:
+    """Make a new group a shard of a database, or its primary shard."""
+    _, _, _, first, last = command
+    span = None if first is None else HashRange(first, last + 1)
+    known, time_ms = target.service, target.staged.time_ms
+    if known is not None:
+        return Outcome(OK if known.span == span else "conflict", time_ms=time_ms)
+    if target.collections():
+        return Outcome("conflict", time_ms=time_ms)
+    target.set_service(Service(span))
+    target.handlers = handlers_of(target.service, closed=None)
+    return Outcome(OK, time_ms=time_ms)
+
+
+def _close_database(target: DatabaseSlice, command: Command) -> Outcome:
+    _, _, _, name = command
+    staged = target.staged
+    target.closed = name
+    target.handlers = _CLOSED
+    staged.put_meta(staged.keys.meta(CLOSED_NAME), name.encode())
+    return Outcome(OK, time_ms=staged.time_ms)
+
+
+def _already_closed(target: DatabaseSlice, command: Command) -> Outcome:
+    return Outcome(OK, time_ms=target.staged.time_ms)
+
+
+def _refuse(target: DatabaseSlice, command: Command) -> Outcome:
+    return Outcome("database_not_found", time_ms=target.staged.time_ms)
+
+
+def _locking(handler: DatabaseHandler) -> DatabaseHandler:
+    """Wrap the handler of a command that takes or releases locks, so that the next command finds the right handlers."""
+
+    def handle(target: DatabaseSlice, command: Command) -> Outcome:
+        try:
+            return handler(target, command)
+        finally:
+            has_locks = target.staged.progress.prepared_count > 0
+            target.handlers = handlers_of(target.service, closed=None, has_locks=has_locks)
+
+    return handle
+
+
+DATABASE_HANDLERS: Final[Mapping[Op, Handlers]] = {
+    Op.PUT: Handlers(documents.put),
+    Op.PUT_IF: Handlers(documents.put_if),
+    Op.CREATE: Handlers(documents.create),
+    Op.CREATE_MANY: Handlers(documents.create_many),
+    Op.DELETE: Handlers(documents.delete),
+    Op.MODIFY: Handlers(updates.modify),
+    Op.WRITE_MANY: Handlers(updates.write_many),
+    Op.PUT_MANY: Handlers(shared_puts.put_many),
+    Op.GUARDED: Handlers(documents.do_guarded),
+    # Transactions
+    Op.TRANSACTION: Handlers(transactions.transact),
+    Op.PREPARE: Handlers(_locking(prepare.prepare)),
+    Op.DECIDE: Handlers(decide.decide),
+    Op.FINISH: Handlers(_locking(prepare.finish)),
+    Op.RESOLVE: Handlers(decide.resolve),
+    # Collections and indexes
+    Op.CREATE_COLLECTION: Handlers(
+        database.create_collection,
+        on_primary=shards.arriving(shards.noted(shards.when_free(database.create_collection))),
+    ),
+    Op.SET_COLLECTION: Handlers(database.set_collection),
+    Op.DROP_COLLECTION: Handlers(
+        database.drop_collection, on_primary=shards.noted(shards.when_closed(database.drop_collection))
+    ),
+    Op.RENAME_COLLECTION: Handlers(
+        database.rename_collection, on_primary=shards.refuse_to_rename, on_shard=shards.refuse_to_rename
+    ),
+    Op.SWEEP: Handlers(database.sweep),
+    Op.CREATE_INDEX: Handlers(
+        indexes.create_index, on_primary=shards.noted(shards.when_free(shards.create_index_on_primary))
+    ),
+    Op.DROP_INDEX: Handlers(indexes.drop_index),
+    Op.BUILD_INDEX: Handlers(indexes.build_index),
+    Op.EXPIRE: Handlers(indexes.expire, beside_locks=partial(indexes.expire, is_held=locks.is_held)),
+    # The group as a whole
+    Op.SET_CHANGES: Handlers(changes.set_changes, on_primary=shards.set_changes_on_primary),
+    Op.BEGIN_RESTORE: Handlers(database.begin_restore),
+    Op.BEGIN_EPOCH: Handlers(database.begin_epoch),
+    Op.CLOSE_DATABASE: Handlers(_close_database),
+    # Shards
+    Op.SERVE: Handlers(_serve),
+    Op.ALIGN: Handlers(shards.refuse_moved, on_shard=shards.align),
+    Op.SETTLE: Handlers(shards.refuse_moved, on_primary=shards.settle),
+    Op.CLAIM: Handlers(shards.refuse_moved, on_primary=shards.claim, on_shard=shards.claim),
+    # Fencing
+    Op.SET_FENCE: Handlers(fences.set_fence),
+    Op.FENCED: Handlers(fences.do_fenced),
+    Op.TAKE_LEASE: Handlers(output_leases.take_lease),
+    Op.RENEW_LEASE: Handlers(output_leases.renew_lease),
+    Op.RAISE_EPOCH: Handlers(output_leases.raise_epoch),
+}
+
+CATALOG_HANDLERS: Final[Mapping[int, Handler[CatalogSlice]]] = {
+    Op.INITIALISE: catalog.initialise,
+    Op.REGISTER_NODE: membership.register_node,
+    Op.CREATE_DATABASE: catalog.create_database,
+    Op.DROP_DATABASE: catalog.drop_database,
+    Op.FORGET_DATABASE: catalog.forget_database,
+    Op.RENAME_DATABASE: catalog.rename_database,
+    Op.NOTE_RESTORE: catalog.note_restore,
+    Op.OPEN_DATABASE: catalog.open_database,
+    Op.ADD_NODE: membership.add_node,
+    Op.SET_NODE_STATE: membership.set_node_state,
+    Op.PLACE_GROUP: membership.place_group,
+    Op.SETTLE_GROUP: membership.settle_group,
+    Op.BEGIN_REBALANCING: catalog.begin_rebalancing,
+    Op.END_REBALANCING: catalog.end_rebalancing,
+    Op.KEEP_LEADER: catalog.keep_leader,
+    Op.RAISE_LEVEL: catalog.raise_level,
+    Op.SET_USER: access_handlers.set_user,
+    Op.SET_ROLE: access_handlers.set_role,
+    Op.ADD_TOKEN: access_handlers.add_token,
+    Op.DROP_ACCESS: access_handlers.drop_access,
+    Op.SET_BACKUP: backup_schedules.set_backup,
+    Op.NOTE_BACKUP: backup_schedules.note_backup,
+}
+
+
+def handlers_of(service: Service | None, *, closed: str | None, has_locks: bool = False) -> dict[int, DatabaseHandler]:
+    """Return the handlers of a group, by what it serves, whether its database is closed, and whether it has locks."""
+    if closed is not None:
+        return _CLOSED
+    if service is None:
+        return _UNSHARDED_WITH_LOCKS if has_locks else _UNSHARDED
+    if service.span is None:
+        # The primary shard coordinates transactions. It is never prepared, so it has no locks.
+        return _PRIMARY
+    return _SHARD_WITH_LOCKS if has_locks else _SHARD
+
+
+def _on_primary(op: Op) -> DatabaseHandler:
+    row = DATABASE_HANDLERS[op]
+    return row.on_primary or (shards.noted(row.unsharded) if op in DEFINING_OPS else row.unsharded)
+
+
+def _on_shard(op: Op) -> DatabaseHandler:
+    row = DATABASE_HANDLERS[op]
+    return row.on_shard or (shards.refuse_moved if op in DEFINING_OPS else row.unsharded)
+
+
+def _beside_locks(op: Op, handler: DatabaseHandler) -> DatabaseHandler:
+    if Trait.WAITS_FOR_LOCKS not in op.row.traits or handler in (shards.refuse_moved, shards.refuse_to_rename):
+        return DATABASE_HANDLERS[op].beside_locks or handler
+    if op.row.documents is not None:
+        return locks.beside_locks(handler, op.row.documents)
+    assert op.row.collections is not None, op
+    return locks.change_beside_locks(handler, op.row.collections)
+
+
+_Table: TypeAlias = dict[int, DatabaseHandler]
+_UNSHARDED: Final[_Table] = {op: row.unsharded for op, row in DATABASE_HANDLERS.items()}
+_UNSHARDED_WITH_LOCKS: Final[_Table] = {op: _beside_locks(op, _UNSHARDED[op]) for op in DATABASE_HANDLERS}
+_PRIMARY: Final[_Table] = {op: shards.only_served(op, _on_primary(op)) for op in DATABASE_HANDLERS}
+_SHARD: Final[_Table] = {op: shards.only_served(op, _on_shard(op)) for op in DATABASE_HANDLERS}
+_SHARD_WITH_LOCKS: Final[_Table] = {
+    op: shards.only_served(op, _beside_locks(op, _on_shard(op))) for op in DATABASE_HANDLERS
+}
+_CLOSED: Final[_Table] = {**dict.fromkeys(_UNSHARDED, _refuse), Op.CLOSE_DATABASE: _already_closed}
