@@ -44,8 +44,8 @@ async def test_each_retry_of_an_ordered_bulk_gets_further(world: World, monkeypa
                 raise DeadlineExceeded("the time is over")
         return encode(op, key, *fields, **terms)
 
-    monkeypatch.setattr(commands.documents, "encode", send_five)
-    monkeypatch.setattr(commands.shards, "encode", send_five)
+    for module in (commands.documents, commands.transactions, commands.shards):
+        monkeypatch.setattr(module, "encode", send_five)
     counts = []
     for _ in range(3):
         keys.clear()
