@@ -200,3 +200,19 @@ def test_a_rename_lets_nobody_read_more_or_store_what_he_could_not_write() -> No
         is_allowed = unless_denied(permissions.require_database_rename, caller, "a", "b") is None
         assert is_allowed == (may_move and write_there == WHOLE)
         assert (unless_denied(permissions.require_whole, caller, Verb.READ, "a", "watch") is None) == (read == WHOLE)
+
+
+def test_a_patch_that_tests_a_value_means_only_documents_that_its_caller_may_read() -> None:
+    patch = update_steps.change(ChangeKind.JSON_PATCH, [{"op": "test", "path": "/open", "value": 1}])
+    for request, read, _ in requests():
+        if read.ids:
+            guard = permissions.judged(request, "shop", "orders", patch)[3]
+            assert guard is None if read == WHOLE else matching(orjson.loads(guard)) == read.ids
+
+
+def test_a_caller_without_filters_pays_for_none_and_one_filter_for_both_rights_counts_once() -> None:
+    command = commands.delete("orders", 1)
+    assert permissions.guarded(Request(0), "shop", command) == command
+    assert permissions.scope_of(None) == "0" * 8
+    request = request_with(grant("shop", "orders", read=MINE, write=MINE))
+    assert permissions.narrowed(request, "shop", "orders", {}, reveals=True) == {"$and": [MINE.filter, {}]}

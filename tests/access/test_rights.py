@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from itertools import combinations, product
 from typing import Any
 
@@ -10,6 +11,7 @@ import pytest
 from raftdoc.access.caller import Caller, Identity, check_same_rights, has_same_rights
 from raftdoc.access.grants import Grant, Verb
 from raftdoc.access.rights import INDEXED_PLACES_MIN, PERMITS_KEPT, Everything, Permit, Rights
+from raftdoc.access.staging import Staged
 from raftdoc.errors import AccessDenied
 
 DOCUMENTS = [{"customer": customer, "state": state} for customer in ("bob", "eve") for state in ("open", "paid")]
@@ -130,3 +132,23 @@ def test_only_so_many_answers_are_kept() -> None:
         assert rights.permit(Verb.READ, "shop", "orders") is first
         rights.permit(Verb.READ, "shop", f"c{number}")
     assert rights.permit(Verb.READ, "shop", "orders") is not first
+
+
+def test_what_a_caller_sees_takes_bounded_memory_and_does_not_depend_on_earlier_questions() -> None:
+    rights = Rights("bob", GRANTS[:1])
+    for number in range(2 * PERMITS_KEPT):
+        assert not rights.sees("shop", f"c{number}")
+        assert max(len(each) for each in gc.get_referents(rights) if isinstance(each, dict)) <= PERMITS_KEPT
+    rights = Rights("bob", GRANTS[:1])
+    for number in range(INDEXED_PLACES_MIN):
+        assert not rights.sees(f"d{number}")
+    assert rights.sees("shop")
+    assert rights.sees("shop", Staged("orders", 1, "0" * 8).name(1))
+
+
+def test_a_token_has_no_permit_where_it_or_its_user_has_none_and_else_only_their_filters() -> None:
+    for of_user, of_token, place in product(CHOICES, CHOICES, PLACES):
+        permits = [Rights("bob", grants).permit(*place) for grants in (of_token, of_user)]
+        filters = [each for each in permits if isinstance(each, dict)]
+        expected = {"$and": filters} if len(filters) == 2 else next(iter(filters), Everything())
+        assert Rights("bob", of_token, Rights("bob", of_user)).permit(*place) == (None if None in permits else expected)

@@ -12,7 +12,7 @@ import hashlib
 import inspect
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
-from functools import cache
+from functools import cache, reduce
 from importlib import import_module
 from types import CodeType, FunctionType
 from typing import NamedTuple
@@ -73,7 +73,7 @@ def plant(mutant: Mutant) -> None:
     function = dict(_functions(tree))[mutant.function]
     old = list(ast.walk(function))[mutant.node_offset]
     _replace(function, old, ast.copy_location(mutant.replacement, old))
-    _install(mutant.module, tree, [(mutant.function, function)])
+    _install(mutant.module, tree, {mutant.function: function})
 
 
 def probe(module: str, report: Callable[[str], object]) -> None:
@@ -82,8 +82,8 @@ def probe(module: str, report: Callable[[str], object]) -> None:
     A trace function would slow down all other code, too.
     """
     tree = _parse(module)
-    functions = list(_functions(tree))
-    for name, function in functions:
+    functions = dict(_functions(tree))
+    for name, function in functions.items():
         offsets = {node: offset for offset, node in enumerate(ast.walk(function))}
         for node in offsets:
             for field, block in ast.iter_fields(node):
@@ -199,26 +199,34 @@ def _replace(function: Function, old: ast.AST, new: ast.AST) -> None:
                 value[value.index(old)] = new
 
 
-def _install(module: str, tree: ast.Module, functions: Iterable[tuple[str, Function]]) -> None:
+def _install(module: str, tree: ast.Module, functions: dict[str, Function]) -> None:
     """Give functions of the loaded module the code that they have in the tree."""
     loaded = import_module(module)
     closures = {each: each.__code__.co_firstlineno for each in live_closures() if each.__module__ == module}
     for node in ast.walk(tree):
         for closure, line in closures.items():
             if isinstance(node, Function) and node.lineno == line:
-                # The new code must have the same free variables, also if the change has dropped their only use.
-                node.body.append(ast.parse(f"if False: [{', '.join(closure.__code__.co_freevars)}]").body[0])
+                _keep_free_variables(node, closure)
+    targets = {
+        name: _unwrap(reduce(lambda owner, step: vars(owner)[step], name.split("."), loaded)) for name in functions
+    }
+    for name, function in functions.items():
+        _keep_free_variables(function, targets[name])
     compiled = compile(ast.fix_missing_locations(tree), inspect.getfile(loaded), "exec", dont_inherit=True)
-    for name, _ in functions:
-        code, owner = compiled, loaded
+    for name, target in targets.items():
+        code = compiled
         for step in name.split("."):
             code = [each for each in code.co_consts if isinstance(each, CodeType) and each.co_name == step][-1]
-            owner = vars(owner)[step]
-        _unwrap(owner).__code__ = code
+        target.__code__ = code
         for inner in (each for each in code.co_consts if isinstance(each, CodeType)):
             for closure, line in closures.items():
                 if (inner.co_qualname, inner.co_firstlineno) == (closure.__code__.co_qualname, line):
                     closure.__code__ = inner
+
+
+def _keep_free_variables(function: Function, live: FunctionType) -> None:
+    """New code must have the same ones, also if the change has dropped their only use, such as a call of `super`."""
+    function.body.append(ast.parse(f"if False: [{', '.join(live.__code__.co_freevars)}]").body[0])
 
 
 @cache

@@ -422,3 +422,10 @@ def test_only_the_outcome_of_a_commit_by_the_primary_shard_is_a_decision() -> No
     plain = commands.put("stock", 0, body(0, 1)), commands.transaction([], [])
     decide = commands.decide(HOLDER, ParticipantShare(), idempotency=Idempotency("k", bytes(16)))
     assert [is_decision(shard.apply(each).data) for each in (*plain, decide)] == [False, False, True]
+
+
+def test_a_change_of_a_collection_that_concerns_no_lock_does_not_wait() -> None:
+    shard = Shard()
+    assert shard.apply(commands.prepare(HOLDER, shard.encode(Plan([], [], {("stock", 0): 1})))).is_ok
+    assert shard.apply(commands.set_collection("stock", {"schema": None})).is_ok
+    assert shard.apply(commands.drop_collection("absent")).code == "collection_not_found"

@@ -18,7 +18,9 @@ from raftdoc.document.shard_hash import hash_of, shard_of
 from raftdoc.errors import DeadlineExceeded, InvalidRequest, NoLeader, NotLeader, Unavailable
 from raftdoc.ids import GroupId, NodeId
 from raftdoc.limits import TRANSACTION_MS
+from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.requests import ConsistentSnapshot, Pin, Request
+from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.transactions import checks
 from tests.database.virtual_time import let_pass
@@ -152,6 +154,7 @@ async def test_a_write_waits_until_the_hold_of_its_group_ends(bank: Bank, ending
     await holds.let_go(bank.asked(), "bank", "a", 0)
     await let_pass(0.05)
     assert not writing.done()
+    last_index = bank.node.replicas[bank.shard].core.last_index
     if ending == "pin":
         before = bank.node.replicas[bank.shard].machine.applied_index
         assert await holds.pin(bank.asked(), "bank", "a", 2, 100) == (bank.shard, "n1", before)
@@ -159,6 +162,11 @@ async def test_a_write_waits_until_the_hold_of_its_group_ends(bank: Bank, ending
     else:
         await (let_pass(0.05) if ending == "time" else holds.let_go(bank.asked(), "bank", "a", None))
     assert not bank.is_held()
+    # The write does not wait for the next heartbeat.
+    replica = bank.node.replicas[bank.shard]
+    for _ in range(4):
+        await asyncio.sleep(0)
+    assert replica.core.last_index > last_index
     await writing
 
 
@@ -261,3 +269,81 @@ async def test_a_read_that_has_lost_its_states_is_repeated_and_names_only_the_la
     assert (len(set(seen)), [group for group, _ in request.indexes]) == (2, [bank.shard])
     await let_pass(0.02)
     assert len(bank.snapshots.pins) == 0
+
+
+async def test_a_follower_takes_no_snapshot_and_each_failure_makes_the_next_pause_longer(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The names of its snapshots could be those of the leader's."""
+    at_leader, back_off, attempts = RpcDispatcher.do_at_leader, Router.back_off, []
+
+    async def noted(self: Router, attempt: int, *arguments: Any, **options: Any) -> None:
+        attempts.append(attempt)
+        await back_off(self, attempt, *arguments, **options)
+
+    async def misrouted(self: RpcDispatcher, group: GroupId, *arguments: Any) -> Any:
+        # Only the call that asks for a snapshot has no arguments behind the database.
+        if len(attempts) < 3 and arguments[-1] == "bank":
+            return await self.do_at(follower, group, *arguments)
+        return await at_leader(self, group, *arguments)
+
+    async def act(asked: Request) -> None:
+        if len(attempts) < 6:
+            raise NoLeader("the state has gone")
+
+    async with World(3) as world:
+        bank = await open_bank(world)
+        await bank.take()
+        follower = next(id for id in world.ids if id != bank.node.replicas[bank.primary].core.leader)
+        bank = Bank(world, follower)
+        monkeypatch.setattr(Router, "back_off", noted)
+        monkeypatch.setattr(RpcDispatcher, "do_at_leader", misrouted)
+        await bank.snapshots.read(world.request(), "bank", act)
+        assert (attempts, bank.snapshots.taken_count) == ([0, 1, 2, 0, 1, 2], 0)
+        await let_pass(0.1)
+        # Only the states of the first snapshot are left, which nobody has let go.
+        assert sum(len(Bank(world, id).snapshots.pins) for id in world.ids) == len(bank.groups)
+
+
+@pytest.mark.parametrize("event", ["another leader", "another term", "removal"])
+async def test_no_state_is_kept_by_a_replica_that_has_not_led_its_group_throughout_the_hold(
+    monkeypatch: pytest.MonkeyPatch, event: str
+) -> None:
+    async with World(3) as world:
+        bank = await open_bank(world)
+        await bank.take()
+        bank = Bank(world, bank.node.replicas[bank.shard].core.leader)
+        replica, kept_count = bank.node.replicas[bank.shard], len(bank.snapshots.pins)
+        own, other = bank.node.node, next(id for id in world.ids if id != bank.node.node)
+
+        async def hand_over(source: str, target: str) -> None:
+            node = world.node(source)
+            node.replicas[bank.shard].core.transfer(target, node.clock.now_ns())
+            node.touch(node.replicas[bank.shard])
+            await world.until("it leads", lambda: world.node(target).replicas[bank.shard].is_leader)
+
+        async def barrier(*_: object) -> None:
+            """The quorum has answered, but the event comes before the waiting task runs again."""
+            monkeypatch.undo()
+            if event == "removal":
+                bank.node.remove_replica(bank.shard, NoLeader("removed"), is_gone=False)
+                return
+            await hand_over(own, other)
+            if event == "another term":
+                await hand_over(other, own)
+                assert replica.is_leader
+
+        await bank.snapshots.holds.hold(bank.asked(), "bank", "a", 5000)
+        monkeypatch.setattr(type(bank.node), "read_barrier", barrier)
+        with pytest.raises(NotLeader):
+            await bank.snapshots.holds.pin(bank.asked(), "bank", "a", 1, 1000)
+        assert len(bank.snapshots.pins) == kept_count
+
+
+async def test_a_request_that_gives_up_does_not_end_the_try_of_others(bank: Bank) -> None:
+    finish = await bank.lock()
+    patient = asyncio.ensure_future(bank.take(HOLD_MS))
+    with pytest.raises(DeadlineExceeded):
+        await bank.take(HOLD_MS // 5)
+    await bank.write(finish)
+    assert (await patient).pin.ticket == 0
