@@ -216,3 +216,9 @@ def test_a_caller_without_filters_pays_for_none_and_one_filter_for_both_rights_c
     assert permissions.scope_of(None) == "0" * 8
     request = request_with(grant("shop", "orders", read=MINE, write=MINE))
     assert permissions.narrowed(request, "shop", "orders", {}, reveals=True) == {"$and": [MINE.filter, {}]}
+
+
+def test_the_command_of_a_caller_without_filters_is_not_decoded() -> None:
+    """It may have megabytes."""
+    head = commands.delete("orders", 1)[:3]
+    assert permissions.guarded(request_with(grant("shop", "orders", write=WHOLE)), "shop", head) == head

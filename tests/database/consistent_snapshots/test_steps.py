@@ -346,4 +346,20 @@ async def test_a_request_that_gives_up_does_not_end_the_try_of_others(bank: Bank
     with pytest.raises(DeadlineExceeded):
         await bank.take(HOLD_MS // 5)
     await bank.write(finish)
-    assert (await patient).pin.ticket == 0
+    # The request that has gone was the first of this try.
+    assert (await patient).pin.ticket == 1
+
+
+async def test_the_leaders_on_other_nodes_hear_at_once_that_a_snapshot_was_given_up() -> None:
+    async with World(3) as world:
+        bank = await open_bank(world)
+        await bank.take()
+        leaders = {group: Bank(world, bank.node.replicas[group].core.leader) for group in bank.groups}
+        assert len({leader.node for leader in leaders.values()}) > 1
+        await bank.lock()
+        await let_pass(PAUSE_S)
+        taking = asyncio.ensure_future(leaders[bank.primary].take())
+        await world.until("all are held", lambda: all(each.is_held(group) for group, each in leaders.items()))
+        taking.cancel()
+        await let_pass(HOLD_MS / 4000)
+        assert not any(each.is_held(group) for group, each in leaders.items())
