@@ -206,7 +206,7 @@ def test_a_patch_that_tests_a_value_means_only_documents_that_its_caller_may_rea
     patch = update_steps.change(ChangeKind.JSON_PATCH, [{"op": "test", "path": "/open", "value": 1}])
     for request, read, _ in requests():
         if read.ids:
-            guard = permissions.judged(request, "shop", "orders", patch)[3]
+            guard = permissions.guarded_by_row_filter(request, "shop", "orders", patch)[3]
             assert guard is None if read == WHOLE else matching(orjson.loads(guard)) == read.ids
 
 

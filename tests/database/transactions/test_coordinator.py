@@ -199,7 +199,7 @@ async def test_after_the_votes_only_the_primary_shard_says_how_a_transaction_end
     assert is_repeated or getattr(result, "outcome", None) == decision or result is decision
     # Without other groups, nothing is locked.
     groups = Groups({(PRIMARY, "decide"): [decision]})
-    await asyncio.gather(groups.commit(parts={}), return_exceptions=True)
+    await asyncio.gather(groups.commit(participants={}), return_exceptions=True)
     assert groups.attempts() == ["decide 3"] * (1 + is_repeated)
 
 
@@ -330,14 +330,14 @@ async def test_a_large_prepare_waits_for_the_end_of_a_holder_unless_rivals_overt
 ) -> None:
     locked = [Outcome("locked", data=None if name == "-" else {"transaction": name.encode()}) for name in holders]
     groups = Groups({(A, "prepare"): [vote("busy"), *locked], (A, "poll"): [None, *[vote("aborted")] * 9]})
-    assert (await groups.commit(parts={A: part_of_size(byte_count)})).outcome.is_ok
+    assert (await groups.commit(participants={A: part_of_size(byte_count)})).outcome.is_ok
     assert b"".join(message.id for message in groups.sent if message.what == "poll").decode() == polled
 
 
 async def test_waiting_for_the_end_of_a_holder_pauses_and_ends_before_the_deadline() -> None:
     groups = Groups({(A, "prepare"): [vote("busy"), Outcome("locked", data={"transaction": b"a"})]})
     with pytest.raises(DeadlineExceeded, match="locked"):
-        await groups.commit(0.2, parts={A: part_of_size(2 * REPEATED_BYTES_MAX)})
+        await groups.commit(0.2, participants={A: part_of_size(2 * REPEATED_BYTES_MAX)})
     times_s = [message.time_s for message in groups.sent if message.what == "poll"]
     expected = [min(WAIT_S_MIN * 2**count, WAIT_S_MAX) for count in range(1, 7)]
     assert [later - earlier for earlier, later in pairwise(times_s)] == pytest.approx(expected, abs=0.0035)
