@@ -6,7 +6,7 @@
     rdc_...   proof that the sender has the cluster's secret: how nodes join a locked cluster, and how an operator gets
               in who has lost every password
 
-Signed ones say who they are for and until when. The kind is signed as well, so that none passes for another.
+Signed ones name their user and their expiry. The kind is signed as well, so that none passes for another.
 """
 
 from __future__ import annotations

@@ -147,7 +147,9 @@ class Releases:
                 log.info("older releases are kept out of the data directory from now on format=%d", needed)
 
     def _serve(self, peer: NodeId, group: GroupId, call: LevelCall) -> None:
-        task = asyncio.get_running_loop().create_task(self._answer(peer, group, call), name="getting ready for a level")
+        task = asyncio.get_running_loop().create_task(
+            self._answer(peer, group, call), name="getting ready for a cluster version"
+        )
         self._preparing.add(task)
         task.add_done_callback(self._preparing.discard)
 

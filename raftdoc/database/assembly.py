@@ -162,7 +162,7 @@ class Assembly:
     def create_catalog(self, voters: tuple[NodeId, ...]) -> None:
         """Create this node's replica of the catalog. A new cluster has voters.
 
-        Without voters, the node learns from the log who belongs to the cluster.
+        Without voters, the node learns from the log which nodes belong to the cluster.
         """
         replica, record = self._factory.new(CATALOG_GROUP, Configuration(voters))
         self.node.add_replica(replica, record)

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from random import Random
+from typing import Final
 
 from raftdoc.cluster.factory import MakeMachine, RaftTuning, load_machine
-from raftdoc.cluster.reach import reaches
 from raftdoc.cluster.releases import THIS_RELEASE, Release, Store
+from raftdoc.errors import InvalidSettings
 from raftdoc.ids import BootId, ClusterId, NodeId
 from raftdoc.limits import ACCESS_GRACE_MS, FLUSH_APPLIED_BYTES, NODE_GROUPS_MAX, REPLICAS, SNAPSHOT_BYTES_PER_S
 from raftdoc.node.clock import Clock
@@ -19,7 +21,22 @@ from raftdoc.statemachine.catalog.machine import NodeRecord
 from raftdoc.storage.engine import Engine
 from raftdoc.storage.log.log import SharedLog
 from raftdoc.telemetry.metrics import Registry
-from raftdoc.transport.transport import Transport
+from raftdoc.transport.transport import Transport, parse_address
+
+REACH_TIMEOUT_S: Final = 2.0
+
+
+async def reaches(address: str) -> bool:
+    """Return whether something takes connections at `host:port`. The handshake of the peers finds out later which node
+    it is."""
+    try:
+        host, port = parse_address(address)
+        async with asyncio.timeout(REACH_TIMEOUT_S):
+            _, writer = await asyncio.open_connection(host, port)
+    except (InvalidSettings, OSError, TimeoutError):
+        return False
+    writer.close()
+    return True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -76,7 +93,7 @@ class NodeSettings:
     memory_bytes_max: int = 0
     """See `MemoryBreaker`."""
     secret: bytes = b""
-    """The secret of the cluster. A caller who proves to have it may administrate the cluster."""
+    """The secret of the cluster. A caller that proves to have it may administrate the cluster."""
     access_grace_ms: int = ACCESS_GRACE_MS
     """How long this node admits users after it has lost the majority of the catalog."""
     limits_in_force: Mapping[str, int] = field(default_factory=dict)

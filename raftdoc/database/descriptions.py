@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from raftdoc.ids import GroupId, Index, NodeId
+from raftdoc.limits import NS_PER_S
 from raftdoc.routing.outcomes import NO_COLLECTION
 from raftdoc.sharding import Load
 from raftdoc.statemachine.indexes.records import IndexInfo
@@ -16,6 +17,8 @@ from raftdoc.statemachine.shards.service import is_claim
 
 FILE_COLLECTIONS: Final = ("fs.files", "fs.chunks", "fs.upkeep")
 """The collections that hold the files of a database: see `database.files.layout`."""
+DESCRIPTION_WAIT_NS: Final = NS_PER_S
+"""How long a description waits for a group without a leader. Then it has only what the other groups know."""
 UNFINISHED: Final = "outcome_unknown"
 """The request was done in part. Sent again with its key, it continues."""
 

@@ -42,7 +42,7 @@ _OPERATION: Final = re.compile(r"update-(\d{1,10})-([\x20-\x7e]{1,160})")
 OWN_ANSWER: Final = b" "
 """Begins the answer of a transaction by which raftdoc does another kind of request. That of a client is stored without
 white space."""
-RECORDS_AT_ONCE: Final = 32
+STATUS_RECORDS_AT_ONCE: Final = 32
 """Number of records that are read before the loop gets its turn."""
 
 
@@ -174,7 +174,7 @@ async def _others(machine: DatabaseMachine, record: RequestRecord) -> list[Reque
         other = machine.request_outcome(derived.key)
         if other is not None:
             found += [other, *_rest(machine, name, number, other)]
-        if number % RECORDS_AT_ONCE == 0:
+        if number % STATUS_RECORDS_AT_ONCE == 0:
             await asyncio.sleep(0)
     return found
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, TypeVar
 
 import orjson
 
@@ -22,7 +22,6 @@ from raftdoc.database.components import Components
 from raftdoc.database.descriptions import FILE_COLLECTIONS, DatabaseInfo, IndexStatus, RequestStatus
 from raftdoc.database.indexes.indexes import index_of
 from raftdoc.database.reads.documents import Page
-from raftdoc.database.reads.results import Results
 from raftdoc.database.transactions.spec import TransactionCheck, TransactionWrite
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.updates.results import Changed
@@ -46,176 +45,6 @@ from raftdoc.statemachine.documents.update_steps import ChangeKind, Mode
 from raftdoc.statemachine.outcome import CollectionInfo, Outcome, StoredDocument
 
 Found = TypeVar("Found")
-
-
-class DocumentStore(Protocol):
-    """Documents. The bytes handed over and back are in normal form, `_id` first."""
-
-    def get_document(
-        self, request: Request, database: str, collection: str, id: DocumentId, /
-    ) -> StoredDocument | Awaitable[StoredDocument | None] | None:
-        """Return the document, None if it does not exist, or an awaitable of either.
-
-        Raises:
-            NotFound: the database or the collection.
-        """
-
-    def put_document(
-        self,
-        request: Request,
-        database: str,
-        collection: str,
-        id: DocumentId,
-        document: bytes,
-        /,
-        *,
-        if_match: int | None,
-        if_none_match: bool,
-    ) -> Awaitable[Outcome]:
-        """Create or replace a document. `if_match` is a revision; `if_none_match` means: only create it."""
-
-    def change_documents(
-        self, request: Request, database: str, collection: str, spec: UpdateSpec, /
-    ) -> Awaitable[Changed]:
-        """Update or delete documents by filter.
-
-        Raises:
-            InvalidQuery: what is wanted cannot be understood.
-            UpdateRefused: the document does not take it.
-        """
-
-    def write_bulk(
-        self,
-        request: Request,
-        database: str,
-        collection: str,
-        items: Sequence[BulkItem],
-        /,
-        *,
-        mode: Mode,
-        bytes_max: int,
-    ) -> Awaitable[BulkResult]:
-        """Do the operations, in one or more commands. A failed operation has a result that is not ok, and raises
-        nothing."""
-
-    def commit_transaction(
-        self,
-        request: Request,
-        database: str,
-        checks: Sequence[TransactionCheck],
-        writes: Sequence[TransactionWrite],
-        /,
-        *,
-        bytes_max: int,
-        answer: bytes | None,
-    ) -> Awaitable[BulkResult]:
-        """Do all writes, if all checks hold. `answer` is JSON that is kept with the idempotency key.
-
-        Raises:
-            TransactionConflict: some do not.
-            RaftdocError: what refused a write; nothing was done.
-        """
-
-    def refuse_write(self, request: Request, database: str, error: RaftdocError, /) -> Awaitable[None]:
-        """Raise an error, and have the key of the request remember it. Return if another attempt has decided first."""
-
-
-class QueryStore(Protocol):
-    """Reading of many documents."""
-
-    def run_query(
-        self, request: Request, database: str, collection: str, work: Work[Found], /, *, max_time_ms: int | None
-    ) -> Awaitable[Found]:
-        """Return the result of work over the current state of a collection; the work runs in slices.
-
-        Raises:
-            NotFound: the database or the collection.
-            DeadlineExceeded: of the request, or max_time_ms.
-        """
-
-    @property
-    def level(self) -> int:
-        """The cluster version."""
-
-    @property
-    def results(self) -> Results:
-        """The results that are read in pages."""
-
-    def spilling(self) -> AbstractContextManager[Spill]:
-        """Return the temporary files of one request, which end with the block."""
-
-    def now_ns(self) -> int:
-        """Return the clock that `Request.deadline_ns` counts on."""
-
-
-class CatalogStore(Protocol):
-    """Databases, collections, and the outcomes of writes."""
-
-    def may_be_unfinished(self, database: str, /) -> bool:
-        """Return False if `refuse_unfinished` would neither wait nor refuse."""
-
-    async def refuse_unfinished(self, request: Request, database: str, /) -> None:
-        """Refuse the use of a database that is being restored.
-
-        Raises:
-            Unfinished: it is.
-        """
-
-    def renamed_at(self, group: GroupId, /) -> Index | None:
-        """Return the index in the catalog's log of the last rename of a group's database, or None if there was none."""
-
-    def catalog_index(self) -> Index:
-        """Return the index up to which this node has applied the catalog's log."""
-        ...
-
-    def record_of(self, database: str, /) -> DatabaseRecord | None:
-        """Return the database that has a name, as this node knows it."""
-        ...
-
-    def bind(self, request: Request, database: str, /) -> Awaitable[None]:
-        """Set `Request.bound_to`. Raises NotFound if no database has the name."""
-        ...
-
-    def in_one_database(
-        self, request: Request, database: str, act: Callable[[], Awaitable[Found]], /
-    ) -> Awaitable[Found]:
-        """Bind a request during an act. If another database gets the name before it has written, it begins again."""
-        ...
-
-    def database_info(self, request: Request, name: str, /) -> Awaitable[DatabaseInfo]: ...
-
-    def create_collection(
-        self, request: Request, database: str, name: str, options: dict[str, object], /
-    ) -> Awaitable[tuple[Outcome, CollectionInfo]]: ...
-
-    def collection_info(self, request: Request, database: str, name: str, /) -> Awaitable[CollectionInfo]: ...
-
-    def collections(self, request: Request, database: str, /) -> Awaitable[list[CollectionInfo]]: ...
-
-    def drop_collection(self, request: Request, database: str, name: str, /) -> Awaitable[Outcome]: ...
-
-    def request_outcome(self, request: Request, database: str | None, key: str, /) -> Awaitable[RequestStatus]:
-        """Return the outcome that is stored under an idempotency key of a database, or of the catalog if it is None.
-
-        Raises:
-            NotFound: nothing.
-        """
-
-
-class IndexStore(Protocol):
-    """Indexes of a collection."""
-
-    def create_index(
-        self, request: Request, database: str, collection: str, specification: dict[str, object], /
-    ) -> Awaitable[tuple[Outcome, IndexStatus]]:
-        """Create an index. The outcome is not `created` if the same index existed.
-
-        Raises:
-            InvalidQuery, UnknownOption: it cannot be.
-            Conflict: the name has another index, or the index another name.
-        """
-
-    def list_indexes(self, request: Request, database: str, collection: str, /) -> Awaitable[list[IndexStatus]]: ...
 
 
 class Store:

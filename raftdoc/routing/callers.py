@@ -15,7 +15,7 @@ from raftdoc.routing.requests import Request
 from raftdoc.statemachine.catalog.access_records import AccessState, read_grants
 
 CLUSTER_USER: Final = "the cluster's secret"
-"""The name of a caller who proves to have the secret, and of nodes. No user can have this name."""
+"""The name of a caller that proves to have the secret, and of nodes. No user can have this name."""
 NOT_VALID: Final = "the token is not valid, or has expired"
 
 

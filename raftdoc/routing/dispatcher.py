@@ -129,7 +129,7 @@ class RpcDispatcher:
             if record.parts:
                 handler = self._over_shards.get(kind.name)
                 if handler is None:
-                    raise OnePartOnly(f"{database} has {len(record.parts)} parts, and this does not work there yet")
+                    raise OnePartOnly(f"{database} has {len(record.parts)} shards, and this does not work there yet")
                 done = await handler(request, database, *arguments)
                 return done
         elif is_whole and not kind.is_write and kind.name not in self._lacks:

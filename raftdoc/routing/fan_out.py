@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Iterable
-from typing import TypeVar
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from typing import Any, TypeAlias, TypeVar
 
 from raftdoc.errors import NOT_NOW, NotFound
 
 T = TypeVar("T")
+Begin: TypeAlias = Callable[[Coroutine[Any, Any, None]], None]
+"""Begins work that nobody waits for."""
 
 
 async def fan_out(work: Iterable[Awaitable[T]]) -> list[T]:

@@ -140,7 +140,7 @@ def error_of(code: str, names: dict[str, str], data: Any = None) -> RaftdocError
     if code == PASSED:
         return Conflict("another $out went ahead while this one stalled")
     if code == UpgradeUnfinished.code:
-        # It has refused one chunk of a bulk. The results of its lines do not keep the levels.
+        # It has refused one chunk of a bulk. The results of its lines do not keep the cluster versions.
         unfinished = UpgradeUnfinished(LEVEL_MAX, LEVEL_MIN)
         unfinished.detail = data["detail"] if isinstance(data, dict) else unfinished.title
         return unfinished
@@ -187,7 +187,7 @@ def _limit_of(names: dict[str, str]) -> str:
             return f"a cluster can have at most {count_max} {what}s"
     return (
         f"a cluster can have at most {DATABASES_MAX} databases, and {GROUPS_MAX} groups: one for each database, and "
-        "one for each part"
+        "one for each shard"
     )
 
 

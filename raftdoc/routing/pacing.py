@@ -12,6 +12,8 @@ from raftdoc.limits import KIB, NS_PER_MS
 
 T = TypeVar("T")
 
+STEP_TIMEOUT_MS: Final = 5000
+"""The timeout of one step of background work. The next round tries it again."""
 SLICE_BYTES: Final = 64 * KIB
 """The bytes of documents that are parsed before other tasks get their turn: some milliseconds."""
 SLICE_COUNT: Final = 500

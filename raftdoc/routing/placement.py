@@ -253,7 +253,7 @@ class Placements:
         if not record.parts or distribution.is_whole:
             return record.group
         if id == "":
-            raise OnePartOnly(f"{record.name} has {len(record.parts)} parts, and this does not work over several yet")
+            raise OnePartOnly(f"{record.name} has {len(record.parts)} shards, and this does not work over several yet")
         return record.parts[shard_of(hash_of(id_key(id), distribution.near), len(record.parts))]
 
     def _distribution(self, record: DatabaseRecord, collection: str) -> Distribution:

@@ -54,7 +54,7 @@ class ConsistentSnapshot(NamedTuple):
         for each in self.pinned:
             if each.group == group:
                 return each.node
-        raise NoLeader(f"the moment that was taken is not one of group {group}")
+        raise NoLeader(f"the consistent snapshot does not include group {group}")
 
 
 @dataclass(slots=True)

@@ -40,7 +40,7 @@ async def test_a_part_is_named_with_its_number() -> None:
         await world.database("n1").create_database(world.request(), "big", {"parts": 2})
         info = await world.database("n1").diagnostics.health.look(world.request())
         (found,) = [finding for finding in info.findings if finding.code == "few_replicas"]
-        assert found.text.startswith("big, big (part 1) and big (part 2) have fewer than 3 replicas")
+        assert found.text.startswith("big, big (shard 1) and big (shard 2) have fewer than 3 replicas")
 
 
 async def test_a_part_that_began_anew_is_named_but_not_one_that_lost_only_the_end_of_its_log() -> None:
@@ -52,7 +52,7 @@ async def test_a_part_that_began_anew_is_named_but_not_one_that_lost_only_the_en
             await world.router("n1").write(part, command, world.request().deadline_ns, has_key=False)
         info = await world.database("n1").diagnostics.health.look(world.request())
         (found,) = [finding for finding in info.findings if finding.code == "group_lost"]
-        assert found.text.startswith("big (part 2) was lost")
+        assert found.text.startswith("big (shard 2) was lost")
 
 
 async def test_a_node_that_is_gone_is_named() -> None:

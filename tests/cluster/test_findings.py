@@ -78,7 +78,7 @@ def test_a_cluster_that_is_well_has_no_findings() -> None:
             with_report(N1, begun_anew=[SHOP, GroupId(8)]),
             "critical",
             "group_lost",
-            "The home group of shop was lost with all its replicas, and began anew, empty. Reads and new backups of "
+            "The primary shard of shop was lost with all its replicas, and began anew, empty. Reads and new backups of "
             "the database lack what it had.",
         ),
         (
@@ -273,7 +273,7 @@ def test_the_link_to_a_node_that_is_gone_is_not_called_broken() -> None:
 
 def test_a_removal_is_not_said_to_go_on_while_another_member_does_not_answer() -> None:
     members = (*WELL.members[:2], Member(N3, "leaving"))
-    for gone, words in ((N2, "/v1/operations/remove-n3 shows what it waits for"), (N3, "goes on by itself")):
+    for gone, words in ((N2, "/v1/operations/remove-n3 shows what it waits for"), (N3, "continues by itself")):
         helps = {found.code: found.help for found in findings(replace(without(gone), members=members))}
         assert words in helps["node_leaving"]
 
@@ -333,4 +333,4 @@ def test_parts_that_have_less_than_their_home_group_are_told(sizes: tuple[int, .
     parts = [Group(GroupId(SHOP + part), NODES, "shop", part) for part in (1, 2)]
     cluster = with_report(N1, document_bytes=[(SHOP + part, size) for part, size in enumerate(sizes)])
     texts = [found.text for found in findings(replace(cluster, groups=(*WELL.groups, *parts)))]
-    assert texts == ["shop has 2 parts, but 100% of its data is in one group."] * is_told
+    assert texts == ["shop has 2 shards, but 100% of its data is in one group."] * is_told

@@ -23,7 +23,7 @@ async def shop(world: World, orders: Any, monkeypatch: pytest.MonkeyPatch) -> No
 
     await world.database("n1").create_database(world.request(), "shop", {"parts": 2})
     monkeypatch.setattr(Janitor, "_settle", rest)
-    monkeypatch.setattr("raftdoc.database.shards.operations.PATIENCE_NS", 60 * 10**9)
+    monkeypatch.setattr("raftdoc.database.shards.operations.DESCRIPTION_WAIT_NS", 60 * 10**9)
     await orders.insert_one({"_id": 1, "total": 1})
 
 

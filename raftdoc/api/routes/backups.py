@@ -13,7 +13,7 @@ from raftdoc.api.protocol.responses import json_response
 from raftdoc.api.routes.dependencies import Dependencies
 from raftdoc.api.routes.documents import checked_name
 from raftdoc.api.routes.shapes import TEXT, Schema, array_of, object_of, options_of, ref
-from raftdoc.database.backups.options import DAY_MS, SECOND_MS, Schedule, check_place
+from raftdoc.database.backups.options import DAY_MS, SECOND_MS, Schedule, check_destination
 from raftdoc.errors import InvalidRequest, shown
 from raftdoc.periods import parse_period, shown_period
 from raftdoc.statemachine.catalog.backup_schedules import BackupSchedule
@@ -118,7 +118,7 @@ class Backups:
             raise InvalidRequest(
                 f"to must say where the backups go (a string), not {shown(destination)}", pointer="/to"
             )
-        check_place(destination, self._folder)
+        check_destination(destination, self._folder)
         if body.get("drill", "") is None:
             del body["drill"]
         given = {

@@ -440,7 +440,7 @@ def _waits_for(result: FeedBatch) -> bytes:
 
 def _line(event: Event, token: bytes, more: bytes = b"") -> Line:
     # `at` is the first hash of the shard's range, then the position. Without shards, that hash is 0.
-    first_hash: int | str | None = event.reached.place if isinstance(event.reached, Joint) else 0
+    first_hash: int | str | None = event.reached.first_hash if isinstance(event.reached, Joint) else 0
     at = f"{'home' if first_hash is None else first_hash}:{event.reached.position}"
     text = b'{"op":"%b","at":"%b"' % (event.operation.encode(), at.encode())
     if event.collection:

@@ -72,7 +72,7 @@ class Group(NamedTuple):
             return "The catalog"
         if self.database is None:
             return f"Group {self.id}"
-        return self.database if self.part is None else f"{self.database} (part {self.part})"
+        return self.database if self.part is None else f"{self.database} (shard {self.part})"
 
 
 class Backup(NamedTuple):
@@ -161,7 +161,7 @@ def _group_lost(cluster: Cluster) -> Iterator[Finding]:
     for group in cluster.groups:
         if group.id in lost:
             # The shards of this database may still have their documents.
-            name = f"The home group of {group.name}" if group.database and group.part is None else group.name
+            name = f"The primary shard of {group.name}" if group.database and group.part is None else group.name
             yield Finding(
                 "critical",
                 "group_lost",
@@ -231,7 +231,7 @@ def _not_spread(cluster: Cluster) -> Iterator[Finding]:
             yield Finding(
                 "notice",
                 "not_spread",
-                f"{primary.name} has {len(shards[primary.database])} parts, but "
+                f"{primary.name} has {len(shards[primary.database])} shards, but "
                 f"{primary_bytes / (primary_bytes + sharded_bytes):.0%} of its data is in one group.",
                 "A collection that is whole is not spread, and one with a unique index has to be whole. To spread it, "
                 "make the unique value its _id.",
@@ -318,7 +318,7 @@ def _node_moves(cluster: Cluster) -> Iterator[Finding]:
     for member in cluster.members:
         if member.state in doing:
             text = f"{member.id} {doing[member.state]}."
-            help = "This goes on by itself."
+            help = "This continues by itself."
             if member.state == "joining" and member.id not in cluster.reports:
                 text = f"{member.id} is joining the cluster, but does not answer."
                 help = (
@@ -394,7 +394,7 @@ def _disk_fills(cluster: Cluster) -> Iterator[Finding]:
     help = "Enlarge the volume, or delete documents or databases."
     # It refuses deletions too.
     help_if_full = (
-        "Enlarge the volume: it goes on when twice disk_reserve_bytes are free. Or start it with a smaller "
+        "Enlarge the volume: it continues when twice disk_reserve_bytes are free. Or start it with a smaller "
         "disk_reserve_bytes, then delete documents or databases."
     )
     for node, report in cluster.reports.items():
@@ -416,7 +416,7 @@ def _disk_hangs(cluster: Cluster) -> Iterator[Finding]:
                 "critical",
                 "disk_hangs",
                 f"The disk of {node} has not finished a write for seconds: the node stores nothing new.",
-                "Look at its volume, and at the log of its kernel. The node goes on when the disk does.",
+                "Look at its volume, and at the log of its kernel. The node continues when the disk does.",
                 node,
             )
 
@@ -454,7 +454,7 @@ def _many_groups(cluster: Cluster) -> Iterator[Finding]:
             "many_groups",
             f"{_names(crowded)} {'have' if crowded[1:] else 'has'} up to {max(counts.values())} groups, more than "
             f"{cluster.node_groups_max}: each takes some processor time, also if nobody uses it.",
-            "Add nodes, or drop databases with parts. Or raise node_groups_max if the nodes have the time.",
+            "Add nodes, or drop sharded databases. Or raise node_groups_max if the nodes have the time.",
             crowded[0] if len(crowded) == 1 else None,
         )
 

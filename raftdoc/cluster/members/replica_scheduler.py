@@ -26,6 +26,7 @@ from raftdoc.node.background_tasks import BackgroundTasks
 from raftdoc.node.node import Node
 from raftdoc.raft import MembershipChange
 from raftdoc.routing.directory import Directory
+from raftdoc.routing.pacing import STEP_TIMEOUT_MS
 from raftdoc.routing.router import Router
 from raftdoc.sharding import (
     Change,
@@ -50,7 +51,6 @@ log = logging.getLogger("raftdoc.database")
 
 IDLE_INTERVAL_S: Final = 0.5
 BUSY_INTERVAL_S: Final = 0.05
-STEP_TIMEOUT_MS: Final = 5000
 MOVES_MAX: Final = 4
 """Maximum number of groups that move at the same time."""
 ALIVE_GRACE_NS: Final = 3 * NS_PER_S

@@ -11,9 +11,9 @@ from raftdoc.errors import InvalidRequest
 SECOND_MS: Final = 1000
 DAY_MS: Final = 24 * 3600 * SECOND_MS
 STORES: Final = ("s3", "gs", "az")
-PLACES: Final = "a folder, or a URL that begins with one of " + ", ".join(f"{scheme}://" for scheme in STORES)
+DESTINATIONS: Final = "a folder, or a URL that begins with one of " + ", ".join(f"{scheme}://" for scheme in STORES)
 """What a destination may be, as errors say it."""
-PLACE_CHARS_MAX: Final = 1000
+DESTINATION_CHARS_MAX: Final = 1000
 
 
 class Schedule(NamedTuple):
@@ -50,14 +50,14 @@ class Status(NamedTuple):
     """Whether a node with a key has had the schedule. From then on, no node writes its backups without one."""
 
 
-def check_place(destination: str, folder: PurePath | None) -> None:
+def check_destination(destination: str, folder: PurePath | None) -> None:
     """Refuse a destination that the nodes must not write to. `folder` is the one for backups, if there is one.
 
     Raises:
         InvalidRequest: says which destinations there are.
     """
-    if len(destination) > PLACE_CHARS_MAX or not destination.isprintable():
-        raise InvalidRequest(f"to must have at most {PLACE_CHARS_MAX} printable characters", pointer="/to")
+    if len(destination) > DESTINATION_CHARS_MAX or not destination.isprintable():
+        raise InvalidRequest(f"to must have at most {DESTINATION_CHARS_MAX} printable characters", pointer="/to")
     if "://" in destination:
         _check_url(destination)
         return
@@ -92,7 +92,7 @@ def _check_url(destination: str) -> None:
             pointer="/to",
         )
     if destination.partition("://")[0] not in STORES or not url.netloc:
-        raise InvalidRequest(f"to must be {PLACES}", pointer="/to")
+        raise InvalidRequest(f"to must be {DESTINATIONS}", pointer="/to")
     if fault := fault_of_url(destination):
         raise InvalidRequest(fault, pointer="/to")
 

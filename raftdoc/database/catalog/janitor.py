@@ -24,6 +24,7 @@ from raftdoc.node.node import Node
 from raftdoc.node.proposals import Proposal
 from raftdoc.node.replica import Replica
 from raftdoc.routing.directory import Directory
+from raftdoc.routing.pacing import STEP_TIMEOUT_MS
 from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
@@ -33,7 +34,6 @@ from raftdoc.transport.handshake import REMOVED, removal_of
 log = logging.getLogger("raftdoc.database")
 
 ROUND_INTERVAL_S = 0.5
-STEP_TIMEOUT_MS = 5000
 BARRIER_TIMEOUT_MS = 1000
 SWEEP_DOCUMENTS = 256
 FOUNDING_MS_MAX = 5000
@@ -118,7 +118,7 @@ class Janitor:
             await self._write(commands.initialise(self._cluster_id, cursor_key))
         elif self._misses_founders:
             # They may be started by hand, one by one.
-            with self._attempt("raising the level of a new cluster", CATALOG_GROUP):
+            with self._attempt("raising the version of a new cluster", CATALOG_GROUP):
                 await self._begin_level()
         if machine.cluster_id and not self._is_known():
             await self._register()
@@ -128,7 +128,7 @@ class Janitor:
         for replica, database in self._led():
             with self._attempt("removing what was dropped or has expired", replica.group):
                 await self._sweep(replica, database)
-            with self._attempt("making the parts alike", replica.group):
+            with self._attempt("making the shards alike", replica.group):
                 if database.unsettled():
                     await self._settle(replica, database)
         with self._attempt("opening closed collections", CATALOG_GROUP):
@@ -157,11 +157,13 @@ class Janitor:
         try:
             begun = await self._upgrade.begin(self._deadline_ns())
         except (NodeTooOld, NodeUnreachable) as error:
-            log.debug("the level of the new cluster is not known yet reason=%s", error)
+            log.debug("the version of the new cluster is not known yet reason=%s", error)
             self._misses_founders = True
             return
         if begun.level < self._releases.own.level_max:
-            log.info("the cluster begins at an older level: not every node knows the newest level=%d", begun.level)
+            log.info(
+                "the cluster begins at an older cluster version: not every node knows the newest level=%d", begun.level
+            )
         self._misses_founders = False
 
     def _is_founding_over(self) -> bool:
@@ -170,7 +172,7 @@ class Janitor:
             self._founding_until_ns = now_ns + FOUNDING_MS_MAX * NS_PER_MS
         if now_ns < self._founding_until_ns:
             return False
-        log.warning("the cluster begins at an older level, until all of its first nodes have started")
+        log.warning("the cluster begins at an older cluster version, until all of its first nodes have started")
         return True
 
     def _is_known(self) -> bool:

@@ -101,7 +101,7 @@ class Renames:
             return electors
         if not self._behind(group, index):
             return ()
-        # Safety: one of them may have been elected before the others knew. Only a read tells who leads now.
+        # Safety: one of them may have been elected before the others knew. Only a read shows which node leads now.
         read = self._dispatcher.own_request(deadline_ns)
         await self._dispatcher.do_in(group, COLLECTIONS, read, name)
         return await self._status.wait_for(

@@ -31,10 +31,10 @@ ALIGN = "align"
 class _Group:
     """The batch of one group, and how much of it is in the merged feed."""
 
-    __slots__ = ("aligned", "end", "events", "place")
+    __slots__ = ("aligned", "end", "events", "first_hash")
 
     def __init__(self, first_hash: int | None, feed_batch: FeedBatch) -> None:
-        self.place = first_hash
+        self.first_hash = first_hash
         self.events = deque(feed_batch.batch.events)
         self.end = feed_batch.batch.reached
         self.aligned = feed_batch.aligned
@@ -85,7 +85,7 @@ def join(first_hashes: Sequence[int | None], starts: Sequence[Reached], feed_bat
 
     def joint(number: int) -> Joint:
         unfinished = next((each.watermark for each in reached if each.watermark is not None), None)
-        return Joint(reached[number].position, unfinished, groups[number].place, tuple(reached))
+        return Joint(reached[number].position, unfinished, groups[number].first_hash, tuple(reached))
 
     def look_at(number: int) -> None:
         group = groups[number]

@@ -6,15 +6,14 @@ In a sharded database, each group has a log. The primary shard remembers the key
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Final
 
+from raftdoc.database.descriptions import DESCRIPTION_WAIT_NS
 from raftdoc.database.reads.documents import Reads
 from raftdoc.database.rpcs import CHANGES
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.database.writes.writes import Writes
 from raftdoc.errors import NOT_NOW, RaftdocError
 from raftdoc.levels import CALLS_SINCE
-from raftdoc.limits import NS_PER_S
 from raftdoc.routing.directory import Directory, database_machine
 from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.placement import Placements
@@ -22,9 +21,6 @@ from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import ChangesAction
 from raftdoc.statemachine.outcome import ChangesInfo, Outcome
-
-PATIENCE_NS: Final = NS_PER_S
-"""How long to wait for a group without a leader. Then the response has only what the catalog knows."""
 
 
 class ChangeSettings:
@@ -49,7 +45,7 @@ class ChangeSettings:
         if self._directory.level < CALLS_SINCE:
             return ChangesInfo(is_on=False)
         # A copy: the response is to name the state of the catalog, not that of this group.
-        subrequest = replace(request, deadline_ns=min(request.deadline_ns, self._reads.now_ns() + PATIENCE_NS))
+        subrequest = replace(request, deadline_ns=min(request.deadline_ns, self._reads.now_ns() + DESCRIPTION_WAIT_NS))
         try:
             info = await self._dispatcher.do(CHANGES, subrequest, database)
         except NOT_NOW:
@@ -93,6 +89,6 @@ class ChangeSettings:
         except RaftdocError as error:
             # Not `applied`: the caller would rely on changes that a shard does not keep yet.
             error.outcome = "unknown"
-            error.detail += "; some parts may not do so yet: send the same request again"
+            error.detail += "; some shards may not do so yet: send the same request again"
             raise
         return outcome

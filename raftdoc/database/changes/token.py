@@ -51,7 +51,7 @@ class Joint(NamedTuple):
     """The position of an event in its own group."""
     watermark: tuple[str, bytes] | None
     """Not None: some group is still within the snapshot."""
-    place: int | None
+    first_hash: int | None
     """The first hash of the group of the event. None: it is the primary shard."""
     groups: tuple[Reached, ...]
     """The position in the primary shard, then in each shard."""

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeVar
 
 from raftdoc.database import rpcs
 from raftdoc.database.consistent_snapshots.holds import Holds
@@ -17,7 +17,7 @@ from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.node.node import Node
 from raftdoc.pauses import doubled
 from raftdoc.routing.dispatcher import RpcDispatcher
-from raftdoc.routing.fan_out import check_answers, fan_out
+from raftdoc.routing.fan_out import Begin, check_answers, fan_out
 from raftdoc.routing.placement import Placements
 from raftdoc.routing.requests import ConsistentSnapshot, Pin, Pinned, Request
 from raftdoc.routing.router import Router
@@ -27,8 +27,6 @@ from raftdoc.routing.rpc.encoding import Kind, Result
 log = logging.getLogger("raftdoc.database")
 
 T = TypeVar("T")
-Begin: TypeAlias = Callable[[Coroutine[Any, Any, None]], None]
-"""Begins work that nobody waits for."""
 
 HOLD_MS: Final = 250
 """How long writes may be held for a snapshot."""
@@ -123,7 +121,7 @@ class SnapshotCoordinator:
             try:
                 found = await act(subrequest)
             except _Unsettled:
-                reason = Unavailable(f"the parts of {database} do not have the same collections yet")
+                reason = Unavailable(f"the shards of {database} do not have the same collections yet")
                 await self._router.back_off(attempt, request.deadline_ns, reason)
             except RaftdocError as error:
                 if not goes_on(error):
@@ -195,7 +193,9 @@ class SnapshotCoordinator:
                     if (error := own.result()) is not None:
                         raise error
         except TimeoutError:
-            detail = f"the deadline passed before there was one moment for all parts of {database}: {line.reason}"
+            detail = (
+                f"the deadline passed before there was a consistent snapshot of all shards of {database}: {line.reason}"
+            )
             raise DeadlineExceeded(detail) from None
         finally:
             if waiter in line.waiting:
@@ -237,7 +237,7 @@ class SnapshotCoordinator:
                 await self._hold(request, database, groups, name, 0, hold_ms)
             pinned = await self._pin_all(request, database, groups, name, len(sharing), keep_ms, hold_ms)
         except (Unavailable, DeadlineExceeded) as error:
-            log.debug("no cut database=%s reason=%s", database, error)
+            log.debug("no consistent snapshot database=%s reason=%s", database, error)
             line.failed_count += 1
             line.reason = error.detail
             if isinstance(error, NotLeader) and error.group == primary:

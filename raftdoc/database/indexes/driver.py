@@ -25,6 +25,7 @@ from raftdoc.node.background_tasks import BackgroundTasks
 from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
 from raftdoc.routing.directory import Directory
+from raftdoc.routing.pacing import STEP_TIMEOUT_MS
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.indexes.reads import Build, IndexRef
@@ -34,7 +35,6 @@ log = logging.getLogger("raftdoc.database")
 
 WORK: Final = "building indexes and deleting expired documents"
 ROUND_INTERVAL_S: Final = 0.2
-STEP_TIMEOUT_MS: Final = 5000
 EXPIRING_FROM_LEVEL: Final = 2
 """The cluster version from which a command can say at which entry the expired documents begin."""
 
@@ -106,7 +106,7 @@ class IndexDriver:
                     await self._expire(replica, machine, ref)
         except UpgradeUnfinished:
             # The group has the new cluster version already, and the catalog on this node is behind.
-            log.debug("expiry waits until this node knows the level of the cluster group=%d", replica.group)
+            log.debug("expiry waits until this node knows the cluster version group=%d", replica.group)
 
     async def _build(self, replica: Replica, machine: DatabaseMachine, build: Build) -> None:
         """Propose the steps of a build, several at a time, until the index is built or dropped, or a step fails."""

@@ -9,7 +9,6 @@
     lease           $out: keeps other requests out of the collection
     staging         $out: saves a result that no second run could make again
     unique_values   $out: which new document has which value of a unique index
-    validation      $out: whether the schema accepts the whole result
 
 1. **The pipeline ends before anything is written**, so it may write to the collection that it reads.
 2. **A step is a transaction**: everything in it, or nothing. `$out` is one step if a transaction can hold it.

@@ -3,35 +3,37 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from dataclasses import replace
 from functools import partial
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 import orjson
 
 from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import filter_of
+from raftdoc.database.outputs.merging import Made
 from raftdoc.database.outputs.progress import ALL, BEGUN, Progress
 from raftdoc.database.outputs.results import MadeDocuments
 from raftdoc.database.outputs.spec import Output
 from raftdoc.database.outputs.staging import Staging
 from raftdoc.database.outputs.unique_values import UniqueValues
-from raftdoc.database.outputs.validation import check_schema
 from raftdoc.database.store import Store, ensure_collection, unless_missing
 from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.database.writes.bulk_writes import BulkItem
-from raftdoc.document import DocumentId, id_key, id_text
-from raftdoc.errors import Conflict, DuplicateKey, InvalidRequest, NotFound, QueryOverBudget, TooLarge
+from raftdoc.document import DocumentId, encode_json, id_key, id_text
+from raftdoc.errors import Conflict, DuplicateKey, InvalidRequest, NotFound, QueryOverBudget, SchemaViolation, TooLarge
 from raftdoc.errors.mongo_codes import NO_DISK_USE_ALLOWED
-from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, LIST_LIMIT_MAX, MIB
+from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, LIST_LIMIT_MAX, MIB, NS_PER_MS
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.prepared import PreparedRead
+from raftdoc.query.validation.rules import WARN, CollectionRules
 from raftdoc.routing.outcomes import error_of
 from raftdoc.routing.pacing import SLICE_BYTES, paced
 from raftdoc.statemachine.collection import DOCUMENT_HEADER
 from raftdoc.statemachine.documents import atomic_limit, update_steps, updates
 from raftdoc.statemachine.documents.update_steps import ATOMIC_STEPS_MAX, MISSING, Mode
+from raftdoc.statemachine.documents.validation import TEXT_MAX
 
 T = TypeVar("T")
 
@@ -41,6 +43,8 @@ BULK_COUNT: Final = 4000
 """Writes that are handed on at once."""
 TAKEN_BYTES_MAX: Final = 256 * MIB
 """Of new documents that wait in memory until an old one gives up its value of a unique index."""
+SLICE_NS: Final = 100 * NS_PER_MS
+"""A count of documents would not keep the lease: a single one can take some 200 ms."""
 
 
 class Replacing:
@@ -366,3 +370,34 @@ async def _parsed_in_slices(progress: Progress, items: Iterable[T], size: Callab
             byte_count = 0
             await progress.keep_lease()
             await asyncio.sleep(0)
+
+
+async def check_schema(
+    progress: Progress, options: dict[str, Any], made: MadeDocuments, now_ns: Callable[[], int]
+) -> None:
+    """Raise SchemaViolation if a collection with these options would refuse one of the documents.
+
+    The whole result is validated first, because a refusal midway would not undo the steps.
+    """
+    if options.get("schema") is None or options["on_violation"] == WARN:
+        return
+    rules = CollectionRules(encode_json(options))
+    async for batch in made.batches():
+        left = iter(batch)
+        while await asyncio.to_thread(_check_slice, rules, left, now_ns):
+            await progress.keep_lease()
+        if batch[-1].sort_key != made.last_sort_key:
+            await progress.keep_lease()
+
+
+def _check_slice(rules: CollectionRules, made: Iterator[Made], now_ns: Callable[[], int]) -> bool:
+    """Return whether documents may be left."""
+    until_ns = now_ns() + SLICE_NS
+    for each in made:
+        if (fault := rules.fault(each.text)) is not None:
+            error = SchemaViolation(f"document {id_text(each.id)} of the result: {fault.text[:TEXT_MAX]}")
+            error.rule = fault.rule
+            raise error
+        if now_ns() >= until_ns:
+            return True
+    return False

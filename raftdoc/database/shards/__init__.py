@@ -4,7 +4,6 @@
     queries      scatter and gather: each shard runs its share of a query, and the results are merged
     pending      divides the uncommitted writes that a read is to see among the shards
     bulks        sends each shard its documents
-    updates      combines the results of an update of many documents
     feeds        merges the change feeds of all shards
     sizes        estimates the size of documents
 

@@ -204,6 +204,7 @@ class ShardedFeeds:
         """Let only a few feeds continue in each turn of the loop.
 
         One change can wake thousands. Together they would make turns of seconds, and every other request needs several.
+        A `Throttle` would not help: it measures the time in this turn, and the RPCs run in tasks of later turns.
         """
         if group_count not in self._turns:
             self._turns[group_count] = asyncio.Semaphore(max(1, QUESTIONS_AT_ONCE_MAX // group_count))
@@ -254,7 +255,9 @@ def _check_end(scope: Scope, groups: Sequence[GroupId]) -> None:
         InvalidRequest: it is not.
     """
     if scope.subject.until and any(scope.end(group) is None for group in groups):
-        detail = "until must be the Raftdoc-Index of an answer as of one moment: Raftdoc-Consistency: snapshot"
+        detail = (
+            "until must be the Raftdoc-Index of a response from a consistent snapshot: Raftdoc-Consistency: snapshot"
+        )
         raise InvalidRequest(detail, pointer="/until")
 
 

@@ -7,26 +7,32 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
 from raftdoc.auth.permissions import sees
 from raftdoc.cluster.descriptions import OperationInfo
 from raftdoc.database import rpcs
 from raftdoc.database.consistent_snapshots.coordinator import SnapshotCoordinator
-from raftdoc.database.descriptions import IndexStatus, RequestStatus, ShardInfo, has_succeeded, is_done
+from raftdoc.database.descriptions import (
+    DESCRIPTION_WAIT_NS,
+    IndexStatus,
+    RequestStatus,
+    ShardInfo,
+    has_succeeded,
+    is_done,
+)
 from raftdoc.database.indexes.indexes import created_index, progress_of
 from raftdoc.database.reads.documents import Reads
 from raftdoc.database.request_status import progress_of_change, status_of_shards
-from raftdoc.database.shards.updates import together_changed
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.updates.progress import operation_id
-from raftdoc.database.updates.results import Changed
+from raftdoc.database.updates.results import ERRORS_SHOWN_MAX, Changed, add_changed_count, refusal_of_all
 from raftdoc.database.updates.rpcs import CHANGE
+from raftdoc.database.writes.bulk import error_of_all
 from raftdoc.database.writes.primary_shard import PrimaryShard
-from raftdoc.document import DocumentId, is_same_json
+from raftdoc.document import DocumentId, id_key, is_same_json
 from raftdoc.errors import NOT_NOW, KeyExpired, Moved, NotFound, OnePartOnly, RaftdocError
 from raftdoc.ids import GroupId
-from raftdoc.limits import NS_PER_S
 from raftdoc.query.filters.named import named_id
 from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.fan_out import fan_out
@@ -35,13 +41,10 @@ from raftdoc.routing.placement import Placements
 from raftdoc.routing.requests import Request
 from raftdoc.routing.rpc.encoding import Kind
 from raftdoc.statemachine.collection import documents_digest
-from raftdoc.statemachine.outcome import ChangesInfo, CollectionInfo, Outcome, StoredDocument, Whole
+from raftdoc.statemachine.outcome import ChangesInfo, CollectionInfo, Idempotency, Outcome, StoredDocument, Whole
 from raftdoc.statemachine.shards.service import is_claim
 
 T = TypeVar("T")
-
-PATIENCE_NS: Final = NS_PER_S
-"""How long to wait for a shard without a leader. Then the response has the rest of what is known of the database."""
 
 
 class ShardedOperations:
@@ -174,7 +177,9 @@ class ShardedOperations:
             # Users need the list to export from a full cluster. If only followers are full, a write just waits.
             now_ns = self._now_ns()
             with suppress(*NOT_NOW):
-                await self._primary.settle(record, now_ns + min(PATIENCE_NS, (request.deadline_ns - now_ns) // 2))
+                await self._primary.settle(
+                    record, now_ns + min(DESCRIPTION_WAIT_NS, (request.deadline_ns - now_ns) // 2)
+                )
         found = {info.name: [info] for info in on_primary}
         for infos in in_shards:
             for info in infos:
@@ -340,7 +345,7 @@ class ShardedOperations:
         if shards and request.consistency == "snapshot":
             return await self._sizes_at_snapshot(replace(request), database, shards)
         # A copy: the response is to name the state of the catalog, not those of the shards.
-        reading = replace(request, deadline_ns=min(request.deadline_ns, self._now_ns() + PATIENCE_NS))
+        reading = replace(request, deadline_ns=min(request.deadline_ns, self._now_ns() + DESCRIPTION_WAIT_NS))
         lookups = [self._dispatcher.do_in(shard.group, rpcs.COLLECTIONS, reading, database) for shard in shards]
         found = []
         for shard, infos in zip(shards, await asyncio.gather(*lookups, return_exceptions=True), strict=True):
@@ -417,3 +422,41 @@ def _built(on_primary: IndexStatus, in_shards: Sequence[IndexStatus | None]) -> 
         failure=next((status.info.failure for status in there if status.info.failure), ""),
     )
     return on_primary._replace(info=info, documents_total=sum(status.documents_total for status in there))
+
+
+def together_changed(answers: Sequence[Changed | BaseException], key: Idempotency | None) -> Changed:
+    """Return the results of all shards as one. `key` is that of the request.
+
+    Raises:
+        RaftdocError: no document took the change, or a shard did not do its share. If another shard has changed
+            documents, the outcome is unknown.
+    """
+    done: list[Changed] = []
+    errors: list[RaftdocError] = []
+    for answer in answers:
+        if isinstance(answer, Changed):
+            done.append(answer)
+        elif isinstance(answer, RaftdocError):
+            errors.append(answer)
+        else:
+            raise answer
+    modified = sum(changed.modified for changed in done)
+    if errors:
+        error = error_of_all(errors)
+        error.changed_before = modified + sum(each.changed_before for each in errors)
+        add_changed_count(error, key)
+        raise error
+    # The first errors of each shard include the first of all, in the order in which a single group would meet them.
+    refused = sorted([each for changed in done for each in changed.errors], key=lambda each: id_key(each.id))
+    whole = Changed(
+        matched=sum(changed.matched for changed in done),
+        modified=modified,
+        revision=max(changed.revision for changed in done),
+        refused=sum(changed.refused for changed in done),
+        errors=refused[:ERRORS_SHOWN_MAX],
+        replayed=all(changed.replayed for changed in done),
+        time_ms=min(changed.time_ms for changed in done),
+    )
+    if refused and not modified:
+        raise refusal_of_all(whole, key)
+    return whole

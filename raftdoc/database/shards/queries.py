@@ -120,7 +120,7 @@ class ShardedQueries:
         """
         value = work.value
         if value.pending is not None and request.consistency == "snapshot":
-            raise OnePartOnly(f"{database} has several parts, and a read with pending writes is not as of one moment")
+            raise OnePartOnly(f"{database} is sharded, and a read with pending writes cannot use a consistent snapshot")
         started_ns = self._reads.now_ns()
         subrequest = request
         if max_time_ms is not None:

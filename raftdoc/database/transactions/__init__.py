@@ -10,8 +10,7 @@ records the decision. What the commands do at apply is in `statemachine`: `prepa
     coordinator       two-phase commit: prepares in each shard, then has the primary shard decide
     intent_resolver   ends the transactions that a lost coordinator has left
     janitor           runs the intent resolver in the background, and for reads that meet a lock
-    reading           what a read does about prepared transactions
-    shared_reading    one question to the primary shard for many readers
+    reading           what reads do about prepared transactions
     found             updates one document that a filter finds in any shard
     bulks             atomic and ordered bulks over several shards
     intents           which open transaction of a driver writes a document

@@ -10,7 +10,7 @@ their groups, which ask the primary shard for its decision (`intent_resolver`).
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from random import Random
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -20,7 +20,7 @@ from raftdoc.errors import DeadlineExceeded, KeyAhead, KeyExpired, KeyReused, Ke
 from raftdoc.ids import GroupId
 from raftdoc.limits import KIB, MIB, NS_PER_MS, NS_PER_S, TRANSACTION_MS
 from raftdoc.pauses import doubled
-from raftdoc.routing.fan_out import check_answers, fan_out
+from raftdoc.routing.fan_out import Begin, check_answers, fan_out
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import ParticipantShare
 from raftdoc.statemachine.fencing.output_leases import PASSED
@@ -34,8 +34,6 @@ from raftdoc.statemachine.transactions.transaction_limits import SMALL
 
 Ask: TypeAlias = Callable[[GroupId, bytes, int], Awaitable[Outcome]]
 """`ask(group, command, deadline_ns)` returns the outcome of a command that may be applied twice."""
-Begin: TypeAlias = Callable[[Coroutine[Any, Any, None]], None]
-"""Begins work that nobody waits for."""
 
 FINISH_TIMEOUT_MS: Final = 5_000
 FORGET_AFTER_S: Final = 0.1
@@ -332,7 +330,10 @@ def _check_decided(outcome: Outcome) -> None:
     if outcome.code == LOCKED:
         raise _Lost("a document is locked by another transaction", outcome.time_ms)
     if outcome.code == BUSY:
-        raise _Lost("a cut kept all writes waiting, or a collection is being created or dropped", outcome.time_ms)
+        raise _Lost(
+            "a consistent snapshot kept all writes waiting, or a collection is being created or dropped",
+            outcome.time_ms,
+        )
     if outcome.code == ABORTED:
         raise _Lost("the transaction took too long, and was aborted", outcome.time_ms, was_slow=True)
 

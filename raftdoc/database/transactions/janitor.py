@@ -13,8 +13,7 @@ from typing import Any, Final
 
 from raftdoc.database.rpcs import DECISIONS
 from raftdoc.database.transactions.intent_resolver import LEFT_AFTER_MS, end_prepared, settle
-from raftdoc.database.transactions.reading import see_committed
-from raftdoc.database.transactions.shared_reading import SharedReading
+from raftdoc.database.transactions.reading import SharedReading, see_committed
 from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_MS, TRANSACTION_MS
 from raftdoc.node.background_tasks import BackgroundTasks
@@ -22,6 +21,7 @@ from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
 from raftdoc.routing.directory import Directory, database_machine
 from raftdoc.routing.dispatcher import RpcDispatcher
+from raftdoc.routing.pacing import STEP_TIMEOUT_MS
 from raftdoc.routing.requests import Request
 from raftdoc.routing.router import Router
 from raftdoc.statemachine import commands
@@ -30,7 +30,6 @@ from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.transactions.locks import patience_ms
 
 ROUND_INTERVAL_S: Final = 0.5
-STEP_TIMEOUT_MS: Final = 5000
 FOLLOWER_DELAY_MS: Final = 5000
 """A follower ends what its leader has left for this long: the leader may have no link to that of the primary shard."""
 

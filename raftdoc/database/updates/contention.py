@@ -24,7 +24,7 @@ from raftdoc.limits import NS_PER_S
 TURN_S: Final = 1.0
 OVERTAKEN: Final = "other writes changed what this request had found, so it tried again: "
 BEHIND_WRITERS: Final = "the deadline passed while other writers changed the documents that the filter matches"
-BEHIND_SHARDS: Final = "the deadline passed while the parts changed their large documents one after the other"
+BEHIND_SHARDS: Final = "the deadline passed while the shards changed their large documents one after the other"
 
 Wants: TypeAlias = Callable[[dict[str, Any]], bool]
 """Says whether a writer may want a document."""

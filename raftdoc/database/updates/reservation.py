@@ -11,7 +11,7 @@ the document, and waits for those that are in the log (`holds`). Only then is th
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
@@ -22,6 +22,7 @@ from raftdoc.ids import GroupId
 from raftdoc.node.node import Node
 from raftdoc.routing.directory import Directory
 from raftdoc.routing.dispatcher import RpcDispatcher
+from raftdoc.routing.fan_out import Begin
 from raftdoc.routing.requests import Request
 from raftdoc.routing.rpc.encoding import Kind
 from raftdoc.statemachine.documents.update_steps import Step
@@ -49,9 +50,8 @@ class HoldRpcs:
         node: Node,
         directory: Directory,
         dispatcher: RpcDispatcher,
-        begin: Callable[[Coroutine[Any, Any, None]], None],
+        begin: Begin,
     ) -> None:
-        """`begin` begins work that nobody waits for."""
         self._node = node
         self._directory = directory
         self._dispatcher = dispatcher

@@ -30,14 +30,13 @@ from raftdoc.query.reads.answers import Answer, Work
 from raftdoc.query.reads.find import FindQuery, choose, ordered_rows, projected
 from raftdoc.query.reads.selection import Selection, rows_of
 from raftdoc.routing.directory import database_machine
+from raftdoc.routing.pacing import SLICE_BYTES
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.documents.update_steps import Step, StepKind
 from raftdoc.statemachine.outcome import Idempotency, Outcome, StoredDocument
 from raftdoc.statemachine.reader import collection_epoch
 
 SLICE_DOCUMENTS: Final = 64
-SLICE_BYTES: Final = 64 * 1024
-"""Looked at before the loop gets its turn."""
 IDS_MAX: Final = 100_000
 """Kept of what an index finds; where it finds more, the collection is gone through instead."""
 

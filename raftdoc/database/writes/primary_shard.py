@@ -424,7 +424,7 @@ class PrimaryShard:
         try:
             await self._router.write(record.group, commands.set_collection(collection, {}), deadline_ns, has_key=True)
         except (*NOT_NOW, NotFound) as error:
-            log.debug("a collection is closed: the leader of home opens it later reason=%s", error)
+            log.debug("a collection is closed: the primary shard opens it later reason=%s", error)
 
     async def _reach_shards(self, request: Request, record: DatabaseRecord, collection: str) -> None:
         """Make sure that every shard has a leader, before a collection is closed.
@@ -453,7 +453,7 @@ class PrimaryShard:
             async with asyncio.timeout(max(0, deadline_ns - self._now_ns()) / NS_PER_S):
                 await turn.acquire()
         except TimeoutError:
-            raise DeadlineExceeded(f"the deadline passed before all parts of {record.name} could follow") from None
+            raise DeadlineExceeded(f"the deadline passed before all shards of {record.name} could follow") from None
         try:
             while await self._settle_some(record, deadline_ns):
                 pass

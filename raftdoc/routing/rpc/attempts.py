@@ -1,7 +1,7 @@
 """Chooses the node for an RPC, and decides what to do after a failed attempt. Pure.
 
 A read moves on to another node after any failed attempt. A write moves on only if it certainly was not done: once it
-has left and its response is lost, nobody sends it again but its caller, who has the idempotency key.
+has left and its response is lost, nobody sends it again but its caller, which has the idempotency key.
 """
 
 from __future__ import annotations

@@ -75,7 +75,7 @@ class RpcServer:
             )
         except RaftdocError as error:
             # Safety: this runs in the node's turn, where an exception stops the node.
-            log.error("unreadable call peer=%s", peer, exc_info=error)
+            log.error("unreadable RPC peer=%s", peer, exc_info=error)
             answer = encode_failure(Request(0), error)
             self._send(peer, group, [Piece(message.request_id, 0, len(answer), answer)])
             return
@@ -148,7 +148,7 @@ class RpcServer:
         """Return the error that is sent to the peer. An error that must stop this node stops it, but not the peer."""
         if isinstance(error, RaftdocError) and not isinstance(error, Fatal):
             return error
-        log.error("call failed kind=%s database=%s", call.kind.name, call.database, exc_info=error)
+        log.error("RPC failed kind=%s database=%s", call.kind.name, call.database, exc_info=error)
         if isinstance(error, Fatal):
             self._node.fail(error)
         outcome: OutcomeKind = "unknown" if call.kind.is_write else "not_applied"

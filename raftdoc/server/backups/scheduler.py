@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import orjson
 
-from raftdoc.database.backups.options import Status, check_place, is_allowed
+from raftdoc.database.backups.options import Status, check_destination, is_allowed
 from raftdoc.database.database import Database
 from raftdoc.errors import NOT_NOW, InvalidRequest, InvalidSettings, NotFound
 from raftdoc.ids import CATALOG_GROUP
@@ -153,7 +153,7 @@ class ScheduledBackups:
     async def _run_process(self, schedule: BackupSchedule, notes: _Notes) -> None:
         settings = self._settings
         try:
-            check_place(schedule.place, settings.backup_folder)
+            check_destination(schedule.place, settings.backup_folder)
             if settings.backup_key_file is None and self._known(schedule).is_encrypted:
                 # Safety: the files do not tell this to a node that has a folder of its own, or finds the place empty.
                 raise InvalidRequest(

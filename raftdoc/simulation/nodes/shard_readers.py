@@ -154,7 +154,7 @@ class ShardedFeedReader:
         for event in events:
             its = event.reached
             assert isinstance(its, Joint)
-            number = 0 if its.place is None else 1 + shard_of(its.place, len(its.groups) - 1)
+            number = 0 if its.first_hash is None else 1 + shard_of(its.first_hash, len(its.groups) - 1)
             self._hear(number, told_event(event))
         self._reached, self._since = reached, encode_token(told.epoch, SCOPE.name, reached)
         self._world.count("part_feeds_answered")

@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 from typing import Final
 
-from raftdoc.database.backups.options import PLACES, STORES
+from raftdoc.database.backups.options import DESTINATIONS, STORES
 from raftdoc.errors import InvalidRequest
 from raftdoc.storage.folders import make_folder
 from raftdoc.tools.backup.target import Folder, Target
@@ -28,10 +28,10 @@ def open_destination(destination: str, key_file: Path | None = None, *, is_new: 
         target = ObjectStore(destination)
     elif URL.match(destination):
         scheme = destination.partition(":")[0]
-        raise InvalidRequest(f"the place must be {PLACES}, not {scheme}://")
+        raise InvalidRequest(f"the place must be {DESTINATIONS}, not {scheme}://")
     elif is_new and (not destination or destination.startswith(tuple(f"{store}:" for store in STORES))):
         # A script has an unset variable, or has taken the URL for a path, which loses a slash.
-        raise InvalidRequest(f"the place must be {PLACES}, not {destination!r}")
+        raise InvalidRequest(f"the place must be {DESTINATIONS}, not {destination!r}")
     else:
         folder = Path(destination)
         if is_new:

@@ -69,4 +69,4 @@ async def test_a_conflict_stays_one_if_the_database_is_deleted_meanwhile(
 async def test_the_health_names_a_database_that_is_not_open_yet(half_created: World) -> None:
     health = await half_created.database("n1").diagnostics.health.look(half_created.request())
     (few,) = [each for each in health.findings if each.code == "few_replicas"]
-    assert "big (part 1)" in few.text
+    assert "big (shard 1)" in few.text

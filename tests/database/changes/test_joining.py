@@ -92,7 +92,7 @@ def test_everything_is_told_once_in_the_order_of_its_group_and_a_drop_between_th
     logs = history(random)
     found = read(random, logs)
     for number, log in enumerate(logs[1:]):
-        of_part = [event.reached.position for event in found if event.reached.place == number]
+        of_part = [event.reached.position for event in found if event.reached.first_hash == number]
         assert of_part == [event.reached.position for event in log.events if event.operation == "insert"]
     drops = [event for event in found if event.operation == "drop"]
     assert len(drops) == len(logs[0].events)

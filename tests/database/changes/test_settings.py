@@ -71,7 +71,7 @@ async def test_node_that_joins_has_the_changes_from_before_it_came() -> None:
 
 
 async def test_catalog_tells_of_a_database_whose_group_does_not_answer(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftdoc.database.changes.settings.PATIENCE_NS", -1)
+    monkeypatch.setattr("raftdoc.database.changes.settings.DESCRIPTION_WAIT_NS", -1)
     async with World() as world:
         await world.create()
         assert (await _info(world, "n1")).name == DB

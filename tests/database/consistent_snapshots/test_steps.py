@@ -243,7 +243,7 @@ async def test_after_each_failure_writes_are_held_longer_and_then_left_alone_lon
 
 async def test_writes_go_on_as_soon_as_no_request_waits_for_the_snapshot(bank: Bank) -> None:
     await bank.lock()
-    with pytest.raises(DeadlineExceeded, match="one moment"):
+    with pytest.raises(DeadlineExceeded, match="consistent snapshot of all shards"):
         await bank.take(HOLD_MS // 5)
     await let_pass(0.02)
     assert not any(map(bank.is_held, bank.groups))

@@ -226,7 +226,7 @@ async def test_a_name_without_room_for_the_suffix_changes_nothing(world: World) 
 
 
 async def test_a_slow_schema_sees_every_document(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftdoc.database.outputs.validation.SLICE_NS", 0)
+    monkeypatch.setattr("raftdoc.database.outputs.replacing.SLICE_NS", 0)
     await world.database("n1").set_collection(world.request(), "shop", "stock", {"schema": {"required": ["sku"]}})
     for bad in NEW:
         with pytest.raises(SchemaViolation):

@@ -17,7 +17,6 @@ import pytest_asyncio
 from raftdoc.access.caller import Caller, Identity
 from raftdoc.access.grants import Grant, Verb
 from raftdoc.access.rights import Rights
-from raftdoc.client.generated_ids import uuid7
 from raftdoc.database.transactions import coordinator, janitor
 from raftdoc.database.transactions.bulks import JoinedBulks
 from raftdoc.database.transactions.cross_shard import CrossShardTransactions
@@ -51,6 +50,7 @@ from raftdoc.statemachine.documents.update_steps import ATOMIC_STEPS_MAX, Change
 from raftdoc.statemachine.idempotency.records import PART_MARK, RequestBounds
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.statemachine.transactions import checks, transaction_limits
+from raftdoc.uuids import uuid7
 from tests.database.world import SteadyClock, World
 
 NAMES = [f"account-{number}" for number in range(8)]

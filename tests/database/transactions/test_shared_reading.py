@@ -8,7 +8,7 @@ from collections.abc import Collection, Sequence
 
 import pytest
 
-from raftdoc.database.transactions.shared_reading import SharedReading
+from raftdoc.database.transactions.reading import SharedReading
 from raftdoc.errors import DeadlineExceeded, NoLeader
 from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_S

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from raftdoc.cli.main import main
-from raftdoc.database.backups.options import check_place
+from raftdoc.database.backups.options import check_destination
 from raftdoc.errors import InvalidRequest
 from raftdoc.tools.backup.archive import Archive
 from raftdoc.tools.backup.destinations import open_destination
@@ -95,7 +95,7 @@ def test_prune_fails_if_it_finds_no_backup_that_it_can_use(
 )
 def test_a_url_is_refused_if_the_backups_would_go_elsewhere(rest: str, says: str) -> None:
     with pytest.raises(InvalidRequest, match=says) as of_schedule:
-        check_place(f"s3://{rest}", None)
+        check_destination(f"s3://{rest}", None)
     with pytest.raises(InvalidRequest, match=says) as of_command:
         open_destination(f"memory://{rest}")
     assert "hidden" not in f"{of_schedule.value} {of_command.value}"
@@ -104,7 +104,7 @@ def test_a_url_is_refused_if_the_backups_would_go_elsewhere(rest: str, says: str
 @pytest.mark.parametrize("place", ["S3://bucket", " s3://bucket", "s3://bucket?", "s3://bucket#"])
 def test_a_schedule_does_not_move_to_a_url_that_no_node_can_open(place: str) -> None:
     with pytest.raises(InvalidRequest):
-        check_place(place, None)
+        check_destination(place, None)
 
 
 @pytest.mark.parametrize(
