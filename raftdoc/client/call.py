@@ -14,11 +14,11 @@ from urllib.parse import quote
 import orjson
 
 from raftdoc.client.errors import InvalidAnswer, InvalidUse
-from raftdoc.client.generated_ids import uuid7
 from raftdoc.client.options import CallOptions
 from raftdoc.http.codings import CODINGS, pack
 from raftdoc.http.fields import unquoted
 from raftdoc.limits import PACKED_AT_ONCE_BYTES_MAX, PACKED_BYTES_MIN
+from raftdoc.uuids import uuid7
 
 JSON: Final = "application/json"
 NDJSON: Final = "application/x-ndjson"

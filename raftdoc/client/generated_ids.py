@@ -14,10 +14,9 @@ from typing import Final
 from uuid import UUID
 
 from raftdoc.ids import timed_uuid, uuid_text
+from raftdoc.uuids import COUNTER_MASK, RANDOM_BITS, RisingUuids, uuid7
 
 _BITS_BEHIND_TIME: Final = 80
-_COUNTER_BITS: Final = 12
-_RANDOM_BITS: Final = 62
 _POSITION_BITS: Final = 20
 """Of a document in its call; the random bits that are left are those of the key."""
 
@@ -33,25 +32,21 @@ class KeySource:
     millisecond take the next one's time. Only a clock that was set back makes the order start again.
     """
 
-    __slots__ = ("_last", "_wall_ms")
+    __slots__ = ("_uuids", "_wall_ms")
 
     def __init__(self, wall_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000) -> None:
         self._wall_ms = wall_ms
-        self._last = 0
+        self._uuids = RisingUuids(SET_BACK_MS)
 
     def next_key(self) -> str:
-        wall_ms = self._wall_ms()
-        if self._last >> _COUNTER_BITS > wall_ms + SET_BACK_MS:
-            self._last = 0
-        self._last = last = max(wall_ms << _COUNTER_BITS, self._last + 1)
-        return uuid7(last >> _COUNTER_BITS, last & (1 << _COUNTER_BITS) - 1)
+        return self._uuids.next(self._wall_ms())
 
     def next_stem(self) -> str:
         """Return the beginning of keys for writes that share a request. Two hexadecimal digits make each a UUIDv7.
 
         The cluster keeps one record for all keys of a stem. Their order is given up for more random bits.
         """
-        return uuid7(self._wall_ms(), int.from_bytes(urandom(2)) & (1 << _COUNTER_BITS) - 1)[:-4] + "00"
+        return uuid7(self._wall_ms(), int.from_bytes(urandom(2)) & COUNTER_MASK)[:-4] + "00"
 
     def next_lasting_key(self) -> str:
         """Return a key for a request that may write minutes after it was sent.
@@ -70,14 +65,14 @@ class DocumentIds:
         """A key that is no UUIDv7 has none: there the cluster makes the ids."""
         bits = _bits_of(key)
         self._is_known = bits != 0
-        rest_bits = _RANDOM_BITS - _POSITION_BITS
-        self._first = bits >> _RANDOM_BITS << _RANDOM_BITS | bits & (1 << rest_bits) - 1
+        rest_bits = RANDOM_BITS - _POSITION_BITS
+        self._first = bits >> RANDOM_BITS << RANDOM_BITS | bits & (1 << rest_bits) - 1
 
     def at(self, position: int) -> str | None:
         """Return the id of the document at a position of the call; None: the cluster makes it."""
         if not self._is_known or position >> _POSITION_BITS:
             return None
-        return uuid_text(self._first | position << _RANDOM_BITS - _POSITION_BITS)
+        return uuid_text(self._first | position << RANDOM_BITS - _POSITION_BITS)
 
 
 def derived_uuid7(key: str, number: int) -> str | None:
@@ -96,8 +91,3 @@ def _bits_of(key: str) -> int:
     except ValueError:
         return 0
     return value.int if value.version == 7 and str(value) == key else 0
-
-
-def uuid7(time_ms: int, low: int) -> str:
-    """Return a UUIDv7 of 48 bits of time, 12 bits that the caller chooses, and 62 random ones."""
-    return timed_uuid(time_ms, low << _RANDOM_BITS | int.from_bytes(urandom(8)) & (1 << _RANDOM_BITS) - 1)

@@ -14,10 +14,11 @@ import pytest
 from raftdoc.client import errors
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.collection import AsyncCollection
-from raftdoc.client.generated_ids import DocumentIds, uuid7
+from raftdoc.client.generated_ids import DocumentIds
 from raftdoc.client.operations import DeleteOne, InsertOne, ReplaceOne, UpdateOne
 from raftdoc.client.options import CallOptions
 from raftdoc.client.values import Document
+from raftdoc.uuids import uuid7
 from tests.client.scripted import Received, ScriptedServer, answer, problem, running
 
 Docs = AsyncCollection[Document]

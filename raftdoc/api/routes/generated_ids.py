@@ -12,16 +12,13 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from hashlib import blake2b
-from os import urandom
 from threading import Lock
 from typing import Final
 from uuid import UUID
 
 from raftdoc.ids import timed_uuid
+from raftdoc.uuids import RANDOM_BITS, RANDOM_MASK, RisingUuids
 
-_COUNTER_BITS: Final = 12
-_RANDOM_BITS: Final = 62
-_RANDOM: Final = (1 << _RANDOM_BITS) - 1
 _LINE_HASH_BITS: Final = 54
 """The hash takes the last of the 74 bits after the time. The other 20 number the lines of a bulk."""
 
@@ -31,22 +28,19 @@ class IdSource:
 
     def __init__(self, wall_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000) -> None:
         self._wall_ms = wall_ms
-        self._last = 0
+        self._uuids = RisingUuids()
         self._lock = Lock()
 
     def next_id(self) -> str:
         with self._lock:
-            now = self._wall_ms() << _COUNTER_BITS
-            self._last = last = max(now, self._last + 1)
-        time_ms, counter = last >> _COUNTER_BITS, last & (1 << _COUNTER_BITS) - 1
-        return timed_uuid(time_ms, counter << _RANDOM_BITS | int.from_bytes(urandom(8)) & _RANDOM)
+            return self._uuids.next(self._wall_ms())
 
 
 def derived_id(key: str, path: str, position: int, document: bytes) -> str:
     """Return the id of the position-th document of a request with an idempotency key: the same for every retry."""
     seed = b"\0".join((key.encode(), path.encode(), b"%d" % position, document))
     digest = blake2b(seed, digest_size=16).digest()
-    rest = int.from_bytes(digest[:2]) >> 4 << _RANDOM_BITS | int.from_bytes(digest[2:10]) & _RANDOM
+    rest = int.from_bytes(digest[:2]) >> 4 << RANDOM_BITS | int.from_bytes(digest[2:10]) & RANDOM_MASK
     time_ms = _time_of(key)
     if time_ms is not None:
         return timed_uuid(time_ms, rest)
