@@ -78,7 +78,7 @@ async def test_databases_have_no_name_for_those_who_may_not_see_them(
 async def test_a_reader_that_is_behind_is_told_that_its_feed_was_cancelled(
     locked: Ask, serve: Callable[[str], Awaitable[HttpServer]], monkeypatch: pytest.MonkeyPatch, is_repeated: bool
 ) -> None:
-    """A watch, a backup or a copy would take a cut connection for a failure, and go on."""
+    """A watch, a backup or a copy would take a consistent snapshot connection for a failure, and continue."""
     stream, behind = Connection.stream, asyncio.Queue[Connection]()
 
     async def stream_slowly(connection: Connection, *arguments: Any) -> None:

@@ -121,7 +121,7 @@ async def test_writes_are_noted_where_that_is_asked_for(world: World, file: Path
     assert noted == ["create_database", *(writes if verbs else [])]
 
 
-async def test_who_ends_the_request_of_another_is_noted(
+async def test_a_caller_that_ends_the_request_of_another_is_noted(
     call: Callable[..., Any], server: HttpServer, file: Path
 ) -> None:
     assert (await call("DELETE", "/v1/diagnostics/requests/n1-1")).status == 404
@@ -179,7 +179,7 @@ async def test_a_link_is_never_replaced(tmp_path: Path, monkeypatch: pytest.Monk
     assert len(link.read_text(encoding="utf-8").splitlines()) == 3
 
 
-async def test_a_file_that_somebody_has_moved_is_begun_anew(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_file_that_somebody_has_moved_is_begun_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(audit, "FILE_BYTES_MAX", 1)
     path, moved = tmp_path / "audit.jsonl", tmp_path / "audit.jsonl-20261220"
     file = audit.Audit(path, frozenset())

@@ -139,7 +139,7 @@ async def test_a_join_shows_only_what_may_be_read(
         ("POST", "/docs", {"_id": "9", "customer": "eve"}, 403),
     ],
 )
-async def test_a_write_is_judged_before_and_after(
+async def test_a_write_is_evaluated_before_and_after(
     bobs: Ask, method: str, path: str, body: dict[str, Any] | None, status: int
 ) -> None:
     before = {number: (await bobs("GET", f"{DOCS}/{number}", by="ada")).body for number in (2, 4)}
@@ -406,7 +406,7 @@ async def test_an_expression_of_a_merge_does_not_tell_what_is_in_another_ones_do
         assert answer.status == status, answer.body
 
 
-async def test_out_replaces_what_its_sender_may_write_and_leaves_what_he_may_only_read(bobs: Ask) -> None:
+async def test_out_replaces_what_its_sender_may_write_and_leaves_what_it_may_only_read(bobs: Ask) -> None:
     grants = [
         {"database": "shop", "collection": "orders", "verbs": {"read": {}, "write": OWN}},
         {"database": "shop", "collection": "notes", "verbs": ["read"]},
@@ -482,7 +482,7 @@ async def test_no_token_tells_an_id_or_a_value(bobs: Ask) -> None:
 
 
 @pytest.mark.parametrize("write", [None, OWN])
-async def test_nobody_puts_documents_by_a_rename_where_he_could_not_write_them(bobs: Ask, write: Any) -> None:
+async def test_nobody_puts_documents_by_a_rename_where_it_could_not_write_them(bobs: Ask, write: Any) -> None:
     everything = {"read": {}, "write": {}, "schema": {}}
     orders = {"read": {}, "schema": {}} | ({} if write is None else {"write": write})
     grants = [
@@ -622,7 +622,7 @@ async def test_a_refusal_quotes_no_document_to_who_may_not_read(locked: Ask) -> 
                 assert (quoted in answer.body) == (user == "ada"), (path, user, answer.body)
 
 
-async def test_who_may_only_write_learns_what_is_wrong_with_a_document_that_he_sends(locked: Ask) -> None:
+async def test_a_caller_that_may_only_write_learns_what_is_wrong_with_a_document_that_it_sends(locked: Ask) -> None:
     grants = [{"database": "shop", "collection": "orders", "verbs": ["write"]}]
     assert (await locked("PUT", "/v1/users/bob", {"password": PASSWORD, "grants": grants}, by="ada")).status == 201
     assert (await locked("PUT", f"{DOCS}/1", {"qty": 1}, by="ada")).status in (200, 201)

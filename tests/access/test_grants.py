@@ -55,7 +55,7 @@ def test_grants_are_shown_in_one_form(written: object, shown: object) -> None:
         (with_verbs({"read": {"filter": {"$user.name": 1}}}), "/0/verbs/read/filter/$user.name"),
     ],
 )
-def test_a_grant_that_is_not_valid_is_refused_with_its_place(written: object, pointer: str) -> None:
+def test_a_grant_that_is_not_valid_is_refused_with_its_pointer(written: object, pointer: str) -> None:
     with pytest.raises(InvalidRequest) as refused:
         check_variables(parse_grants(written))
     assert refused.value.pointer == f"/grants{pointer}"
@@ -65,7 +65,7 @@ def test_a_grant_that_is_not_valid_is_refused_with_its_place(written: object, po
     ("written", "pointer"),
     [("root", ""), (["read"] * (ROLES_MAX + 1), ""), (["read", 7], "/1"), (["a b"], "/0"), (["root@shop"], "/0")],
 )
-def test_a_list_of_roles_that_is_not_valid_is_refused_with_its_place(written: object, pointer: str) -> None:
+def test_a_list_of_roles_that_is_not_valid_is_refused_with_its_pointer(written: object, pointer: str) -> None:
     with pytest.raises(InvalidRequest) as refused:
         parse_roles(written)
     assert refused.value.pointer == f"/roles{pointer}"

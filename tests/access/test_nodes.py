@@ -76,7 +76,7 @@ async def test_a_node_that_cannot_be_reached_is_named(locked: Ask, world: World)
     assert changed.json() == {"created": True, "pending": ["n4"]}
 
 
-async def test_who_is_locked_out_in_a_partition_is_served_nowhere_or_the_node_is_named(
+async def test_a_caller_that_is_locked_out_in_a_partition_is_served_nowhere_or_the_node_is_named(
     locked: Ask, world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert (await locked("PUT", "/v1/users/bob", {"password": PASSWORD, "roles": ["write"]}, by="ada")).status == 201
@@ -236,7 +236,7 @@ async def test_a_node_that_is_behind_writes_for_nobody_who_was_locked_out(
     assert (await locked("GET", path, by="ada")).status == (200 if status == 201 else 404)
 
 
-async def test_a_node_that_only_lacks_new_users_roles_and_tokens_goes_on_writing(
+async def test_a_node_that_only_lacks_new_users_roles_and_tokens_continues_writing(
     locked: Ask, world: World, held: set[Replica]
 ) -> None:
     behind = follower(world)
@@ -305,8 +305,9 @@ def follower(world: World) -> str:
     return next(node for node in world.ids if node != "n1" and node not in leaders)
 
 
-async def test_a_database_with_parts_works_on_every_node_of_a_locked_cluster(locked: Ask) -> None:
-    """Nodes also ask each other for what no user has asked for: how a collection is spread, what home has decided."""
+async def test_a_sharded_database_works_on_every_node_of_a_locked_cluster(locked: Ask) -> None:
+    """Nodes also ask each other for what no user has asked for: how a collection is spread, what the primary shard has
+    decided."""
     assert (await locked("PUT", "/v1/dbs/wide", {"parts": 4}, by="ada")).status == 201
     grants = [{"database": "wide", "verbs": ["read", "write"]}]
     assert (await locked("PUT", "/v1/users/bob", {"password": PASSWORD, "grants": grants}, by="ada")).status == 201
@@ -328,7 +329,7 @@ async def test_a_database_with_parts_works_on_every_node_of_a_locked_cluster(loc
             assert answer.json()["documents"] == [{"_id": None, "n": 12}]
 
 
-async def test_feeds_over_parts_show_what_their_reader_may_read(locked: Ask) -> None:
+async def test_feeds_over_shards_show_what_their_reader_may_read(locked: Ask) -> None:
     assert (await locked("PUT", "/v1/dbs/wide", {"parts": 3}, by="ada")).status == 201
     own = {"filter": {"customer": "$user.name"}}
     grants = [{"database": "wide", "collection": "orders", "verbs": {"read": own}}]

@@ -97,7 +97,7 @@ def test_the_writes_of_a_read_change_only_what_their_caller_could_change() -> No
             assert (b"seen" in runner.machine.get("orders", id_key(id)).body) == all(id in each.ids for each in needed)
 
 
-def test_a_caller_who_reads_one_collection_whole_still_has_his_filter_in_another() -> None:
+def test_a_caller_who_reads_one_collection_whole_still_has_its_filter_in_another() -> None:
     request = request_with(grant("shop", "*", read=MINE, write=WHOLE), grant("shop", "notes", read=WHOLE))
     change = update_steps.change(ChangeKind.UPDATE, {"$set": {"seen": 1}}, guard={"open": 1})
     writes = [("notes", update_steps.insert(1, b'{"_id":1}')), ("orders", update_steps.update(id_key(2)))]
@@ -189,7 +189,7 @@ def test_the_result_of_an_out_is_written_only_with_the_filter_that_it_was_staged
         assert readable == (read.filter if read.ids else AccessDenied)
 
 
-def test_a_rename_lets_nobody_read_more_or_store_what_he_could_not_write() -> None:
+def test_a_rename_lets_nobody_read_more_or_store_what_it_could_not_write() -> None:
     for read, write, write_there, schema, schema_there in product(*[RIGHTS] * 3, *[(NOTHING, WHOLE)] * 2):
         here, there = {"read": read, "write": write, "schema": schema}, {"write": write_there, "schema": schema_there}
         may_move = read == schema == schema_there == WHOLE

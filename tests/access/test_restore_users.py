@@ -153,7 +153,7 @@ async def test_many_users_are_set_in_waves_and_a_lost_answer_lets_its_wave_end(
     assert (len(set(ended)), len(ended_counts)) == ((31, 1) if lost else (500, 16))
 
 
-async def test_a_keep_that_nobody_has_named_for_the_place_is_not_named_by_a_restore(
+async def test_a_keep_that_nobody_has_named_for_the_destination_is_not_named_by_a_restore(
     arguments: argparse.Namespace, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     named = {}
@@ -188,7 +188,7 @@ async def test_a_restore_does_not_shorten_the_keep_of_a_schedule_that_runs(
         assert (f"keeps its backups for 365d, not {days}d" in capsys.readouterr().err) == (days == 7)
 
 
-async def test_a_restore_of_an_earlier_moment_does_not_shorten_the_keep_that_the_place_had_last(
+async def test_a_restore_of_an_earlier_moment_does_not_shorten_the_keep_that_the_destination_had_last(
     ask: Ask, arguments: argparse.Namespace, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """A new cluster has no schedule that could tell, and may have written a copy without one already."""
@@ -202,7 +202,7 @@ async def test_a_restore_of_an_earlier_moment_does_not_shorten_the_keep_that_the
     assert "keeps its backups for 365d, not 7d" in capsys.readouterr().err
 
 
-async def test_a_restore_says_that_it_moves_a_schedule_back_to_an_earlier_place(
+async def test_a_restore_says_that_it_moves_a_schedule_back_to_an_earlier_destination(
     ask: Ask, arguments: argparse.Namespace, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     await ask("PUT", "/v1/dbs/shop", {}, by="ada")
@@ -213,7 +213,7 @@ async def test_a_restore_says_that_it_moves_a_schedule_back_to_an_earlier_place(
     assert "the backups of shop now go to s3://old, and no longer to s3://new" in capsys.readouterr().err
 
 
-async def test_a_user_who_keeps_his_password_is_not_told_to_have_none(
+async def test_a_user_who_keeps_its_password_is_not_told_to_have_none(
     ask: Ask, arguments: argparse.Namespace, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     await ask("PUT", "/v1/users/bob", {"password": PASSWORD}, by="ada")

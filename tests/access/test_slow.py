@@ -1,4 +1,4 @@
-"""The slow log tells how a request was done, and its values only to those who may read them."""
+"""The slow log says how a request was done, and its values only to those who may read them."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def node_count() -> int:
     return 2
 
 
-async def test_a_slow_query_is_told_with_its_plan_by_any_node(
+async def test_a_slow_query_is_reported_with_its_plan_by_any_node(
     locked: Ask, world: World, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "raftdoc.slow")

@@ -180,7 +180,7 @@ async def test_a_new_password_ends_the_old_one_and_its_sessions(locked: Ask) -> 
     assert (await locked("GET", "/v1/me", by=session)).status == 401
 
 
-async def test_everybody_changes_his_own_password_and_nothing_else(locked: Ask) -> None:
+async def test_everybody_changes_its_own_password_and_nothing_else(locked: Ask) -> None:
     assert (await locked("PUT", "/v1/users/bob", {"password": PASSWORD}, by="ada")).status == 201
     assert (await locked("PATCH", "/v1/users/bob", {"roles": ["root"]}, by="bob")).status == 403
     assert (await locked("PATCH", "/v1/users/ada", {"password": "taken over"}, by="bob")).status == 403
@@ -229,7 +229,7 @@ async def test_a_pipeline_joins_only_what_its_caller_may_read(locked: Ask) -> No
             assert (refused.status, refused.code) == (403, "access_denied"), stages
 
 
-async def test_a_transaction_needs_the_rights_of_all_its_parts(locked: Ask) -> None:
+async def test_a_transaction_needs_the_rights_of_all_its_shards(locked: Ask) -> None:
     grants = [{"database": "shop", "collection": "orders", "verbs": ["read", "write"]}]
     assert (await locked("PUT", "/v1/users/bob", {"password": PASSWORD, "grants": grants}, by="ada")).status == 201
     own = {"collection": "orders", "insert": {"_id": "2"}}
@@ -315,7 +315,7 @@ async def test_a_token_makes_none_that_outlives_it(locked: Ask, role: str) -> No
     assert (await locked("PUT", "/v1/tokens/more", {"ttl_ms": None}, by=endless["token"])).status == 201
 
 
-async def test_who_only_watches_the_cluster_is_not_told_the_names_of_databases(locked: Ask) -> None:
+async def test_a_caller_that_only_watches_the_cluster_is_not_told_the_names_of_databases(locked: Ask) -> None:
     await add_user(locked, "bob", "monitor")
     for path in ("/v1/cluster", "/v1/cluster/groups"):
         for name, database in (("bob", None), ("ada", "shop")):
@@ -323,7 +323,7 @@ async def test_who_only_watches_the_cluster_is_not_told_the_names_of_databases(l
             assert [group["database"] for group in groups] == [None, database]
 
 
-async def test_who_is_locked_out_gets_no_more_of_what_he_reads(locked: Ask, world: World) -> None:
+async def test_a_caller_that_is_locked_out_gets_no_more_of_what_it_reads(locked: Ask, world: World) -> None:
     """A file, or a list of many pages, may take hours to send."""
     await add_user(locked, "bob", "read@shop")
     content = {"n": "x" * 3 * CHUNK_BYTES}

@@ -1,4 +1,4 @@
-"""Those who look after the catalog, placement and indexes in the background: they go on, whatever passes."""
+"""Those who look after the catalog, placement and indexes in the background: they continue, whatever passes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from raftdoc.cluster.view import ClusterView
 from raftdoc.database.catalog import janitor
 from raftdoc.database.catalog.databases import Catalog
 from raftdoc.database.catalog.janitor import Janitor
-from raftdoc.database.files import garbage_collector as file_keeper
+from raftdoc.database.files import garbage_collector
 from raftdoc.database.files.layout import UPKEEP
 from raftdoc.database.indexes import driver
 from raftdoc.database.transactions import janitor as transaction_janitor
@@ -110,7 +110,7 @@ async def test_expiry_waits_for_a_catalog_that_does_not_know_the_level_of_the_da
         (DatabaseMachine, "unsettled", "shop"),
         (DatabaseMachine, "index_builds", "shop"),
         (DatabaseMachine, "next_stop", "shop"),
-        (file_keeper.ChunkCollector, "tidy", "shop"),
+        (garbage_collector.ChunkCollector, "tidy", "shop"),
         (transaction_janitor, "settle", "shop"),
         (Janitor, "_finish_databases", None),
         (ReplicaScheduler, "_conduct_catalog", None),
@@ -122,7 +122,7 @@ async def test_work_that_meets_a_bug_is_shown_and_tried_again(
     def stumble(*_: object, **__: object) -> None:
         raise KeyError(name)
 
-    for module in (driver, file_keeper, janitor, transaction_janitor):
+    for module in (driver, garbage_collector, janitor, transaction_janitor):
         monkeypatch.setattr(module, "ROUND_INTERVAL_S", 0.005)
     monkeypatch.setattr(replica_scheduler, "IDLE_INTERVAL_S", 0.005)
     monkeypatch.setattr("raftdoc.statemachine.transactions.open_transactions.OpenTransactions.__bool__", lambda _: True)
@@ -178,7 +178,7 @@ async def test_the_others_hand_no_leadership_to_a_node_whose_disk_is_full() -> N
         await world.until("it may lead again", lambda: n1.can_lead(n2.node))
 
 
-async def test_the_conductor_gives_a_full_disk_some_time(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_replica_scheduler_gives_a_full_disk_some_time(monkeypatch: pytest.MonkeyPatch) -> None:
     seen: list[NodeView] = []
     monkeypatch.setattr(
         replica_scheduler, "plan", lambda view: seen.extend(n for n in view.members() if n.is_full) or []
@@ -200,7 +200,7 @@ async def test_a_database_that_goes_while_others_are_swept_keeps_nobody_from_loo
             await world.create(name)
             await put_many(world, name, count)
         machine, proposals = machine_of(world, "a"), replica_of(world, "a").proposals
-        # Together, because a round of the steward between the two would sweep only one of them.
+        # Together, because a round of the janitor between the two would sweep only one of them.
         await asyncio.gather(*(world.database("n1").drop_collection(world.request(), name, C) for name in ("a", "b")))
         known_count = proposals.added_count
         await world.until("it has begun", lambda: proposals.added_count > known_count)
@@ -250,7 +250,7 @@ async def test_a_drop_that_cannot_be_finished_keeps_nothing_else_from_being_look
 
 
 async def test_founder_that_registers_late_keeps_its_vote_in_the_catalog(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without it, the node never heard of the catalog again, and the cluster went on with one node less."""
+    """Without it, the node never heard of the catalog again, and the cluster continued with one node less."""
     rounds = 0
     register, conduct = Janitor._register, ReplicaScheduler._conduct_catalog
 

@@ -240,7 +240,7 @@ async def test_an_update_misses_no_document_because_its_replica_leaves(monkeypat
         assert changed.modified == 50
 
 
-async def test_an_update_changes_no_document_twice_because_a_part_leaves(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_update_changes_no_document_twice_because_a_shard_leaves(monkeypatch: pytest.MonkeyPatch) -> None:
     next_batch, has_left = Search.next_batch, False
 
     async def lose_state_after_first(

@@ -1,4 +1,4 @@
-"""Any node tells how all of them are, and names those that do not answer."""
+"""Any node says how all of them are, and names those that do not answer."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ async def test_any_node_tells_of_all() -> None:
             assert world.processes[node].directory.group_count() == 2
 
 
-async def test_a_part_is_named_with_its_number() -> None:
+async def test_a_shard_is_named_with_its_number() -> None:
     async with World(1) as world:
         await world.database("n1").create_database(world.request(), "big", {"parts": 2})
         info = await world.database("n1").diagnostics.health.look(world.request())
@@ -43,13 +43,13 @@ async def test_a_part_is_named_with_its_number() -> None:
         assert found.text.startswith("big, big (shard 1) and big (shard 2) have fewer than 3 replicas")
 
 
-async def test_a_part_that_began_anew_is_named_but_not_one_that_lost_only_the_end_of_its_log() -> None:
+async def test_a_shard_that_began_again_is_named_but_not_one_that_lost_only_the_end_of_its_log() -> None:
     async with World(1) as world:
         await world.database("n1").create_database(world.request(), "big", {"parts": 2})
         parts = world.processes[NodeId("n1")].directory.catalog.databases["big"].parts
-        for part, lost_max in zip(parts, (LOST_MAX, commands.ANEW_MAX), strict=True):
+        for shard, lost_max in zip(parts, (LOST_MAX, commands.ANEW_MAX), strict=True):
             command = commands.begin_epoch(lost_max)
-            await world.router("n1").write(part, command, world.request().deadline_ns, has_key=False)
+            await world.router("n1").write(shard, command, world.request().deadline_ns, has_key=False)
         info = await world.database("n1").diagnostics.health.look(world.request())
         (found,) = [finding for finding in info.findings if finding.code == "group_lost"]
         assert found.text.startswith("big (shard 2) was lost")
@@ -79,7 +79,7 @@ async def test_the_history_of_one_node_or_of_all() -> None:
             await diagnostics.past(world.request(), 0, only="n9")
 
 
-async def test_indexes_are_told_with_their_sizes_and_uses_on_all_nodes() -> None:
+async def test_indexes_are_reported_with_their_sizes_and_uses_on_all_nodes() -> None:
     async with World(3) as world:
         await world.create("shop")
         database = world.database("n1")
@@ -132,7 +132,7 @@ async def test_a_query_uses_an_index_also_if_it_sorts_the_ids_of_a_range() -> No
             assert (costs.plan.index_name, costs.keys_examined) == ("n_1", stats.keys_examined)
 
 
-async def test_indexes_of_a_database_with_parts_count_the_entries_of_all_its_groups() -> None:
+async def test_indexes_of_a_sharded_database_count_the_entries_of_all_its_groups() -> None:
     async with World(1) as world:
         database = world.database("n1")
         await database.create_database(world.request(), "shop", {"parts": 2})
@@ -150,7 +150,7 @@ async def test_indexes_of_a_database_with_parts_count_the_entries_of_all_its_gro
         ]
 
 
-async def test_indexes_are_told_with_all_their_entries_while_parts_have_no_leader() -> None:
+async def test_indexes_are_reported_with_all_their_entries_while_shards_have_no_leader() -> None:
     async with World(5) as world:
         database = world.database("n1")
         await database.create_database(world.request(), "shop", {"parts": 4})

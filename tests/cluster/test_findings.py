@@ -169,7 +169,7 @@ def test_a_cluster_that_is_well_has_no_findings() -> None:
     ],
     ids=lambda value: value if isinstance(value, str) and "_" in value and " " not in value else "",
 )
-def test_each_fault_is_told_once(cluster: Cluster, severity: str, code: str, text: str) -> None:
+def test_each_fault_is_reported_once(cluster: Cluster, severity: str, code: str, text: str) -> None:
     (found,) = findings(cluster)
     assert (found.severity, found.code, found.text) == (severity, code, text)
     assert found.help
@@ -234,7 +234,7 @@ def test_a_failed_backup_says_why() -> None:
     assert found.help == "The last attempt failed: no such bucket"
 
 
-def test_who_may_not_know_a_database_is_told_that_its_backups_fail() -> None:
+def test_a_caller_that_may_not_know_a_database_is_told_that_its_backups_fail() -> None:
     (found,) = findings(replace(WELL, backups=(Backup(Group(SHOP, NODES), 9_999_000, 10_000, "no folder /shop"),)))
     assert (found.text, found.database) == ("The backups of Group 7 fail. The newest is less than a minute old.", None)
     assert "/shop" not in found.help
@@ -271,14 +271,14 @@ def test_the_link_to_a_node_that_is_gone_is_not_called_broken() -> None:
     assert [finding.code for finding in findings(cluster)] == ["node_gone"]
 
 
-def test_a_removal_is_not_said_to_go_on_while_another_member_does_not_answer() -> None:
+def test_a_removal_is_not_said_to_continue_while_another_member_does_not_answer() -> None:
     members = (*WELL.members[:2], Member(N3, "leaving"))
     for gone, words in ((N2, "/v1/operations/remove-n3 shows what it waits for"), (N3, "continues by itself")):
         helps = {found.code: found.help for found in findings(replace(without(gone), members=members))}
         assert words in helps["node_leaving"]
 
 
-def test_a_join_is_not_said_to_go_on_while_its_node_does_not_answer() -> None:
+def test_a_join_is_not_said_to_continue_while_its_node_does_not_answer() -> None:
     (found,) = findings(replace(WELL, members=(*WELL.members, Member(NodeId("n4"), "joining"))))
     assert found.text == "n4 is joining the cluster, but does not answer."
     assert found.help.endswith("raftdoc cluster remove n4")
@@ -300,7 +300,7 @@ def test_after_a_recovery_the_lost_nodes_are_to_be_removed(count: int, survivors
 
 
 @pytest.mark.parametrize(("days", "told"), [(0.2, "less than a day"), (0.9, "less than a day"), (1.2, "1 day")])
-def test_the_last_days_of_a_certificate_are_told_in_plain_words(days: float, told: str) -> None:
+def test_the_last_days_of_a_certificate_are_reported_in_plain_words(days: float, told: str) -> None:
     (found,) = findings(with_report(N2, certificates={"tls_cert": days}))
     assert found.text.endswith(f"expires in {told}.")
 
@@ -329,8 +329,8 @@ def test_a_database_without_a_schedule_is_named_where_others_have_one() -> None:
 @pytest.mark.parametrize(
     ("sizes", "is_told"), [((GIB, 0, 0), True), ((GIB, GIB, GIB), False), ((100, 0, 0), False), ((GIB, 0), False)]
 )
-def test_parts_that_have_less_than_their_home_group_are_told(sizes: tuple[int, ...], is_told: bool) -> None:
-    parts = [Group(GroupId(SHOP + part), NODES, "shop", part) for part in (1, 2)]
-    cluster = with_report(N1, document_bytes=[(SHOP + part, size) for part, size in enumerate(sizes)])
+def test_shards_that_have_less_than_their_primary_shard_are_reported(sizes: tuple[int, ...], is_told: bool) -> None:
+    parts = [Group(GroupId(SHOP + shard), NODES, "shop", shard) for shard in (1, 2)]
+    cluster = with_report(N1, document_bytes=[(SHOP + shard, size) for shard, size in enumerate(sizes)])
     texts = [found.text for found in findings(replace(cluster, groups=(*WELL.groups, *parts)))]
     assert texts == ["shop has 2 shards, but 100% of its data is in one group."] * is_told

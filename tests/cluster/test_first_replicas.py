@@ -82,7 +82,7 @@ async def test_a_database_that_is_there_is_found_while_no_new_one_can_be_placed(
 
 
 @pytest.mark.parametrize("parts", [1, 2])
-async def test_a_database_that_is_dropped_before_its_creation_is_answered_is_told_as_gone(
+async def test_a_database_that_is_dropped_before_its_creation_is_answered_is_reported_as_gone(
     parts: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     until_ready = Catalog._until_ready

@@ -134,7 +134,7 @@ async def test_three_nodes_become_five_and_three_again_under_writes() -> None:
         await found_everywhere(world, writers.acknowledged)
 
 
-async def test_a_move_goes_on_after_the_conductor_and_the_groups_leader_die() -> None:
+async def test_a_move_continues_after_the_replica_scheduler_and_the_groups_leader_die() -> None:
     async with World() as world:
         await world.create()
         await world.join("n4")
@@ -174,7 +174,9 @@ async def test_a_drained_node_is_empty_and_comes_back() -> None:
         await found_everywhere(world, writers.acknowledged)
 
 
-async def test_a_conductor_that_is_late_to_admit_a_node_does_not_end_its_drain(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_replica_scheduler_that_is_late_to_admit_a_node_does_not_end_its_drain(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """It has seen the node joining. Then another one leads the catalog, and admits the node."""
     set_state, is_due, has_ended = replica_scheduler.ReplicaScheduler._set_state, asyncio.Event(), asyncio.Event()
     late: list[replica_scheduler.ReplicaScheduler] = []
@@ -259,7 +261,7 @@ async def test_a_removal_names_the_dead_node_that_the_rest_needs_for_a_majority(
         detail = (await database.operation(world.request(), "remove-n2")).detail
         assert "it waits for n3" in detail
         assert "drain it to go on with n1 alone" in detail
-        # At level 1, the cluster would refuse that node.
+        # At cluster version 1, the cluster would refuse that node.
         assert ("add a new node" in detail) == (not old)
         await database.drain_member(world.request(), NodeId("n3"), undo=False)
         await world.until("n2 has left", lambda: world.state_of("n2") == "removed")
@@ -535,7 +537,7 @@ async def test_a_drain_that_never_began_is_not_said_to_run() -> None:
             await world.database("n1").operation(world.request(), "drain-n1")
 
 
-async def test_a_removal_waits_for_the_election_of_a_group_whose_majority_lives(
+async def test_a_removal_waits_for_the_election_of_a_group_whose_majority_epochs(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with World() as world:

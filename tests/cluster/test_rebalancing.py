@@ -166,7 +166,7 @@ async def test_replicas_are_in_their_place_before_leaderships_are() -> None:
         await world.until("nobody leads many", lambda: max(led_by_view(world, "n1").values()) <= 2)
 
 
-async def test_a_pass_goes_on_under_another_conductor() -> None:
+async def test_a_pass_continues_under_another_replica_scheduler() -> None:
     async with World() as world:
         await lopsided(world)
         replica_scheduler = world.node("n2").replicas[CATALOG_GROUP].core.leader

@@ -221,7 +221,7 @@ class Client:
             if name.startswith("fs."):
                 continue
             collection = f"{path}/collections/{name}"
-            # With parts, the first write creates its collection in a step of its own. It stays, empty.
+            # With shards, the first write creates its collection in a step of its own. It stays, empty.
             if not IMPLIED.endswith(f"/{name}"):
                 state[collection] = options, await self._list(f"{collection}/indexes", "name")
             state |= {f"{collection}/docs/{each['_id']}": each for each in await self._list(f"{collection}/docs")}
@@ -286,7 +286,7 @@ def untruths(case: Case, layout: Layout, *faults: Fault, after_loss: int = 0) ->
 
 
 def claims(ask: Ask, answer: Answer, names: set[str]) -> Iterator[tuple[str, set[str]]]:
-    """Yield the outcomes in an answer, each with the parts of the state that it speaks of."""
+    """Yield the outcomes in an answer, each with the shards of the state that it speaks of."""
     if answer.status >= 400:
         yield answer.json()["outcome"], names
     elif isinstance(ask.body, list) and b'"error"' in answer.body:

@@ -64,7 +64,7 @@ class ChangeLog:
         self._add(self._position(), "rename_collection", (collection, b""), orjson.dumps({"to": to}), None, 1)
 
     def align(self, index: int) -> None:
-        """Note that this part is like home was at an index."""
+        """Note that this shard is like the primary shard was at an index."""
         self._begin()
         self._add(self._position(), "align", ("", b""), None, None, 1)
         self.changes[-1] = self.changes[-1]._replace(revision=index)

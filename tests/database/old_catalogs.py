@@ -86,7 +86,7 @@ FIELDS: dict[str, dict[str, Any]] = {
 """By the name of the command. The others only name a collection."""
 OUT = {"pipeline": [{"$out": {"db": "<db>", "coll": "<collection>"}}]}
 TOLD = re.compile(r'"(?:code|outcome|status|ok|_id|of|n|name|count|values|matched|deleted|nModified)":[^,{}]+')
-"""The parts of an answer that depend neither on time nor on leaders."""
+"""The shards of an answer that depend neither on time nor on leaders."""
 
 
 class Change(NamedTuple):
@@ -117,7 +117,7 @@ class Trial:
         database = world.database(self.node)
         self.parser = Parser(database.now_ns)
         self.gateway = Dispatcher(database, GatewaySettings(), self.parser, Random(0), None)
-        # At level 1, a node would hand requests on to URLs that do not exist here.
+        # At cluster version 1, a node would hand requests on to URLs that do not exist here.
         for client in self.near, self.far:
             client.server.dispatcher._forwarding._elsewhere = lambda _: ()
         probes = self._probes(writes=writes)
@@ -205,7 +205,7 @@ class Trial:
         await self.world.until("it has only the catalog", lambda: len(self.world.node(node).replicas) == 1)
 
     async def _change(self, name: str, step: str, mark: str) -> None:
-        """Do a step, such as `create2` for two parts. `create2.next` is about the database with that suffix."""
+        """Do a step, such as `create2` for two shards. `create2.next` is about the database with that suffix."""
         step, dot, suffix = step.partition(".")
         path = f"/v1/dbs/{name}{dot}{suffix}"
         asks = {

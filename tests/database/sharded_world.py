@@ -1,8 +1,9 @@
 """Groups, clients and coordinators under faults, for transactions over several groups.
 
-The state machines, the coordinator, the settler and the reads are those of the product. Each group is one machine, as
-its log makes it. Its clock is wrong by some seconds. Messages are lost, doubled and delayed, some beyond the end of
-their transaction; groups are cut off for longer than a transaction may take; coordinators die between any two steps.
+The state machines, the coordinator, the intent resolver and the reads are those of the product. Each group is one
+machine, as its log makes it. Its clock is wrong by some seconds. Messages are lost, doubled and delayed, some beyond
+the end of their transaction; groups are cut off for longer than a transaction may take; coordinators die between any
+two steps.
 
     World(seed).run() -> what is wrong, or None
 

@@ -302,7 +302,7 @@ async def test_min_index_of_a_write_without_a_revision_includes_it() -> None:
         assert await database.collections(request, DB) == []
 
 
-async def test_who_was_told_that_a_document_exists_reads_it_on_a_node_that_is_behind() -> None:
+async def test_a_caller_that_was_told_that_a_document_exists_reads_it_on_a_node_that_is_behind() -> None:
     async with World() as world:
         await world.create()
         await put(world, "n1", "x", 1)
@@ -388,7 +388,7 @@ async def test_a_dropped_database_is_gone_everywhere_and_its_name_can_be_used_ag
 
 
 @pytest.mark.parametrize("options", [{}, {"parts": 2}])
-async def test_a_database_that_is_made_anew_is_there_on_every_node_at_once(options: dict[str, object]) -> None:
+async def test_a_database_that_is_made_again_is_there_on_every_node_at_once(options: dict[str, object]) -> None:
     """None of them still looks for it in the groups of the earlier one."""
     async with World() as world:
         await world.database("n1").create_database(world.request(), DB, options)
@@ -401,7 +401,7 @@ async def test_a_database_that_is_made_anew_is_there_on_every_node_at_once(optio
 
 
 @pytest.mark.parametrize("options", [{}, {"parts": 2}])
-async def test_a_request_on_a_node_that_has_missed_that_its_database_was_made_anew_finds_the_new_one(
+async def test_a_request_on_a_node_that_has_missed_that_its_database_was_made_again_finds_the_new_one(
     options: dict[str, object],
 ) -> None:
     """A MongoDB client takes a missing database for an empty one."""
@@ -433,7 +433,7 @@ async def make_anew_without_n3(world: World, before: dict[str, object], after: d
 
 
 @pytest.mark.parametrize("options", [{}, {"parts": 2}])
-async def test_an_update_on_a_node_that_has_missed_that_its_database_was_made_anew_searches_the_new_one(
+async def test_an_update_on_a_node_that_has_missed_that_its_database_was_made_again_searches_the_new_one(
     options: dict[str, object],
 ) -> None:
     """An upsert must not add a second document because the old database has none."""
@@ -457,7 +457,7 @@ async def test_an_update_on_a_node_that_has_missed_that_its_database_was_made_an
 
 
 @pytest.mark.parametrize(("before", "after"), [({}, {"parts": 2}), ({"parts": 2}, {})])
-async def test_every_kind_of_write_finds_a_database_that_was_made_anew_while_its_node_was_away(
+async def test_every_kind_of_write_finds_a_database_that_was_made_again_while_its_node_was_away(
     before: dict[str, object], after: dict[str, object]
 ) -> None:
     async with World() as world:
@@ -483,7 +483,7 @@ async def test_every_kind_of_write_finds_a_database_that_was_made_anew_while_its
         assert [(info.name, info.document_count) for info in collections] == [(COLLECTION, 5)]
 
 
-async def test_a_node_without_a_replica_finds_a_database_that_was_made_anew_while_it_was_away() -> None:
+async def test_a_node_without_a_replica_finds_a_database_that_was_made_again_while_it_was_away() -> None:
     async with World(count=4) as world:
         hosts = await create_among_five(world)
         (away,) = set(world.ids) - set(hosts)
@@ -504,7 +504,7 @@ async def test_a_node_without_a_replica_finds_a_database_that_was_made_anew_whil
 
 
 @pytest.mark.parametrize("options", [{}, {"parts": 2}])
-async def test_a_bulk_does_not_go_on_in_the_next_database_of_its_name(
+async def test_a_bulk_does_not_continue_in_the_next_database_of_its_name(
     options: dict[str, object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It told lines as done that had gone with the first database, and then wrote the others into the second."""
@@ -590,7 +590,7 @@ async def test_a_drop_that_another_has_finished_meanwhile_is_done(is_answer_lost
         await catalog.finish_drop(record, world.request().deadline_ns)
 
 
-async def test_a_name_that_a_deletion_still_holds_is_told_as_such(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_name_that_a_deletion_still_holds_is_reported_as_such(monkeypatch: pytest.MonkeyPatch) -> None:
     """The database is not listed any more, so a restore under its name finds the name free."""
 
     async def never(*_: object) -> None:

@@ -110,7 +110,7 @@ async def test_a_thread_makes_the_large_answer_of_a_find_and_modify(world: World
 
 
 @pytest.mark.parametrize("world", [{"parts": 2}], indirect=True)
-async def test_a_thread_goes_on_with_a_large_row_of_a_part(world: World, places: set[str]) -> None:
+async def test_a_thread_continues_with_a_large_row_of_a_shard(world: World, places: set[str]) -> None:
     database, text = world.database("n1"), orjson.dumps({"_id": "b", "text": "x" * CHUNK_ON_LOOP_BYTES_MAX})
     await database.create_documents(world.request(), "shop", "c", [("b", text)], atomic=False)
     asked = PreparedRead.of(parse_aggregate({"pipeline": [{"$skip": 1}, {"$match": {"of": None}}]}), aggregate_work)

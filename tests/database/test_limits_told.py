@@ -24,7 +24,7 @@ from raftdoc.routing.outcomes import error_of
         ({"user": "ada", "token": "web"}, "10000 tokens"),
     ],
 )
-def test_a_limit_that_is_reached_is_told_with_its_number(names: dict[str, str], told: str) -> None:
+def test_a_limit_that_is_reached_is_reported_with_its_number(names: dict[str, str], told: str) -> None:
     assert told in error_of("limit_reached", names).detail
 
 
@@ -34,7 +34,7 @@ def test_each_limit_that_a_refusal_names_is_told_to_programs_before() -> None:
     assert named | {"SHARDS_MAX"} <= set(SHOWN_LIMITS)
 
 
-def test_too_many_steps_of_indexes_are_told_with_their_number() -> None:
+def test_too_many_steps_of_indexes_are_reported_with_their_number() -> None:
     data = {"index": "tags", "detail": f"index tags: the document takes {TOO_MUCH_WORK}", "mongo_code": 67}
     detail = error_of("not_indexable", {}, data).detail
     assert "64000 in one index" in detail

@@ -1,4 +1,4 @@
-"""What became of a key: the truth about the whole request, on any node, and a retry that goes on from there."""
+"""What became of a key: the truth about the whole request, on any node, and a retry that continues from there."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ async def stop_half_way(world: World, send: Send) -> RequestStatus:
 @pytest.mark.parametrize(
     "send", [create, bulk(Mode.ORDERED), bulk(Mode.UNORDERED), update], ids=["create", "ordered", "unordered", "update"]
 )
-async def test_request_that_stopped_half_way_says_so_and_its_retry_goes_on(world: World, send: Send) -> None:
+async def test_request_that_stopped_half_way_says_so_and_its_retry_continues(world: World, send: Send) -> None:
     if send is update:
         await fill(world, COUNT)
     told = await stop_half_way(world, send)
@@ -118,7 +118,7 @@ async def test_request_that_stopped_half_way_says_so_and_its_retry_goes_on(world
 
 
 @pytest.mark.parametrize("send", [create, bulk(Mode.UNORDERED), update], ids=["create", "bulk", "update"])
-async def test_request_that_was_begun_before_an_upgrade_goes_on_after_it(send: Send) -> None:
+async def test_request_that_was_begun_before_an_upgrade_continues_after_it(send: Send) -> None:
     async with World(old=["n3"]) as world:
         await world.create("shop")
         assert world.database("n1").level == 1
@@ -150,7 +150,7 @@ async def test_update_that_every_document_refused_is_not_applied(world: World) -
 async def test_update_that_some_documents_refused_says_how_many_again_on_a_retry(world: World) -> None:
     await fill(world, 4)
     await change(world, filter={"_id": 1}, update={"$set": {"n": "text"}})
-    # A pipeline is worked out before its command is sent: what it refuses is in no result.
+    # A pipeline is computed before its command is sent: what it refuses is in no result.
     wanted = {"filter": {}, "update": [{"$set": {"n": {"$add": ["$n", 1]}}}], "multi": True}
     first = await change(world, key="k", **wanted)
     await change(world, filter={"_id": 1}, is_delete=True)
@@ -336,7 +336,9 @@ async def test_large_answer_that_is_forgotten_says_that_the_write_was_done(world
 
 
 @pytest.mark.parametrize("options", [{}, {"parts": 2}])
-async def test_retry_of_an_update_that_every_document_refused_is_told_as_a_replay(options: dict[str, object]) -> None:
+async def test_retry_of_an_update_that_every_document_refused_is_reported_as_a_replay(
+    options: dict[str, object],
+) -> None:
     """Else a client that has lost the first answer cannot tell that nothing was done."""
     async with World(1) as world:
         await world.database("n1").create_database(world.request(), "shop", options)
@@ -347,8 +349,8 @@ async def test_retry_of_an_update_that_every_document_refused_is_told_as_a_repla
             assert refusal.value.replayed is is_replayed
 
 
-async def test_idle_parts_forget_more_keys_than_one_entry_does_so_a_bulk_under_an_old_key_is_done_in_all() -> None:
-    """Else one part does its share, and another one answers with the success of the earlier request."""
+async def test_idle_shards_forget_more_keys_than_one_entry_does_so_a_bulk_under_an_old_key_is_done_in_all() -> None:
+    """Else one shard does its share, and another one answers with the success of the earlier request."""
     clock = LateClock()
     async with World(1, clock=clock) as world:
         database = world.database("n1")

@@ -56,7 +56,7 @@ class SteadyLoop(VirtualLoop):
 
 
 class WorkClock:
-    """Every look at it takes a little time, so work that goes on in slices of time has more than one."""
+    """Every look at it takes a little time, so work that continues in slices of time has more than one."""
 
     def __init__(self, loop: SteadyLoop) -> None:
         self._loop = loop

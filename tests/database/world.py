@@ -229,8 +229,8 @@ class World:
         member.files.crash(member.random)
 
     async def lose_parts(self, database: str) -> tuple[list[GroupId], list[NodeId]]:
-        """End two of five nodes, so that some parts have no leader, but home has one. Return these parts, and the
-        nodes."""
+        """End two of five nodes, so that some shards have no leader, but the primary shard has one. Return these
+        shards, and the nodes."""
         catalog = self.processes[self.ids[0]].directory.catalog
         record = catalog.databases[database]
         for pair in combinations(self.ids[1:], 2):

@@ -175,7 +175,7 @@ async def test_a_name_that_is_another_database_by_now_leads_there(elsewhere: Els
             await database.collection_info(world.request(), "shop", "c")
 
 
-async def test_a_read_goes_on_where_a_node_is_gone(elsewhere: Elsewhere) -> None:
+async def test_a_read_continues_where_a_node_is_gone(elsewhere: Elsewhere) -> None:
     await elsewhere.put("a", 1)
     leader = elsewhere.leader()
     readers = [asyncio.ensure_future(elsewhere.get("a")) for _ in range(20)]
@@ -197,7 +197,7 @@ async def test_below_level_2_requests_are_left_to_be_handed_on_by_http(elsewhere
         await elsewhere.database.collections(elsewhere.request(), "shop")
 
 
-async def test_a_call_that_was_sent_on_goes_no_further(elsewhere: Elsewhere) -> None:
+async def test_an_rpc_that_was_forwarded_goes_no_further(elsewhere: Elsewhere) -> None:
     request = elsewhere.request()
     request.is_forwarded = True
     with pytest.raises(NotHosted):
@@ -279,7 +279,7 @@ async def test_node_whose_copy_is_catching_up_has_others_answer() -> None:
 
 
 async def test_copy_gets_no_vote_before_it_has_applied_the_log(caplog: pytest.LogCaptureFixture) -> None:
-    """A log that arrives in a second can take minutes to apply, and a copy with a vote answers by itself."""
+    """A log that arrives in a second can take minutes to apply, and a copy with a vote responses by itself."""
     caplog.set_level("DEBUG", "raftdoc.database")
     async with World() as world:
         await world.create()
@@ -313,7 +313,7 @@ async def test_copy_gets_no_vote_before_it_has_applied_the_log(caplog: pytest.Lo
 async def test_reads_do_not_stay_with_an_earlier_leader_whose_disk_is_full(
     elsewhere: Elsewhere, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its refusals name no leader, and a node whose clients only read gets no other answers."""
+    """Its refusals name no leader, and a node whose clients only read gets no other responses."""
     world, request = elsewhere.world, elsewhere.request()
     await elsewhere.put("a", 1)
     await elsewhere.get("a", request)

@@ -80,7 +80,7 @@ async def test_a_write_stops_waiting_for_it_when_another_node_leads(
         assert write.exception() is None if has_key else isinstance(write.exception(), OutcomeUnknown)
 
 
-async def test_a_call_that_writes_waits_for_it_only_while_no_other_node_leads(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_rpc_that_writes_waits_for_it_only_while_no_other_node_leads(monkeypatch: pytest.MonkeyPatch) -> None:
     async with World(4) as world:
         created = (await world.database("n1").create_database(world.request(), DB, {}))[-1]
         outsider, hung = max(set(world.ids) - set(created.replicas)), created.replicas[0]
@@ -98,7 +98,7 @@ async def test_a_call_that_writes_waits_for_it_only_while_no_other_node_leads(mo
         unled.cancel()
 
 
-async def test_the_conductor_plans_no_move_to_it(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_replica_scheduler_plans_no_move_to_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(replica_scheduler, "ALIVE_GRACE_NS", 50 * NS_PER_MS)
     monkeypatch.setattr(replica_scheduler, "IDLE_INTERVAL_S", 0.01)
     dead: list[list[NodeId]] = []

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from raftdoc.database.consistent_snapshots import coordinator as cuts
+from raftdoc.database.consistent_snapshots import coordinator
 from raftdoc.database.files.versions import FileVersions
 from raftdoc.errors import DeadlineExceeded, NoLeader
 from raftdoc.query.reads.prepared import KINDS, PreparedRead
@@ -23,20 +23,20 @@ async def test_the_thousandth_pause_ends_at_the_deadline_as_the_first_does() -> 
             await FileVersions(world.database("n1"), Random(1))._rest(request, 1100, NoLeader("none"))
 
 
-async def test_a_snapshot_is_read_after_a_thousand_cuts_have_failed(monkeypatch: pytest.MonkeyPatch) -> None:
-    hold, failures = cuts.SnapshotCoordinator._hold, [NoLeader("none") for _ in range(1100)]
+async def test_a_snapshot_is_read_after_a_thousand_snapshots_have_failed(monkeypatch: pytest.MonkeyPatch) -> None:
+    hold, failures = coordinator.SnapshotCoordinator._hold, [NoLeader("none") for _ in range(1100)]
 
     async def fail(*arguments: Any) -> Any:
         if failures:
             raise failures.pop()
         return await hold(*arguments)
 
-    monkeypatch.setattr(cuts, "PAUSE_S_MAX", 0.0)
+    monkeypatch.setattr(coordinator, "PAUSE_S_MAX", 0.0)
     async with World(1) as world:
         database = world.database("n1")
         await database.create_database(world.request(), "bank", {"parts": 2})
         await database.create_collection(world.request(), "bank", "accounts", {})
-        monkeypatch.setattr(cuts.SnapshotCoordinator, "_hold", fail)
+        monkeypatch.setattr(coordinator.SnapshotCoordinator, "_hold", fail)
         request = world.request(timeout_ms=60_000)
         request.consistency = "snapshot"
         parse, make = KINDS["find"]

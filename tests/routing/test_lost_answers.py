@@ -104,7 +104,7 @@ async def test_a_creation_whose_answer_is_lost_is_not_said_to_have_found_its_nam
             await make(world.database("n1"), world.request())
 
 
-async def test_a_merge_over_parts_does_not_do_a_step_again_whose_decision_was_sent_twice(
+async def test_a_merge_over_shards_does_not_do_a_step_again_whose_decision_was_sent_twice(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     documents = [orjson.dumps({"_id": id, "n": 1}) for id in "abcdef"]
@@ -164,7 +164,7 @@ async def test_what_is_deleted_before_its_creation_is_sent_again_stays_deleted(m
 
 
 @pytest.mark.parametrize("make", [make_role, schedule])
-async def test_a_creation_that_is_sent_again_is_told_as_a_creation(
+async def test_a_creation_that_is_sent_again_is_reported_as_a_creation(
     make: Callable[..., Awaitable[bool]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with World(1) as world:
@@ -184,12 +184,12 @@ async def test_a_fast_clock_keeps_no_node_from_changing_a_role() -> None:
         assert await make_role(world.database(name), world.request())
 
 
-async def test_a_fast_clock_keeps_no_node_from_committing_over_parts_without_a_key() -> None:
+async def test_a_fast_clock_keeps_no_node_from_committing_over_shards_without_a_key() -> None:
     async with World(2, clock=LateClock()) as world:
         await world.database("n1").create_database(world.request(), "shop", {"parts": 2})
         await world.database("n1").create_collection(world.request(), "shop", "c", {})
-        home = world.database("n1").primary_of("shop")
-        name = next(id for id in world.ids if not world.node(id).replicas[home].is_leader)
+        primary = world.database("n1").primary_of("shop")
+        name = next(id for id in world.ids if not world.node(id).replicas[primary].is_leader)
         node = world.node(name)
         node.clock = clock = LateClock()
         clock.days = 1

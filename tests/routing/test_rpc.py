@@ -42,8 +42,8 @@ from raftdoc.limits import (
 )
 from raftdoc.node.clock import SystemClock
 from raftdoc.routing.requests import Request
-from raftdoc.routing.rpc import client as caller_module
-from raftdoc.routing.rpc import server as answerer_module
+from raftdoc.routing.rpc import client as rpc_client
+from raftdoc.routing.rpc import server as rpc_server
 from raftdoc.routing.rpc.attempts import Attempts, goes_on
 from raftdoc.routing.rpc.client import RpcClient
 from raftdoc.routing.rpc.encoding import Kind, decode_answer, encode_answer, encode_call
@@ -176,7 +176,7 @@ def test_the_leader_is_asked_first_and_each_node_once() -> None:
     assert attempts.choose(hosts, None, lambda _: True) == "n1"
 
 
-def test_only_what_certainly_was_not_done_goes_on_to_another_node() -> None:
+def test_only_what_certainly_was_not_done_continues_to_another_node() -> None:
     assert goes_on(errors.NotHosted(GROUP, ()))
     assert goes_on(errors.Draining("it stops"))
     stopped = errors.Draining("it stops")
@@ -248,7 +248,7 @@ CHANGES = ("c", UpdateSpec(filter={"a": {"$in": [1]}}, update={"$inc": {"n": 1}}
 
 
 @pytest.mark.parametrize("operation", [b"\xc1", msgpack.packb(1), msgpack.packb(("later", "shop", [], [None] * 8))])
-async def test_a_call_that_cannot_be_read_fails_alone(operation: bytes) -> None:
+async def test_an_rpc_that_cannot_be_read_fails_alone(operation: bytes) -> None:
     """An exception in the handler of a message would stop the node."""
     pair = Pair(lambda _group, _call: [])
     deadline_ns = pair.here.clock.now_ns() + 5 * NS_PER_S
@@ -300,7 +300,7 @@ async def test_a_long_answer_arrives() -> None:
 
 
 async def test_too_long_answers_are_refused_to_reads_and_never_to_writes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(caller_module, "ANSWERS_BYTES_MAX", MIB)
+    monkeypatch.setattr(rpc_client, "ANSWERS_BYTES_MAX", MIB)
     pair = Pair(lambda *_: StoredDocument(1, 2, b"x" * 2 * MIB))
     with pytest.raises(OverBudget):
         await pair.ask(GET, "c", "a")
@@ -311,7 +311,7 @@ async def test_too_long_answers_are_refused_to_reads_and_never_to_writes(monkeyp
 
 
 async def test_a_short_answer_passes_long_ones_that_fill_their_budget(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(answerer_module, "ANSWERS_BYTES_MAX", MIB)
+    monkeypatch.setattr(rpc_server, "ANSWERS_BYTES_MAX", MIB)
     pair = Pair(lambda _, call: StoredDocument(1, 2, b"x" * call.arguments[1]))
     asks = [pair.ask(GET, "c", length) for length in (2 * MIB, 1, MIB)]
     long, short, refused = await asyncio.gather(*asks, return_exceptions=True)
@@ -326,7 +326,7 @@ async def until(condition: Callable[[], object]) -> None:
             await asyncio.sleep(0)
 
 
-@pytest.mark.parametrize("side", [caller_module, answerer_module], ids=["here", "there"])
+@pytest.mark.parametrize("side", [rpc_client, rpc_server], ids=["here", "there"])
 async def test_feeds_that_wait_leave_room_for_what_is_done_at_once(side: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(side, "PATIENT_CALLS_MAX", 3)
     begun: list[Any] = []
@@ -403,7 +403,7 @@ async def test_a_link_that_breaks_ends_a_read_and_leaves_a_write_unknown(asked: 
     )
 
 
-async def test_a_node_that_stops_takes_no_more_calls_and_owes_the_answers_of_those_it_has() -> None:
+async def test_a_node_that_stops_takes_no_more_rpcs_and_owes_the_answers_of_those_it_has() -> None:
     gate, begun = asyncio.Event(), []
 
     async def perform(*_: Any) -> StoredDocument:
@@ -427,7 +427,9 @@ async def test_a_node_that_stops_takes_no_more_calls_and_owes_the_answers_of_tho
 
 
 @pytest.mark.parametrize(("asked", "is_cancelled"), [((COLLECTIONS,), True), ((CHANGE, *CHANGES), False)])
-async def test_who_gives_up_a_read_ends_it_there_and_a_write_goes_on(asked: Any, is_cancelled: bool) -> None:
+async def test_a_caller_that_gives_up_a_read_ends_it_there_and_a_write_continues(
+    asked: Any, is_cancelled: bool
+) -> None:
     gate, tasks = asyncio.Event(), []
 
     async def perform(*_: Any) -> None:

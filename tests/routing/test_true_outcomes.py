@@ -58,7 +58,7 @@ OF_DATA = {
     "put_backup": Case(BACKUP),
     "delete_backup": Case(Ask("DELETE", BACKUP.path), (BACKUP,)),
 }
-"""By the id of the operation. These run with and without parts."""
+"""By the id of the operation. These run with and without shards."""
 CASES = OF_DATA | {
     "create_database": Case(COPY._replace(body={})),
     "create_database parts": Case(COPY),
@@ -96,7 +96,7 @@ def test_a_request_that_breaks_at_any_step_tells_its_true_outcome(name: str) -> 
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", OF_DATA)
-def test_a_request_that_breaks_between_parts_tells_its_true_outcome(name: str) -> None:
+def test_a_request_that_breaks_between_shards_tells_its_true_outcome(name: str) -> None:
     takes_key = name not in ("do_batch", "put_backup", "delete_backup")
     assert list(untruths(CASES[name], Layout(parts=2, has_key=takes_key), "late")) == []
 

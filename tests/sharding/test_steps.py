@@ -100,7 +100,7 @@ def test_a_leader_that_goes_hands_over_to_a_living_node_that_stays() -> None:
 
 
 def test_no_change_of_voters_is_begun_that_could_not_be_committed() -> None:
-    """Most of the old ones live, and most of those who were chosen to go on died just now."""
+    """Most of the old ones live, and most of those who were chosen to continue died just now."""
     now = group(["n1", "n2", "n3", "n4", "n5"], leader="n4")
     assert isinstance(next_step(now, nodes("n2", "n3", "n4"), living=nodes("n1", "n4", "n5")), Wait)
     assert next_step(now, nodes("n2", "n4", "n5"), living=nodes("n1", "n4", "n5")) == Change(("n2", "n4", "n5"), ())  # type: ignore[arg-type]

@@ -279,7 +279,7 @@ NODES = (
         "raftdoc.database.shards.queries",
         "own = Request(request.deadline_ns, request.consistency, ",
         'own = Request(request.deadline_ns, "stale", ',
-        test="database/shards/test_shards.py::test_a_query_waits_for_a_part_that_lags_on_its_node",
+        test="database/shards/test_shards.py::test_a_query_waits_for_a_shard_that_lags_on_its_node",
     ),
     Fault(
         "collections said to be dropped before every part has done it",

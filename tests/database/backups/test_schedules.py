@@ -26,7 +26,7 @@ async def test_a_schedule_is_known_on_every_node_and_ends_once() -> None:
             await schedules.set(world.request(), "none", "s3://a", {})
 
 
-async def test_a_database_with_parts_has_a_schedule_too() -> None:
+async def test_a_sharded_database_has_a_schedule_too() -> None:
     async with World(1) as world:
         await world.database("n1").create_database(world.request(), "shop", {"parts": 2})
         created, _ = await world.database("n1").backups.set(world.request(), "shop", "s3://a", {})

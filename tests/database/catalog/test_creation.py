@@ -1,4 +1,4 @@
-"""A database with parts holds its name before anybody can see it."""
+"""A sharded database holds its name before anybody can see it."""
 
 from __future__ import annotations
 
@@ -40,13 +40,13 @@ async def take_name(world: World, by: str) -> None:
 
 @pytest.mark.parametrize("by", ["create", "rename"])
 async def test_a_database_that_a_conflict_names_can_be_used(half_created: World, by: str) -> None:
-    """An import and the first write of a driver go on after this conflict."""
+    """An import and the first write of a driver continue after this conflict."""
     with pytest.raises(Conflict):
         await take_name(half_created, by)
     assert await half_created.database("n1").collections(half_created.request(), "big") == []
 
 
-async def test_a_refused_request_is_not_applied_if_the_parts_do_not_answer(
+async def test_a_refused_request_is_not_applied_if_the_shards_do_not_answer(
     half_created: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Catalog, "finish_opening", unanswered)

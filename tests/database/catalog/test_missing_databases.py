@@ -42,7 +42,7 @@ async def test_the_key_of_a_pipeline_that_has_written_is_not_said_to_be_unused(m
         assert (await client.send(lookup)).code == "database_not_found"
 
 
-async def test_a_collection_is_not_said_to_be_missing_in_unread_parts(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_collection_is_not_said_to_be_missing_in_unread_shards(monkeypatch: pytest.MonkeyPatch) -> None:
     async with World(1) as world:
         client = Client(world, "n1")
         await client.send(Ask("PUT", SHOP, {"parts": 2}))

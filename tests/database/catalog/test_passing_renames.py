@@ -31,7 +31,7 @@ async def world() -> AsyncIterator[World]:
         yield world
 
 
-async def test_an_update_that_all_parts_have_done_succeeds(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_update_that_all_shards_have_done_succeeds(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     do_in, shares = RpcDispatcher.do_in, []
 
     async def do_and_rename(dispatcher: RpcDispatcher, group: Any, kind: Any, *arguments: Any) -> Any:
@@ -74,7 +74,7 @@ async def test_an_upsert_creates_nothing_if_its_search_has_missed_the_database(
     assert (await Client(world, "n1").send(Ask("GET", ORDERS))).json()["document_count"] == 1
 
 
-async def test_the_keeper_keeps_the_note_of_chunks_that_it_has_missed(
+async def test_the_garbage_collector_keeps_the_note_of_chunks_that_it_has_missed(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file, database = {"$oid": "1" * 24}, world.database("n1")

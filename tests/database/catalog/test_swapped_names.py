@@ -12,7 +12,7 @@ import pytest
 import pytest_asyncio
 
 from raftdoc.database.catalog.janitor import Janitor
-from raftdoc.database.files import garbage_collector as keeper
+from raftdoc.database.files import garbage_collector
 from raftdoc.database.files.layout import CHUNK_BYTES, CHUNKS, UPKEEP
 from raftdoc.database.files.upload import SENT_MAX, _Upload
 from raftdoc.database.files.versions import FileVersions, note_of
@@ -22,7 +22,7 @@ from raftdoc.database.outputs.results import MadeDocuments
 from raftdoc.database.outputs.spec import split_output
 from raftdoc.database.outputs.staging import Staging
 from raftdoc.database.store import find, find_texts, get
-from raftdoc.database.transactions import intent_resolver as settler
+from raftdoc.database.transactions import intent_resolver
 from raftdoc.database.transactions.coordinator import Coordinator
 from raftdoc.database.transactions.found import FoundChanges
 from raftdoc.database.updates import search, task
@@ -94,7 +94,7 @@ async def test_a_deletion_that_has_begun_spares_what_gets_the_name(world: World,
     assert await numbers(world) == NEW
 
 
-async def test_a_retry_does_not_go_on_in_the_middle_of_another_collection(world: World, after: Any) -> None:
+async def test_a_retry_does_not_continue_in_the_middle_of_another_collection(world: World, after: Any) -> None:
     after(task.UpdateTask, "_send_chunk", 1, partial(replace_collection, world))
     for _ in range(2):
         with pytest.raises(NotFound) as ended:
@@ -131,9 +131,7 @@ async def test_an_upsert_creates_no_document_in_a_database_that_it_has_not_searc
 
 
 @pytest.mark.parametrize(("step", "multi"), [("_find_ids", True), ("steps", True), ("steps", False)])
-async def test_an_update_begins_again_in_a_database_with_parts(
-    world: World, after: Any, step: str, multi: bool
-) -> None:
+async def test_an_update_begins_again_in_a_sharded_database(world: World, after: Any, step: str, multi: bool) -> None:
     database = world.database("n1")
     await database.drop_database(world.request(), "twin")
     await database.create_database(world.request(), "twin", {"parts": 3})
@@ -177,7 +175,7 @@ async def test_a_pipeline_writes_to_the_database_that_it_has_read(world: World, 
 
 
 @with_and_without_parts
-async def test_a_merge_does_not_go_on_in_another_database(
+async def test_a_merge_does_not_continue_in_another_database(
     world: World, after: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftdoc.database.outputs.outputs.MERGED_AT_ONCE", 2)
@@ -235,12 +233,14 @@ async def test_an_upload_stores_no_file_whose_chunks_are_in_another_database(
 
 
 @with_and_without_parts
-async def test_the_keeper_spares_the_chunks_of_a_restored_database_that_gets_the_name(world: World, after: Any) -> None:
+async def test_the_garbage_collector_spares_the_chunks_of_a_restored_database_that_gets_the_name(
+    world: World, after: Any
+) -> None:
     file, create = {"$oid": "1" * 24}, world.database("n1").create_document
     await create(world.request(), "twin", CHUNKS, 1, orjson.dumps({"_id": 1, "files_id": file, "n": 0}))
     await create(world.request(), "shop", UPKEEP, file, note_of(file, file, 0))
     # The second read finds that the file is deleted.
-    after(keeper, "get", 2, partial(swap_databases, world))
+    after(garbage_collector, "get", 2, partial(swap_databases, world))
     with pytest.raises(NotFound):
         await world.processes[world.ids[0]].file_keeper.tidy("shop")
     assert await numbers(world, collection=CHUNKS) == [0]
@@ -258,9 +258,9 @@ async def test_a_transaction_that_a_rename_ends_releases_its_locks_itself(
         return await real(self, id, work._replace(ask=refuse), *arguments)
 
     real = Coordinator._decide
-    machines = [world.node("n1").replicas[part].machine for part in world.database("n1").record_of("shop").parts]
+    machines = [world.node("n1").replicas[shard].machine for shard in world.database("n1").record_of("shop").parts]
     monkeypatch.setattr(Coordinator, "_decide", decide)
-    monkeypatch.setattr(settler, "LEFT_AFTER_MS", 10**9)
+    monkeypatch.setattr(intent_resolver, "LEFT_AFTER_MS", 10**9)
     items = [(n, orjson.dumps({"_id": n, "n": n})) for n in NEW]
     with pytest.raises(NotFound):
         await world.database("n1").create_documents(world.request(), "shop", "c", items, atomic=True)
@@ -269,11 +269,11 @@ async def test_a_transaction_that_a_rename_ends_releases_its_locks_itself(
 
 
 @pytest.mark.parametrize("world", [{"parts": 3}], indirect=True)
-async def test_a_drop_reaches_the_parts_of_its_own_database_before_it_succeeds(
+async def test_a_drop_reaches_the_shards_of_its_own_database_before_it_succeeds(
     world: World, after: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def rest(*_: Any) -> None:
-        """The steward would hide the fault after a moment."""
+        """The janitor would hide the fault after a moment."""
 
     monkeypatch.setattr(Janitor, "_settle", rest)
     after(PrimaryShard, "drop", 1, partial(swap_databases, world))
@@ -292,7 +292,7 @@ async def test_an_out_looks_for_a_saved_result_in_its_own_database(world: World,
 
 
 @with_and_without_parts
-async def test_an_out_is_not_judged_by_the_schema_of_another_database(
+async def test_an_out_is_not_evaluated_by_the_schema_of_another_database(
     world: World, after: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftdoc.database.outputs.replacing.ATOMIC_STEPS_MAX", 1)
@@ -360,7 +360,7 @@ async def test_the_deletion_of_a_file_looks_for_its_chunks_only_in_its_own_datab
     files = world.database("n1").files
     kept = await files.write(world.request(), "shop", "note", pieces(), media_type="text/plain")
     after(FileVersions, "_revision_of", 1, partial(swap_databases, world))
-    # If it went on now, it would delete the file and leave its chunks for good.
+    # If it continued now, it would delete the file and leave its chunks for good.
     after(FileVersions, "_one_chunk", 1, partial(swap_databases, world))
     with pytest.raises(NotFound):
         await files.delete(world.request(), "shop", "note")

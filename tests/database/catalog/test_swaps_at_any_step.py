@@ -94,7 +94,7 @@ async def _trial(case: Case, part_counts: tuple[int, int], headers: dict[str, st
             swapper.install(patch)
             answer = await client.send(case.ask, **headers)
         await swapper.finish()
-        # After an error, the parts may follow a change of collections later.
+        # After an error, the shards may follow a change of collections later.
         at_once = [await states_of(client)] if answer.status < 300 else []
         await let_pass(SETTLE_S)
         settled = await states_of(client)

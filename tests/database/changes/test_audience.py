@@ -82,7 +82,7 @@ def test_feeds_that_ask_for_a_value_are_not_asked_about_others(monkeypatch: pyte
     assert len(asked) == 2
 
 
-def test_who_waits_no_longer_leaves_nothing_behind() -> None:
+def test_a_reader_that_waits_no_longer_leaves_nothing_behind() -> None:
     audience: Audience[int] = Audience()
     scopes = [Scope(Subject("orders", filter)) for filter in ({"a": 1}, {"a": 1}, {"a": {"$gt": 1}}, None)]
     for number, scope in enumerate(scopes):

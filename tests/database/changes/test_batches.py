@@ -167,8 +167,8 @@ def test_a_batch_ends_with_an_entry_however_large_that_is(monkeypatch: pytest.Mo
     assert told(read(log.now(), ORDERS, batch.reached)) == [("insert", '"last"')]
 
 
-def test_however_many_parts_there_are_all_together_tell_little_at_once() -> None:
-    """Each event has a token, with a position in every part. The loop that writes them serves others too."""
+def test_however_many_shards_there_are_all_together_tell_little_at_once() -> None:
+    """Each event has a token, with a position in every shard. The loop that writes them serves others too."""
     log = ChangeLog()
     for n in range(1000):
         log.write(("orders", "a", n))
@@ -179,7 +179,7 @@ def test_however_many_parts_there_are_all_together_tell_little_at_once() -> None
         assert 0 < len(batch.events) * (parts + 1) * len(token) < 4 * batches.BATCH_BYTES, parts
 
 
-def test_a_part_that_is_put_off_tells_no_more_deletions_at_once_than_after_the_snapshot() -> None:
+def test_a_shard_that_is_put_off_tells_no_more_deletions_at_once_than_after_the_snapshot() -> None:
     log, subject = ChangeLog(), Subject("orders", shard_count=64)
     for value in (1, None):
         for n in range(50):
@@ -197,7 +197,7 @@ def test_a_replica_that_is_behind_tells_nothing_and_keeps_the_place() -> None:
     assert read(log.at(1), ORDERS, ahead) == Batch((), ahead)
 
 
-def test_what_is_trimmed_away_is_said_and_what_is_left_goes_on() -> None:
+def test_what_is_trimmed_away_is_said_and_what_is_left_continues() -> None:
     log = ChangeLog()
     log.write(("orders", "a", 1))
     log.write(("orders", "b", 1))
@@ -241,7 +241,7 @@ def test_without_old_documents_a_feed_says_rather_too_much_than_too_little() -> 
     "filter",
     [{"a": {"$regex": "^x"}}, {"$expr": {"$gt": ["$a", "$b"]}}, {"$jsonSchema": {}}, {"$or": [{"a": {"$regex": "x"}}]}],
 )
-def test_a_filter_that_a_feed_cannot_judge_is_refused(filter: Any) -> None:
+def test_a_filter_that_a_feed_cannot_evaluate_is_refused(filter: Any) -> None:
     with pytest.raises(InvalidQuery, match="the filter of a feed compares values"):
         Scope(Subject("orders", filter))
 
@@ -249,7 +249,7 @@ def test_a_filter_that_a_feed_cannot_judge_is_refused(filter: Any) -> None:
 # Tokens -------------------------------------------------------------------------------------------
 
 
-def test_a_token_of_another_life_of_the_database_is_refused() -> None:
+def test_a_token_of_another_epoch_of_the_database_is_refused() -> None:
     token = encode_token(b"life", b"", Reached(7))
     assert decode_token(token, b"life", b"any") == Reached(7)
     with pytest.raises(DatabaseReplaced):
@@ -271,7 +271,7 @@ def test_a_token_of_an_unknown_form_is_refused(token: bytes) -> None:
         decode_token(token, b"", b"")
 
 
-def test_a_position_in_the_middle_of_an_entry_goes_on_there() -> None:
+def test_a_position_in_the_middle_of_an_entry_continues_there() -> None:
     log = ChangeLog()
     log.write(("orders", "a", 1), ("orders", "b", 1))
     middle = Reached((1 << REVISION_ORDINAL_BITS) + 1)
@@ -296,7 +296,9 @@ RENAMES = st.tuples(st.just("rename"), st.sampled_from(NAMES), st.sampled_from(N
     ),
     full_at=st.integers(1, 4),
 )
-def test_who_follows_a_database_has_each_document_under_its_name(before: Any, steps: Any, full_at: int) -> None:
+def test_a_reader_that_follows_a_database_has_each_document_under_its_name(
+    before: Any, steps: Any, full_at: int
+) -> None:
     """Also if collections are renamed while the documents are sent; if that is not possible, the feed says so."""
     log, scope = ChangeLog(), Scope(Subject())
     for write in before:
@@ -325,7 +327,7 @@ def test_who_follows_a_database_has_each_document_under_its_name(before: Any, st
     assert reader.copy == wanted_of(log, scope)
 
 
-def test_who_follows_a_collection_is_told_that_it_has_another_name_and_not_what_changes_there() -> None:
+def test_a_reader_that_follows_a_collection_is_told_that_it_has_another_name_and_not_what_changes_there() -> None:
     log = ChangeLog()
     log.write(("orders", "a", 1))
     log.rename("orders", "old")
@@ -339,7 +341,7 @@ def test_who_follows_a_collection_is_told_that_it_has_another_name_and_not_what_
     ]
 
 
-def test_who_follows_a_collection_is_told_that_another_one_has_its_name() -> None:
+def test_a_reader_that_follows_a_collection_is_told_that_another_one_has_its_name() -> None:
     log = ChangeLog()
     log.write(("orders", "a", 1), ("new", "b", 1))
     log.rename("new", "orders")
@@ -390,7 +392,7 @@ def test_a_snapshot_of_one_collection_is_what_has_its_name_when_it_is_ready(step
         ("x", "a", None),
     ],
 )
-def test_within_a_snapshot_a_rename_is_told_by_what_was_sent_of_both(old: str, new: str, told: Any) -> None:
+def test_within_a_snapshot_a_rename_is_reported_by_what_was_sent_of_both(old: str, new: str, told: Any) -> None:
     """The snapshot is in the middle of `m`."""
     log = ChangeLog()
     log.write(*[(name, id, 1) for name in "amx" for id in "12"])

@@ -1,4 +1,4 @@
-"""Feeds over whole nodes: any of them goes on where another one stopped."""
+"""Feeds over whole nodes: any of them continues where another one stopped."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ async def with_shop(world: World) -> None:
     await world.database("n1").create_database(world.request(), "shop", {})
 
 
-async def test_a_feed_goes_on_on_any_node() -> None:
+async def test_a_feed_continues_on_any_node() -> None:
     async with World(3) as world:
         await with_shop(world)
         feed = Feed(world)
@@ -92,7 +92,7 @@ async def test_a_feed_goes_on_on_any_node() -> None:
             assert shown(await feed.next(node)) == [("insert", str(number))]
 
 
-async def test_a_deletion_is_told_with_the_id_as_the_document_had_it() -> None:
+async def test_a_deletion_is_reported_with_the_id_as_the_document_had_it() -> None:
     day = {"$date": "2020-01-01T00:00:00Z"}
     ids: list[Any] = [day, 1.0, 2, "a,}", {"$numberDecimal": "8.00"}, {"day": day, 'a"},\\': [{}, 1.0]}, {}]
     async with World(1) as world:
@@ -122,7 +122,7 @@ async def test_a_feed_does_not_begin_in_a_database_that_is_dropped_meanwhile() -
             await Feed(world).next("n1", 0)
 
 
-async def test_who_waits_is_told_when_something_comes() -> None:
+async def test_a_reader_that_waits_is_told_when_something_comes() -> None:
     async with World(3) as world:
         await with_shop(world)
         feeds = [Feed(world, subject) for subject in (ORDERS, ORDERS, Subject("orders", {"n": 1}), Subject("carts"))]
@@ -201,7 +201,7 @@ async def test_a_node_that_has_lost_the_leader_does_not_say_that_nothing_changes
         assert shown(await feed.next(other)) == [("insert", "a")]
 
 
-async def test_a_token_is_of_one_life_of_its_database() -> None:
+async def test_a_token_is_of_one_epoch_of_its_database() -> None:
     async with World(1) as world:
         await with_shop(world)
         feed = Feed(world)
@@ -276,7 +276,9 @@ async def test_what_happened_while_the_change_log_was_off_is_a_gap_that_is_told(
         assert shown(await anew.next("n1")) == [("insert", "a")]
 
 
-async def test_who_comes_as_the_last_reader_goes_waits_as_long_as_he_asked(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_reader_that_comes_as_the_last_reader_goes_waits_as_long_as_it_asked(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Else he is told that nothing has come, at once, and a reader who polls asks without a pause."""
     monkeypatch.setattr("raftdoc.database.changes.tail.REST_S", 0)
     async with World(1) as world:
@@ -298,7 +300,7 @@ async def test_who_comes_as_the_last_reader_goes_waits_as_long_as_he_asked(monke
         await writing
 
 
-async def test_who_follows_a_database_that_nobody_writes_to_keeps_its_change_log_on() -> None:
+async def test_a_reader_that_follows_a_database_that_nobody_writes_to_keeps_its_change_log_on() -> None:
     clock = LateClock()
     async with World(1, clock=clock) as world:
         await with_shop(world)
@@ -316,7 +318,7 @@ async def test_who_follows_a_database_that_nobody_writes_to_keeps_its_change_log
 
 @pytest.mark.parametrize("options", [{}, {"parts": 2}])
 async def test_a_reader_that_is_at_its_end_already_keeps_the_change_log_on(options: dict[str, Any]) -> None:
-    """A backup reads so in each group in which nothing has changed, and in home hardly anything does."""
+    """A backup reads so in each group in which nothing has changed, and in the primary shard hardly anything does."""
     clock = LateClock()
     async with World(1, clock=clock) as world:
         await world.database("n1").create_database(world.request(), "shop", options)
@@ -346,7 +348,7 @@ async def test_below_level_2_there_are_no_feeds() -> None:
             await Feed(world).next("n1")
 
 
-async def test_a_snapshot_of_many_documents_goes_on_on_another_node_while_they_change() -> None:
+async def test_a_snapshot_of_many_documents_continues_on_another_node_while_they_change() -> None:
     async with World(3) as world:
         await with_shop(world)
         items = [(f"{n:04}", orjson.dumps({"_id": f"{n:04}", "n": 0, "text": "x" * 1000})) for n in range(1000)]

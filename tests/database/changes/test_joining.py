@@ -1,4 +1,5 @@
-"""One feed over home and all parts, from random histories: whatever is read when, and wherever a reader goes on."""
+"""One feed over the primary shard and all shards, from random histories: whatever is read when, and wherever a reader
+continues."""
 
 from __future__ import annotations
 
@@ -43,32 +44,33 @@ class Log(NamedTuple):
 
 
 def history(random: Random) -> list[Log]:
-    """Return the logs of home and all parts. Home drops a collection and creates it again; the parts follow."""
-    home, *parts = logs = [Log([], []) for _ in range(PARTS + 1)]
+    """Return the logs of the primary shard and all shards. The primary shard drops a collection and creates it again;
+    the shards follow."""
+    primary, *parts = logs = [Log([], []) for _ in range(PARTS + 1)]
     epochs = [0] * PARTS
     epoch = 0
     for time_ms in range(random.randint(20, 120)):
         number = random.randrange(PARTS)
         chance = random.random()
         if chance < 0.1:
-            home.add("drop", 0, epoch, time_ms)
+            primary.add("drop", 0, epoch, time_ms)
             epoch += 1
         elif chance < 0.3 and epochs[number] < epoch:
             parts[number].add("drop", 0, epochs[number], time_ms)
-            parts[number].add(ALIGN, len(home.events), epoch, time_ms)
+            parts[number].add(ALIGN, len(primary.events), epoch, time_ms)
             epochs[number] = epoch
         elif chance < 0.35:
             parts[number].add(ALIGN, max(parts[number].aligned[-1:], default=0), epoch, time_ms)
         else:
             parts[number].add("insert", time_ms + 1, epochs[number], time_ms)
-    for number, part in enumerate(parts):
+    for number, shard in enumerate(parts):
         if epochs[number] < epoch:
-            part.add(ALIGN, len(home.events), epoch, 1000)
+            shard.add(ALIGN, len(primary.events), epoch, 1000)
     return logs
 
 
 def read(random: Random, logs: Sequence[Log]) -> list[Event]:
-    """Return all that a reader is told, who sometimes dies behind an event and goes on from there."""
+    """Return all that a reader is told, who sometimes dies behind an event and continues from there."""
     reached = tuple([Reached(0)] * len(logs))
     found: list[Event] = []
     for _ in range(2000):
@@ -87,7 +89,7 @@ def read(random: Random, logs: Sequence[Log]) -> list[Event]:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_everything_is_told_once_in_the_order_of_its_group_and_a_drop_between_the_lives(seed: int) -> None:
+def test_everything_is_reported_once_in_the_order_of_its_group_and_a_drop_between_the_epochs(seed: int) -> None:
     random = Random(seed)
     logs = history(random)
     found = read(random, logs)
@@ -104,8 +106,8 @@ def test_everything_is_told_once_in_the_order_of_its_group_and_a_drop_between_th
             assert event.document == b"%d" % epoch
 
 
-def test_a_token_can_be_sent_back_however_long_ids_are_and_however_many_parts_have_documents() -> None:
-    """It names the last document of each part that is in the midst of telling them."""
+def test_a_token_can_be_sent_back_however_long_ids_are_and_however_many_shards_have_documents() -> None:
+    """It names the last document of each shard that is in the midst of telling them."""
     key = CursorKey(bytes(32), 2)
     epoch = bytes(EPOCH_BYTES * (SHARDS_MAX + 2))
     longest = "n" * NAME_LENGTH_MAX, id_key("\1" * DOCUMENT_ID_BYTES_MAX)

@@ -76,7 +76,7 @@ async def test_a_node_that_nobody_has_heard_since_its_start_does_not_say_that_no
             await follow(world, mute, token)
 
 
-async def test_feeds_go_on_after_leases_were_switched_off_node_by_node() -> None:
+async def test_feeds_continue_after_leases_were_switched_off_node_by_node() -> None:
     async with World() as world:
         leader, _, token = await begin(world, {})
         world._leases = False
@@ -91,7 +91,7 @@ async def test_feeds_go_on_after_leases_were_switched_off_node_by_node() -> None
             assert not (await follow(world, id, token)).batch.events
 
 
-async def test_a_part_whose_leader_does_not_hear_this_node_is_not_said_to_have_none() -> None:
+async def test_a_shard_whose_leader_does_not_hear_this_node_is_not_said_to_have_none() -> None:
     async with World(leases=False) as world:
         leader, mute, token = await begin(world, {"parts": 2})
         for id in world.ids:

@@ -46,16 +46,16 @@ class Mirror:
     def write(self) -> None:
         name, id, value = map(self._random.choice, (NAMES, IDS, (None, None, 1, 2, 4)))
         parts = self._logs[1:] or self._logs
-        # Home has the whole first collection.
+        # The primary shard has the whole first collection.
         log = self._logs[0] if name == NAMES[0] else parts[IDS.index(id) % len(parts)]
         log.write((name, id, 1 if value and id == HIDDEN else value))
 
     def drop(self) -> None:
-        name, (home, *parts) = self._random.choice(NAMES), self._logs
-        home.drop(name)
-        for part in parts:
-            part.drop(name)
-            part.align(home.index)
+        name, (primary, *parts) = self._random.choice(NAMES), self._logs
+        primary.drop(name)
+        for shard in parts:
+            shard.drop(name)
+            shard.align(primary.index)
 
     def rename(self) -> None:
         if not self._subject.shard_count:

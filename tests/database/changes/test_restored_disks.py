@@ -66,7 +66,7 @@ async def test_every_node_refuses_a_token_of_lost_changes_and_takes_an_earlier_o
             await read(Feed(world, since=early.since), node, new_count)
 
 
-async def test_a_snapshot_of_lost_documents_does_not_go_on_in_a_change_log_that_began_later(parts: int) -> None:
+async def test_a_snapshot_of_lost_documents_does_not_continue_in_a_change_log_that_began_later(parts: int) -> None:
     async with World(1) as world:
         await shop(world, parts)
         images = await restart(world)

@@ -77,7 +77,7 @@ async def test_catalog_tells_of_a_database_whose_group_does_not_answer(monkeypat
         assert (await _info(world, "n1")).name == DB
 
 
-async def test_settings_that_a_part_does_not_have_yet_are_not_said_to_be_done(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_settings_that_a_shard_does_not_have_yet_are_not_said_to_be_done(monkeypatch: pytest.MonkeyPatch) -> None:
     write = Router.write
 
     async def fail_in_last_part(router: Router, group: GroupId, *more: Any, **named: Any) -> Outcome:
@@ -116,7 +116,7 @@ def _kept_ms(world: World) -> list[int | None]:
 
 
 @pytest.mark.parametrize(("first", "last"), [(HOUR_MS, 9 * HOUR_MS), (None, HOUR_MS), (HOUR_MS, None)])
-async def test_parts_have_the_settings_of_home_after_a_change_that_was_overtaken_or_is_sent_again(
+async def test_shards_have_the_settings_of_the_primary_shard_after_a_change_that_was_overtaken_or_is_sent_again(
     monkeypatch: pytest.MonkeyPatch, first: int | None, last: int | None
 ) -> None:
     settle, counted = PrimaryShard.settle, count()
@@ -126,8 +126,8 @@ async def test_parts_have_the_settings_of_home_after_a_change_that_was_overtaken
             machine = database_machine(world.node("n1").replicas[record.group])
             late = align(machine.applied_index, machine.unsettled(), machine.revisions_above)
             await _set(world, last)
-            for part in record.parts:
-                await world.router("n1").write(part, late, deadline_ns, has_key=True)
+            for shard in record.parts:
+                await world.router("n1").write(shard, late, deadline_ns, has_key=True)
         await settle(home, record, deadline_ns)
 
     async with World(1) as world:

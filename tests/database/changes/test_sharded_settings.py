@@ -1,4 +1,4 @@
-"""A change of the settings of the change log was broken off before it reached the last part."""
+"""A change of the settings of the change log was broken off before it reached the last shard."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ CHANGES = [("off", "day"), ("read", "day"), ("day", "week"), ("day", "old"), ("o
 
 
 @pytest.mark.parametrize(("before", "after"), CHANGES)
-async def test_new_settings_are_shown_only_when_every_part_has_them(
+async def test_new_settings_are_shown_only_when_every_shard_has_them(
     monkeypatch: pytest.MonkeyPatch, before: str, after: str
 ) -> None:
     monkeypatch.setattr(Janitor, "_settle", lambda *_: asyncio.sleep(0))
     async with World(1) as world:
         database = world.database("n1")
         _, info = await database.create_database(world.request(), "shop", {"parts": 2})
-        groups = [info.group, *(part.group for part in info.parts)]
+        groups = [info.group, *(shard.group for shard in info.parts)]
         shown = []
         for name, reached in ((before, groups), (after, groups[:-1]), (after, groups)):
             for group in reached:
@@ -40,10 +40,10 @@ async def test_new_settings_are_shown_only_when_every_part_has_them(
 
 
 @pytest.mark.parametrize(("before", "after"), CHANGES)
-async def test_the_cluster_completes_settings_that_only_home_has_got(before: str, after: str) -> None:
+async def test_the_cluster_completes_settings_that_only_the_primary_shard_has_got(before: str, after: str) -> None:
     async with World(1) as world:
         _, info = await world.database("n1").create_database(world.request(), "shop", {"parts": 2})
-        groups = [info.group, *(part.group for part in info.parts)]
+        groups = [info.group, *(shard.group for shard in info.parts)]
         for group, name in [*((group, before) for group in groups), (info.group, after)]:
             await world.router("n1").write(group, SETTINGS[name], world.request().deadline_ns, has_key=True)
         machines = [database_machine(world.node("n1").replicas[group]) for group in groups]

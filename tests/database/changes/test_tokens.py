@@ -1,4 +1,4 @@
-"""A token is taken only by a feed that can go on where it was given."""
+"""A token is taken only by a feed that can continue where it was given."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Requests that wait for a cut do not keep each other from getting one. Time is virtual."""
+"""Requests that wait for a snapshot do not keep each other from getting one. Time is virtual."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from tests.database.virtual_time import SteadyLoop
 from tests.database.world import World
 
 
-def test_steady_readers_get_cuts_again_after_an_outage(monkeypatch: pytest.MonkeyPatch) -> None:
-    """After the outage, the oldest request always has less time left than a cut takes."""
+def test_steady_readers_get_snapshots_again_after_an_outage(monkeypatch: pytest.MonkeyPatch) -> None:
+    """After the outage, the oldest request always has less time left than a snapshot takes."""
     hold, is_broken = Holds.hold, True
     arrivals, readers = [asyncio.Event() for _ in range(200)], list[asyncio.Task[bool]]()
 

@@ -1,4 +1,4 @@
-"""Answers as of one moment over all parts, on whole nodes."""
+"""Answers from one point in time over all shards, on whole nodes."""
 
 from __future__ import annotations
 
@@ -114,7 +114,7 @@ async def test_the_sum_of_all_accounts_is_right_while_money_moves(world: World) 
     await world.until("nothing is kept any more", lambda: not kept_count(world) and not is_held(world))
 
 
-async def test_collections_are_told_as_of_one_moment(world: World) -> None:
+async def test_collections_are_reported_from_one_snapshot(world: World) -> None:
     """So a reader of feeds can compare what he has with the digest: `Raftdoc-Index` says up to where."""
     request = snapshot(world)
     (first,) = await world.database("n2").collections(request, "bank")
@@ -125,7 +125,9 @@ async def test_collections_are_told_as_of_one_moment(world: World) -> None:
     assert (first.document_count, first.digest) == (len(ACCOUNTS), again.digest)
 
 
-async def test_the_sizes_of_parts_are_told_as_of_one_moment(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_sizes_of_shards_are_reported_from_one_snapshot(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
     database = world.database("n1")
     before, take = await database.database_info(world.request(), "bank"), database.components.snapshots.take
 
@@ -137,7 +139,7 @@ async def test_the_sizes_of_parts_are_told_as_of_one_moment(world: World, monkey
     monkeypatch.setattr(database.components.snapshots, "take", take_and_delete)
     told = await database.database_info(snapshot(world), "bank")
     after = await database.database_info(world.request(), "bank")
-    counts = [[part.document_count for part in info.parts] for info in (before, told, after)]
+    counts = [[shard.document_count for shard in info.parts] for info in (before, told, after)]
     assert counts[0] == counts[1] != counts[2]
 
 
@@ -156,12 +158,14 @@ async def test_an_answer_names_only_the_moment_that_it_is_of(world: World) -> No
     assert (dict(request.indexes)[group], dict(request.oldest)[group]) == (2, 2)
 
 
-async def test_collections_are_told_as_of_a_moment_at_which_no_part_has_what_home_has_dropped(world: World) -> None:
+async def test_collections_are_reported_from_a_snapshot_at_which_no_shard_has_what_the_primary_shard_has_dropped(
+    world: World,
+) -> None:
     """Else a feed that ends there tells of the drop, and the next one of documents that were written just before."""
     groups = world.processes[NodeId("n1")].directory.catalog.databases["bank"]
     drop, deadline_ns = commands.drop_collection("accounts"), world.request(timeout_ms=60_000).deadline_ns
     while (await world.router("n1").write(groups.group, drop, deadline_ns, has_key=True)).code == MOVED:
-        # The parts have to close it first.
+        # The shards have to close it first.
         await world.database("n1").components.primary.settle(world.database("n1").record_of("bank"), deadline_ns)
     assert await world.database("n2").collections(snapshot(world), "bank") == []
     for group in groups.parts:
@@ -171,7 +175,7 @@ async def test_collections_are_told_as_of_a_moment_at_which_no_part_has_what_hom
 
 
 @pytest.mark.parametrize("pipeline", [[], [{"$unionWith": "new"}]], ids=["read", "joined"])
-async def test_documents_are_not_hidden_because_a_part_does_not_have_their_collection_yet(
+async def test_documents_are_not_hidden_because_a_shard_does_not_have_their_collection_yet(
     world: World, monkeypatch: pytest.MonkeyPatch, pipeline: list[Any]
 ) -> None:
     may_settle, settle, take = asyncio.Event(), PrimaryShard.settle, SnapshotCoordinator.take
@@ -195,8 +199,8 @@ async def test_documents_are_not_hidden_because_a_part_does_not_have_their_colle
     unsettled = await database.components.primary._dispatcher.do_in(
         groups.group, rpcs.UNSETTLED, world.request(), "bank"
     )
-    part = groups.parts[shard_of(hash_of(id_key("a")), len(groups.parts))]
-    await router.write(part, commands.align(*unsettled), deadline_ns, has_key=True)
+    shard = groups.parts[shard_of(hash_of(id_key("a")), len(groups.parts))]
+    await router.write(shard, commands.align(*unsettled), deadline_ns, has_key=True)
     await database.put_document(world.request(), "bank", "new", "a", b'{"_id":"a"}', if_match=None, if_none_match=False)
 
     parse, make = KINDS["aggregate"]
@@ -235,7 +239,7 @@ async def test_a_moment_is_one_of_a_single_database_also_if_another_one_gets_the
     assert len((await ask(world, "n1", "find", {})).documents) == len(ACCOUNTS)
 
 
-async def test_a_database_that_has_one_part_by_now_has_moments_on_every_node(world: World) -> None:
+async def test_a_database_that_has_one_shard_by_now_has_moments_on_every_node(world: World) -> None:
     """It had several when the request came."""
     await world.database("n1").create_database(world.request(), "one", {})
     await world.database("n1").create_documents(world.request(), "one", "visits", [("v", b'{"_id":"v"}')], atomic=False)
@@ -244,7 +248,7 @@ async def test_a_database_that_has_one_part_by_now_has_moments_on_every_node(wor
         assert [(info.name, info.document_count) for info in found] == [("visits", 1)]
 
 
-async def test_requests_that_wait_at_the_same_time_share_a_cut(world: World) -> None:
+async def test_requests_that_wait_at_the_same_time_share_a_snapshot(world: World) -> None:
     await asyncio.gather(*[ask(world, f"n{number % 4 + 1}", "count", {"filter": {}}) for number in range(40)])
     requests = [snapshot(world) for _ in range(40)]
     await asyncio.gather(
@@ -254,27 +258,27 @@ async def test_requests_that_wait_at_the_same_time_share_a_cut(world: World) -> 
     assert 0 < sum(cuts) < 12
 
 
-async def test_who_gives_up_while_a_cut_is_taken_takes_nobody_elses_place(
+async def test_a_caller_that_gives_up_while_a_snapshot_is_taken_takes_nobody_elses_place(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Of each cut.
     begun, may_go_on = ([asyncio.Event() for _ in range(3)] for _ in range(2))
 
     async def slow(self: SnapshotCoordinator, *_: Any) -> tuple[Pinned, ...]:
-        """Take a cut of nothing, which never fails: only who shares which one is looked at."""
+        """Take a snapshot of nothing, which never fails: only who shares which one is looked at."""
         begun[self.taken_count].set()
         await may_go_on[self.taken_count].wait()
         return ()
 
     monkeypatch.setattr(SnapshotCoordinator, "_cut", slow)
-    home = world.processes[NodeId("n1")].directory.catalog.databases["bank"].group
-    replicas = {process: process.node.replicas.get(home) for process in world.processes.values()}
+    primary = world.processes[NodeId("n1")].directory.catalog.databases["bank"].group
+    replicas = {process: process.node.replicas.get(primary) for process in world.processes.values()}
     (cuts,) = [
         process.database.components.snapshots for process, replica in replicas.items() if replica and replica.is_leader
     ]
 
     async def take(count: int) -> list[asyncio.Task[Any]]:
-        """Have some wait at the node that leads home, and return when it knows of them."""
+        """Have some wait at the node that leads the primary shard, and return when it knows of them."""
         before = waiting_count(world)
         asking = [asyncio.create_task(cuts.take(snapshot(world), "bank")) for _ in range(count)]
         await world.until("they wait", lambda: waiting_count(world) == before + count)
@@ -285,7 +289,7 @@ async def test_who_gives_up_while_a_cut_is_taken_takes_nobody_elses_place(
     second = await take(2)
     may_go_on[0].set()
     await asyncio.gather(*first)
-    # The second two share the next cut. One of them goes, and others come, before it is taken.
+    # The second two share the next snapshot. One of them goes, and others come, before it is taken.
     await world.until("the second is taken", begun[1].is_set)
     third = await take(2)
     second[1].cancel()
@@ -297,14 +301,14 @@ async def test_who_gives_up_while_a_cut_is_taken_takes_nobody_elses_place(
 
 
 def waiting_count(world: World) -> int:
-    """Return how many wait for a cut."""
+    """Return how many wait for a snapshot."""
     lines = [
         line for process in world.processes.values() for line in process.database.components.snapshots._lines.values()
     ]
     return sum(len(line.waiting) for line in lines)
 
 
-async def test_a_cut_is_taken_under_the_next_leader(world: World) -> None:
+async def test_a_snapshot_is_taken_under_the_next_leader(world: World) -> None:
     before = [orjson.loads(body) for body in (await ask(world, "n1", "find", {})).documents]
     await world.kill(NodeId("n2"))
     for node in ("n1", "n3", "n4"):
@@ -355,7 +359,7 @@ async def test_no_state_is_kept_if_its_hold_has_ended_while_the_quorum_was_asked
         assert not kept_count(world)
 
 
-async def test_writes_are_not_held_again_and_again_for_a_part_without_a_leader(
+async def test_writes_are_not_held_again_and_again_for_a_shard_without_a_leader(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     record = world.processes[NodeId("n1")].directory.database("bank")
@@ -381,7 +385,7 @@ async def test_writes_are_not_held_again_and_again_for_a_part_without_a_leader(
 
 
 @pytest.mark.parametrize("consistency", ["linearizable", "snapshot"])
-async def test_a_database_with_one_part_answers_as_of_one_moment_anyway(world: World, consistency: Any) -> None:
+async def test_an_unsharded_database_answers_from_one_snapshot_anyway(world: World, consistency: Any) -> None:
     await world.database("n1").create_database(world.request(), "one", {})
     body = orjson.dumps({"_id": "a"})
     put = world.database("n1").put_document

@@ -241,7 +241,7 @@ async def test_after_each_failure_writes_are_held_longer_and_then_left_alone_lon
     assert now_s() - begun_s == pytest.approx(PAUSE_S, abs=0.04)
 
 
-async def test_writes_go_on_as_soon_as_no_request_waits_for_the_snapshot(bank: Bank) -> None:
+async def test_writes_continue_as_soon_as_no_request_waits_for_the_snapshot(bank: Bank) -> None:
     await bank.lock()
     with pytest.raises(DeadlineExceeded, match="consistent snapshot of all shards"):
         await bank.take(HOLD_MS // 5)

@@ -211,7 +211,7 @@ async def test_an_upload_that_breaks_off_leaves_nothing(world: World) -> None:
 
 
 async def make_due(world: World, request: Request | None = None) -> None:
-    """Have the keeper find that everything is due that was noted."""
+    """Have the garbage collector find that everything is due that was noted."""
     for process in world.processes.values():
         for note in await notes(world):
             due = {**note, "delete_after": {"$date": "2020-01-01T00:00:00Z"}}
@@ -241,7 +241,7 @@ async def test_chunks_of_deleted_and_replaced_files_go_after_a_while(world: Worl
 
 
 async def put_due(world: World, number: int, **members: Any) -> None:
-    """Store a document in the keeper's collection, as everybody can who may write there."""
+    """Store a document in the garbage collector's collection, as everybody can who may write there."""
     id: Any = {"$oid": f"{number:024x}"}
     document = encode_json({"_id": id, **members, "delete_after": {"$date": "2020-01-01T00:00:00Z"}})
     await world.database("n1").put_document(
@@ -250,7 +250,9 @@ async def put_due(world: World, number: int, **members: Any) -> None:
 
 
 @pytest.mark.parametrize("members", [{}, {"files_id": [1] * 9000}], ids=["no file", "too long for a filter"])
-async def test_a_document_that_is_no_note_does_not_stop_the_keeper(world: World, members: dict[str, Any]) -> None:
+async def test_a_document_that_is_no_note_does_not_stop_the_garbage_collector(
+    world: World, members: dict[str, Any]
+) -> None:
     await put(world, "film", LARGE)
     await world.database("n1").files.delete(world.request(), "shop", "film")
     (note,) = await notes(world)
@@ -260,7 +262,7 @@ async def test_a_document_that_is_no_note_does_not_stop_the_keeper(world: World,
     assert not await documents(world, CHUNKS)
 
 
-async def test_a_round_of_the_keeper_ends_if_rules_refuse_its_notes(world: World) -> None:
+async def test_a_round_of_the_garbage_collector_ends_if_a_schema_refuses_its_notes(world: World) -> None:
     await asyncio.gather(*[put_due(world, number, files_id=number) for number in range(NOTES_AT_ONCE)])
     await world.database("n1").set_collection(world.request(), "shop", UPKEEP, {"schema": {"required": ["owner"]}})
     await world.processes[world.ids[0]].file_keeper.tidy("shop")
@@ -357,10 +359,10 @@ async def test_a_late_deletion_finds_no_file_if_its_retry_found_none(
         assert (await database.request_outcome(world.request(), "shop", key.key)).outcome.code == "file_not_found"
 
 
-async def test_a_late_deletion_finds_no_file_also_if_one_part_has_all_that_it_writes(
+async def test_a_late_deletion_finds_no_file_also_if_one_shard_has_all_that_it_writes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The collections are not whole if a driver has made them. Only home knows the answer of the retry."""
+    """The collections are not whole if a driver has made them. Only the primary shard knows the answer of the retry."""
     earlier = FileVersions.earlier
     async with World(1) as world:
         database = world.database("n1")
@@ -387,20 +389,20 @@ async def test_a_late_deletion_finds_no_file_also_if_one_part_has_all_that_it_wr
             assert await content_of(world, name) == b""
 
 
-async def test_a_change_with_a_key_needs_no_part_that_it_does_not_write() -> None:
+async def test_a_change_with_a_key_needs_no_shard_that_it_does_not_write() -> None:
     async with World(5) as world:
         files = world.database("n1").files
         await world.database("n1").create_database(world.request(), "shop", {"parts": 4})
         await put(world, "first", b"")
         await world.lose_parts("shop")
         for is_retry in (False, True):
-            # An empty file has no chunks, so only home is written.
+            # An empty file has no chunks, so only the primary shard is written.
             stored = await put(world, "empty", b"", identify=lambda digest: Idempotency("k1", digest[:16]))
             deleted = await files.delete(world.request(), "shop", "empty", key=Idempotency("k2", bytes(16)))
             assert (stored.replayed, deleted.replayed) == (is_retry, is_retry)
 
 
-async def test_a_repeated_deletion_of_no_file_has_the_token_of_all_parts_that_could_have_it() -> None:
+async def test_a_repeated_deletion_of_no_file_has_the_token_of_all_shards_that_could_have_it() -> None:
     async with World(1) as world:
         database = world.database("n1")
         await database.create_database(world.request(), "shop", {"parts": 2})
@@ -437,7 +439,7 @@ async def test_lists_have_the_newest_version_of_each_name(world: World) -> None:
     assert [*chain(*await names("b", 1))] == ["b/1", "b/2", "b/ü", "b\U0010ffff"]
 
 
-async def test_files_in_a_database_with_parts(world: World) -> None:
+async def test_files_in_a_sharded_database(world: World) -> None:
     await world.database("n1").create_database(world.request(), "big", {"parts": 3})
     files = world.database("n2").files
     for content in (SMALL, LARGE, LARGE[::-1]):
@@ -626,7 +628,7 @@ async def test_an_upload_waits_while_the_moment_is_wrong(world: World, content: 
     assert not await notes(world)
 
 
-async def test_a_retry_in_a_database_with_parts_stores_nothing_twice(world: World) -> None:
+async def test_a_retry_in_a_sharded_database_stores_nothing_twice(world: World) -> None:
     await world.database("n1").create_database(world.request(), "big", {"parts": 3})
 
     async def put_there(content: bytes, on: str) -> Written:
@@ -818,7 +820,7 @@ async def test_an_upload_that_has_only_made_its_collections_is_not_applied(
 
 @pytest.mark.parametrize("old", [b"old", b""])
 @pytest.mark.parametrize("is_meanwhile", [False, True])
-async def test_the_keeper_leaves_the_chunks_that_a_driver_is_storing_under_the_id_of_a_deleted_file(
+async def test_the_garbage_collector_leaves_the_chunks_that_a_driver_is_storing_under_the_id_of_a_deleted_file(
     monkeypatch: pytest.MonkeyPatch, old: bytes, is_meanwhile: bool
 ) -> None:
     """A driver writes the document of a file last, so nothing shows that its upload is under way."""
@@ -972,7 +974,9 @@ async def test_a_list_passes_a_document_that_is_no_file(world: World, odd: dict[
     assert [file.name for file in (*first.files, *rest.files)] == ["a", "c"]
 
 
-async def test_a_round_of_the_keeper_ends_although_more_notes_become_due(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_round_of_the_garbage_collector_ends_although_more_notes_become_due(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """The other databases of the node wait for it."""
     numbers, delete = list(range(1, 10)), ChunkCollector._delete
 

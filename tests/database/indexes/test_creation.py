@@ -12,7 +12,7 @@ from tests.database.world import World
 
 
 @pytest.mark.parametrize(("parts", "looks_before"), [(1, 0), (2, 0), (2, 1)])
-async def test_an_index_whose_name_another_one_has_got_is_told_as_deleted(
+async def test_an_index_whose_name_another_one_has_got_is_reported_as_deleted(
     monkeypatch: pytest.MonkeyPatch, parts: int, looks_before: int
 ) -> None:
     look, look_count = Indexes.list, 0

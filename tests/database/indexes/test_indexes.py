@@ -1,4 +1,4 @@
-"""Indexes of a whole cluster: built while writes go on, through a change of leader, and alike everywhere."""
+"""Indexes of a whole cluster: built while writes continue, through a change of leader, and alike everywhere."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ async def test_index_is_built_on_every_node_and_its_operation_tells_how_far() ->
         await are_alike(world)
 
 
-async def test_build_survives_the_leader_while_writes_go_on() -> None:
+async def test_build_survives_the_leader_while_writes_continue() -> None:
     async with World() as world:
         await world.create()
         await put_many(world, 3000)
@@ -99,7 +99,7 @@ async def test_build_survives_the_leader_while_writes_go_on() -> None:
         await are_alike(world)
 
 
-async def test_build_goes_on_behind_a_step_of_the_former_leader_that_is_applied_late(
+async def test_build_continues_behind_a_step_of_the_former_leader_that_is_applied_late(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     late_stop, starts = id_key("d00007"), list[bytes]()
@@ -231,7 +231,7 @@ async def test_documents_that_expire_without_a_pause_hold_up_no_other_index(monk
         assert machine.collection("events").document_count
 
 
-async def test_an_index_that_has_failed_in_one_part_deletes_nothing_in_the_others() -> None:
+async def test_an_index_that_has_failed_in_one_shard_deletes_nothing_in_the_others() -> None:
     async with World(1) as world:
         database, expiring = world.database("n1"), {"name": "i", "fields": {"t": 1}, "expire_after_s": 0}
         await database.create_database(world.request(), DB, {"parts": 3})
@@ -240,10 +240,10 @@ async def test_an_index_that_has_failed_in_one_part_deletes_nothing_in_the_other
         def count(name: str) -> int:
             directory = world.processes["n1"].directory
             parts = directory.owner_of(database.primary_of(DB)).parts
-            return sum(database_machine(directory.replica_of(part)).collection(name).document_count for part in parts)
+            return sum(database_machine(directory.replica_of(shard)).collection(name).document_count for shard in parts)
 
         await put(world, "long", {"t": "x" * 3000})
-        # When the later collections are empty, each part has had a whole round with the failed index.
+        # When the later collections are empty, each shard has had a whole round with the failed index.
         for name in (C, "second", "third"):
             await database.create_documents(world.request(), DB, name, old, atomic=False)
             await database.create_index(world.request(), DB, name, expiring)
@@ -255,7 +255,7 @@ async def test_an_index_that_has_failed_in_one_part_deletes_nothing_in_the_other
         await world.until("they expire by the mended index", lambda: count(C) == 1)
 
 
-async def test_a_part_asks_ever_more_rarely_whether_an_index_is_ready_and_never_once_it_is() -> None:
+async def test_a_shard_asks_ever_more_rarely_whether_an_index_is_ready_and_never_once_it_is() -> None:
     async with World(1) as world:
         database, directory = world.database("n1"), world.processes["n1"].directory
         await database.create_database(world.request(), DB, {"parts": 2})
@@ -280,7 +280,7 @@ async def test_a_part_asks_ever_more_rarely_whether_an_index_is_ready_and_never_
         assert ready_s == list(range(116, 200))
 
 
-async def test_the_parts_of_a_node_share_their_questions_and_ask_again_in_a_new_term() -> None:
+async def test_the_shards_of_a_node_share_their_questions_and_ask_again_in_a_new_term() -> None:
     async with World(1) as world:
         database, directory = world.database("n1"), world.processes["n1"].directory
         await database.create_database(world.request(), DB, {"parts": 8})
@@ -301,20 +301,20 @@ async def test_the_parts_of_a_node_share_their_questions_and_ask_again_in_a_new_
             return await readiness.is_ready_everywhere(group, Term(term), machine, ref)
 
         parts = directory.owner_of(database.primary_of(DB)).parts
-        assert all(await asyncio.gather(*(is_ready(part, 1) for part in parts)))
+        assert all(await asyncio.gather(*(is_ready(shard, 1) for shard in parts)))
         assert question_count == 2, "the first one began before the other parts wanted to know"
-        # Home has dropped the index while the parts had no leader.
+        # The primary shard has dropped the index while the shards had no leader.
         statuses = []
-        assert not any(await asyncio.gather(*(is_ready(part, 2) for part in parts)))
+        assert not any(await asyncio.gather(*(is_ready(shard, 2) for shard in parts)))
 
 
-async def test_a_drop_finds_no_index_only_when_no_part_has_it() -> None:
+async def test_a_drop_finds_no_index_only_when_no_shard_has_it() -> None:
     async with World(5) as world:
         database = world.database("n1")
         await database.create_database(world.request(), DB, {"parts": 4})
         await make_index(world, fields={"t": 1}, expire_after_s=0)
         _, lost = await world.lose_parts(DB)
-        # An earlier request has come only as far as home.
+        # An earlier request has come only as far as the primary shard.
         drop = commands.drop_index(C, "i")
         await world.router("n1").write(database.primary_of(DB), drop, world.request().deadline_ns, has_key=True)
         with pytest.raises((NoLeader, DeadlineExceeded)):

@@ -178,7 +178,7 @@ async def test_a_step_that_is_prepared_cannot_commit_after_it_was_passed(
 
 
 @pytest.mark.parametrize("world", [{"parts": 2}], indirect=True)
-async def test_an_out_works_after_home_has_lost_epochs_that_a_part_knows(world: World) -> None:
+async def test_an_out_works_after_the_primary_shard_has_lost_epochs_that_a_shard_knows(world: World) -> None:
     request = world.request()
     lease = OutputLease(world.database("n1"), request, "shop", "report")
     record = await lease._placements.record("shop", deadline_ns=request.deadline_ns)

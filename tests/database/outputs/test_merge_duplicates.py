@@ -63,7 +63,7 @@ async def test_merges_at_the_same_time_meet_each_other_whichever_index_notices_i
 
 @pytest.mark.parametrize("on", ["mail", "user.name"])
 @pytest.mark.parametrize("id", ["a", "b"])
-async def test_a_merge_goes_on_however_often_its_counterpart_comes_and_goes(
+async def test_a_merge_continues_however_often_its_counterpart_comes_and_goes(
     world: World, monkeypatch: pytest.MonkeyPatch, on: str, id: str
 ) -> None:
     commit, rivals = Progress.commit, [ADA] * 3
@@ -102,7 +102,7 @@ async def test_a_real_duplicate_refuses_the_step(world: World, documents: list[d
 
 @pytest.mark.parametrize("on", ["mail", "user.name"])
 @pytest.mark.parametrize("id", ["a", "b"])
-async def test_a_merge_goes_on_if_its_counterpart_is_there_for_every_insert_and_for_no_search(
+async def test_a_merge_continues_if_its_counterpart_is_there_for_every_insert_and_for_no_search(
     world: World, monkeypatch: pytest.MonkeyPatch, on: str, id: str
 ) -> None:
     database, rivals = world.database("n1"), [ADA] * 6

@@ -79,7 +79,7 @@ async def report(world: World) -> list[dict[str, Any]]:
     return [orjson.loads(document.body) for document in found if document is not None]
 
 
-async def test_a_merge_with_a_key_needs_no_part_that_it_does_not_write() -> None:
+async def test_a_merge_with_a_key_needs_no_shard_that_it_does_not_write() -> None:
     async with World(5) as world:
         await world.database("n1").create_database(world.request(), "shop", {"parts": 4})
         await world.database("n1").create_collection(world.request(), "shop", "report", {"whole": True})
@@ -91,7 +91,7 @@ async def test_a_merge_with_a_key_needs_no_part_that_it_does_not_write() -> None
 
 @pytest.mark.parametrize("is_done", [False, True])
 @pytest.mark.parametrize("at", range(4))
-async def test_a_merge_that_was_broken_off_goes_on_behind_its_last_step(world: World, at: int, is_done: bool) -> None:
+async def test_a_merge_that_was_broken_off_continues_behind_its_last_step(world: World, at: int, is_done: bool) -> None:
     stage = {"$merge": {"into": "report", "whenMatched": ADD}}
     store = Shaky(world.database("n1"), at, lose, is_done=is_done)
     with pytest.raises(DeadlineExceeded):
@@ -233,7 +233,7 @@ async def test_a_slow_out_does_not_end_in_another_database_than_it_began_in(
 
 
 async def test_two_attempts_at_the_same_time_merge_once_although_they_meet_other_documents(world: World) -> None:
-    """In a database with parts, the second one has writes in another part. The client has made the key for this one
+    """In a sharded database, the second one has writes in another part. The client has made the key for this one
     request, but what the request writes depends on what is there."""
     others = [f"other-{number}" for number in range(8)]
     for id in others:
@@ -494,7 +494,7 @@ async def test_a_refused_step_of_an_out_is_not_written_in_another_way_after_the_
     assert await find(database, world.request(), "shop", "ranks", {}) == ([], False)
 
 
-async def test_an_out_goes_on_if_another_attempt_was_refused_under_the_key_of_its_step(world: World) -> None:
+async def test_an_out_continues_if_another_attempt_was_refused_under_the_key_of_its_step(world: World) -> None:
     database, stage = world.database("n1"), {"$out": "report"}
     await database.set_collection(world.request(), "shop", "report", {"schema": {"properties": {"n": {"minimum": 0}}}})
 
@@ -543,7 +543,7 @@ async def test_a_step_of_a_merge_that_is_too_large_is_divided_and_done_once(
 async def test_two_attempts_at_an_out_with_other_results_leave_one_of_them(
     world: World, monkeypatch: pytest.MonkeyPatch, second: str, at: int
 ) -> None:
-    """The retry is under way when the first attempt goes on, and the source has changed between them."""
+    """The retry is under way when the first attempt continues, and the source has changed between them."""
     for name in ("ATOMIC_STEPS_MAX", "BULK_COUNT", "STEP_WRITES"):
         monkeypatch.setattr(f"raftdoc.database.outputs.replacing.{name}", 1)
     database, stage = world.database("n1"), {"$out": "runs"}
@@ -722,7 +722,7 @@ async def test_a_replacement_by_merge_begins_with_its_id(world: World) -> None:
     assert stored.body == b'{"_id":7,"n":1,"m":2}'
 
 
-async def test_a_merge_that_changes_a_part_of_the_ids_does_not_go_on_with_its_own_results(
+async def test_a_merge_that_changes_a_part_of_the_ids_does_not_continue_with_its_own_results(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftdoc.database.outputs.outputs.MERGED_AT_ONCE", 2)
@@ -753,8 +753,8 @@ async def test_a_pipeline_that_is_done_but_has_no_room_for_its_key_advises_no_ot
     world: World, stage: dict[str, Any]
 ) -> None:
     process = world.processes[NodeId("n1")]
-    home = process.node.replicas[process.directory.catalog.databases["shop"].group]
-    database_machine(home)._requests._bounds = RequestBounds(kept_bytes=0)
+    primary = process.node.replicas[process.directory.catalog.databases["shop"].group]
+    database_machine(primary)._requests._bounds = RequestBounds(kept_bytes=0)
     for _ in range(2):
         with pytest.raises(KeysFull, match="has written its whole result") as refused:
             await write(world, stage, [{"_id": "a", "n": 1}], key="k")

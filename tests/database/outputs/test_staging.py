@@ -275,7 +275,7 @@ async def test_no_out_into_its_source_reads_what_another_has_left_half_done(worl
     assert await shop(world) == {"stock": NEW}
 
 
-async def test_only_the_same_rights_finish_an_out_and_other_tenants_go_on(world: World) -> None:
+async def test_only_the_same_rights_finish_an_out_and_other_tenants_continue(world: World) -> None:
     name, own = await broken_off(world, as_bob(world)), {"_id": 99, "of": "ada"}
     await rewrite(world, OUT, [own], request=as_bob(world, of="ada"))
     for source in (name, "stock"):
@@ -296,7 +296,7 @@ async def test_a_tenant_cannot_write_the_saved_result_of_other_rights(world: Wor
 
 
 async def test_an_empty_collection_is_no_saved_result(world: World) -> None:
-    """In a database with parts, even a refused write creates one."""
+    """In a sharded database, even a refused write creates one."""
     await world.database("n1").create_collection(world.request(), "shop", Staged("stock", 0, EVERYTHING).name(1), {})
     await copy(world, "stock", world.request())
     assert (await shop(world))["stock"] == OLD

@@ -74,7 +74,7 @@ class Heap:
 
 
 @pytest.mark.parametrize(("idle_mib", "fitting_mib"), [(100, 150), (400, 10)])
-def test_repeated_refusals_take_no_more_memory_and_smaller_queries_go_on(idle_mib: int, fitting_mib: int) -> None:
+def test_repeated_refusals_take_no_more_memory_and_smaller_queries_continue(idle_mib: int, fitting_mib: int) -> None:
     heap = Heap(idle_mib)
     assert not any(heap.answers(1000) for _ in range(30))
     assert heap.resident_mib <= max(300, idle_mib) + 20
@@ -108,12 +108,12 @@ async def test_pipelines_sorts_and_distinct_end_on_a_full_node(growing: World) -
             await ask(growing, kind, body)
 
 
-async def test_plain_scans_go_on_on_a_full_node(growing: World) -> None:
+async def test_plain_scans_continue_on_a_full_node(growing: World) -> None:
     assert (await ask(growing, "count", {"filter": {"n": {"$gt": 0}}})).members == {"count": 999}
     assert len((await ask(growing, "find", {"filter": {"n": 999}})).documents) == 1
 
 
-async def test_a_write_with_a_sort_goes_on_on_a_full_node(growing: World) -> None:
+async def test_a_write_with_a_sort_continues_on_a_full_node(growing: World) -> None:
     """Its key would remember a refusal, so no retry could succeed."""
     wanted = UpdateSpec(filter={}, sort={"n": -1}, update={"$set": {"is_taken": True}})
     await growing.database("n1").change_documents(growing.request(key="take"), "shop", "c", wanted)
@@ -121,7 +121,7 @@ async def test_a_write_with_a_sort_goes_on_on_a_full_node(growing: World) -> Non
 
 
 @pytest.mark.parametrize("direction", [1, -1])
-async def test_a_scan_in_the_order_of_ids_goes_on_on_a_full_node(growing: World, direction: int) -> None:
+async def test_a_scan_in_the_order_of_ids_continues_on_a_full_node(growing: World, direction: int) -> None:
     """Exports and restores read in this way."""
     assert len((await ask(growing, "find", {"sort": {"_id": direction}, "skip": 990})).documents) == 10
 

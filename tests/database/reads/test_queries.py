@@ -167,7 +167,7 @@ async def test_a_later_page_means_the_same_once_it_has_travelled(world: World) -
 
 
 def endless(trace: list[str], name: str, steps_max: int = 1 << 60) -> Work[str]:
-    """Return work that goes on until it is stopped, and says when it is."""
+    """Return work that continues until it is stopped, and says when it is."""
 
     def work(reader: DocumentReader, context: Context) -> Steps[str]:
         try:

@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from raftdoc.api.protocol.responses import state_fields
 from raftdoc.api.protocol.request_fields import indexes_of
+from raftdoc.api.protocol.responses import state_fields
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.outcome import StoredDocument
@@ -71,7 +71,7 @@ async def test_a_token_of_a_group_that_never_existed_is_not_waited_for() -> None
 
 
 @pytest.mark.parametrize(("age_ms", "told"), [(70, ["Raftdoc-Staleness: 70ms"]), (None, [])])
-async def test_an_answer_has_an_age_only_if_each_of_its_parts_has_one(
+async def test_an_answer_has_an_age_only_if_each_of_its_shards_has_one(
     monkeypatch: pytest.MonkeyPatch, age_ms: int | None, told: list[str]
 ) -> None:
     async with World(1) as world:
@@ -124,7 +124,9 @@ async def status_behind(
 
 
 @pytest.mark.parametrize(("missed", "ask"), [([WHOLE, PUT], GET), ([WHOLE, PUT], COUNT)])
-async def test_a_part_that_lacks_a_new_collection_does_not_hide_a_write_to_home(missed: list[Ask], ask: Ask) -> None:
+async def test_a_shard_that_lacks_a_new_collection_does_not_hide_a_write_to_the_primary_shard(
+    missed: list[Ask], ask: Ask
+) -> None:
     assert await status_behind(2, [], missed, ask) == 200
 
 
@@ -154,7 +156,7 @@ async def test_what_an_answer_has_called_missing_does_not_come_back(
         Ask("DELETE", ORDERS),
     ],
 )
-async def test_the_token_of_a_retry_includes_what_the_first_attempt_did_in_parts(write: Ask) -> None:
+async def test_the_token_of_a_retry_includes_what_the_first_attempt_did_in_shards(write: Ask) -> None:
     assert await status_behind(2, [PUT], [write, write], GET, Idempotency_Key="k") == 404
 
 
@@ -169,7 +171,7 @@ async def test_a_collection_that_a_change_of_many_under_a_key_has_called_missing
 
 
 @pytest.mark.parametrize("ask", [GET, COUNT])
-async def test_the_token_of_a_drop_hides_the_documents_in_every_part(ask: Ask) -> None:
+async def test_the_token_of_a_drop_hides_the_documents_in_every_shard(ask: Ask) -> None:
     assert await status_behind(2, [PUT], [Ask("DELETE", ORDERS)], ask) == 404
 
 
@@ -178,11 +180,11 @@ async def test_a_stale_read_with_the_token_of_a_write_finds_the_collection_that_
     assert await status_behind(2, [], [PUT], Ask("GET", path)) == 200
 
 
-async def test_a_session_finds_its_write_in_a_collection_that_is_spread_in_another_way_now() -> None:
+async def test_a_session_finds_its_write_in_a_collection_that_is_distributed_in_another_way_now() -> None:
     assert await status_behind(2, [Ask("PUT", ORDERS, {})], [Ask("DELETE", ORDERS), WHOLE, PUT], GET) == 200
 
 
-async def test_a_read_that_waits_for_a_peer_follows_the_name_to_a_database_with_parts() -> None:
+async def test_a_read_that_waits_for_a_peer_follows_the_name_to_a_sharded_database() -> None:
     missed = [Ask("DELETE", SHOP), Ask("PUT", SHOP, {"parts": 2}), PUT]
     assert await status_behind(1, [], missed, GET, nodes=4) == 200
 

@@ -1,4 +1,4 @@
-"""Ordered bulks over parts that run at the same time: some interleaving of their lines explains all that they did.
+"""Ordered bulks over shards that run at the same time: some interleaving of their lines explains all that they did.
 
 A seed makes the bulks, delays their commands, and loses answers. For a longer search, widen `SEEDS`.
 """
@@ -29,7 +29,7 @@ SEEDS = range(60)
 KINDS = ("insert", "update", "delete")
 PATTERNS = (("delete", "insert"), ("delete", "insert", "update"), ("update", "update"), ("insert", "delete"))
 IDS = ("a", "d")
-"""They are in different parts."""
+"""They are in different shards."""
 
 
 class Line(NamedTuple):
@@ -69,7 +69,7 @@ def is_explained(state: dict[str, int], bulks: list[list[tuple[Line, str]]], end
 
 async def send_some_bulk(world: World, random: Random, key: str | None) -> list[tuple[Line, str]]:
     """Return the lines that were answered, with their codes."""
-    # Several lines of one document depend on each other, and a line of the other one brings in the second part.
+    # Several lines of one document depend on each other, and a line of the other one brings in the second shard.
     aims = [(kind, IDS[0]) for kind in random.choice(PATTERNS)]
     if random.random() < 0.6:
         aims.insert(random.randint(0, len(aims)), (random.choice(KINDS), IDS[1]))

@@ -1,4 +1,4 @@
-"""Feeds over a database with parts, on four nodes: nothing is lost, doubled or out of order."""
+"""Feeds over a sharded database, on four nodes: nothing is lost, doubled or out of order."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from raftdoc.database.changes.feeds import Since
 from raftdoc.database.changes.rpcs import FOLLOW
 from raftdoc.database.changes.scope import Scope, Subject
 from raftdoc.database.changes.token import encode_token
-from raftdoc.database.shards import feeds as part_feeds
+from raftdoc.database.shards import feeds as sharded_feeds
 from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.writes.bulk_writes import BulkItem
@@ -63,7 +63,7 @@ class Feed:
         self.missing: tuple[GroupId, ...] = ()
 
     async def next(self, node: str, wait_ms: int = 3000, *, most: int = 1 << 30) -> list[Event]:
-        """Return what comes next. A reader who dies behind `most` events goes on from there."""
+        """Return what comes next. A reader who dies behind `most` events continues from there."""
         # Longer than it waits, also where the machine is busy.
         request = self._world.request(timeout_ms=60_000)
         told: FeedBatch = await self._world.database(node).follow(
@@ -133,12 +133,12 @@ async def test_a_filter_tells_who_comes_and_who_goes(world: World) -> None:
         await put(world, "n1", id, n)
     events: list[Event] = []
     while len(events) < 3:
-        # Those of two parts have no common order.
+        # Those of two shards have no common order.
         events += await feed.next("n2", most=1)
     assert sorted(shown(events)) == sorted([("enter", IDS[0]), ("leave", IDS[0]), ("insert", IDS[1])])
 
 
-async def test_a_dropped_collection_is_told_once_between_its_lives(world: World) -> None:
+async def test_a_dropped_collection_is_reported_once_between_its_epochs(world: World) -> None:
     feeds = [Feed(world), Feed(world, Subject())]
     for feed in feeds:
         await feed.next("n1", 0)
@@ -153,7 +153,7 @@ async def test_a_dropped_collection_is_told_once_between_its_lives(world: World)
         assert await feed.next("n1", 0) == []
 
 
-async def test_changes_of_a_transaction_over_parts_carry_its_name(world: World) -> None:
+async def test_changes_of_a_transaction_over_shards_carry_its_name(world: World) -> None:
     for id in IDS:
         await put(world, "n1", id, 0)
     feed = Feed(world)
@@ -171,7 +171,7 @@ async def test_changes_of_a_transaction_over_parts_carry_its_name(world: World) 
     assert [event.over_groups for event in await feed.next("n2")] == [b""]
 
 
-async def test_a_feed_goes_on_if_the_batches_of_all_parts_are_too_long_together(
+async def test_a_feed_continues_if_the_batches_of_all_shards_are_too_long_together(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     for side in ("caller", "answerer"):
@@ -192,7 +192,7 @@ async def test_a_feed_goes_on_if_the_batches_of_all_parts_are_too_long_together(
             assert sorted(shown(events)) == [("insert", id) for id in sorted(ids)]
 
 
-async def test_a_feed_goes_on_when_a_node_is_lost(world: World) -> None:
+async def test_a_feed_continues_when_a_node_is_lost(world: World) -> None:
     feed, seen = Feed(world), list[int]()
     await feed.next("n2", 0)
     for n in range(30):
@@ -207,7 +207,7 @@ async def test_a_feed_goes_on_when_a_node_is_lost(world: World) -> None:
 
 
 @pytest.mark.parametrize("parts", [1, 2])
-async def test_a_feed_that_waits_goes_on_when_the_replica_leaves_its_node(
+async def test_a_feed_that_waits_continues_when_the_replica_leaves_its_node(
     monkeypatch: pytest.MonkeyPatch, parts: int
 ) -> None:
     monkeypatch.setattr(replica_scheduler, "IDLE_INTERVAL_S", 0.01)
@@ -225,8 +225,8 @@ async def test_a_feed_that_waits_goes_on_when_the_replica_leaves_its_node(
         assert list(map(value, await waiting)) == [1]
 
 
-async def test_a_part_without_a_leader_holds_up_only_its_own_changes(monkeypatch: pytest.MonkeyPatch) -> None:
-    # Longer than a busy machine holds up the parts that have a leader.
+async def test_a_shard_without_a_leader_holds_up_only_its_own_changes(monkeypatch: pytest.MonkeyPatch) -> None:
+    # Longer than a busy machine holds up the shards that have a leader.
     monkeypatch.setattr(feeds, "SILENT_MS_MAX", 1000)
     async with World(5) as world:
         await world.database("n1").create_database(world.request(), "shop", {"parts": 4})
@@ -262,7 +262,7 @@ async def test_a_part_without_a_leader_holds_up_only_its_own_changes(monkeypatch
             assert await feed.next("n1", 100) == []
 
 
-async def test_a_node_that_hears_of_no_part_does_not_say_that_nothing_changes(
+async def test_a_node_that_hears_of_no_shard_does_not_say_that_nothing_changes(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(feeds, "SILENT_MS_MAX", 50)
@@ -297,7 +297,9 @@ async def test_a_token_of_changes_that_one_group_has_lost_is_not_taken_for_what_
     assert shown(await after.next("n2")) == [("insert", IDS[0])]
 
 
-async def test_a_lost_end_of_a_log_is_noticed_while_another_part_has_no_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_lost_end_of_a_log_is_noticed_while_another_shard_has_no_leader(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(feeds, "SILENT_MS_MAX", 1000)
     async with World(5) as world:
         await world.database("n1").create_database(world.request(), "shop", {"parts": 4})
@@ -324,7 +326,7 @@ async def test_a_token_is_not_one_of_the_next_database_of_this_name(world: World
             await feed.next(node, 0)
 
 
-async def test_changes_by_filter_are_told_by_every_part(world: World) -> None:
+async def test_changes_by_filter_are_reported_by_every_shard(world: World) -> None:
     for id in IDS:
         await put(world, "n1", id, 0)
     feed = Feed(world, since="start")
@@ -337,8 +339,8 @@ async def test_changes_by_filter_are_told_by_every_part(world: World) -> None:
     assert sorted(shown(events)) == sorted(("update", id) for id in IDS)
 
 
-async def test_a_feed_can_end_with_a_moment_that_all_parts_have_in_common(world: World) -> None:
-    """So a copy can be compared, and the next one goes on exactly behind it."""
+async def test_a_feed_can_end_with_a_moment_that_all_shards_have_in_common(world: World) -> None:
+    """So a copy can be compared, and the next one continues exactly behind it."""
     for n, id in enumerate(IDS):
         await put(world, "n1", id, n)
     feed = Feed(world, Subject(), "documents")
@@ -360,10 +362,10 @@ async def test_a_feed_can_end_with_a_moment_that_all_parts_have_in_common(world:
 
 
 @pytest.mark.parametrize("subject", [ORDERS, Subject("carts", {"n": -1})])
-async def test_a_feed_that_has_nothing_to_tell_goes_on_behind_all_that_it_has_looked_at(
+async def test_a_feed_that_has_nothing_to_tell_continues_behind_all_that_it_has_looked_at(
     subject: Subject, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else a reader who polls falls behind a busy part with each poll, until its token is too old."""
+    """Else a reader who polls falls behind a busy shard with each poll, until its token is too old."""
     monkeypatch.setattr("raftdoc.database.changes.batches.LOOKED_AT_MAX", 1)
     async with World(1) as world:
         await world.database("n1").create_database(world.request(), "shop", {"parts": 2})
@@ -378,7 +380,7 @@ async def test_a_feed_that_has_nothing_to_tell_goes_on_behind_all_that_it_has_lo
         assert shown(await feed.next("n1", 0)) == [("insert", "last")]
 
 
-async def test_a_reader_can_be_cancelled_just_after_a_part_has_woken_it(
+async def test_a_reader_can_be_cancelled_just_after_a_shard_has_woken_it(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     feed, follow, is_waiting = Feed(world), RpcDispatcher.do_in, asyncio.Event()
@@ -391,7 +393,7 @@ async def test_a_reader_can_be_cancelled_just_after_a_part_has_woken_it(
         try:
             return await follow(*arguments)
         except asyncio.CancelledError:
-            # The reader is ending its waits for the other parts.
+            # The reader is ending its waits for the other shards.
             if not reading.cancelling():
                 reading.cancel()
             raise
@@ -420,7 +422,7 @@ def note_questions(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 
 async def test_many_feeds_leave_room_for_others_in_each_turn(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(part_feeds, "QUESTIONS_AT_ONCE_MAX", 10)
+    monkeypatch.setattr(sharded_feeds, "QUESTIONS_AT_ONCE_MAX", 10)
     feed = Feed(world)
     await feed.next("n1", 0)
     await put(world, "n1", IDS[0], 0)
@@ -435,7 +437,7 @@ async def test_many_feeds_leave_room_for_others_in_each_turn(world: World, monke
     assert most == 10
 
 
-async def test_a_node_reads_the_parts_of_a_feed_in_several_turns_if_that_takes_long(
+async def test_a_node_reads_the_shards_of_a_feed_in_several_turns_if_that_takes_long(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     feed, read, reads, most = Feed(world), feeds.Feeds._read, list[feeds.Feeds](), 0
@@ -464,7 +466,7 @@ async def test_a_quiet_feed_does_not_ask_again_after_its_wait(world: World, monk
 
 
 @pytest.mark.parametrize("stops", [False, True])
-async def test_a_feed_begins_although_a_full_part_cannot_take_new_settings_of_the_log(
+async def test_a_feed_begins_although_a_full_shard_cannot_take_new_settings_of_the_log(
     monkeypatch: pytest.MonkeyPatch, stops: bool
 ) -> None:
     write = Router.write
@@ -500,7 +502,7 @@ async def test_a_feed_begins_although_a_full_part_cannot_take_new_settings_of_th
 
 @pytest.mark.parametrize(("before", "after"), [(1, 1), (1, 2), (2, 1), (2, 3)])
 @pytest.mark.parametrize("is_renamed", [False, True])
-async def test_a_feed_goes_on_at_a_node_that_knows_an_earlier_database_of_its_name(
+async def test_a_feed_continues_at_a_node_that_knows_an_earlier_database_of_its_name(
     before: int, after: int, is_renamed: bool
 ) -> None:
     async with World() as world:

@@ -1,4 +1,4 @@
-"""A short request can change a large document in every part. It changes only a few at a time."""
+"""A short request can change a large document in every shard. It changes only a few at a time."""
 
 from __future__ import annotations
 
@@ -12,8 +12,7 @@ import pytest_asyncio
 from raftdoc.database.store import find
 from raftdoc.database.transactions import bulks
 from raftdoc.database.transactions.coordinator import Coordinator, Work
-from raftdoc.database.updates import contention as rivals
-from raftdoc.database.updates import updates
+from raftdoc.database.updates import contention, updates
 from raftdoc.database.updates.plan import UpdateSpec
 from raftdoc.database.updates.results import Changed
 from raftdoc.database.updates.task import UpdateTask
@@ -78,7 +77,7 @@ def note_transactions(monkeypatch: pytest.MonkeyPatch, *, lost: int = 0) -> list
     commit, counts = Coordinator.commit, list[int]()
 
     async def noted(self: Coordinator, work: Work, deadline_ns: int) -> Any:
-        counts.append(sum(len(part.writes) for part in work.participants.values()))
+        counts.append(sum(len(shard.writes) for shard in work.participants.values()))
         decided = await commit(self, work, deadline_ns)
         if len(counts) == lost:
             raise OutcomeUnknown("the link broke")
@@ -99,7 +98,7 @@ async def test_an_ordered_bulk_goes_by_the_size_of_the_stored_documents(
 
 
 @pytest.mark.parametrize("is_answered", [True, False])
-async def test_a_node_without_parts_asks_for_the_size_but_does_not_need_it(
+async def test_a_node_without_shards_asks_for_the_size_but_does_not_need_it(
     monkeypatch: pytest.MonkeyPatch, is_answered: bool
 ) -> None:
     monkeypatch.setattr(bulks, "STORED_BYTES_MAX", 5 * DOCUMENT_BYTES)
@@ -170,10 +169,10 @@ def slow_chunks(monkeypatch: pytest.MonkeyPatch, chunk_s: float) -> list[int]:
 
 @pytest.mark.parametrize(
     ("large_bytes", "n", "chunk_s", "at_once"),
-    [(1, 0, 0.2, 1), (MIB, 0, 0.2, SHARD_COUNT), (1, 7, 0.2, SHARD_COUNT), (1, 0, 5 * rivals.TURN_S, SHARD_COUNT)],
+    [(1, 0, 0.2, 1), (MIB, 0, 0.2, SHARD_COUNT), (1, 7, 0.2, SHARD_COUNT), (1, 0, 5 * contention.TURN_S, SHARD_COUNT)],
     ids=["large", "small", "no match", "parts that hang"],
 )
-async def test_parts_take_turns_only_while_they_change_large_documents(
+async def test_shards_take_turns_only_while_they_change_large_documents(
     world: World, monkeypatch: pytest.MonkeyPatch, large_bytes: int, n: int, chunk_s: float, at_once: int
 ) -> None:
     monkeypatch.setattr(updates, "CHUNK_BYTES", large_bytes)
@@ -182,7 +181,7 @@ async def test_parts_take_turns_only_while_they_change_large_documents(
     assert max(counts) == at_once
 
 
-async def test_each_retry_gets_to_parts_that_have_had_no_turn(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_each_retry_gets_to_shards_that_have_had_no_turn(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     slow_chunks(monkeypatch, 0.6)
     with pytest.raises(DeadlineExceeded, match="one after the other") as late:
         await update(world, {}, timeout_ms=1000)

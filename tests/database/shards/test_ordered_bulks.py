@@ -1,4 +1,4 @@
-"""An ordered bulk over parts, whose collection is created again with another `whole` or `near`."""
+"""An ordered bulk over shards, whose collection is created again with another `whole` or `near`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,9 @@ from raftdoc.statemachine.documents.update_steps import STEPS_MAX, ChangeKind, M
 from tests.database.world import World
 
 
-async def test_a_bulk_ends_if_home_remembers_the_refusal_of_a_line(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_bulk_ends_if_the_primary_shard_remembers_the_refusal_of_a_line(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async with World(1) as world:
         database, write = world.database("n1"), JoinedBulks.write
         await database.create_database(world.request(), "work", {"parts": 3})
@@ -61,7 +63,7 @@ async def count_of(world: World, id: str) -> Any:
 
 @pytest.mark.parametrize("is_retry_first", [False, True])
 @pytest.mark.parametrize("earlier_count", [0, STEPS_MAX], ids=["first chunk", "later chunk"])
-async def test_a_part_that_gets_all_documents_during_a_bulk_does_no_line_twice(
+async def test_a_shard_that_gets_all_documents_during_a_bulk_does_no_line_twice(
     monkeypatch: pytest.MonkeyPatch, earlier_count: int, is_retry_first: bool
 ) -> None:
     async with World(1) as world:
@@ -85,14 +87,14 @@ async def test_a_part_that_gets_all_documents_during_a_bulk_does_no_line_twice(
         assert await count_of(world, ids[-1]) == 1
 
 
-async def test_home_does_not_repeat_a_line_that_one_part_has_done_in_the_new_collection(
+async def test_the_primary_shard_does_not_repeat_a_line_that_one_shard_has_done_in_the_new_collection(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with World(1) as world:
         database, replay_or_send = world.database("n1"), EarlierChunks.replay_or_send
         await database.create_database(world.request(), "work", {"parts": 3})
         await database.create_collection(world.request(), "work", "jobs", {"near": ":"})
-        # The last id is in the same part with and without `near`.
+        # The last id is in the same shard with and without `near`.
         items = increments([*(f"ada:{number}" for number in range(STEPS_MAX)), "ada"])
 
         async def send_and_replace(*arguments: Any) -> Any:

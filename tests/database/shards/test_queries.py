@@ -1,4 +1,4 @@
-"""Queries over a database with parts, on four nodes with three replicas each: every node answers as for one part."""
+"""Queries over a sharded database, on four nodes with three replicas each: every node answers as for one shard."""
 
 from __future__ import annotations
 
@@ -116,7 +116,7 @@ READS: list[tuple[str, Body]] = [
 ]
 
 
-async def test_every_node_answers_as_for_one_part(world: World) -> None:
+async def test_every_node_answers_as_for_one_shard(world: World) -> None:
     for path, body in READS:
         expected = told(await ask(world, "n1", "one", path, body))
         assert expected
@@ -128,7 +128,7 @@ def inserted(collection: str, id: Any, document: Body) -> tuple[str, Step]:
     return collection, update_steps.insert(id, with_id(orjson.dumps(document), id))
 
 
-async def test_reads_see_pending_writes_as_in_one_part(world: World) -> None:
+async def test_reads_see_pending_writes_as_in_one_shard(world: World) -> None:
     more, less = ({"$inc": {"qty": by}} for by in (1, -1))
     writes = [
         *[("orders", update_steps.update(id_key(f"o{n}"), change=n % 2)) for n in range(30)],
@@ -151,7 +151,7 @@ async def test_reads_see_pending_writes_as_in_one_part(world: World) -> None:
         await ask(world, "n2", "shop", "fresh/find", {})
 
 
-async def test_a_pending_write_that_cannot_be_done_is_named_by_its_place_among_all(world: World) -> None:
+async def test_a_pending_write_that_cannot_be_done_is_named_by_its_position_among_all(world: World) -> None:
     writes = [inserted("orders", f"new{n}", {}) for n in range(20)] + [inserted("orders", "o7", {})]
     pending = commands.transaction([], writes)
     for database in ("one", "shop"):
@@ -170,7 +170,7 @@ async def test_of_several_refused_pending_writes_the_first_is_named(world: World
             assert refused.value.pointer == "/pending/0"
 
 
-async def test_who_reads_a_collection_that_is_not_there_learns_that_of_every_part(world: World) -> None:
+async def test_a_caller_that_reads_a_collection_that_is_not_there_learns_that_of_every_shard(world: World) -> None:
     for node in ("n1", "n4"):
         request = world.request()
         with pytest.raises(NotFound, match="collection"):
@@ -178,7 +178,7 @@ async def test_who_reads_a_collection_that_is_not_there_learns_that_of_every_par
         assert len(request.indexes) == SHARD_COUNT
 
 
-async def test_errors_are_those_of_one_part(world: World) -> None:
+async def test_errors_are_those_of_one_shard(world: World) -> None:
     for node in ("n1", "n4"):
         with pytest.raises(NotFound, match="collection"):
             await ask(world, node, "shop", "none/find", {})
@@ -196,7 +196,7 @@ async def test_errors_are_those_of_one_part(world: World) -> None:
         ("aggregate", {"pipeline": [{"$sort": {"_id": -1}}]}, "/pipeline/0"),
     ],
 )
-async def test_at_level_2_the_parts_of_a_node_stop_when_they_have_too_much_together(
+async def test_at_level_2_the_shards_of_a_node_stop_when_they_have_too_much_together(
     monkeypatch: pytest.MonkeyPatch, kind: str, body: Body, pointer: str
 ) -> None:
     add, rows = Packer.add, []
@@ -220,7 +220,7 @@ async def test_at_level_2_the_parts_of_a_node_stop_when_they_have_too_much_toget
     assert len(rows) < 30
 
 
-async def test_any_node_goes_on_with_the_pages_of_another(world: World) -> None:
+async def test_any_node_continues_with_the_pages_of_another(world: World) -> None:
     body = {"filter": {"qty": {"$gte": 2}}, "sort": {"qty": 1}, "limit": 17}
     found, after = list[Any](), None
     for turn in range(100):
@@ -233,7 +233,7 @@ async def test_any_node_goes_on_with_the_pages_of_another(world: World) -> None:
 
 
 @pytest.mark.parametrize("body", [{"limit": 5}, {"limit": 5, "sort": {"n": 1}}])
-async def test_a_list_does_not_go_on_in_a_later_collection_of_its_name(world: World, body: Body) -> None:
+async def test_a_list_does_not_continue_in_a_later_collection_of_its_name(world: World, body: Body) -> None:
     """It would be taken for a whole one, with the beginning of one collection and the end of another."""
     database = world.database("n1")
     items = [(document["_id"], orjson.dumps(document)) for document in COLLECTIONS["carts"][1]]
@@ -246,7 +246,7 @@ async def test_a_list_does_not_go_on_in_a_later_collection_of_its_name(world: Wo
             await ask(world, "n4", name, "carts/find", body, after=page.after)
 
 
-async def test_a_list_goes_on_in_a_collection_that_only_pending_writes_create(world: World) -> None:
+async def test_a_list_continues_in_a_collection_that_only_pending_writes_create(world: World) -> None:
     pending = commands.transaction([], [inserted("later", f"a{n}", {}) for n in range(20)])
     for name in ("one", "shop"):
         page = await ask(world, "n1", name, "later/find", {"limit": 12}, pending=pending)
@@ -255,7 +255,7 @@ async def test_a_list_goes_on_in_a_collection_that_only_pending_writes_create(wo
         assert (len(told(rest)), rest.after) == (8, None)
 
 
-async def test_an_answer_says_which_state_of_each_part_it_is_of(world: World) -> None:
+async def test_an_answer_says_which_state_of_each_shard_it_is_of(world: World) -> None:
     request = world.request()
     await ask(world, "n1", "shop", "orders/count", {"filter": {"qty": 1}}, request=request)
     assert (request.group, len(request.indexes)) == (None, SHARD_COUNT)
@@ -271,7 +271,7 @@ async def test_a_query_that_takes_too_long_ends_everywhere(world: World) -> None
         )
 
 
-async def test_a_query_goes_on_when_a_node_dies(world: World) -> None:
+async def test_a_query_continues_when_a_node_dies(world: World) -> None:
     leaders = {world.router("n1").seen(place)[0] for place in (await parts_of(world))}
     await world.kill(max(leader for leader in leaders if leader not in (None, "n1")))
     for node in world.processes:
@@ -282,10 +282,10 @@ async def test_a_query_goes_on_when_a_node_dies(world: World) -> None:
 
 
 async def parts_of(world: World) -> list[Any]:
-    return [part.group for part in (await world.database("n1").database_info(world.request(), "shop")).parts]
+    return [shard.group for shard in (await world.database("n1").database_info(world.request(), "shop")).parts]
 
 
-async def test_a_join_goes_on_after_each_collection_that_it_needs(world: World) -> None:
+async def test_a_join_continues_after_each_collection_that_it_needs(world: World) -> None:
     by_customer = {"$group": {"_id": "$customer", "n": {"$sum": 1}, "qty": {"$max": "$qty"}}}
     who = {"$lookup": {"from": "customers", "localField": "_id", "foreignField": "_id", "as": "who"}}
     size = {"$lookup": {"from": "sizes", "localField": "qty", "foreignField": "_id", "as": "size"}}
@@ -296,7 +296,7 @@ async def test_a_join_goes_on_after_each_collection_that_it_needs(world: World) 
     assert len(found) == 10
 
 
-async def test_a_query_of_a_collection_that_a_part_does_not_have_yet_ends_at_its_deadline(
+async def test_a_query_of_a_collection_that_a_shard_does_not_have_yet_ends_at_its_deadline(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its last state is read, for example, and the node is cut off."""
@@ -305,7 +305,7 @@ async def test_a_query_of_a_collection_that_a_part_does_not_have_yet_ends_at_its
         raise NotFound("collection", "orders")
 
     async def is_missing(*_: Any) -> bool:
-        # If the other parts were asked, the deadline could pass on the way to them, with another message.
+        # If the other shards were asked, the deadline could pass on the way to them, with another message.
         return False
 
     monkeypatch.setattr(ShardedQueries, "_ask_each", ask_each)
@@ -314,7 +314,7 @@ async def test_a_query_of_a_collection_that_a_part_does_not_have_yet_ends_at_its
         await ask(world, "n1", "shop", "orders/count", {}, request=world.request(timeout_ms=300))
 
 
-async def test_a_read_does_not_wait_for_the_state_of_parts_that_it_does_not_ask(world: World) -> None:
+async def test_a_read_does_not_wait_for_the_state_of_shards_that_it_does_not_ask(world: World) -> None:
     """They may have lost their leaders, and not come so far on this node."""
     seen, body = world.request(), {"filter": {"_id": "o17"}}
     found = await ask(world, "n1", "shop", "orders/find", body, request=seen)
@@ -326,8 +326,8 @@ async def test_a_read_does_not_wait_for_the_state_of_parts_that_it_does_not_ask(
     assert told(await ask(world, "n1", "shop", "orders/find", body, request=again)) == told(found)
 
 
-async def test_a_node_works_on_one_part_of_a_query_at_a_time(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else a query would get a turn for each part, and other requests would wait for all of them."""
+async def test_a_node_works_on_one_shard_of_a_query_at_a_time(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Else a query would get a turn for each shard, and other requests would wait for all of them."""
     items = [(n, orjson.dumps({"_id": n, "text": "x" * LARGE_DOCUMENT_BYTES})) for n in range(4 * SHARD_COUNT)]
     await world.database("n1").create_documents(world.request(), "shop", "large", items, atomic=False)
     finish = Queries.finish
@@ -348,7 +348,7 @@ async def test_a_node_works_on_one_part_of_a_query_at_a_time(world: World, monke
     assert max(at_once) == 1
 
 
-async def test_the_pipeline_of_a_cancelled_write_ends_after_the_parts_have_answered(
+async def test_the_pipeline_of_a_cancelled_write_ends_after_the_shards_have_answered(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nobody cancels the task of a `$merge` or an `$out`, so its pipeline has to notice by itself."""

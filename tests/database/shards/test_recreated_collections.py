@@ -58,7 +58,7 @@ def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def ids_in(spread: str, near: str) -> list[str]:
-    """Return ids that are in these parts without `near`, and in those with it. Each digit names the part of one id."""
+    """Return ids that are in these shards without `near`, and in those with it. Each digit names the part of one id."""
     ids = (f"{number}:a" for number in count())
     return [
         next(id for id in ids if parts == tuple(str(shard_of(hash_of(id_key(id), by), 2)) for by in (None, ":")))

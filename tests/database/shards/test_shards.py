@@ -1,4 +1,4 @@
-"""A database with parts, on four nodes with three replicas each: every node does everything, wherever the parts are."""
+"""A sharded database, on four nodes with three replicas each: every node does everything, wherever the shards are."""
 
 from __future__ import annotations
 
@@ -115,7 +115,7 @@ async def test_every_node_reads_and_writes_every_document(world: World) -> None:
 
 
 @pytest.mark.parametrize("change", ["create_collection", "create_database", "drop_database"])
-async def test_no_write_to_other_parts_goes_on_after_one_part_has_failed_a_change(
+async def test_no_write_to_other_shards_continues_after_one_shard_has_failed_a_change(
     world: World, monkeypatch: pytest.MonkeyPatch, change: str
 ) -> None:
     """Nobody would wait for it, not even a node that stops."""
@@ -141,7 +141,7 @@ async def test_no_write_to_other_parts_goes_on_after_one_part_has_failed_a_chang
     assert all(task is not None and task.done() for task in waiting)
 
 
-async def test_who_asks_about_one_collection_has_no_group_list_all(
+async def test_a_caller_that_asks_about_one_collection_has_no_group_list_all(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A backup and a restore ask about each collection: their time would grow with the square of the number."""
@@ -196,7 +196,7 @@ async def test_a_refusal_is_remembered_under_the_key(world: World) -> None:
     assert request_status.outcome.code == "collection_not_found"
 
 
-async def test_a_key_is_not_used_for_another_life_of_a_collection(world: World) -> None:
+async def test_a_key_is_not_used_for_another_epoch_of_a_collection(world: World) -> None:
     database = world.database("n1")
 
     async def write(node: str) -> Any:
@@ -214,10 +214,10 @@ async def test_a_key_is_not_used_for_another_life_of_a_collection(world: World) 
 
 
 @pytest.mark.parametrize("epochs", [({}, {"whole": True}), ({"whole": True}, {})], ids=["whole", "spread"])
-async def test_all_or_nothing_is_not_repeated_in_another_life_of_a_collection(
+async def test_all_or_nothing_is_not_repeated_in_another_epoch_of_a_collection(
     world: World, epochs: tuple[dict[str, object], ...]
 ) -> None:
-    """Home remembers it in another form, and each node that was asked again stopped."""
+    """The primary shard remembers it in another form, and each node that was asked again stopped."""
     database, items = world.database("n1"), [(id, orjson.dumps({"_id": id})) for id in "abcdef"]
     first, second = epochs
     await database.create_collection(world.request(), "shop", "orders", first)
@@ -228,7 +228,7 @@ async def test_all_or_nothing_is_not_repeated_in_another_life_of_a_collection(
         await world.database("n2").create_documents(world.request(key="k"), "shop", "orders", items, atomic=True)
 
 
-async def test_a_first_write_that_made_a_collection_is_not_repeated_in_one_that_is_spread_in_another_way(
+async def test_a_first_write_that_made_a_collection_is_not_repeated_in_one_that_is_distributed_in_another_way(
     world: World,
 ) -> None:
     database = world.database("n1")
@@ -247,8 +247,8 @@ async def test_a_first_write_that_made_a_collection_is_not_repeated_in_one_that_
 async def test_a_retry_is_not_done_again_because_its_collection_was_dropped(
     world: World, kind: str, is_whole: bool
 ) -> None:
-    """Its key was made for this request alone, so only the group that did it knows the key. That was home, if the
-    collection was whole, and a part otherwise."""
+    """Its key was made for this request alone, so only the group that did it knows the key. That was the primary shard,
+    if the collection was whole, and a shard otherwise."""
     items = [(id, orjson.dumps({"_id": id})) for id in IDS[: 4 if kind == "atomic" else 1]]
     bulk = [BulkItem(id, update_steps.insert(id, text), None, 20) for id, text in items]
     writes = [TransactionWrite("orders", item) for item in bulk]
@@ -281,7 +281,7 @@ async def test_a_retry_is_not_done_again_because_its_collection_was_dropped(
 
 
 def away_from_near() -> str:
-    """Return an id that is in another part if its collection is `near`. The part of the near ones comes later."""
+    """Return an id that is in another shard if its collection is `near`. The shard of the near ones comes later."""
     near = shard_of(hash_of(id_key(IDS[0]), "-"), SHARD_COUNT)
     return next(id for id in IDS if shard_of(hash_of(id_key(id), None), SHARD_COUNT) < near)
 
@@ -312,7 +312,8 @@ async def test_an_upsert_of_many_makes_a_collection_again_that_the_node_has_know
 async def test_a_retry_that_finds_no_collection_neither_denies_its_write_nor_does_it_again(
     world: World, options: dict[str, object]
 ) -> None:
-    """The retry goes to the part that would have the document of an ordinary collection. That does not know the key."""
+    """The retry goes to the shard that would have the document of an ordinary collection. That does not know the
+    key."""
     id, text, change = away_from_near(), orjson.dumps({"_id": away_from_near()}), {"$inc": {"n": 1}}
     where = "shop", "orders"
     patch: dict[str, Any] = {"kind": ChangeKind.UPDATE, "body": change, "if_match": None, "bytes_max": MIB}
@@ -353,7 +354,8 @@ async def test_a_retry_that_finds_no_collection_neither_denies_its_write_nor_doe
 async def test_a_change_by_id_finds_its_document_on_a_node_that_does_not_know_that_the_collection_is_near(
     world: World,
 ) -> None:
-    """These changes search first. A search in the wrong part finds nothing, and so sends no id that it could refuse."""
+    """These changes search first. A search in the wrong shard finds nothing, and so sends no id that it could
+    refuse."""
     id = away_from_near()
     await world.database("n1").create_collection(world.request(), "shop", "orders", {"near": "-"})
     await put(world, "n1", id)
@@ -367,10 +369,11 @@ async def test_a_change_by_id_finds_its_document_on_a_node_that_does_not_know_th
 
 
 @pytest.mark.parametrize("mode", [Mode.UNORDERED, Mode.ORDERED])
-async def test_a_bulk_of_several_parts_is_not_done_again_in_one_after_its_collection_was_dropped(
+async def test_a_bulk_of_several_shards_is_not_done_again_in_one_after_its_collection_was_dropped(
     world: World, mode: Mode
 ) -> None:
-    """Only home and the parts of the `near` collection know the key. An ordinary one has both ids in a third part."""
+    """Only the primary shard and the shards of the `near` collection know the key. An ordinary one has both ids in a
+    third shard."""
 
     def part(id: str, near: str | None) -> int:
         return shard_of(hash_of(id_key(id), near), SHARD_COUNT)
@@ -393,7 +396,7 @@ async def test_a_bulk_of_several_parts_is_not_done_again_in_one_after_its_collec
 
 
 async def test_a_change_of_many_is_repeated_by_a_node_that_still_takes_the_collection_for_whole(world: World) -> None:
-    """This node asks home, which has only claimed the key for the parts."""
+    """This node asks the primary shard, which has only claimed the key for the shards."""
     await world.database("n1").create_collection(world.request(), "shop", "orders", {"whole": True})
     await put(world, "n1", IDS[0])
     await world.database("n2").drop_collection(world.request(), "shop", "orders")
@@ -415,7 +418,7 @@ async def test_a_retry_does_not_change_what_was_created_since_its_search_found_n
         with pytest.raises(NotFound, match="collection"):
             await database.change_documents(with_fresh_key(world, key), "shop", "orders", wanted)
 
-    # The node takes the collection for whole, so it searches in home.
+    # The node takes the collection for whole, so it searches in the primary shard.
     await database.create_collection(world.request(), "shop", "orders", {"whole": True})
     await put(world, "n1", IDS[0])
     await world.database("n2").drop_collection(world.request(), "shop", "orders")
@@ -427,10 +430,10 @@ async def test_a_retry_does_not_change_what_was_created_since_its_search_found_n
 
 
 @pytest.mark.parametrize("epochs", [({}, {"near": "-"}), ({"near": "-"}, {})], ids=["near", "spread"])
-async def test_what_a_part_remembers_of_other_documents_does_not_answer_a_bulk(
+async def test_what_a_shard_remembers_of_other_documents_does_not_answer_a_bulk(
     world: World, epochs: tuple[dict[str, object], ...]
 ) -> None:
-    """The retry is divided in another way, so a part gets more or fewer documents under the same key."""
+    """The retry is divided in another way, so a shard gets more or fewer documents under the same key."""
     database, items = world.database("n1"), [(id, orjson.dumps({"_id": id})) for id in IDS]
     bulk = [BulkItem(id, update_steps.insert(id, text), None, 20) for id, text in items]
 
@@ -456,10 +459,11 @@ async def test_what_a_part_remembers_of_other_documents_does_not_answer_a_bulk(
 
 
 @pytest.mark.parametrize("is_insert", [True, False], ids=["inserts", "lines"])
-async def test_a_part_that_keeps_a_key_longer_than_home_does_not_answer_for_other_documents(
+async def test_a_shard_that_keeps_a_key_longer_than_the_primary_shard_does_not_answer_for_other_documents(
     world: World, monkeypatch: pytest.MonkeyPatch, is_insert: bool
 ) -> None:
-    """Home gets a key before the parts, so it expires there first. Then home cannot refuse the retry."""
+    """The primary shard gets a key before the shards, so it expires there first. Then the primary shard cannot refuse
+    the retry."""
     claim = commands.claim
     monkeypatch.setattr(commands, "claim", lambda id, key: claim(id, key._replace(retention_ms=0)))
     database, items = world.database("n1"), [(id, orjson.dumps({"_id": id})) for id in IDS]
@@ -479,7 +483,7 @@ async def test_a_part_that_keeps_a_key_longer_than_home_does_not_answer_for_othe
         await send()
 
 
-async def test_a_whole_collection_remembers_keys_at_home(world: World) -> None:
+async def test_a_whole_collection_remembers_keys_on_the_primary_shard(world: World) -> None:
     await world.database("n1").create_collection(world.request(), "shop", "orders", {"whole": True})
     first = await put(world, "n2", "ada", world.request(key="k"))
     again = await put(world, "n3", "ada", world.request(key="k"))
@@ -623,7 +627,7 @@ async def test_an_ordered_bulk_whose_first_line_is_refused_does_nothing(world: W
         await write(b"2")
 
 
-async def test_documents_of_one_near_part_are_written_all_or_nothing(world: World) -> None:
+async def test_documents_of_one_near_shard_are_written_all_or_nothing(world: World) -> None:
     database = world.database("n2")
     await database.create_collection(world.request(), "shop", "orders", {"near": "-"})
     items = [(id, orjson.dumps({"_id": id})) for id in IDS]
@@ -639,7 +643,7 @@ async def test_first_writes_at_the_same_time_make_one_collection(world: World) -
     assert info.document_count == len(IDS)
 
 
-async def test_collections_and_indexes_are_alike_in_every_part(world: World) -> None:
+async def test_collections_and_indexes_are_alike_in_every_shard(world: World) -> None:
     database, request = world.database("n2"), world.request
     outcome, info = await database.create_collection(request(), "shop", "orders", {"near": "-"})
     assert (outcome.created, info.options) == (True, {"near": "-"})
@@ -672,13 +676,13 @@ async def test_collections_and_indexes_are_alike_in_every_part(world: World) -> 
     assert (await put(world, "n3", IDS[0])).created
 
 
-async def test_an_index_is_not_told_by_the_earlier_one_of_its_name_that_parts_still_have(world: World) -> None:
+async def test_an_index_is_not_told_by_the_earlier_one_of_its_name_that_shards_still_have(world: World) -> None:
     database, router = world.database("n1"), world.router("n1")
     await database.create_index(world.request(), "shop", "orders", {"name": "x", "fields": {"a": 1}})
-    home = world.processes[NodeId("n1")].directory.catalog.databases["shop"].group
+    primary = world.processes[NodeId("n1")].directory.catalog.databases["shop"].group
     later = parse_index_definition({"name": "x", "fields": {"b": 1, "c": 1}})
     for command in (commands.drop_index("orders", "x"), commands.create_index("orders", later)):
-        await router.write(home, command, world.request().deadline_ns, has_key=True)
+        await router.write(primary, command, world.request().deadline_ns, has_key=True)
     (told,) = await database.list_indexes(world.request(), "shop", "orders")
     assert told.info.definition.multikey_paths == (False, False)
 
@@ -713,8 +717,8 @@ async def test_a_database_is_dropped_with_all_its_groups(world: World) -> None:
     await world.until("no group is left", lambda: all(list(p.node.replicas) == [0] for p in world.processes.values()))
 
 
-async def test_what_a_join_has_read_can_be_checked_by_nodes_without_a_replica_of_every_part(world: World) -> None:
-    """It asks only the parts of the ids that it looks for, and the check is about all of them."""
+async def test_what_a_join_has_read_can_be_checked_by_nodes_without_a_replica_of_every_shard(world: World) -> None:
+    """It asks only the shards of the ids that it looks for, and the check is about all of them."""
     database = world.database("n1")
     for id in IDS:
         await put(world, "n1", id)
@@ -739,12 +743,12 @@ async def test_what_a_join_has_read_can_be_checked_by_nodes_without_a_replica_of
 
 
 @pytest.mark.parametrize("parts", [0, 65, True, "8", 2.0])
-async def test_the_number_of_parts_is_checked(world: World, parts: Any) -> None:
+async def test_the_number_of_shards_is_checked(world: World, parts: Any) -> None:
     with pytest.raises(InvalidRequest, match="from 1 to 64"):
         await world.database("n1").create_database(world.request(), "other", {"parts": parts})
 
 
-async def test_parts_need_a_cluster_whose_upgrade_is_finished() -> None:
+async def test_shards_need_a_cluster_whose_upgrade_is_finished() -> None:
     async with World(3, old=("n3",)) as world:
         with pytest.raises(UpgradeUnfinished):
             await world.database("n1").create_database(world.request(), "shop", {"parts": 2})
@@ -752,7 +756,7 @@ async def test_parts_need_a_cluster_whose_upgrade_is_finished() -> None:
 
 
 async def half_create(world: World, name: str) -> None:
-    """Create a collection as somebody does who dies when the first part has it."""
+    """Create a collection as somebody does who dies when the first shard has it."""
     router, record = world.router("n1"), world.processes[NodeId("n1")].directory.catalog.databases["shop"]
     created = await router.write(
         record.group, commands.create_collection(name), world.request().deadline_ns, has_key=True
@@ -763,15 +767,15 @@ async def half_create(world: World, name: str) -> None:
 
 
 @pytest.mark.parametrize("was_whole", [False, True])
-async def test_a_change_of_many_is_done_once_in_each_part_though_some_do_not_have_the_collection_yet(
+async def test_a_change_of_many_is_done_once_in_each_shard_though_some_do_not_have_the_collection_yet(
     world: World, was_whole: bool
 ) -> None:
     """Those that have it have done their share when the others refuse theirs."""
     if was_whole:
         await world.database("n1").create_collection(world.request(), "shop", "orders", {"whole": True})
-        home = world.processes[NodeId("n1")].directory.catalog.databases["shop"].group
+        primary = world.processes[NodeId("n1")].directory.catalog.databases["shop"].group
         drop = commands.drop_collection("orders")
-        await world.router("n1").write(home, drop, world.request().deadline_ns, has_key=True)
+        await world.router("n1").write(primary, drop, world.request().deadline_ns, has_key=True)
     await half_create(world, "orders")
     id = next(id for id in IDS if shard_of(hash_of(id_key(id)), SHARD_COUNT) == 0)
     await put(world, "n1", id)
@@ -795,20 +799,20 @@ async def test_what_other_groups_may_have_done_is_not_done_again(world: World) -
     assert attempts == 1
 
 
-async def test_indexes_are_told_though_some_parts_do_not_have_the_collection_yet(world: World) -> None:
+async def test_indexes_are_reported_though_some_shards_do_not_have_the_collection_yet(world: World) -> None:
     await half_create(world, "new")
     assert await world.database("n1").list_indexes(world.request(), "shop", "new") == []
 
 
-async def test_a_bulk_waits_for_parts_that_do_not_have_its_collection_yet(world: World) -> None:
+async def test_a_bulk_waits_for_shards_that_do_not_have_its_collection_yet(world: World) -> None:
     await half_create(world, "new")
     items = [(id, orjson.dumps({"_id": id})) for id in IDS]
     made = await world.database("n1").create_documents(world.request(), "shop", "new", items, atomic=False)
     assert {outcome.code for outcome in made} == {"ok"}
 
 
-async def test_a_drop_does_nothing_while_a_part_has_no_leader() -> None:
-    """Else the cluster completed it later, and what was written to that part in between would go too."""
+async def test_a_drop_does_nothing_while_a_shard_has_no_leader() -> None:
+    """Else the cluster completed it later, and what was written to that shard in between would go too."""
     async with World(5) as world:
         await world.database("n1").create_database(world.request(), "shop", {"parts": SHARD_COUNT})
         for id in IDS:
@@ -825,15 +829,15 @@ async def test_a_drop_does_nothing_while_a_part_has_no_leader() -> None:
             await get(world, "n1", IDS[0])
 
 
-async def test_no_part_answers_for_a_whole_request_while_home_has_no_leader() -> None:
-    """A part knows only its share of a bulk, and may have refused a retry of what home has done."""
+async def test_no_shard_answers_for_a_whole_request_while_the_primary_shard_has_no_leader() -> None:
+    """A shard knows only its share of a bulk, and may have refused a retry of what the primary shard has done."""
     async with World(5) as world:
         first = world.database("n1")
         await first.create_database(world.request(), "shop", {"parts": SHARD_COUNT})
         catalog = world.processes[NodeId("n1")].directory.catalog
         record = catalog.databases["shop"]
         lost = [node for node in record.replicas if node != "n1"][:2]
-        left = [not set(lost) <= set(catalog.groups[part].replicas) for part in record.parts]
+        left = [not set(lost) <= set(catalog.groups[shard].replicas) for shard in record.parts]
         id = next(id for id in IDS if left[shard_of(hash_of(id_key(id), None), SHARD_COUNT)])
         await first.create_collection(world.request(), "shop", "orders", {"whole": True})
         await put(world, "n1", id)
@@ -847,7 +851,7 @@ async def test_no_part_answers_for_a_whole_request_while_home_has_no_leader() ->
         for node in lost:
             await world.kill(node)
         homes = [each.node.replicas.get(record.group) for each in world.processes.values()]
-        await world.until("home has no leader", lambda: not any(home and home.is_leader for home in homes))
+        await world.until("home has no leader", lambda: not any(primary and primary.is_leader for primary in homes))
         await get(world, "n1", id)
         asked = [
             first.request_outcome(world.request(timeout_ms=1000), "shop", key) for key in ("one", "bulk", "deletion")
@@ -884,7 +888,9 @@ async def test_a_bulk_that_begins_while_its_outcome_is_looked_up_is_not_told_by_
 
 
 @pytest.mark.parametrize("is_timed", [False, True], ids=["own", "UUIDv7"])
-async def test_an_idle_part_does_not_answer_for_a_request_that_home_has_forgotten(world: World, is_timed: bool) -> None:
+async def test_an_idle_shard_does_not_answer_for_a_request_that_the_primary_shard_has_forgotten(
+    world: World, is_timed: bool
+) -> None:
     """A group forgets keys only with its next entry."""
     database, request = world.database("n1"), world.request()
     await put(world, "n1", "ada")
@@ -897,7 +903,7 @@ async def test_an_idle_part_does_not_answer_for_a_request_that_home_has_forgotte
         await database.request_outcome(world.request(), "shop", key)
 
 
-async def test_an_idle_part_does_not_answer_for_a_later_request_with_the_same_key(world: World) -> None:
+async def test_an_idle_shard_does_not_answer_for_a_later_request_with_the_same_key(world: World) -> None:
     database, first = world.database("n1"), world.request()
     first.idempotency = Idempotency("k", bytes(16), retention_ms=0)
     places = {shard_of(hash_of(id_key(id), None), SHARD_COUNT): id for id in IDS}
@@ -908,7 +914,7 @@ async def test_an_idle_part_does_not_answer_for_a_later_request_with_the_same_ke
 
 
 def lose_parts_when(world: World, monkeypatch: pytest.MonkeyPatch, is_due: Callable[[DatabaseMachine], object]) -> None:
-    """Have no part follow home while something is true of it."""
+    """Have no part follow the primary shard while something is true of it."""
     settle = PrimaryShard.settle
 
     async def settle_if_reached(home: PrimaryShard, record: Any, deadline_ns: int) -> None:
@@ -920,14 +926,14 @@ def lose_parts_when(world: World, monkeypatch: pytest.MonkeyPatch, is_due: Calla
 
 
 def primary_of(world: World) -> DatabaseMachine:
-    """Return the newest state of the home group."""
+    """Return the newest state of the primary shard."""
     group = world.processes[NodeId("n1")].directory.catalog.databases["shop"].group
     replicas = [process.node.replicas.get(group) for process in world.processes.values()]
     machines = [database_machine(replica) for replica in replicas if replica is not None]
     return max(machines, key=lambda machine: machine.applied_index)
 
 
-async def test_a_drop_that_loses_a_part_on_its_way_does_nothing(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_drop_that_loses_a_shard_on_its_way_does_nothing(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     for id in IDS:
         await put(world, "n1", id)
     lose_parts_when(world, monkeypatch, DatabaseMachine.closing)
@@ -937,7 +943,7 @@ async def test_a_drop_that_loses_a_part_on_its_way_does_nothing(world: World, mo
     assert not any([(await put(world, "n2", id, world.request(timeout_ms=60_000))).created for id in IDS])
 
 
-async def test_no_document_is_lost_or_comes_back_though_parts_hear_late_of_a_drop(
+async def test_no_document_is_lost_or_comes_back_though_shards_hear_late_of_a_drop(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for id in IDS:
@@ -958,10 +964,10 @@ async def test_no_document_is_lost_or_comes_back_though_parts_hear_late_of_a_dro
     assert (await world.database("n3").collection_info(world.request(), "shop", "orders")).document_count == 1
 
 
-async def test_a_drop_that_finds_no_collection_is_answered_when_no_part_has_it_either(
+async def test_a_drop_that_finds_no_collection_is_answered_when_no_shard_has_it_either(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Another drop was quicker, and has not reached the parts yet."""
+    """Another drop was quicker, and has not reached the shards yet."""
     await put(world, "n1", "ada")
     lose_parts_when(world, monkeypatch, lambda home: not home.has_collection("orders"))
     for outcome in ("applied", "not_applied"):
@@ -980,14 +986,14 @@ async def test_a_collection_is_opened_again_if_the_node_that_drops_it_is_lost(
 ) -> None:
     monkeypatch.setattr(janitor, "CLOSED_MS_MAX", 0)
     await put(world, "n1", "ada")
-    home = world.processes[NodeId("n1")].directory.catalog.databases["shop"].group
+    primary = world.processes[NodeId("n1")].directory.catalog.databases["shop"].group
     drop = commands.drop_collection("orders")
-    assert (await world.router("n1").write(home, drop, world.request().deadline_ns, has_key=True)).code == "moved"
+    assert (await world.router("n1").write(primary, drop, world.request().deadline_ns, has_key=True)).code == "moved"
     await world.until("it is open", lambda: not primary_of(world).closing())
     assert not (await put(world, "n2", "ada", world.request(timeout_ms=60_000))).created
 
 
-async def test_a_drop_that_is_repeated_says_that_it_was_done_while_a_part_has_no_leader() -> None:
+async def test_a_drop_that_is_repeated_says_that_it_was_done_while_a_shard_has_no_leader() -> None:
     async with World(5) as world:
         await world.database("n1").create_database(world.request(), "shop", {"parts": SHARD_COUNT})
         await put(world, "n1", IDS[0])
@@ -998,14 +1004,14 @@ async def test_a_drop_that_is_repeated_says_that_it_was_done_while_a_part_has_no
         assert (first.replayed, again.replayed) == (False, True)
 
 
-async def test_a_part_that_has_lost_the_end_of_its_log_is_made_like_home_again(world: World) -> None:
-    """`raftdoc cluster recover` tells the part, and nobody else knows."""
+async def test_a_shard_that_has_lost_the_end_of_its_log_is_made_like_the_primary_shard_again(world: World) -> None:
+    """`raftdoc cluster recover` tells the shard, and nobody else knows."""
     await put(world, "n1", "before")
-    part = world.processes[NodeId("n1")].directory.catalog.databases["shop"].parts[0]
-    await world.router("n1").write(part, commands.begin_epoch(1000), world.request().deadline_ns, has_key=True)
+    shard = world.processes[NodeId("n1")].directory.catalog.databases["shop"].parts[0]
+    await world.router("n1").write(shard, commands.begin_epoch(1000), world.request().deadline_ns, has_key=True)
 
     def is_like_home() -> bool:
-        found = [world.node(id).replicas.get(part) for id in world.ids]
+        found = [world.node(id).replicas.get(shard) for id in world.ids]
         machines = [database_machine(replica) for replica in found if replica is not None]
         return not any(machine.unsettled() for machine in machines)
 
@@ -1015,7 +1021,7 @@ async def test_a_part_that_has_lost_the_end_of_its_log_is_made_like_home_again(w
     assert [await get(world, "n3", id) for id in ("before", *IDS)] == [{"_id": id, "n": 1} for id in ("before", *IDS)]
 
 
-async def test_a_database_that_is_dropped_during_a_request_is_told_as_missing(
+async def test_a_database_that_is_dropped_during_a_request_is_reported_as_missing(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Not as a bug, which stops the node, nor as a database without documents."""
@@ -1048,7 +1054,7 @@ async def test_a_database_that_is_dropped_during_a_request_is_told_as_missing(
         await database.create_database(world.request(), "shop", {"parts": SHARD_COUNT})
 
 
-async def test_what_is_written_all_or_nothing_stays_so_if_its_collection_is_made_anew_meanwhile(
+async def test_what_is_written_all_or_nothing_stays_so_if_its_collection_is_made_again_meanwhile(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """All documents were in one group when the request came, and are in several when they are written."""
@@ -1078,7 +1084,7 @@ async def test_what_is_written_all_or_nothing_stays_so_if_its_collection_is_made
         await database.drop_collection(world.request(), "shop", "orders")
 
 
-async def test_a_write_is_done_in_a_database_that_is_made_anew_with_one_part_meanwhile(
+async def test_a_write_is_done_in_a_database_that_is_made_again_with_one_shard_meanwhile(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     database, directory, claim = world.database("n1"), world.processes[NodeId("n1")].directory, PrimaryShard.claim
@@ -1096,7 +1102,7 @@ async def test_a_write_is_done_in_a_database_that_is_made_anew_with_one_part_mea
     assert await get(world, "n2", "ada") == {"_id": "ada", "n": 1}
 
 
-async def test_a_write_whose_sender_loses_his_rights_on_the_way_creates_no_collection(
+async def test_a_write_whose_sender_loses_its_rights_on_the_way_creates_no_collection(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     database, create = world.database("n1"), PrimaryShard._create
@@ -1112,7 +1118,7 @@ async def test_a_write_whose_sender_loses_his_rights_on_the_way_creates_no_colle
     assert not await database.collections(database.own_step(world.request()), "shop")
 
 
-async def test_a_query_waits_for_a_part_that_lags_on_its_node() -> None:
+async def test_a_query_waits_for_a_shard_that_lags_on_its_node() -> None:
     async with World(3) as world:
         await world.database("n1").create_database(world.request(), "shop", {"parts": 2})
         asked = PreparedRead.of(parse_aggregate({"pipeline": [{"$match": {"n": 1}}]}), aggregate_work)
@@ -1124,20 +1130,20 @@ async def test_a_query_waits_for_a_part_that_lags_on_its_node() -> None:
         written = world.request()
         await put(world, "n1", IDS[0], written)
         assert [await count(node) for node in world.ids] == [1, 1, 1]
-        (part,) = dict(written.indexes)
-        leader = world.processes[world.ids[0]].directory.replica_of(part).core.leader
+        (shard,) = dict(written.indexes)
+        leader = world.processes[world.ids[0]].directory.replica_of(shard).core.leader
         lagging = next(node for node in world.ids if node != leader)
         persister = world.processes[lagging].persister
         persister.is_stuck = True
         await world.database(leader).delete_document(world.request(), "shop", "orders", IDS[0], if_match=None)
         counting = asyncio.ensure_future(count(lagging))
-        # A part that does not wait has answered before these have.
+        # A shard that does not wait has answered before these have.
         assert [await count(leader) for _ in range(20)] == [0] * 20
         persister.flow()
         assert await counting == 0
 
 
-async def test_a_read_as_of_one_moment_that_finds_no_collection_names_every_part(world: World) -> None:
+async def test_a_read_from_one_snapshot_that_finds_no_collection_names_every_shard(world: World) -> None:
     """Else a transaction with that read could never be committed."""
     request = world.request()
     request.consistency = "snapshot"
@@ -1145,13 +1151,14 @@ async def test_a_read_as_of_one_moment_that_finds_no_collection_names_every_part
     with pytest.raises(NotFound):
         await world.database("n1").run_query(request, "shop", "orders", asked, max_time_ms=None)
     parts = (await world.database("n1").database_info(world.request(), "shop")).parts
-    assert {part.group for part in parts} <= {group for group, _ in request.indexes}
+    assert {shard.group for shard in parts} <= {group for group, _ in request.indexes}
 
 
 async def test_a_retry_of_a_bulk_gets_its_answer_if_the_first_attempt_creates_the_collection_meanwhile(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The retry has found no collection, and no key in home. Then the parts know the key, but nothing was dropped."""
+    """The retry has found no collection, and no key in the primary shard. Then the shards know the key, but nothing was
+    dropped."""
     items, remembered, first = [(id, orjson.dumps({"_id": id})) for id in IDS], PrimaryShard._remembered, []
     requests = [with_fresh_key(world, "k") for _ in range(2)]
 

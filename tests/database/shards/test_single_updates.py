@@ -1,4 +1,4 @@
-"""Updates of one document that a filter finds, in a database with parts: the home group decides which one it was."""
+"""Updates of one document that a filter finds, in a sharded database: the primary shard decides which one it was."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from raftdoc.access.caller import Caller, Identity
 from raftdoc.access.grants import Grant, Verb
 from raftdoc.access.rights import Rights
 from raftdoc.database.transactions.found import FoundChanges
-from raftdoc.database.updates import contention as rivals
+from raftdoc.database.updates import contention
 from raftdoc.database.updates.plan import Plan, UpdateSpec
 from raftdoc.database.updates.results import Changed
 from raftdoc.database.updates.updates import Updates
@@ -78,7 +78,7 @@ async def test_the_one_document_that_a_filter_has_drawn_is_changed(world: World)
 async def test_an_upsert_is_refused_at_once_if_a_document_that_its_user_may_not_read_has_the_id(
     world: World, written: dict[str, Any], refusal: type[Exception]
 ) -> None:
-    """The error is the same as without parts."""
+    """The error is the same as without shards."""
     grants = [Grant("work", "*", {Verb.READ: {"of": "bob"}, Verb.WRITE: written})]
     bob = Caller(Identity("bob", "password"), Rights("bob", grants), 0)
     wanted = UpdateSpec(filter={"_id": {"$in": [JOBS[0]]}}, update=TAKE, upsert=True)
@@ -166,7 +166,7 @@ async def test_a_worker_that_has_lost_a_document_to_others_has_its_turn(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Only the first try of another one can be in its way then, and each of these at most once."""
-    monkeypatch.setattr(rivals, "TURN_S", 600)
+    monkeypatch.setattr(contention, "TURN_S", 600)
     attempt, attempt_count = FoundChanges._attempt, 0
 
     async def counted(changes: FoundChanges, *arguments: Any) -> Outcome:
@@ -291,7 +291,7 @@ async def test_a_document_that_is_too_large_to_be_remembered_is_in_the_first_ans
     assert repeated.value.outcome == "applied"
 
 
-async def test_a_node_learns_that_a_collection_that_was_whole_was_made_anew_over_several_parts(world: World) -> None:
+async def test_a_node_learns_that_a_collection_that_was_whole_was_made_again_over_several_shards(world: World) -> None:
     first, other = world.database("n1"), world.database("n2")
     for options in ({"whole": True}, {}):
         await first.create_collection(world.request(), "work", "again", options)
@@ -314,7 +314,7 @@ async def test_the_answer_has_the_revision_of_the_changed_document(world: World,
     assert (deleted.modified, deleted.revision) == (1, 0)
 
 
-async def test_the_outcome_counts_the_refusals_of_a_part_that_has_changed_nothing(world: World) -> None:
+async def test_the_outcome_counts_the_refusals_of_a_shard_that_has_changed_nothing(world: World) -> None:
     await change(world, "n1", filter={"_id": JOBS[0]}, update={"$set": {"state": 0}})
     changed = await change(world, "n1", "k", filter={}, update={"$inc": {"state": 1}}, multi=True)
     told = await world.database("n2").request_outcome(world.request(), "work", "k")

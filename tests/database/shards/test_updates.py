@@ -1,4 +1,4 @@
-"""Updates and deletions by filter in a database with parts: each part changes its own documents, once."""
+"""Updates and deletions by filter in a sharded database: each shard changes its own documents, once."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ async def test_a_change_stays_in_its_database_though_another_one_gets_the_name_m
     assert await numbers(world) == [-1] * COUNT
 
 
-async def test_refusals_are_judged_over_all_parts(world: World) -> None:
+async def test_refusals_are_evaluated_over_all_shards(world: World) -> None:
     changed = await change(world, "n1", filter={}, update={"$inc": {"text": 1}})
     assert (changed.matched, changed.modified, changed.refused) == (60, 12, 48)
     assert [each.id for each in changed.errors] == sorted([f"o{n}" for n in range(COUNT) if n % 5])[:16]
@@ -109,7 +109,7 @@ async def test_refusals_are_judged_over_all_parts(world: World) -> None:
         await change(world, "n1", filter={"text": "x"}, update={"$inc": {"text": 1}})
 
 
-async def test_what_needs_all_parts_at_one_moment_is_refused(world: World) -> None:
+async def test_what_needs_all_shards_at_one_moment_is_refused(world: World) -> None:
     for wanted in ({"atomic": True}, {"upsert": True}):
         with pytest.raises(OnePartOnly, match=f"leave out {next(iter(wanted))},"):
             await change(world, "n1", filter={"n": {"$gte": 0}}, update={"$inc": {"n": 1}}, **wanted)

@@ -325,7 +325,7 @@ def part_of_size(byte_count: int) -> ParticipantShare:
         (COMPETING_BYTES_MAX // 16, "a" + "b" * 15 + "c", "aac"),
     ],
 )
-async def test_a_large_prepare_waits_for_the_end_of_a_holder_unless_rivals_overtake_it(
+async def test_a_large_prepare_waits_for_the_end_of_a_holder_unless_others_overtake_it(
     byte_count: int, holders: str, polled: str
 ) -> None:
     locked = [Outcome("locked", data=None if name == "-" else {"transaction": name.encode()}) for name in holders]

@@ -1,4 +1,4 @@
-"""Transactions in a database with parts, on whole nodes: the documents are in several groups."""
+"""Transactions in a sharded database, on whole nodes: the documents are in several groups."""
 
 from __future__ import annotations
 
@@ -164,7 +164,7 @@ async def test_checks_that_do_not_hold_come_before_a_write_that_is_refused_which
             assert [position for position, _ in refused.value.failed] == [1]
 
 
-async def test_a_transaction_or_an_atomic_bulk_is_refused_for_the_same_write_as_without_parts(world: World) -> None:
+async def test_a_transaction_or_an_atomic_bulk_is_refused_for_the_same_write_as_without_shards(world: World) -> None:
     database = world.database("n1")
     await database.create_database(world.request(), "plain", {})
     await database.write_bulk(
@@ -214,7 +214,7 @@ async def test_a_document_that_a_grant_hides_is_absent_for_a_check(world: World,
 
 
 @pytest.mark.parametrize("name", ["plain", "bank"])
-async def test_a_user_with_a_filter_may_check_a_collection_that_he_only_reads(world: World, name: str) -> None:
+async def test_a_user_with_a_filter_may_check_a_collection_that_it_only_reads(world: World, name: str) -> None:
     database = world.database("n1")
     await database.create_database(world.request(), "plain", {})
     await database.create_documents(world.request(), name, "prices", [("ink", b'{"_id":"ink"}')], atomic=False)
@@ -255,7 +255,7 @@ async def test_a_transaction_is_done_once_under_its_key_whoever_repeats_it(world
     assert await sums(world, "n3") == [START - 35, *[START + 5] * 7]
 
 
-async def test_a_transaction_in_one_part_is_done_once_also_if_only_its_first_sender_has_made_the_key(
+async def test_a_transaction_in_one_shard_is_done_once_also_if_only_its_first_sender_has_made_the_key(
     world: World,
 ) -> None:
     """A client makes a key for each request. After a lost answer, its user sends the same under that key. The first one
@@ -291,8 +291,8 @@ async def test_a_transaction_is_done_once_also_if_its_first_sender_is_still_wait
     assert await sums(world, "n2") == [START + 1, *[START] * 7]
 
 
-async def test_a_transaction_is_not_done_again_when_its_part_has_forgotten_the_key(world: World) -> None:
-    """Home never knew it, and so would take it for a new one."""
+async def test_a_transaction_is_not_done_again_when_its_shard_has_forgotten_the_key(world: World) -> None:
+    """The primary shard never knew it, and so would take it for a new one."""
     key = uuid7(world.database("n1").wall_ms(), 0)
     for is_fresh in (True, False):
         request = world.request(key=key)
@@ -375,7 +375,7 @@ async def test_a_transaction_that_checks_a_hidden_document_is_not_done_again_aft
     assert await sums(world, "n1") == before
 
 
-async def test_a_transaction_is_done_once_although_a_grant_narrows_its_query_to_one_part_meanwhile(
+async def test_a_transaction_is_done_once_although_a_grant_narrows_its_query_to_one_shard_meanwhile(
     world: World,
 ) -> None:
     database, name, asked = world.database("n1"), NAMES[0], PreparedRead.of(parse_find({}), find_work)
@@ -459,7 +459,8 @@ async def test_a_retry_gets_its_first_answer_though_it_has_read_a_collection_tha
 async def test_a_retry_gets_its_first_answer_though_a_collection_that_it_has_queried_was_created_since(
     world: World,
 ) -> None:
-    """The query named an id, so one part had the check and the write. Now home has the check, and it does not hold."""
+    """The query named an id, so one shard had the check and the write. Now the primary shard has the check, and it does
+    not hold."""
     database, name = world.database("n1"), NAMES[0]
     await commit_what_was_read(world, PreparedRead.of(parse_find({}), find_work), {})
     seen = world.request()
@@ -472,10 +473,11 @@ async def test_a_retry_gets_its_first_answer_though_a_collection_that_it_has_que
 
 
 @pytest.mark.parametrize("is_made_again", [False, True])
-async def test_the_refusal_that_a_part_remembers_of_one_retry_does_not_deny_the_next(
+async def test_the_refusal_that_a_shard_remembers_of_one_retry_does_not_deny_the_next(
     world: World, is_made_again: bool
 ) -> None:
-    """Home has committed the transaction. After the drop, it goes to a part, which misses the document."""
+    """The primary shard has committed the transaction. After the drop, it goes to a shard, which misses the
+    document."""
     first, name = world.database("n1"), NAMES[0]
     await first.create_collection(world.request(), "bank", "limits", {"whole": True})
     await first.commit_transaction(world.request(), "bank", [], [insert("limits", name)], bytes_max=MIB)
@@ -500,7 +502,8 @@ async def test_the_refusal_that_a_part_remembers_of_one_retry_does_not_deny_the_
 async def test_a_transaction_is_not_done_again_in_a_collection_that_a_broken_off_retry_has_created(
     world: World, options: dict[str, object], amount: int
 ) -> None:
-    """Only home knows the key. The new collection is an ordinary one, so one part has all documents now."""
+    """Only the primary shard knows the key. The new collection is an ordinary one, so one shard has all documents
+    now."""
     name = NAMES[0]
     id = next(id for number in range(20) if part(id := f"{number}/a") == part(name) != part(str(number)))
     first, writes = world.database("n1"), [add(name, 1)] * amount + [insert("loans", id)]
@@ -528,10 +531,10 @@ async def test_a_transaction_is_not_done_again_in_a_collection_that_a_broken_off
 
 
 @pytest.mark.parametrize("is_key_fresh", [True, False], ids=["client's retry", "user's retry"])
-async def test_a_transaction_is_not_done_again_when_one_of_its_collections_is_spread_anew(
+async def test_a_transaction_is_not_done_again_when_one_of_its_collections_is_distributed_again(
     world: World, is_key_fresh: bool
 ) -> None:
-    """In each form, other groups have the documents: one part has all of them, or home decides."""
+    """In each form, other groups have the documents: one shard has all of them, or the primary shard decides."""
     first, name = world.database("n1"), NAMES[0]
     in_its_part_if_plain = next(
         id for number in range(20) if part(id := f"{number}/a") == part(name) != part(str(number))
@@ -560,7 +563,7 @@ async def test_a_transaction_is_not_done_again_when_one_of_its_collections_is_sp
 async def test_a_run_that_broke_off_undecided_does_not_use_up_the_key_for_the_next(
     world: World, is_alone: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Only its part has heard of the key. The lookup finds nothing, so the program runs again, with other writes."""
+    """Only its shard has heard of the key. The lookup finds nothing, so the program runs again, with other writes."""
     database, name = world.database("n1"), NAMES[0]
     await database.create_collection(world.request(), "bank", "loans", {"whole": True})
     await database.commit_transaction(world.request(), "bank", [], [insert("loans", "old")], bytes_max=MIB)
@@ -584,13 +587,15 @@ async def test_a_run_that_broke_off_undecided_does_not_use_up_the_key_for_the_ne
     assert (await sums(world, "n2"))[0] == START + 2
 
 
-async def test_a_key_that_a_part_has_used_is_refused_for_a_transaction_that_home_decides(world: World) -> None:
+async def test_a_key_that_a_shard_has_used_is_refused_for_a_transaction_that_the_primary_shard_decides(
+    world: World,
+) -> None:
     await transfer(world, "n1", NAMES[0], NAMES[0], 0, made_for_it(world, "pay"))
     with pytest.raises(KeyReused):
         await transfer(world, "n1", NAMES[0], NAMES[0], 1, world.request(key="pay", print_of=b"other"))
 
 
-async def test_a_transaction_is_not_done_again_by_a_part_that_had_no_room_for_its_key(world: World) -> None:
+async def test_a_transaction_is_not_done_again_by_a_shard_that_had_no_room_for_its_key(world: World) -> None:
     """Neither after a drop, nor by a first attempt that comes behind a retry under the caller's own key."""
     database, name = world.database("n1"), NAMES[0]
     id = next(id for number in range(20) if part(id := f"loan-{number}") == part(name))
@@ -617,8 +622,8 @@ async def test_a_transaction_is_not_done_again_by_a_part_that_had_no_room_for_it
     assert (await sums(world, "n2"))[0] == START + 2
 
 
-async def test_a_step_of_a_long_request_is_done_though_its_part_has_forgotten_newer_keys(world: World) -> None:
-    """A pipeline writes its result in steps, minutes after it began. Home remembers them."""
+async def test_a_step_of_a_long_request_is_done_though_its_shard_has_forgotten_newer_keys(world: World) -> None:
+    """A pipeline writes its result in steps, minutes after it began. The primary shard remembers them."""
     begun, newer = uuid7(1, 0), uuid7(world.database("n1").wall_ms(), 0)
     for key, is_fresh in ((newer, True), (None, False), (f"{begun}{PART_MARK}1", False)):
         request = world.request(key=key)
@@ -640,7 +645,7 @@ async def test_the_answer_to_a_repetition_names_the_state_of_every_group_that_wa
     assert all(again[group] >= index for group, index in first.items())
 
 
-async def test_collections_that_a_transaction_writes_first_are_created_in_every_part(world: World) -> None:
+async def test_collections_that_a_transaction_writes_first_are_created_in_every_shard(world: World) -> None:
     writes = [insert("fresh", name) for name in NAMES]
     await world.database("n1").commit_transaction(world.request(), "bank", [], writes, bytes_max=MIB)
     await world.database("n1").create_collection(world.request(), "bank", "small", {"whole": True})
@@ -703,22 +708,22 @@ async def test_an_atomic_bulk_has_at_most_as_many_writes_over_all_groups_as_in_o
 
 
 @pytest.mark.parametrize("filter", [{}, {"_id": NAMES[0]}, {"_id": {"$in": NAMES[:2]}}], ids=str)
-async def test_what_a_query_has_read_can_be_checked_whichever_parts_it_asked(world: World, filter: JsonValue) -> None:
+async def test_what_a_query_has_read_can_be_checked_whichever_shards_it_asked(world: World, filter: JsonValue) -> None:
     await commit_what_was_read(world, PreparedRead.of(parse_find({"filter": filter}), find_work), filter)
 
 
 @pytest.mark.parametrize("id", [NAMES[0], "nobody"])
-async def test_what_a_join_has_read_can_be_checked_whichever_parts_it_asked(world: World, id: str) -> None:
-    """It asks only the parts of the ids that it looks for, and none if there is nothing to join."""
+async def test_what_a_join_has_read_can_be_checked_whichever_shards_it_asked(world: World, id: str) -> None:
+    """It asks only the shards of the ids that it looks for, and none if there is nothing to join."""
     join = {"from": "accounts", "localField": "_id", "foreignField": "_id", "as": "same"}
     body = {"pipeline": [{"$match": {"_id": id}}, {"$lookup": join}]}
     await commit_what_was_read(world, PreparedRead.of(parse_aggregate(body), aggregate_work), {})
 
 
-async def test_a_part_gets_only_its_own_index_with_the_check_of_a_query(
+async def test_a_shard_gets_only_its_own_index_with_the_check_of_a_query(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise the bytes of a check grow with the square of the number of parts."""
+    """Otherwise the bytes of a check grow with the square of the number of shards."""
     sent, prepare = [], commands.prepare
 
     def noting(id: bytes, part: commands.ParticipantShare, **options: Any) -> bytes:
@@ -752,7 +757,7 @@ async def commit_what_was_read(world: World, asked: PreparedRead[Any], filter: J
 async def test_a_query_is_checked_where_its_documents_are_also_by_a_node_that_does_not_know_them_as_near(
     world: World,
 ) -> None:
-    """The answer to a join names all parts, and that to a query by id only one."""
+    """The answer to a join names all shards, and that to a query by id only one."""
     first, id = world.database("n1"), near_ids(NAMES[0])[0]
     await first.create_collection(world.request(), "bank", "loans", {"near": "/"})
     await commit_what_was_read(world, PreparedRead.of(parse_find({}), find_work), {})
@@ -777,7 +782,7 @@ class MovedClock(SteadyClock):
 
 
 async def test_transactions_without_a_key_make_no_key_too_old() -> None:
-    """The home group remembers keys of its own for them. When it forgets one, it refuses all keys of that time."""
+    """The primary shard remembers keys of its own for them. When it forgets one, it refuses all keys of that time."""
     clock = MovedClock()
     async with World(1, clock=clock) as world:
         await world.database("n1").create_database(world.request(), "bank", {"parts": 3})
@@ -818,7 +823,7 @@ async def prepared(world: World, name: str) -> tuple[GroupId, bytes, Any]:
 async def test_what_a_lost_coordinator_has_left_is_ended_and_until_then_writes_wait_and_reads_do_not(
     world: World,
 ) -> None:
-    """The process died when it had prepared a part."""
+    """The process died when it had prepared a shard."""
     await prepared(world, NAMES[0])
     assert (await get(world, "n2", "accounts", NAMES[0]))["sum"] == START
     # This waits until the group's leader has had the transaction aborted.
@@ -827,7 +832,7 @@ async def test_what_a_lost_coordinator_has_left_is_ended_and_until_then_writes_w
 
 
 @pytest.mark.parametrize("log_ahead_ms", [0, 3_600_000])
-async def test_a_follower_ends_what_is_left_if_its_leader_cannot_ask_the_home_group(
+async def test_a_follower_ends_what_is_left_if_its_leader_cannot_ask_the_primary_shard(
     world: World, monkeypatch: pytest.MonkeyPatch, log_ahead_ms: int
 ) -> None:
     monkeypatch.setattr(janitor, "FOLLOWER_DELAY_MS", 0)
@@ -860,19 +865,19 @@ async def test_what_is_left_is_ended_also_if_the_leader_before_had_a_fast_clock(
 
 @pytest.mark.parametrize("node", ["n1", "n2", "n3"])
 async def test_a_read_sees_what_is_committed_although_its_group_has_not_heard_of_it(world: World, node: str) -> None:
-    """The process died when the home group had decided."""
+    """The process died when the primary shard had decided."""
     group, id, results = await prepared(world, NAMES[0])
-    home = world.processes[world.ids[0]].directory.catalog.databases["bank"].group
+    primary = world.processes[world.ids[0]].directory.catalog.databases["bank"].group
     decide = commands.decide(
         id, commands.ParticipantShare(), groups=[group], results=results, idempotency=Idempotency("k", bytes(16))
     )
     request = world.request()
-    assert (await world.router("n1").write(home, decide, request.deadline_ns, has_key=True)).is_ok
+    assert (await world.router("n1").write(primary, decide, request.deadline_ns, has_key=True)).is_ok
     assert (await get(world, node, "accounts", NAMES[0]))["sum"] == START + 50
     await world.until("nothing is locked any more", lambda: is_at_rest(world))
 
 
-async def test_the_parts_get_the_new_collections_of_a_transaction_together(world: World) -> None:
+async def test_the_shards_get_the_new_collections_of_a_transaction_together(world: World) -> None:
     replicas = world.node("n1").replicas
     last_part = replicas[max(replicas)]
     before = last_part.applied_entries
@@ -883,7 +888,7 @@ async def test_the_parts_get_the_new_collections_of_a_transaction_together(world
     assert last_part.applied_entries - before < len(names)
 
 
-async def test_new_collections_do_not_multiply_the_calls_that_a_transaction_has_under_way(
+async def test_new_collections_do_not_multiply_the_rpcs_that_a_transaction_has_under_way(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with World(5) as world:

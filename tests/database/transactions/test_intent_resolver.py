@@ -82,7 +82,7 @@ async def test_an_old_transaction_ends_only_on_the_word_of_the_other_groups(
 
     async def ask(group: GroupId, command: bytes, deadline_ns: int) -> Outcome:
         if (answer := answers.get(group, Outcome("ok"))) is not None:
-            # The settler waits for slower groups after one has failed.
+            # The intent resolver waits for slower groups after one has failed.
             for _ in range(10):
                 await asyncio.sleep(0)
         asked.append((group, command))

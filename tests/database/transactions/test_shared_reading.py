@@ -39,7 +39,7 @@ class Looks:
 
 
 async def settled() -> None:
-    """Let everything go on that can."""
+    """Let everything continue that can."""
     for _ in range(20):
         await asyncio.sleep(0)
 

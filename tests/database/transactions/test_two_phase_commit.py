@@ -102,7 +102,7 @@ async def test_a_transaction_that_always_takes_seconds_is_not_aborted_for_ever()
 
 
 async def test_a_conflict_is_not_decided_until_each_group_has_confirmed_that_it_has_its_documents() -> None:
-    """The second group is held for a cut at first, so later attempts ask one group after the other."""
+    """The second group is held for a consistent snapshot at first, so later attempts ask one group after the other."""
     world = World(1)
     world.loop.close()
     of_second = iter((BUSY, BUSY, MOVED))
@@ -200,12 +200,12 @@ async def test_a_write_is_not_refused_for_what_happened_after_the_locks_of_earli
     assert (told.code, told.data) == ("duplicate_key", {"position": 0})
 
 
-async def test_a_read_looks_again_if_home_has_forgotten_a_commit_when_it_answers() -> None:
+async def test_a_read_looks_again_if_the_primary_shard_has_forgotten_a_commit_when_it_answers() -> None:
     """The state that the read began with does not have the transaction, which was answered before."""
     world = World(1)
     world.loop.close()
-    part, home = world.groups[A], world.groups[HOME]
-    id = commands.transaction_id(max(part.time_ms, home.time_ms) + TRANSACTION_MS, bytes(7))
+    part, primary = world.groups[A], world.groups[HOME]
+    id = commands.transaction_id(max(part.time_ms, primary.time_ms) + TRANSACTION_MS, bytes(7))
     write = "slots", update_steps.insert("s", with_id(b"{}", "s"))
     vote = part.apply(commands.prepare(id, ParticipantShare([], [write], numbers=([], [0])), bytes_max=MIB))
     decide = commands.decide(
@@ -216,15 +216,15 @@ async def test_a_read_looks_again_if_home_has_forgotten_a_commit_when_it_answers
         idempotency=Idempotency("t", bytes(16)),
         bytes_max=MIB,
     )
-    assert home.apply(decide).is_ok
+    assert primary.apply(decide).is_ok
     ended = []
 
     async def question(ids: Sequence[bytes]) -> list[bool | None]:
-        for group in part, home:
+        for group in part, primary:
             assert group.apply(commands.finish(id, is_committed=True)).is_ok
-        home.skew_ms += 2 * TRANSACTION_MS
-        home.apply(commands.create_collection("later"))
-        return [home.machine.transactions.decision(id) for id in ids]
+        primary.skew_ms += 2 * TRANSACTION_MS
+        primary.apply(commands.create_collection("later"))
+        return [primary.machine.transactions.decision(id) for id in ids]
 
     async def finish(id: bytes, is_committed: bool) -> None:
         ended.append(id)
@@ -260,7 +260,7 @@ async def test_a_commit_whose_key_is_forgotten_before_its_answer_comes_is_not_ta
 
 
 async def test_a_commit_whose_own_key_expires_before_its_answer_comes_is_not_taken_back() -> None:
-    """The question is sent again, and home answers `aborted`, as it decides a transaction only once."""
+    """The question is sent again, and the primary shard answers `aborted`, as it decides a transaction only once."""
     world = World(1)
     world.loop.close()
     begun: list[Coroutine[Any, Any, None]] = []
@@ -282,7 +282,7 @@ async def test_a_commit_whose_own_key_expires_before_its_answer_comes_is_not_tak
     assert all(world.groups[group].machine.get("slots", id_key("s")) for group in (HOME, A))
 
 
-async def test_a_commit_that_home_has_no_room_for_is_done_by_no_late_copy_of_its_message_either() -> None:
+async def test_a_commit_that_the_primary_shard_has_no_room_for_is_done_by_no_late_copy_of_its_message_either() -> None:
     """Such a refusal is not remembered, so a copy that comes later could commit what the other groups have given up."""
     world = World(1)
     world.loop.close()
@@ -307,14 +307,14 @@ async def test_a_commit_that_home_has_no_room_for_is_done_by_no_late_copy_of_its
     assert [world.groups[HOME].apply(command).code for command in late] == [ABORTED]
 
 
-async def test_a_commit_that_meets_a_closed_collection_in_home_is_done_by_no_late_copy_of_its_message() -> None:
-    """A new `whole` collection is closed only until every part has it."""
+async def test_a_commit_that_meets_a_closed_collection_in_the_primary_is_done_by_no_late_copy_of_its_message() -> None:
+    """A new `whole` collection is closed only until every shard has it."""
     world = World(1)
     world.loop.close()
-    home = world.groups[HOME]
-    home.machine = DatabaseMachine(MemoryEngine(), home.keys)
-    home.apply(commands.serve(None))
-    created = home.apply(commands.create_collection("slots", {"whole": True}))
+    primary = world.groups[HOME]
+    primary.machine = DatabaseMachine(MemoryEngine(), primary.keys)
+    primary.apply(commands.serve(None))
+    created = primary.apply(commands.create_collection("slots", {"whole": True}))
     begun: list[Coroutine[Any, Any, None]] = []
     late: list[bytes] = []
 
@@ -328,13 +328,13 @@ async def test_a_commit_that_meets_a_closed_collection_in_home_is_done_by_no_lat
     own, other = (ParticipantShare([], [write], numbers=([], [position])) for position in range(2))
     with pytest.raises(DeadlineExceeded, match="locked") as raised:
         await coordinator.commit(Work(HOME, own, {A: other}, [None, None], MIB, Idempotency("t", bytes(16)), ask), 0)
-    # Home has not been asked yet to give it up for good.
+    # The primary shard has not been asked yet to give it up for good.
     assert raised.value.outcome == "unknown"
     for left in begun:
         await left
     assert not world.groups[A].machine.has_locks
-    home.apply(commands.settle(created.entry_index, ["slots"]))
-    assert [home.apply(command).code for command in late] == [ABORTED]
+    primary.apply(commands.settle(created.entry_index, ["slots"]))
+    assert [primary.apply(command).code for command in late] == [ABORTED]
 
 
 @pytest.mark.parametrize("is_committed", [False, True])

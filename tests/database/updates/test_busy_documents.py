@@ -67,7 +67,7 @@ async def test_a_change_by_revision_does_not_starve(world: World, wanted: Any) -
 
 @pytest.mark.parametrize("rivals", ["by id", "by filter"])
 @pytest.mark.parametrize("multi", [False, True])
-async def test_a_change_over_parts_does_not_starve(rivals: str, multi: bool) -> None:
+async def test_a_change_over_shards_does_not_starve(rivals: str, multi: bool) -> None:
     async with World(3) as world:
         await world.database("n1").create_database(world.request(), "shop", {"parts": 2})
         await change(world, "n1", filter={"_id": "a", "kind": "count"}, update=ADD, upsert=True)
@@ -114,7 +114,7 @@ async def test_workers_take_each_job_once_and_by_turns(world: World, sort: Any) 
     assert min(map(len, taken)) >= 4
 
 
-def test_a_hold_keeps_out_a_rival_that_expects_the_same_revision() -> None:
+def test_a_hold_keeps_out_another_writer_that_expects_the_same_revision() -> None:
     key = id_key("a")
     rival, own = [commands.write_many("jobs", [delete(key, expected=7)], mode=Mode.ATOMIC) for _ in range(2)]
     hold = DocumentHold("jobs", [key])

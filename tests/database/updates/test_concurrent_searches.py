@@ -138,7 +138,7 @@ async def test_a_merge_follows_a_unique_value_to_another_document(shop: Shop, mi
 
 
 @pytest.mark.parametrize("parts", [1, 2])
-async def test_a_merge_by_id_goes_on_however_often_a_rival_inserts_first(shop: Shop, parts: int) -> None:
+async def test_a_merge_by_id_continues_however_often_another_writer_inserts_first(shop: Shop, parts: int) -> None:
     await shop.create(parts=parts)
     shop.before(Progress, "commit", *[partial(shop.put, {"_id": "a", "n": 0})] * 2)
     shop.before(Merging, "step", None, partial(shop.change, filter={"_id": "a"}, is_delete=True))
@@ -167,7 +167,7 @@ async def test_an_update_that_loses_until_its_deadline_says_so(shop: Shop, on: s
     assert (await shop.numbers())["a"] > 1
 
 
-async def test_an_update_over_parts_names_the_other_writes_wherever_its_time_ends(shop: Shop) -> None:
+async def test_an_update_over_shards_names_the_other_writes_wherever_its_time_ends(shop: Shop) -> None:
     async def be_late() -> None:
         raise DeadlineExceeded("the leader did not answer in time")
 

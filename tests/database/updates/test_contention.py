@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from raftdoc.database.updates import contention as rivals
+from raftdoc.database.updates import contention
 from raftdoc.database.updates.contention import ContentionQueues
 from raftdoc.errors import DeadlineExceeded
 from raftdoc.limits import NS_PER_S
@@ -15,7 +15,7 @@ LATE_NS = 60 * NS_PER_S
 
 
 async def test_a_writer_whose_search_takes_long_gives_its_turn_to_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rivals, "TURN_S", 0.01)
+    monkeypatch.setattr(contention, "TURN_S", 0.01)
     writers, order, is_over = ContentionQueues(lambda: 0), list[str](), asyncio.Event()
 
     async def search_long() -> None:

@@ -1,4 +1,4 @@
-"""A change that would take long at apply is worked out before: what is answered is the same."""
+"""A change that would take long at apply is computed before: what is answered is the same."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ async def test_changes_for_which_an_entry_has_no_room_are_done_once_with_the_nex
     assert (await stored(world))["n"] == 3
 
 
-async def test_apply_gets_the_result_also_in_a_part(world: World) -> None:
+async def test_apply_gets_the_result_also_in_a_shard(world: World) -> None:
     database = world.database("n1")
     await database.create_database(world.request(), "spread", {"parts": 2})
     body = orjson.dumps({"_id": "long", "n": 0, "a": list(range(ELEMENTS))})
@@ -92,7 +92,7 @@ async def test_apply_gets_the_result_also_in_a_part(world: World) -> None:
     assert (changed.modified, entries_beside(world)) == (1, before)
 
 
-async def test_apply_gets_the_result_of_a_long_patch_also_in_a_part(world: World) -> None:
+async def test_apply_gets_the_result_of_a_long_patch_also_in_a_shard(world: World) -> None:
     database = world.database("n1")
     await database.create_database(world.request(), "spread", {"parts": 2})
     body = orjson.dumps({"_id": "long", "n": 0, "a": list(range(ELEMENTS))})

@@ -18,7 +18,7 @@ from tests.database.world import World
 
 COUNT = STEPS_MAX + 10
 ADD = [{"$set": {"state": "done", "n": {"$add": ["$n", 1]}}}]
-"""A pipeline: it is worked out before it is proposed."""
+"""A pipeline: it is computed before it is proposed."""
 
 
 @pytest_asyncio.fixture
@@ -82,8 +82,8 @@ async def test_a_retry_that_demands_a_revision_is_answered_as_the_first_attempt(
     assert (told(again), again.replayed) == (told(first), True)
 
 
-async def test_a_retry_in_a_part_is_answered_as_the_first_attempt(world: World) -> None:
-    """The part was not asked what it remembers, and the caller was told that nothing was done."""
+async def test_a_retry_in_a_shard_is_answered_as_the_first_attempt(world: World) -> None:
+    """The shard was not asked what it remembers, and the caller was told that nothing was done."""
     database = world.database("n1")
     await database.create_database(world.request(), "spread", {"parts": 2})
     await database.create_document(world.request(), "spread", "c", "a", orjson.dumps({"_id": "a", "n": 0}))

@@ -179,7 +179,7 @@ async def test_retry_of_an_update_in_chunks_names_the_index_that_has_refused_a_d
         assert (refused.id, refused.error.index) == ("0000", "n_1")
 
 
-async def test_retry_goes_on_where_the_first_attempt_stopped(world: World) -> None:
+async def test_retry_continues_where_the_first_attempt_stopped(world: World) -> None:
     await fill(world, MANY)
     wanted = {"filter": {}, "update": {"$inc": {"n": 1}}, "multi": True}
     first = asyncio.ensure_future(change(world, key="k", **wanted))
@@ -244,7 +244,7 @@ async def test_a_deletion_has_small_chunks_if_its_documents_have_many_index_entr
     assert not database_machine(replica).request_outcome(f"k{PART_MARK}{chunk_count}")
 
 
-async def test_an_update_does_not_go_on_in_another_collection_that_got_the_name(world: World) -> None:
+async def test_an_update_does_not_continue_in_another_collection_that_got_the_name(world: World) -> None:
     database, plan = world.database("n1"), Plan(UpdateSpec(filter={}, update={"$set": {"old": True}}, multi=True), 0)
     await fill(world, 3)
     search = Search(database._queries, database._reads, world.request(), "shop", "c", plan)
@@ -256,7 +256,7 @@ async def test_an_update_does_not_go_on_in_another_collection_that_got_the_name(
         await search.next_batch(after, Bounds(1, MIB, MIB))
 
 
-async def test_an_update_does_not_go_on_in_another_database_that_got_the_name(world: World) -> None:
+async def test_an_update_does_not_continue_in_another_database_that_got_the_name(world: World) -> None:
     """Its collections have the same ids."""
     database, plan = world.database("n1"), Plan(UpdateSpec(filter={}, update={"$set": {"old": True}}, multi=True), 0)
     await fill(world, 3)
@@ -427,7 +427,7 @@ async def test_workers_that_take_from_a_queue_never_take_the_same(world: World) 
     assert sorted(taken) == [f"{number:04}" for number in range(24)]
 
 
-async def test_who_loses_a_document_to_another_writer_goes_to_the_leader(
+async def test_a_caller_that_loses_a_document_to_another_writer_goes_to_the_leader(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Writers there are quicker each time: of three workers, one would get all jobs."""
@@ -698,7 +698,7 @@ async def test_no_entry_has_a_later_time_than_the_wall_clock_because_another_clo
 
 
 @pytest.mark.parametrize("multi", [False, True])
-async def test_what_an_update_finds_is_due_as_of_the_time_by_which_it_is_judged(
+async def test_what_an_update_finds_is_due_as_of_the_time_by_which_it_is_evaluated(
     world: World, monkeypatch: pytest.MonkeyPatch, multi: bool
 ) -> None:
     """Else a document that is due only since the update began is found for ever, and never changed."""

@@ -1,4 +1,4 @@
-"""Bulks of which a part has no answer: what is told is true of all parts, and what was not done stays for the retry."""
+"""Bulks of which a chunk has no answer: the error is true of all chunks, and what was not done stays for the retry."""
 
 from __future__ import annotations
 
@@ -66,7 +66,8 @@ async def test_bulk_of_which_one_chunk_may_have_happened_is_unknown(send: Any) -
 
 @pytest.mark.parametrize("error", [Moved(is_missing=True), UpgradeUnfinished(2, 1)])
 def test_what_refuses_one_chunk_can_be_told_of_its_lines(error: RaftdocError) -> None:
-    """A collection with parts is dropped during a bulk; or a chunk has an object as an id, and the cluster level 1."""
+    """A collection with shards is dropped during a bulk; or a chunk has an object as an id, and the cluster cluster
+    version 1."""
     (result,), outcome = failed_results(error, 1), failed_outcome(error)
     for told in (error_of(result.code, {}, result.reason), error_of(outcome.code, {}, outcome.data)):
         assert (told.code, told.outcome) == (error.code, "not_applied")
@@ -103,7 +104,8 @@ async def test_rest_of_a_bulk_that_meets_a_busy_node_is_left_for_the_retry() -> 
 
 
 class AtLevel1:
-    """Stands for a node at level 1. The first command of a bulk has done one line, and the next does the other."""
+    """Stands for a node at cluster version 1. The first command of a bulk has done one line, and the next does the
+    other."""
 
     level = 1
 
@@ -161,7 +163,7 @@ async def test_a_bulk_sends_no_more_at_a_time_than_a_group_takes(
 
 
 class Behind:
-    """Stands where transactions are done: the parts do not have the collection as home has it yet."""
+    """Stands where transactions are done: the shards do not have the collection as the primary shard has it yet."""
 
     def __init__(self) -> None:
         self.log: list[str] = []
@@ -176,7 +178,7 @@ class Behind:
         self.log.append(f"pause {attempt}")
 
 
-async def test_an_ordered_bulk_pauses_before_it_tries_again_what_the_parts_do_not_have_yet() -> None:
+async def test_an_ordered_bulk_pauses_before_it_tries_again_what_the_shards_do_not_have_yet() -> None:
     world: Any = Behind()
     items = [BulkItem("a", update_steps.insert("a", b"{}"), None, 2)]
     done = await JoinedBulks(world, world, lambda *_: None, world).write(

@@ -11,8 +11,7 @@ import pytest
 from raftdoc.database.writes import bulk
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.errors import Moved
-from raftdoc.routing import pacing
-from raftdoc.routing import placement as places
+from raftdoc.routing import pacing, placement
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.update_steps import Mode
@@ -27,7 +26,7 @@ def small_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bulk, "CHUNK_DOCUMENTS", 1)
 
 
-@pytest.mark.parametrize(("owner", "name"), [(places, "place_of"), (commands, "create_many")])
+@pytest.mark.parametrize(("owner", "name"), [(placement, "place_of"), (commands, "create_many")])
 async def test_other_requests_run_between_the_lines_of_a_bulk(
     monkeypatch: pytest.MonkeyPatch, owner: object, name: str
 ) -> None:

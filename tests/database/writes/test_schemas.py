@@ -40,7 +40,7 @@ async def put(world: World, on: str, id: str, request: Request | None = None, **
     )
 
 
-async def test_rules_hold_on_every_node_for_updates_by_filter_and_bulks(world: World) -> None:
+async def test_schemas_hold_on_every_node_for_updates_by_filter_and_bulks(world: World) -> None:
     database = world.database("n2")
     _, info = await database.create_collection(world.request(), "shop", "c", {"schema": QTY})
     assert info.options == {"schema": QTY, "on_violation": "refuse"}
@@ -113,7 +113,7 @@ async def test_options_that_cannot_be_are_refused_before_anything_is_written(wor
         await database.set_collection(world.request(), "shop", "c", {"on_violation": "warn"})
 
 
-async def test_beside_older_nodes_there_are_no_rules() -> None:
+async def test_beside_older_nodes_there_are_no_schemas() -> None:
     async with World(3, old=["n3"]) as world:
         await world.create("shop")
         database = world.database("n1")
@@ -125,7 +125,7 @@ async def test_beside_older_nodes_there_are_no_rules() -> None:
 
 
 @pytest.mark.parametrize("mode", Mode)
-async def test_a_bulk_over_parts_counts_a_violation_once(mode: Mode) -> None:
+async def test_a_bulk_over_shards_counts_a_violation_once(mode: Mode) -> None:
     async with World(1) as world:
         database = world.database("n1")
         await database.create_database(world.request(), "shop", {"parts": 2})

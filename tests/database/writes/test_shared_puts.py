@@ -97,7 +97,7 @@ async def test_a_retry_does_the_puts_that_the_first_attempt_did_not_have() -> No
 
 
 @pytest.mark.parametrize("on_violation", ["refuse", "warn"])
-async def test_rules_and_indexes_tell_each_put_what_they_tell_one_alone(on_violation: str) -> None:
+async def test_schemas_and_indexes_tell_each_put_what_they_tell_one_alone(on_violation: str) -> None:
     async with World(1) as world, shop(world) as client:
         rules = {"schema": {"properties": {"n": {"maximum": 5}}}, "on_violation": on_violation}
         told = []
