@@ -10,10 +10,13 @@ from contextlib import ExitStack
 from functools import cache
 from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder
+from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING
 
 import pytest
+
+from tests.tiers import is_quick, mark_repetitions
 
 if TYPE_CHECKING:
     from raftdoc.testing import LocalCluster
@@ -75,11 +78,22 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Do not even import what `--quick` leaves out: each worker would take a third of its time for that."""
+    return True if config.getoption("--quick") and not is_quick(collection_path) else None
+
+
+@pytest.hookimpl(tryfirst=True)  # `-m extended` must see the marks that are added here.
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    mark_repetitions(items)
+    runs_long = config.getoption("--long")
+    runs_extended = runs_long or config.getoption("--extended")
     for item in items:
         # Skipped, not deselected: with several workers, only that shows in the summary.
-        if item.get_closest_marker("long") and not config.getoption("--long"):
+        if not runs_long and item.get_closest_marker("long"):
             item.add_marker(pytest.mark.skip(reason="takes long: give --long"))
+        elif not runs_extended and item.get_closest_marker("extended"):
+            item.add_marker(pytest.mark.skip(reason="not in the usual run: give --extended"))
     # The tests that share a cluster come last: its nodes use a tenth of a processor as long as they run.
     items.sort(key=shares_cluster)
 
@@ -143,7 +157,9 @@ def raftdoc_cluster(request: pytest.FixtureRequest) -> Iterator[LocalCluster]:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--long", action="store_true", help="run the long tests too, as before a release")
+    parser.addoption("--quick", action="store_true", help="run only the folders that give a first verdict")
+    parser.addoption("--extended", action="store_true", help="run the extended tests too, as .ci/run does")
+    parser.addoption("--long", action="store_true", help="run the extended and the long tests too, as before a release")
     parser.addoption("--loop-seeds", type=int, default=1, help="run each test in tests/database with so many timings")
     parser.addoption(
         "--update-scenarios", action="store_true", help="write the transcripts of tests/raft/scenarios anew"

@@ -1,4 +1,4 @@
-"""Cases of a test that run only with `--long`. docs/internals/testing.md says which ones may be such."""
+"""Cases of a test that the usual run leaves out. docs/internals/testing.md says which ones may be such."""
 
 from __future__ import annotations
 
@@ -6,6 +6,11 @@ from collections.abc import Iterable
 
 import pytest
 from hypothesis import settings
+
+
+def extended(*values: object, id: str | None = None) -> object:
+    """Return a case for `parametrize` that runs only with `--extended` or `--long`."""
+    return pytest.param(*values, id=id, marks=pytest.mark.extended)
 
 
 def long(*values: object, id: str | None = None) -> object:

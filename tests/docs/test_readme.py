@@ -36,7 +36,9 @@ def test_ci_installs_and_tests_as_the_readme_says() -> None:
     ci = manual(".ci/run").replace("--quiet --disable-pip-version-check", "-q")
     for command in (*INSTALL, ".venv/bin/python -m pytest -n auto --dist worksteal"):
         assert command in ci, command
-    assert ci.rstrip().endswith("exec .venv/bin/python -m pytest -n auto --dist worksteal")
+    usual = ".venv/bin/python -m pytest -n auto --dist worksteal"
+    assert "\nset -euo pipefail\n" in ci
+    assert ci.splitlines()[-2:] == [usual, f"exec {usual} --extended -m extended"]
 
 
 def test_every_link_of_the_manuals_leads_somewhere() -> None:

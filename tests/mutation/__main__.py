@@ -25,9 +25,11 @@ class Campaign:
         self._options = options
 
     @pytest.hookimpl(trylast=True)
-    def pytest_configure(self) -> None:
+    def pytest_configure(self, config: pytest.Config) -> None:
         from hypothesis import Phase, settings
 
+        # A mutant survives only if nothing that `.ci/run` runs notices it.
+        config.option.extended = True
         # Nobody reads the failing example, and shrinking it takes longer than finding it.
         settings.register_profile("mutation", settings(), phases=[Phase.explicit, Phase.generate])
         settings.load_profile("mutation")

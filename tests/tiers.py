@@ -1,0 +1,48 @@
+"""Which tests `--quick` takes, and which cases of a test the usual run leaves to `--extended`."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable
+from pathlib import Path
+
+import pytest
+
+TESTS = Path(__file__).parent
+QUICK = ("access", "document", "http", "query", "raft", "read_sets", "routing", "statemachine", "storage", "wire")
+"""The folders and files of `--quick`."""
+
+
+def is_quick(path: Path) -> bool:
+    """Return whether the path is within an entry of `QUICK`, or on the way to one."""
+    return any(path.is_relative_to(TESTS / name) or (TESTS / name).is_relative_to(path) for name in QUICK)
+
+
+def mark_repetitions(items: Iterable[pytest.Item]) -> None:
+    """Mark as extended the cases beyond `usual_cases`, and those of an `async` test that only combine values anew.
+
+    Most `async` tests start nodes, so a full grid of parameters, event loops and cluster sizes is expensive there.
+    """
+    tests: dict[str, list[pytest.Function]] = defaultdict(list)
+    for item in items:
+        is_usual = not item.get_closest_marker("long") and not item.get_closest_marker("extended")
+        if is_usual and isinstance(item, pytest.Function) and hasattr(item, "callspec"):
+            tests[item.nodeid.partition("[")[0]].append(item)
+    for cases in tests.values():
+        limit = cases[0].get_closest_marker("usual_cases")
+        if limit or cases[0].get_closest_marker("asyncio"):
+            usual = covering([case.callspec._idlist for case in cases])[: limit.args[0] if limit else None]
+            for number, case in enumerate(cases):
+                if number not in usual:
+                    case.add_marker(pytest.mark.extended)
+
+
+def covering(cases: list[list[str]]) -> list[int]:
+    """Return the numbers of a few cases in which each value of each parameter occurs. The most varied come first."""
+    unseen = [set(enumerate(case)) for case in cases]
+    chosen: list[int] = []
+    while any(unseen):
+        values = max(unseen, key=len)
+        chosen.append(unseen.index(values))
+        unseen = [each - values for each in unseen]
+    return chosen
