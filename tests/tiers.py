@@ -41,7 +41,7 @@ def covering(cases: list[list[str]]) -> list[int]:
     """Return the numbers of a few cases in which each value of each parameter occurs. The most varied come first."""
     unseen = [set(enumerate(case)) for case in cases]
     chosen: list[int] = []
-    while any(unseen):
+    while not chosen or any(unseen):
         values = max(unseen, key=len)
         chosen.append(unseen.index(values))
         unseen = [each - values for each in unseen]

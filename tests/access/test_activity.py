@@ -48,6 +48,7 @@ async def test_a_read_on_another_node_is_cancelled(locked: Ask, serve: Callable[
     await wire.close()
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize("id", ["n1-0", "n9-1", "n1-x", "n1", "-", "1"])
 async def test_there_is_no_request_of_another_name(locked: Ask, id: str) -> None:
     refused = await locked("DELETE", f"/v1/diagnostics/requests/{id}", by="ada")

@@ -46,6 +46,7 @@ def test_an_answer_does_not_depend_on_how_many_places_were_asked_about() -> None
             assert (used.sees(*place), used.permit(verb, *place)) == (fresh.sees(*place), fresh.permit(verb, *place))
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("changed", ["users/bob", "roles/clerk", "roles/narrow"])
 async def test_rights_are_read_again_only_if_they_have_changed(locked: Ask, world: World, changed: str) -> None:
     for role in ("clerk", "narrow"):

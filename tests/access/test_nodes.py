@@ -134,6 +134,7 @@ async def test_nodes_whose_leaders_have_no_leases_ask_again_when_their_time_of_g
         assert (await locked("GET", "/v1/me", on=node, by="ada")).status == 200
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(
     ("leases", "by", "told"),
     [(True, "token", b'"no_leader"'), (True, "secret", b'"insert"'), (False, "token", b'"insert"')],
@@ -211,6 +212,7 @@ LOCKED_OUT = {
 }
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("change", LOCKED_OUT)
 async def test_a_node_that_is_behind_writes_for_nobody_who_was_locked_out(
     locked: Ask, world: World, held: set[Replica], refusals: list[RaftdocError], change: str

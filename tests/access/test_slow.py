@@ -48,6 +48,7 @@ async def test_from_when_on_a_request_is_slow_is_set_on_all_nodes(locked: Ask, w
     assert [world.database(node).diagnostics.slow.after_ms for node in world.ids] == [50, 50]
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize("slow_ms", [None, -1, "50", 1.5, True])
 async def test_a_bound_is_a_number_of_milliseconds(locked: Ask, slow_ms: object) -> None:
     refused = await locked("PATCH", SLOW, {"slow_ms": slow_ms}, by="ada")

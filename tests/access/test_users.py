@@ -339,6 +339,7 @@ async def test_a_caller_that_is_locked_out_gets_no_more_of_what_it_reads(locked:
         assert [len(piece) async for piece in pieces] == [CHUNK_BYTES]
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("body", [None, b"", b"\n"])
 async def test_a_put_without_a_body_takes_no_rights_from_a_user(
     locked: Ask, serve: Callable[[str], Awaitable[HttpServer]], body: bytes | None

@@ -53,6 +53,7 @@ def test_mongodb_is_compared_in_every_family_and_gives_the_same_answers(tmp_path
     assert {name: row["fault"] for name, row in figures["rows"].items() if "fault" in row} == {}
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 def test_etcd_and_postgresql_are_compared(tmp_path: Path) -> None:
     require("wrk", "etcd", postgres=True)
@@ -68,6 +69,7 @@ def test_asyncpg_is_compared(tmp_path: Path) -> None:
     assert rates_of(rows) == {row: ["raftdoc", "asyncpg"] for row in ("put 4", "get 4")}
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 def test_two_checkouts_are_compared(tmp_path: Path) -> None:
     flags = "--only", "get 1 client", "--seconds", 1, "--rounds", 1

@@ -31,6 +31,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DevProcess]:
         yield dev.until_ready()
 
 
+@pytest.mark.extended
 def test_with_tls_the_printed_commands_work_as_they_are(tmp_path: Path) -> None:
     if shutil.which("curl") is None:
         pytest.skip("needs curl")
@@ -89,6 +90,7 @@ def test_status_shows_every_node_and_a_leader_of_every_group(cluster: DevProcess
     assert "NONE" not in ended.stdout
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("workload", ["put", "get", "mixed", "bulk"])
 def test_bench_reports_rate_latency_fsyncs_and_file_system(cluster: DevProcess, workload: str) -> None:
     ended = command(
@@ -101,6 +103,7 @@ def test_bench_reports_rate_latency_fsyncs_and_file_system(cluster: DevProcess, 
     assert ended.stderr.count("/s  p50") == 1
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="this system has no /dev/full")
 def test_bench_prints_its_report_although_its_picture_has_no_room(cluster: DevProcess) -> None:
     ended = command(
@@ -112,6 +115,7 @@ def test_bench_prints_its_report_although_its_picture_has_no_room(cluster: DevPr
     assert ended.returncode == os.EX_IOERR
 
 
+@pytest.mark.extended
 def test_bench_tells_reads_with_and_without_scans_of_one_run(cluster: DevProcess) -> None:
     ended = command(
         *("bench", "--url", cluster.urls[2], "--workload", "mixed-scan", "--seconds", "2"),
@@ -130,6 +134,7 @@ def test_taken_port_is_told_before_anything_starts(cluster: DevProcess, tmp_path
     assert not (tmp_path / "n1").exists()
 
 
+@pytest.mark.extended
 def test_ended_node_is_reported_and_the_others_continue_and_all_come_back(tmp_path: Path) -> None:
     with DevProcess("--data", str(tmp_path)) as first:
         first.until_ready()
@@ -151,6 +156,7 @@ def test_ended_node_is_reported_and_the_others_continue_and_all_come_back(tmp_pa
         assert again.stop() == 0
 
 
+@pytest.mark.extended
 def test_cluster_starts_again_on_other_ports_as_its_members_are_now(tmp_path: Path) -> None:
     with DevProcess("--data", str(tmp_path)) as first:
         first.until_ready()
@@ -168,6 +174,7 @@ def test_cluster_starts_again_on_other_ports_as_its_members_are_now(tmp_path: Pa
         assert written.status == 201, written
 
 
+@pytest.mark.extended
 def test_ephemeral_cluster_leaves_nothing_even_if_its_terminal_is_closed() -> None:
     before = signal.signal(signal.SIGHUP, signal.SIG_DFL)  # if these tests run under nohup, dev would ignore it too
     try:
@@ -183,6 +190,7 @@ def test_ephemeral_cluster_leaves_nothing_even_if_its_terminal_is_closed() -> No
     assert not is_alive(pid)
 
 
+@pytest.mark.extended
 def test_node_that_cannot_start_ends_dev_with_its_words(tmp_path: Path) -> None:
     with DevProcess("--data", str(tmp_path), node_count=1) as dev:
         dev.until_ready()

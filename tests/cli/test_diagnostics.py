@@ -50,6 +50,7 @@ def test_a_slow_request_says_what_it_has_read() -> None:
     assert third == '  {"filter": {"city": "?"}}'
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 def test_the_commands_ask_a_running_node(raftdoc_cluster: LocalCluster, capsys: pytest.CaptureFixture[str]) -> None:
     url = ("--url", raftdoc_cluster.urls[0])

@@ -15,6 +15,7 @@ pytestmark = pytest.mark.processes
 NO_PROXY_HERE = "http://127.0.0.1:9"
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("command", [["status"], ["cluster", "status"], ["shell", "-c", "dbs"]])
 def test_commands_ask_the_node_itself_whatever_proxy_is_set(raftdoc_cluster: LocalCluster, command: list[str]) -> None:
     environment = os.environ | dict.fromkeys(("http_proxy", "HTTP_PROXY", "all_proxy"), NO_PROXY_HERE)
@@ -23,6 +24,7 @@ def test_commands_ask_the_node_itself_whatever_proxy_is_set(raftdoc_cluster: Loc
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("command", [["status"], ["cluster", "status"], ["shell", "-c", "dbs"]])
 def test_a_variable_names_the_nodes(raftdoc_cluster: LocalCluster, command: list[str]) -> None:
     def run(urls: str) -> subprocess.CompletedProcess[str]:

@@ -69,6 +69,7 @@ def test_a_second_flag_replaces_the_first_as_in_the_first_release_but_warns(
     assert f"only the last {flag} counts" in capsys.readouterr().err
 
 
+@pytest.mark.usual_cases(4)
 @pytest.mark.parametrize(
     "command",
     [
@@ -101,6 +102,7 @@ def test_an_unset_variable_names_no_folder_and_no_database(command: str, capsys:
     assert "it is empty" in capsys.readouterr().err
 
 
+@pytest.mark.usual_cases(4)
 @pytest.mark.parametrize("name", ["книги", "shop/", "n%2D1"])
 @pytest.mark.parametrize(
     "command",

@@ -143,6 +143,7 @@ def test_a_mended_file_continues_where_its_bad_line_was(
     assert count(client, "mended") == 6000
 
 
+@pytest.mark.extended
 def test_a_document_that_is_too_large_is_named_by_its_line_and_the_others_are_created(
     raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:
@@ -180,6 +181,7 @@ def test_an_import_names_every_refused_document_once(
     assert [line.split(": ")[1] for line in refusals] == [f"line {id}" for id in taken]
 
 
+@pytest.mark.extended
 def test_an_import_that_was_killed_continues_and_doubles_nothing(
     raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:
@@ -200,6 +202,7 @@ def test_an_import_that_was_killed_continues_and_doubles_nothing(
     assert [document["a"] for document in docs.find(projection=["a"])] == [str(number) for number in range(40_000)]
 
 
+@pytest.mark.extended
 def test_what_was_changed_or_deleted_after_an_import_broke_off_is_not_mixed_up(
     raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:
@@ -228,6 +231,7 @@ def test_what_was_changed_or_deleted_after_an_import_broke_off_is_not_mixed_up(
     assert (done.returncode, "mixed has 2999 documents, but the import had created 3000" in done.stderr) == (1, True)
 
 
+@pytest.mark.extended
 def test_lines_that_were_inserted_are_noticed_also_if_the_idempotency_keys_are_forgotten(
     raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:
@@ -276,6 +280,7 @@ def test_nothing_is_created_of_a_table_with_a_bad_line(
     assert count(client, "bad") == 0
 
 
+@pytest.mark.extended
 def test_the_commands_that_are_shown_work(raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path) -> None:
     path = tmp_path / "orders of may.csv"
     path.write_bytes("on;price;who;weight\n05/03/2024;1.234;Crèvecœur;12 kg\n".encode("cp1252"))
@@ -331,6 +336,7 @@ def test_documents_that_exist_are_named_and_the_others_created(
 OBJECT_ID = {"$oid": "0123456789abcdef01234567"}
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(
     ("id", "name", "flags", "right"),
     [
@@ -433,6 +439,7 @@ def test_a_table_has_all_fields_if_none_are_named(
     assert (tmp_path / "a.csv").read_text().splitlines() == ["_id,at.city,qty", "1,Ulm,", "2,,3"]
 
 
+@pytest.mark.extended
 def test_members_of_an_id_are_columns_of_a_table_that_can_be_imported(
     raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:
@@ -448,6 +455,7 @@ def test_members_of_an_id_are_columns_of_a_table_that_can_be_imported(
         assert copies.find().to_list() == documents
 
 
+@pytest.mark.extended
 def test_a_folder_of_parquet_has_every_document_once_and_one_type_a_column(
     raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:
@@ -478,6 +486,7 @@ def test_a_folder_of_parquet_has_every_document_once_and_one_type_a_column(
     assert found == [(len(ids), len(ids), 500 * 499 / 2 + 0.5 * (len(ids) - 500), "Ulm")]
 
 
+@pytest.mark.extended
 def test_an_export_to_a_folder_names_the_fields_that_no_document_has(
     raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:
@@ -486,6 +495,7 @@ def test_an_export_to_a_folder_names_the_fields_that_no_document_has(
     assert (done.returncode, done.stderr) == (0, "raftdoc: no document has a value in c\n")
 
 
+@pytest.mark.extended
 def test_a_folder_that_is_exported_can_be_imported(
     raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:
@@ -500,6 +510,7 @@ def test_a_folder_that_is_exported_can_be_imported(
     assert (done.returncode, "is there already" in done.stderr) == (2, True)
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(
     ("command", "arguments", "said"),
     [
@@ -581,6 +592,7 @@ def test_a_late_bad_line_drops_nothing(raftdoc_cluster: LocalCluster, client: Cl
     assert old.find({}).to_list() == [{"_id": "old"}]
 
 
+@pytest.mark.extended
 def test_a_collection_is_not_dropped_while_it_feeds_the_pipe(raftdoc_cluster: LocalCluster, client: Client) -> None:
     client.database(DATABASE)["piped"].insert_many([{"_id": n, "text": "x" * 200} for n in range(10_000)])
     program = [sys.executable, "-m", "raftdoc"]
@@ -590,6 +602,7 @@ def test_a_collection_is_not_dropped_while_it_feeds_the_pipe(raftdoc_cluster: Lo
     assert (export.returncode, count(client, "piped")) == (0, 10_000)
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("options", [["--drop"], ["--drop", "--upsert"]])
 def test_a_document_that_is_too_large_drops_nothing(
     raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path, options: list[str]
@@ -668,6 +681,7 @@ def test_an_import_says_once_that_its_writes_wait(
     assert count(client, "late") == 2
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("target", ["out.ndjson", "out.parquet", "out/"])
 def test_an_export_of_a_field_with_a_number_for_its_name_leaves_the_others_out(
     raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path, target: str

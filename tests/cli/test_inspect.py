@@ -90,6 +90,7 @@ def test_neither_the_log_nor_the_lock_is_written(data: Path) -> None:
     assert {path.stat().st_mtime for path in files} == {1}
 
 
+@pytest.mark.extended
 def test_entries_of_a_group_are_shown_with_their_commands(data: Path) -> None:
     ended = inspect(data, "--entries", str(GROUP), "--count", "1000")
     assert ended.returncode == 0, ended.stderr
@@ -108,6 +109,7 @@ def test_digests_of_an_undamaged_node_are_as_kept(data: Path) -> None:
     assert group["differing"] == []
 
 
+@pytest.mark.extended
 def test_document_that_changed_behind_the_back_is_found(data: Path) -> None:
     engine = RocksEngine(data / "state")
     documents = [key for key, _ in engine.scan(*group_range(GROUP)) if parse_head(key).kind == KeyKind.DOCUMENT]
@@ -175,6 +177,7 @@ def test_a_catalog_that_is_older_than_its_log_is_told(data: Path) -> None:
     assert "group 0: the state was applied up to index 0" in ended.stderr
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("name", ["known_stores.json", "known_starts.json"])
 def test_a_damaged_record_of_the_peers_is_told(data: Path, name: str) -> None:
     (data / name).write_bytes(b"")
@@ -192,6 +195,7 @@ def test_a_group_that_starts_again_does_not_get_the_incarnation_that_has_left(da
         assert node.fresh_incarnation(GroupId(1)) == 2
 
 
+@pytest.mark.extended
 def test_digest_finds_a_damaged_entry_that_a_start_does_not_read(data: Path) -> None:
     log = SharedLog.open(data / "log", segment_bytes=1 << 20, reserve_bytes=0)
     first = max((data / "log").glob("*.log"))

@@ -52,6 +52,7 @@ def test_standard_streams_may_be_closed(tmp_path: Path) -> None:
     assert (tmp_path / "key").stat().st_size > 0
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(
     ("closing_it", "stream", "lines"),
     [
@@ -122,6 +123,7 @@ def test_wrong_settings_are_all_told_and_end_with_78() -> None:
         assert words in ended.stderr
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("command", ["status", "bench"])
 def test_cluster_that_does_not_answer_is_told_and_ends_with_69(command: str) -> None:
     with closing(hold_port()) as nobody:

@@ -37,6 +37,7 @@ def test_disk_error_while_the_log_is_opened_is_a_clear_refusal(tmp_path: Path) -
     assert "Traceback" not in ended.stderr
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("setting", ["http", "peer"])
 def test_an_address_that_is_in_use_is_a_clear_refusal(setting: str, tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:

@@ -32,6 +32,7 @@ def ada(locked: LocalCluster) -> Iterator[Client]:
         yield client
 
 
+@pytest.mark.extended
 def test_a_locked_cluster_wants_to_know_its_callers(locked: LocalCluster, ada: Client) -> None:
     with Client(locked.urls) as nobody, pytest.raises(errors.LoginRequired, match="locked"):
         nobody.databases()

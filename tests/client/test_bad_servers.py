@@ -116,6 +116,7 @@ async def test_a_response_that_arrives_a_byte_at_a_time_is_an_answer() -> None:
         assert [await docs.get("a") for _ in range(3)] == [{"_id": "a"}] * 3
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("start", [b"", b"HTTP/1.1 200 OK\r\nX: ", answer(200, b"{}").replace(b": 2", b": 99999999")])
 async def test_a_server_that_drips_without_end_costs_no_more_than_the_deadline(start: bytes) -> None:
     async def act(request: Received, writer: asyncio.StreamWriter) -> None:

@@ -34,6 +34,7 @@ async def check_at_rest(client: AsyncClient) -> None:
     assert [(pool.node.in_flight, pool._open_count) for pool in pools] == [(0, len(pool._resting)) for pool in pools]
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("health", ["well", "busy"])
 @settings(max_examples=30)
 @given(TIMEOUTS_S, st.floats(0.0, 0.95), st.sampled_from(["get", "put"]))
@@ -74,6 +75,7 @@ def test_a_line_that_delays_every_answer_costs_its_delay_and_no_call(timeout_s: 
     assert len(cluster.done) == 1
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("health", ["hangs", "cut off", "unheard"])
 @settings(max_examples=30)
 @given(TIMEOUTS_S)

@@ -199,6 +199,7 @@ async def test_a_group_without_a_quorum_keeps_no_other_from_moving(monkeypatch: 
         )
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("fault", ["dead", "slow"])
 async def test_a_node_joins_while_no_host_of_a_moving_group_answers(
     fault: str, monkeypatch: pytest.MonkeyPatch

@@ -45,6 +45,7 @@ async def lag(world: World, slow_at: str) -> tuple[GroupId, Callable[[], None]]:
     return group, end
 
 
+@pytest.mark.usual_cases(1)
 async def test_balancing_waits_until_a_replica_has_caught_up(slow_at: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async with World() as world:
         core = (await create(world))[LEADER]
@@ -58,6 +59,7 @@ async def test_balancing_waits_until_a_replica_has_caught_up(slow_at: str, monke
         await world.until("it leads", lambda: core.leader == SLOW)
 
 
+@pytest.mark.usual_cases(1)
 async def test_a_transfer_refuses_a_replica_that_lags_and_chooses_another(slow_at: str) -> None:
     async with World() as world:
         core = (await create(world))[LEADER]
@@ -68,6 +70,7 @@ async def test_a_transfer_refuses_a_replica_that_lags_and_chooses_another(slow_a
         await world.until("the other one leads", lambda: core.leader == QUICK, 5)
 
 
+@pytest.mark.usual_cases(1)
 async def test_a_move_does_not_wait_for_a_replica_that_lags(slow_at: str) -> None:
     async with World() as world:
         core = (await create(world))[QUICK]
@@ -86,6 +89,7 @@ async def test_a_leader_with_a_wrong_clock_passes_over_a_replica_that_lags(slow_
         await world.until("the other one leads", lambda: core.leader == QUICK, 5)
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("by", ["transfer", "pass"])
 async def test_an_operator_need_not_wait_for_a_replica_that_is_about_to_catch_up(
     slow_at: str, by: str, monkeypatch: pytest.MonkeyPatch
@@ -103,6 +107,7 @@ async def test_an_operator_need_not_wait_for_a_replica_that_is_about_to_catch_up
         await world.until("it leads", lambda: core.leader == SLOW, 5)
 
 
+@pytest.mark.usual_cases(1)
 async def test_a_pass_ends_although_a_replica_lags_for_ever(slow_at: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async with World() as world:
         await create(world)
@@ -115,6 +120,7 @@ async def test_a_pass_ends_although_a_replica_lags_for_ever(slow_at: str, monkey
         assert (ended.state, ended.done, ended.total) == ("done", 0, 1)
 
 
+@pytest.mark.usual_cases(1)
 async def test_a_replica_that_lags_does_not_keep_leaderships_from_other_nodes(
     slow_at: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -127,6 +133,7 @@ async def test_a_replica_that_lags_does_not_keep_leaderships_from_other_nodes(
         assert core.leader == QUICK
 
 
+@pytest.mark.usual_cases(1)
 async def test_a_transfer_does_not_wait_beyond_its_deadline(slow_at: str) -> None:
     async with World() as world:
         core = (await create(world))[LEADER]

@@ -117,6 +117,7 @@ async def test_a_fourth_node_takes_the_place_of_one_that_is_removed() -> None:
         await found_everywhere(world, writers.acknowledged)
 
 
+@pytest.mark.extended
 async def test_three_nodes_become_five_and_three_again_under_writes() -> None:
     async with World() as world:
         await world.create()
@@ -267,6 +268,7 @@ async def test_a_removal_names_the_dead_node_that_the_rest_needs_for_a_majority(
         await world.until("n2 has left", lambda: world.state_of("n2") == "removed")
 
 
+@pytest.mark.extended
 async def test_a_new_node_ends_a_removal_that_waits_for_a_dead_node() -> None:
     async with World() as world:
         await world.create()

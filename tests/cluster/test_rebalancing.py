@@ -219,6 +219,7 @@ async def test_a_pass_that_the_first_release_ended_counts_its_groups(total: int,
         assert (done.detail, done.done, done.total) == (note, *counts)
 
 
+@pytest.mark.extended
 async def test_balancing_hands_nothing_to_a_node_that_only_the_leader_cannot_reach(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

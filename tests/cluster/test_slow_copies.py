@@ -11,6 +11,7 @@ from tests.database.world import World
 NEW = NodeId("n4")
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("had_the_log", [True, False])
 async def test_slow_storing_gives_no_move_up_while_a_copy_that_had_the_log_applies_it(
     had_the_log: bool, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch

@@ -32,6 +32,7 @@ async def test_two_nodes_with_wrong_clocks_hand_a_group_to_the_third_and_not_to_
         assert (await put(world, right)).is_ok
 
 
+@pytest.mark.usual_cases(1)
 async def test_a_node_with_a_wrong_clock_is_elected_if_only_it_has_the_newest_entry(skew_ms: int) -> None:
     async with World(5) as world:
         cores = await create(world)
@@ -45,6 +46,7 @@ async def test_a_node_with_a_wrong_clock_is_elected_if_only_it_has_the_newest_en
         await world.until("it has handed over", lambda: cores[wrong].leader == behind)
 
 
+@pytest.mark.usual_cases(1)
 async def test_a_quorum_with_wrong_clocks_keeps_a_leader_whose_log_time_is_not_ahead(skew_ms: int) -> None:
     async with World(7) as world:
         cores = await create(world)
@@ -85,6 +87,7 @@ async def test_of_two_clocks_the_earlier_one_says_what_has_expired(skew_ms: int)
         assert machine.collection("brief").document_count == 1
 
 
+@pytest.mark.usual_cases(1)
 async def test_a_full_leader_hands_over_to_a_wrong_clock_if_there_is_no_other(skew_ms: int) -> None:
     async with World(5) as world:
         cores = await create(world)
@@ -102,6 +105,7 @@ async def test_a_full_leader_hands_over_to_a_wrong_clock_if_there_is_no_other(sk
         await world.until("it has handed over again", lambda: cores[full].leader in wrong)
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("wrong_count", [1, 2])
 async def test_a_leader_is_drained_although_other_replicas_have_wrong_clocks(skew_ms: int, wrong_count: int) -> None:
     async with World(5) as world:

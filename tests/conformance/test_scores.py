@@ -88,6 +88,7 @@ def played(data: Path) -> dict[str, Score]:
     return play(data)
 
 
+@pytest.mark.extended
 def test_no_area_scores_less_than_it_did(played) -> None:
     fallen = {
         area: (then, played.get(area))

@@ -23,6 +23,7 @@ async def create_with_operations(world: World, name: str, parts: int, count: int
     return [index.operation, f"update-{database.primary_of(name)}-all"]
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("parts", [1, 2])
 @pytest.mark.parametrize("missed", ["creation", "rename", "successor"])
 async def test_a_node_with_an_old_catalog_finds_the_operations_of_a_database(missed: str, parts: int) -> None:

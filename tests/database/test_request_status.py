@@ -95,6 +95,7 @@ async def stop_half_way(world: World, send: Send) -> RequestStatus:
     return await request_status(world)
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(
     "send", [create, bulk(Mode.ORDERED), bulk(Mode.UNORDERED), update], ids=["create", "ordered", "unordered", "update"]
 )
@@ -117,6 +118,7 @@ async def test_request_that_stopped_half_way_says_so_and_its_retry_continues(wor
     assert [orjson.loads(stored.body)["n"] for stored in page.documents] == [1] * COUNT
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("send", [create, bulk(Mode.UNORDERED), update], ids=["create", "bulk", "update"])
 async def test_request_that_was_begun_before_an_upgrade_continues_after_it(send: Send) -> None:
     async with World(old=["n3"]) as world:
@@ -212,6 +214,7 @@ async def test_ordered_bulk_that_goes_past_missing_documents_does_all_the_others
     assert (told.is_finished, told.outcome.code, told.refused, told.done) == (True, "ok", STEPS_MAX + 1, 2 * STEPS_MAX)
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("mode", [Mode.ORDERED, Mode.UNORDERED])
 async def test_bulk_that_changes_large_documents_is_done_with_as_many_commands_as_it_takes(
     world: World, mode: Mode
@@ -263,6 +266,7 @@ async def index_pages(world: World) -> None:
     await world.until("it counts", lambda: machine(world).indexes("c")[0].state == "ready")
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(
     "wanted",
     [

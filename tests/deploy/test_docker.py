@@ -42,6 +42,7 @@ def context(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return root
 
 
+@pytest.mark.extended
 def test_the_checkout_installs_from_what_the_image_is_given(context: Path, tmp_path: Path) -> None:
     # The image builds in isolation; here the build requirements are installed.
     command = [

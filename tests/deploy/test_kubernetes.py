@@ -147,6 +147,7 @@ def test_a_pod_keeps_its_name_with_its_volume(pods: Pods, cluster: str, nobody: 
         assert (after.node, after.peers) == (before.node, before.peers)
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("pod", ["raftdoc-1", "raftdoc-3"])
 def test_a_pod_with_a_new_volume_joins_the_cluster_under_a_new_name(pod: str, pods: Pods, cluster: str) -> None:
     node = pods.node(pod, "volume", cluster)

@@ -82,6 +82,7 @@ def test_the_form_is_that_of_what_is_stored_since_the_first_release(value: Any, 
     assert encode_json(value).decode() == written
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("other", OTHERS)
 @given(st.lists(json_values | finite | escaped, max_size=4))
 def test_a_library_that_writes_another_form_changes_nothing(other: Callable[[Any], bytes], values: list[Any]) -> None:

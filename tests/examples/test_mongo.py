@@ -57,6 +57,7 @@ def call(port: int, method: str, path: str, body: Any = None) -> tuple[int, Any]
         return answer.status, json.loads(text) if text else None
 
 
+@pytest.mark.extended
 def test_the_textbook_program_runs(cluster: DevProcess, program: Path) -> None:
     uri = URI.search(cluster.stdout)
     assert uri is not None, cluster.stdout

@@ -23,6 +23,7 @@ pytestmark = pytest.mark.processes
 RUN = Path(__file__).parents[2] / "examples" / "shop" / "run.py"
 
 
+@pytest.mark.extended
 def test_no_order_is_lost_doubled_or_oversold_and_each_is_packed_once() -> None:
     command = [sys.executable, str(RUN), "--seconds", "6", "--port", "0"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=110, check=False)
@@ -62,6 +63,7 @@ def browse(*flags: str, url: str) -> str:
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=True).stdout
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(CHROMIUM is None, reason="needs chromium: apt-get install chromium")
 def test_the_page_shows_goods_stock_and_nodes_in_a_browser(tmp_path: Path) -> None:
     with open_shop() as url:
@@ -136,6 +138,7 @@ async def test_an_order_that_the_page_sends_again_is_placed_once(shop: Any) -> N
     assert (await shop.products.get("p"))["stock"] == 4
 
 
+@pytest.mark.extended
 def test_a_run_that_ends_before_its_audit_does_not_say_that_the_books_agree() -> None:
     command = [sys.executable, str(RUN), "--seconds", "100", "--buyers", "1", "--port", "0"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as shop:

@@ -421,6 +421,7 @@ async def test_no_empty_batch_follows_a_full_one_while_an_event_waits(gateway: G
     await wire.close()
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("parts", [1, 2])
 async def test_a_batch_goes_on_behind_the_events_that_the_pipeline_leaves_out(
     gateway: GatewayServer, world: World, orders: Any, monkeypatch: pytest.MonkeyPatch, parts: int
@@ -489,6 +490,7 @@ async def test_the_await_time_does_not_limit_the_way_through_changes_that_are_th
     assert (len(more["cursor"]["nextBatch"]), len(resumed["firstBatch"])) == (1, 1)
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize(
     ("backlog", "timeout_ms", "read_counts"), [(1, 0, (1, 1)), (2, 0, (2, 2)), (20, 0, (4, 16)), (20, 9000, (4, 12))]
 )

@@ -537,6 +537,7 @@ async def test_a_schema_comes_back_with_the_types_that_it_had(client: Any) -> No
     assert (await client.shop.command("create", "items", validator=rules))["ok"]
 
 
+@pytest.mark.usual_cases(6)
 @pytest.mark.parametrize("absent", ABSENT, ids=lambda absent: absent.options[0])
 async def test_an_option_that_is_not_there_is_refused_with_its_reason(client: Any, orders: Any, absent: Absent) -> None:
     await orders.insert_one({"_id": 1})

@@ -96,6 +96,7 @@ async def test_a_document_that_is_too_large_is_refused_alone(orders: Any) -> Non
     assert await orders.distinct("_id") == [1, 3]
 
 
+@pytest.mark.extended
 async def test_a_document_of_the_greatest_length_can_be_read_and_written_again(orders: Any) -> None:
     # As BSON it is six times as long.
     longest = {"list": [1] * (DOCUMENT_BYTES_MAX // 2 - 5)}

@@ -44,6 +44,7 @@ async def write_in_all_ways(notes: Any, session: Any = None) -> None:
     await notes.delete_one({"$expr": COSTLY}, session=session)
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("part_count", [1, 2])
 async def test_the_loop_evaluates_no_costly_expression_of_a_write(
     world: World, client: Any, on_loop: list[bool], part_count: int

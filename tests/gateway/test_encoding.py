@@ -65,6 +65,7 @@ def test_an_answer_has_the_bytes_of_the_plain_conversion(found: list[Any], name:
         assert answer(array_of(encode_documents(texts)), name) == plain
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize(("count", "size"), [(0, 0), (3, PIECE_BYTES), (300, 400), (LOOKED_UP_MAX + 1, 0), (20_001, 0)])
 async def test_a_batch_of_any_size_is_the_same_cold_and_hot(count: int, size: int) -> None:
     texts = [encode_json({"_id": number, "text": "x" * size} if size else {}) for number in range(count)]

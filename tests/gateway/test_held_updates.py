@@ -99,6 +99,7 @@ def nested(depth: int) -> dict[str, Any]:
     return {"$or": [nested(depth - 1)], "name": None} if depth else SHORT
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(
     ("count", "filter"),
     [
@@ -126,6 +127,7 @@ async def test_the_checks_stay_within_the_limits_of_a_filter(shop: AsyncDatabase
     assert counts == [0, 1]
 
 
+@pytest.mark.usual_cases(1)
 async def test_a_query_after_each_of_many_updates_does_not_depend_on_other_documents(shop: AsyncDatabase) -> None:
     runs: list[None] = []
 
@@ -200,6 +202,7 @@ async def buy_in_one_run(shop: AsyncDatabase, filter: dict[str, Any]) -> None:
     await shop.transaction(buy)
 
 
+@pytest.mark.usual_cases(1)
 async def test_the_commit_checks_only_the_parts_that_a_query_has_asked(shop: AsyncDatabase) -> None:
     for condition in (
         {"$in": ["ink"], "$regex": "I", "$options": "i"},
@@ -216,6 +219,7 @@ async def test_the_commit_checks_only_the_parts_that_a_query_has_asked(shop: Asy
         await buy_in_one_run(shop, {"_id": condition})
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("row_filter", [{"_id": {"$in": ["ink", *OTHERS]}}, {"name": None} | dict.fromkeys("stuvwxyz")])
 async def test_a_grant_does_not_lead_the_checks_to_other_parts(
     shop: AsyncDatabase, world: World, row_filter: Any

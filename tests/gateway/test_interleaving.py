@@ -118,6 +118,7 @@ async def judge(world: World, client: Any, seed: int, *, commits_at_once: bool) 
     return count
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("parts", [1, 3])
 async def test_committed_transactions_did_what_plain_commands_do_in_their_order(
     world: World, client: Any, monkeypatch: pytest.MonkeyPatch, parts: int

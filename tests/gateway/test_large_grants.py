@@ -31,6 +31,7 @@ async def bob(request: Any, world: World, gateway: GatewayServer, orders: Any, w
         yield client
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("writable", [LARGE, {"open": True}, None], ids=["the same", "others", "all"])
 async def test_the_filter_for_reading_counts_once_in_a_transaction(bob: Any) -> None:
     writes = [UpdateMany({}, COUNT), UpdateOne({"_id": 0}, COUNT), DeleteOne({"n": 1}), UpdateOne({"qty": 7}, COUNT)]
@@ -40,6 +41,7 @@ async def test_the_filter_for_reading_counts_once_in_a_transaction(bob: Any) -> 
     assert await bob.shop.orders.distinct("n") == [3]
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("writable", [LARGE], ids=["the same"])
 async def test_the_lines_of_a_bulk_do_not_repeat_the_filter_that_guards_it(bob: Any) -> None:
     large = {"$nor": [{"size": number} for number in range(600)]}

@@ -474,6 +474,7 @@ async def test_the_audit_says_where_a_pipeline_and_a_rename_write(world: World, 
     ]
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize("value", ["staging", "", 0, None])
 async def test_drop_database_takes_no_name(world: World, connect: Connect, value: object) -> None:
     await add_user(world, "ada", "root")

@@ -24,12 +24,14 @@ async def orders(request: Any, world: World, client: Any) -> Any:
     return client.shop.orders
 
 
+@pytest.mark.usual_cases(1)
 async def test_reads_find_the_listed_documents(orders: Any) -> None:
     assert [each["_id"] async for each in orders.find(LISTED, batch_size=2).sort("_id")] == STORED
     assert await orders.count_documents(LISTED) == 3
     assert await orders.distinct("_id", {"_id": {"$nin": IDS}}) == [OTHER]
 
 
+@pytest.mark.usual_cases(1)
 async def test_writes_change_only_the_listed_documents(orders: Any) -> None:
     for id, count in (OTHER, 0), (IDS[0], 1):
         done = await orders.update_one({"_id": id, "refs": {"$in": IDS}}, {"$set": {"refs.$": 7}})
@@ -40,6 +42,7 @@ async def test_writes_change_only_the_listed_documents(orders: Any) -> None:
     assert await orders.find().to_list() == [{"_id": OTHER, "refs": [OTHER, OTHER]}]
 
 
+@pytest.mark.extended
 async def test_an_update_takes_many_branches_cases_and_paths(orders: Any) -> None:
     cases = [{"case": {"$eq": ["$_id", id]}, "then": {"$literal": number}} for number, id in enumerate(IDS)]
     branches = {"$or": [{"_id": id, "refs": OTHER} for id in IDS]}
@@ -74,6 +77,7 @@ async def test_a_commit_checks_the_list(orders: Any, client: Any, is_disturbed: 
     assert await orders.count_documents({}) == (5 if is_disturbed else 1)
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(
     ("filter", "update", "refs"),
     [
@@ -105,6 +109,7 @@ async def test_a_transaction_with_a_long_update_overwrites_no_other_write(orders
     assert await orders.distinct("n") == [10]
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("count", [FILTER_VALUES_MAX, FILTER_VALUES_MAX + 1])
 async def test_a_transaction_can_check_a_list_of_ids_that_are_all_in_one_part(
     world: World, client: Any, count: int

@@ -100,6 +100,7 @@ async def shop(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) 
         yield Shop(world, urls, await stack.enter_async_context(aiohttp.ClientSession()), driver.shop.orders)
 
 
+@pytest.mark.usual_cases(1)
 @with_and_without_parts
 async def test_any_node_continues_a_result_that_was_computed_once_and_repeats_a_page(shop: Shop) -> None:
     for name, body, passes in (("query", BY_K | {"skip": 50}, 2), ("aggregate", {"pipeline": PIPELINE}, 1)):
@@ -113,6 +114,7 @@ async def test_any_node_continues_a_result_that_was_computed_once_and_repeats_a_
         assert sum(page["stats"]["docs_examined"] for page in pages) == passes * COUNT
 
 
+@pytest.mark.usual_cases(1)
 @with_and_without_parts
 async def test_a_pipeline_without_a_limit_is_answered_whole(shop: Shop) -> None:
     whole = await shop.post("n4", "aggregate", {"pipeline": PIPELINE})
@@ -124,6 +126,7 @@ async def test_a_pipeline_without_a_limit_is_answered_whole(shop: Shop) -> None:
     await shop.until_no_files()
 
 
+@pytest.mark.usual_cases(1)
 @with_and_without_parts
 async def test_a_driver_reads_and_writes_long_results_and_their_files_end_with_its_cursors(shop: Shop) -> None:
     orders = shop.orders
@@ -141,6 +144,7 @@ async def test_a_driver_reads_and_writes_long_results_and_their_files_end_with_i
     await shop.until_no_files()
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("sort", ["_id", "k"])
 async def test_a_batch_that_was_read_ahead_is_sent_only_if_it_would_be_made_again(
     shop: Shop, monkeypatch: pytest.MonkeyPatch, sort: str
@@ -186,6 +190,7 @@ async def test_without_its_node_a_find_goes_on_from_its_last_key_and_a_pipeline_
             await shop.world.until("it is back", lambda: shop.world.node(other).answers(node))
 
 
+@pytest.mark.usual_cases(1)
 @with_and_without_parts
 async def test_a_query_past_the_quota_is_refused_and_leaves_no_files(shop: Shop) -> None:
     for member in shop.world.members.values():
@@ -228,6 +233,7 @@ async def test_no_node_keeps_a_result_while_an_older_release_runs() -> None:
         )
 
 
+@pytest.mark.usual_cases(1)
 @with_and_without_parts
 async def test_a_page_does_not_fail_for_later_pages_that_nobody_has_asked_for(shop: Shop) -> None:
     fails_last = {"text": 1, "q": {"$divide": [0, "$k"]}}
@@ -262,6 +268,7 @@ async def test_the_result_of_a_pipeline_stays_as_long_as_a_driver_asks_for_batch
     assert found + await cursor.to_list() == SORTED
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("stage", ["$out", "$merge"])
 async def test_a_pipeline_that_writes_is_run_again_if_its_result_is_lost_on_the_way(
     shop: Shop, monkeypatch: pytest.MonkeyPatch, stage: str
@@ -282,6 +289,7 @@ async def test_a_pipeline_that_writes_is_run_again_if_its_result_is_lost_on_the_
     await shop.until_no_files()
 
 
+@pytest.mark.usual_cases(1)
 @with_and_without_parts
 async def test_a_kept_page_names_the_state_that_it_is_of(shop: Shop) -> None:
     url, body = f"{shop.urls['n4']}/v1/dbs/shop/collections/orders/aggregate", {"pipeline": PIPELINE, "limit": 5}

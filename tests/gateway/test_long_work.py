@@ -120,6 +120,7 @@ async def test_the_loop_converts_only_a_few_distinct_values(
     assert places == {place}
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(("read_count", "place"), [(2, "loop"), (20, "thread")])
 async def test_the_loop_finds_the_parts_of_only_a_few_checks(
     world: World, client: Any, orders: Any, monkeypatch: pytest.MonkeyPatch, read_count: int, place: str
@@ -146,6 +147,7 @@ def calls_and_turns(monkeypatch: pytest.MonkeyPatch, owner: object, name: str) -
     return events
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(
     ("database", "collection", "in_transaction"),
     [
@@ -190,6 +192,7 @@ async def test_other_requests_run_between_the_short_reads_of_one_task(world: Wor
     assert max(len([*run]) for _, run in groupby(events)) <= 20
 
 
+@pytest.mark.usual_cases(4)
 @pytest.mark.parametrize(
     ("command", "owner", "name"),
     [

@@ -26,6 +26,7 @@ async def refusal(database: Any, command: dict[str, Any]) -> int:
     return int(answer["writeErrors"][0]["code"])
 
 
+@pytest.mark.usual_cases(5)
 @pytest.mark.parametrize(
     "command",
     [

@@ -161,6 +161,7 @@ async def outcome(collection: Any, call: tuple[str, list[Any]], session: Any = N
     return answer.inserted_id if name == "insert_one" else answer
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("partial", [{}, {"partialFilterExpression": {"n": {"$lt": 2}}}], ids=["whole", "partial"])
 @pytest.mark.parametrize("bound", [None, "paths", "chunks"])
 async def test_each_command_answers_as_it_would_without_a_transaction(

@@ -234,6 +234,7 @@ async def test_an_id_that_no_document_can_have_finds_nothing(spread: Any) -> Non
     assert await spread.find_one({"_id": ""}) is None
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize("command", ["find", "hint", "aggregate", "delete"])
 async def test_a_query_that_fails_in_a_transaction_is_no_conflict(world: World, client: Any, command: str) -> None:
     await world.database("n1").create_database(world.request(), "wide", {"parts": 8})

@@ -40,6 +40,7 @@ def told(answer: dict[str, Any]) -> tuple[int, int, list[Any], list[Any]]:
     return answer["n"], answer.get("nModified", 0), upserted, [each["code"] for each in answer.get("writeErrors", ())]
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("ordered", [True, False])
 @pytest.mark.parametrize("options", [{}, {"parts": 2}], ids=["one part", "two parts"])
 async def test_a_bulk_does_what_its_statements_do_one_by_one(
@@ -78,6 +79,7 @@ async def test_upserts_by_a_key_share_entries_of_the_log(world: World, orders: A
     assert replica.machine.applied_index - before == 2
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize("sizes", [(128, 128), (128, 1), (1, 128), (7, 5)])
 async def test_a_retry_that_makes_other_batches_does_nothing_twice(
     gateway: GatewayServer, orders: Any, monkeypatch: pytest.MonkeyPatch, sizes: tuple[int, int]

@@ -64,6 +64,7 @@ async def in_transaction(stock: Any, write: Write) -> None:
         await stock.database.others.update_many({}, INC, session=session)
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("do", [alone, in_transaction])
 async def test_an_update_is_told_as_update_and_a_replacement_as_replace(stock: Any, do: Any) -> None:
     updates, replacements = {}, {}

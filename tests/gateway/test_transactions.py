@@ -232,6 +232,7 @@ async def test_a_user_with_a_filter_can_upsert_by_its_field(client: Any, world: 
         assert sorted(await orders.distinct("sku")) == ["ink", "pen"]
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("parts", [1, 3])
 async def test_a_grant_does_not_choose_the_element_of_an_array(client: Any, world: World, parts: int) -> None:
     await renew(world, client, parts)
@@ -1042,6 +1043,7 @@ async def test_a_few_documents_that_are_too_large_together_are_not_told_as_too_m
             await shop.scans.delete_many({}, session=session)
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("parts", [1, 3])
 async def test_a_migration_may_be_larger_than_an_atomic_bulk(client: Any, world: World, parts: int) -> None:
     await world.database("n1").create_database(world.request(), "shop", {"parts": parts})

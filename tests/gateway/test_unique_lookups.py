@@ -24,6 +24,7 @@ STORED = [*SCALARS[:-2], None, [7, 9, 9], [[8]], [], {"x": 1}]
 ASKED = [*SCALARS, 1.0, Int64(1), Decimal128("2.50"), "x" * 5000, None, [8], [], {"x": 1}, {"$gt": 1}, Regex("^a")]
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(
     ("fields", "options"),
     [

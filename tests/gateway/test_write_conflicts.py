@@ -108,6 +108,7 @@ async def programs(world: World, client: Any) -> AsyncIterator[list[Program]]:
         await program.server.close(drain_s=5)
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("name", WRITES)
 async def test_the_second_transaction_that_writes_a_document_is_refused_at_its_write(
     programs: list[Program], name: str
@@ -118,6 +119,7 @@ async def test_the_second_transaction_that_writes_a_document_is_refused_at_its_w
     assert await one.do(update("pen")) == await one.commit() == DONE
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize("name", WRITES)
 async def test_a_write_of_what_has_changed_since_it_was_read_is_refused(programs: list[Program], name: str) -> None:
     one, other = programs
@@ -127,6 +129,7 @@ async def test_a_write_of_what_has_changed_since_it_was_read_is_refused(programs
     assert await one.do(WRITES[name]) == CONFLICT
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("equal", [["$_id", {"$literal": "ink"}], ["$qty", 3]])
 async def test_a_read_by_an_equality_in_an_expression_conflicts_only_with_its_documents(
     programs: list[Program], equal: list[Any]
@@ -139,6 +142,7 @@ async def test_a_read_by_an_equality_in_an_expression_conflicts_only_with_its_do
         assert await one.commit() == outcome
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("how", ["insert", "update", "upsert"])
 async def test_the_second_transaction_that_takes_a_unique_value_is_refused_at_its_write(
     world: World, programs: list[Program], client: Any, how: str
@@ -160,6 +164,7 @@ async def test_the_second_transaction_that_takes_a_unique_value_is_refused_at_it
     assert await other.begin(take("joe")) == await other.commit() == await one.commit() == DONE
 
 
+@pytest.mark.usual_cases(1)
 async def test_a_long_transaction_still_notices_that_its_first_read_is_outdated(programs: list[Program]) -> None:
     one, other = programs
     assert await one.begin({"find": "stock"}) == DONE
@@ -169,6 +174,7 @@ async def test_a_long_transaction_still_notices_that_its_first_read_is_outdated(
     assert await one.do(update("ink")) == CONFLICT
 
 
+@pytest.mark.usual_cases(1)
 async def test_a_later_statement_of_a_command_may_be_the_first_query(world: World, programs: list[Program]) -> None:
     """Until then, a database with one part does not keep its changes."""
     one, _ = programs
@@ -182,6 +188,7 @@ async def test_a_later_statement_of_a_command_may_be_the_first_query(world: Worl
     assert await one.stock() == {"ink": 4, "pen": 6}
 
 
+@pytest.mark.usual_cases(1)
 async def test_transactions_that_write_different_documents_are_both_committed(programs: list[Program]) -> None:
     one, other = programs
     assert await one.begin(update("ink")) == await other.begin(update("pen")) == DONE
@@ -190,6 +197,7 @@ async def test_transactions_that_write_different_documents_are_both_committed(pr
     assert await one.stock() == {"ink": 5, "pen": 6}
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("end", ["commit", "abort", "error", "next transaction", "unknown commit"])
 async def test_a_transaction_that_has_ended_is_in_nobodys_way(
     programs: list[Program], end: str, monkeypatch: pytest.MonkeyPatch
@@ -234,6 +242,7 @@ async def test_a_transaction_that_ends_during_its_write_is_in_nobodys_way(
     assert await other.begin(update("ink")) == await other.commit() == DONE
 
 
+@pytest.mark.usual_cases(1)
 async def test_a_session_pauses_longer_with_each_conflict_in_a_row(
     programs: list[Program], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -279,6 +288,7 @@ async def test_the_commit_refuses_a_transaction_that_has_lost_its_intents(
     assert await one.stock() == {"ink": 4, "pen": 5}
 
 
+@pytest.mark.usual_cases(1)
 async def test_a_change_that_a_grant_hides_refuses_no_write(world: World, client: Any, gateway: GatewayServer) -> None:
     await client.shop.stock.insert_many([{"_id": id, "owner": "bob" if id else "ada"} for id in range(20)])
     own = {"filter": {"owner": "$user.name"}}
@@ -296,6 +306,7 @@ async def test_a_change_that_a_grant_hides_refuses_no_write(world: World, client
         assert await ada.shop.stock.count_documents({}) == 0
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("has_successor", [False, True])
 async def test_a_transaction_that_repeats_a_query_while_its_database_has_another_name_is_not_committed(
     world: World, programs: list[Program], client: Any, has_successor: bool
@@ -313,6 +324,7 @@ async def test_a_transaction_that_repeats_a_query_while_its_database_has_another
     assert await one.stock() == {"ink": 3, "pen": 5}
 
 
+@pytest.mark.usual_cases(1)
 async def test_a_session_pauses_if_an_error_turns_out_to_be_a_conflict(
     programs: list[Program], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -327,6 +339,7 @@ async def test_a_session_pauses_if_an_error_turns_out_to_be_a_conflict(
     assert bounds == [0.02, 0.04]
 
 
+@pytest.mark.usual_cases(1)
 async def test_a_node_forgets_the_oldest_intent_and_leaves_its_conflict_to_the_commit(
     programs: list[Program], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -341,6 +354,7 @@ async def test_a_node_forgets_the_oldest_intent_and_leaves_its_conflict_to_the_c
     assert await one.stock() == {"ink": 3, "pen": 6}
 
 
+@pytest.mark.usual_cases(1)
 async def test_a_statement_with_too_many_unique_values_leaves_the_last_ones_to_the_commit(
     world: World, programs: list[Program], client: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

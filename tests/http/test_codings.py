@@ -36,6 +36,7 @@ def test_each_piece_of_a_stream_can_be_read_when_it_arrives(coding: str) -> None
     unpacker.end()
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("coding", CODINGS)
 def test_a_few_bytes_that_unpack_to_much_do_so_in_parts(coding: str) -> None:
     packed = pack(coding, bytes(64 << 20))

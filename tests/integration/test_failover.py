@@ -96,6 +96,7 @@ async def etags(cluster: Cluster, node: NodeProcess, ids: Iterable[str]) -> dict
     return found
 
 
+@pytest.mark.extended
 async def test_leader_killed_under_load_loses_no_acknowledged_write_and_doubles_none(tmp_path: Path) -> None:
     async with Cluster.plan(tmp_path, extra=FAST) as cluster:
         await cluster.create_database("shop")
@@ -169,6 +170,7 @@ async def test_terminated_leader_hands_over_and_exits_cleanly(tmp_path: Path) ->
         assert (status, document) == (200, {"_id": "x", "v": 1})
 
 
+@pytest.mark.extended
 async def test_what_another_node_has_asked_of_a_node_that_stops_is_done_and_answered(tmp_path: Path) -> None:
     lines = "".join(f'{{"_id": {number}}}\n' for number in range(8000)).encode()
     change = {"filter": {}, "update": {"$inc": {"n": 1}}, "multi": True}

@@ -20,7 +20,7 @@ from raftdoc.client.blocking import Client
 from raftdoc.client.options import ClientOptions
 from tests.cli.dev_process import DevProcess, free_port, leader_of
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.extended, pytest.mark.processes]
 CONTENT = bytes(range(251)) * 40_000
 
 

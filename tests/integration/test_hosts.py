@@ -65,6 +65,7 @@ def hosts(tmp_path: Path) -> Iterator[Hosts]:
         yield made
 
 
+@pytest.mark.extended
 async def test_a_cluster_on_separate_hosts_keeps_others_out_and_has_each_write_once(hosts: Hosts) -> None:
     start_nodes(hosts)
     only_its_own_hosts_get_in_before_the_first_user(hosts)

@@ -15,7 +15,7 @@ import pytest
 from raftdoc.storage.data_directory import number_of_start
 from tests.integration.processes import DOCS, FAST, Cluster, NodeProcess, wait_until
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.extended, pytest.mark.processes, pytest.mark.timeout(300)]
 
 MEMBERS = "/v1/cluster/members"
 REMOVED = REFUSED = 78

@@ -97,6 +97,7 @@ async def ids_by_turns(cluster: Cluster, database: str, query: dict[str, Any]) -
     return ids
 
 
+@pytest.mark.extended
 async def test_nodes_of_both_releases_give_the_same_answers_wherever_the_documents_are(tmp_path: Path) -> None:
     cluster = Cluster.plan(tmp_path, count=2, extra=[*PATIENT, "--replicas", "1"])
     new, old = cluster.nodes

@@ -20,6 +20,7 @@ BEFORE = 50
 """Documents of each writer before the leader is killed, and as many after it."""
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("identity", [[], ["--replica-set", "rs0"]], ids=["routers", "replica set"])
 def test_no_write_fails_and_none_is_lost_or_doubled_when_the_leader_is_killed(identity: list[str]) -> None:
     # A node refuses writes if its disk takes half of this time, which that of a busy machine may do.

@@ -12,7 +12,7 @@ from raftdoc.testing import LocalCluster
 from raftdoc.tools.bench import exposition
 from raftdoc.tools.bench.neighbours import QUIET, NeighboursFailed, run_neighbours
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.extended, pytest.mark.processes, pytest.mark.timeout(300)]
 
 PATIENT = {"election-timeout-ms": "8000"}
 """A machine that stands still for a moment costs no leader its office either."""

@@ -13,7 +13,7 @@ import pytest
 
 from tests.integration.processes import DOCS, FAST, READY_TIMEOUT_S, Cluster, NodeProcess, free_port, wait_until
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.extended, pytest.mark.processes, pytest.mark.timeout(300)]
 
 EXIT_SETTINGS = 78
 MIB = 1 << 20

@@ -12,7 +12,7 @@ import pytest
 
 from tests.integration.processes import DOCS, FAST, Cluster, NodeProcess
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.extended, pytest.mark.processes, pytest.mark.timeout(300)]
 
 RUN_TIMEOUT_S = 120
 REMOVED = 78

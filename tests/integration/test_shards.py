@@ -15,6 +15,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 SHARD_COUNT = 4
 
 
+@pytest.mark.extended
 async def test_writers_of_all_parts_lose_nothing_when_a_node_dies(tmp_path: Path) -> None:
     async with Cluster.plan(tmp_path, extra=FAST) as cluster:
         first = cluster.nodes[0]

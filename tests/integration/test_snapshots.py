@@ -13,7 +13,7 @@ import pytest
 
 from tests.integration.processes import DOCS, FAST, Cluster, NodeProcess, wait_until
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.extended, pytest.mark.processes, pytest.mark.timeout(300)]
 
 MIB = 1 << 20
 SMALL_LOG = ["--log-segment-bytes", "4MiB", "--log-bytes-max", "16MiB"]

@@ -16,7 +16,7 @@ from tests.certificates import Certificates, crt, key
 from tests.integration.processes import FAST, Cluster, NodeProcess, wait_until
 from tests.releases import release_or_skip
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.extended, pytest.mark.processes, pytest.mark.timeout(300)]
 
 WRITERS = 4
 

@@ -22,6 +22,7 @@ from tests.releases import ROOT, release_or_skip
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("level", range(LEVEL_MIN, LEVEL_MAX))
 async def test_nothing_is_lost_or_done_twice_while_a_cluster_changes_its_release_to_and_fro(
     tmp_path: Path, level: int
@@ -59,6 +60,7 @@ def run_keyed_program(package: Path, url: str, prefix: str) -> list[str]:
     return subprocess.check_output(command, env=os.environ | {"PYTHONPATH": str(package)}, text=True).splitlines()
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("options", [{}, {"parts": 2}], ids=["whole", "parts"])
 def test_the_client_of_today_can_repeat_each_write_of_the_first_one(tmp_path: Path, options: dict[str, int]) -> None:
     prefix = KeySource().next_key()[:32]
@@ -71,6 +73,7 @@ def test_the_client_of_today_can_repeat_each_write_of_the_first_one(tmp_path: Pa
         assert refused.value.code == "key_reused"
 
 
+@pytest.mark.extended
 def test_an_import_of_today_does_not_double_what_the_first_release_has_imported(tmp_path: Path) -> None:
     file = tmp_path / "orders.ndjson"
     file.write_text('{"n": 1}\n{"n": 2}\n')
@@ -89,6 +92,7 @@ def test_an_import_of_today_does_not_double_what_the_first_release_has_imported(
         assert imported(ROOT) == (0, 4, False)
 
 
+@pytest.mark.extended
 async def test_the_bench_of_today_measures_a_node_of_the_first_release(tmp_path: Path) -> None:
     cluster = Cluster.plan(tmp_path, count=1, extra=PATIENT)
     (node,) = cluster.nodes

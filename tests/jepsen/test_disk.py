@@ -57,6 +57,7 @@ def lose_all(disk: Disk) -> int:
     return disk.lose_power(Random(seed), is_torn=False)
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("step", ["append", "overwrite"])
 def test_what_was_not_synced_is_gone(disk: Disk, tmp_path: Path, step: str) -> None:
     disk.switch("records", 1)
@@ -67,6 +68,7 @@ def test_what_was_not_synced_is_gone(disk: Disk, tmp_path: Path, step: str) -> N
     assert path.read_bytes() == SYNCED
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(("step", "flags"), [("sync", 0), ("append", os.O_DSYNC)])
 def test_what_was_synced_stays(disk: Disk, tmp_path: Path, step: str, flags: int) -> None:
     disk.switch("records", 1)
@@ -82,6 +84,7 @@ def test_files_elsewhere_are_left_alone(disk: Disk, tmp_path: Path) -> None:
     assert disk.count("write_errors") == 0
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("switch", ["write_error", "sync_error"])
 def test_an_error_reaches_the_process(disk: Disk, tmp_path: Path, switch: str) -> None:
     disk.switch(switch, errno.EIO)

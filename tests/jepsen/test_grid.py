@@ -73,6 +73,7 @@ def test_the_list_names_workloads_and_faults() -> None:
     assert all(name in listed for name in (*WORKLOADS, *FAULTS))
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(
     "arguments",
     [

@@ -14,6 +14,7 @@ from .recorded import healthy, write_run
 pytestmark = pytest.mark.processes
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("workload", "nemesis", "options"),
     [
@@ -48,6 +49,7 @@ def test_a_history_is_exported_for_other_checkers(tmp_path: Path) -> None:
     assert ":process :nemesis" in exported.stdout
 
 
+@pytest.mark.extended
 def test_a_checker_that_ignores_what_is_unknown_turns_the_run_red(tmp_path: Path) -> None:
     directory = write_run(tmp_path / "run", healthy())
     assert run("check", str(directory)).returncode == 0
@@ -61,6 +63,7 @@ def test_a_checker_that_ignores_what_is_unknown_turns_the_run_red(tmp_path: Path
     assert ran.returncode == 1, ran.stdout + ran.stderr
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("module", "old", "new", "nemesis", "red"),
     [

@@ -256,6 +256,7 @@ def test_a_small_value_frees_the_room_of_the_large_one_that_it_replaces(name: st
     assert grouped(items, {"v": {name: "$v"}}) == [{"_id": n, "v": small} for n in range(30)]
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.usefixtures("little_memory")
 @pytest.mark.parametrize(("name", "direction"), [("$topN", -1), ("$bottomN", 1)])
 def test_the_values_that_a_long_ranking_drops_do_not_count(name: str, direction: int) -> None:

@@ -33,6 +33,7 @@ def advice(body: dict[str, Any], reader: ListReader | None = None) -> dict[str, 
     return told
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize(
     ("body", "fields"),
     [
@@ -60,6 +61,7 @@ def test_the_number_of_documents_is_about_what_it_will_be() -> None:
     assert told["text"].startswith("With an index on city, this would read about ")
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize(
     "body",
     [
@@ -100,6 +102,7 @@ def test_a_number_is_said_as_sure_as_it_is(count: int, filter: dict[str, Any], s
     assert told["text"].endswith(f"this would read {said}")
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("name", ["{:06}", "orders-of-the-year-2026-{:06}", "{:04x}", None])
 def test_the_sample_is_from_all_over_the_collection(name: str | None) -> None:
     documents = {id_key(n if name is None else name.format(n)): b'{"at":%d}' % n for n in range(20_000)}

@@ -49,6 +49,7 @@ GIVING = {
 }
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("name", GIVING)
 def test_each_document_has_a_burst_of_its_own_and_is_followed_by_a_pause(name: str) -> None:
     pipeline = parse_pipeline([*GIVING[name], {"$set": {"x": HALF}}], "/p")
@@ -89,6 +90,7 @@ HALF_OF_ELEMENT = {"$size": {"$map": {"input": {"$range": ["$b", BURST_STEPS_MAX
 DEEP = {"n": [[0] * 7500], "m": [[0] * 7500], "big": list(range(160_000)), "text": "ab" * 15_500, "pattern": r"\pL{80}"}
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(
     "compared",
     [
@@ -112,6 +114,7 @@ def test_values_that_are_compared_count_by_all_that_is_in_them(compared) -> None
     assert caught.value.mongo_code == 146
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(
     "taken",
     [

@@ -97,6 +97,7 @@ def check(changing: Changing, body: dict[str, Any]) -> int:
         changing.change(4)
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("part_count", [1, 3])
 def test_a_page_is_what_follows_the_last_document_whatever_has_changed(part_count: int) -> None:
     total = 0
@@ -108,6 +109,7 @@ def test_a_page_is_what_follows_the_last_document_whatever_has_changed(part_coun
     assert total > 5 * SEEDS
 
 
+@pytest.mark.usual_cases(3)
 @pytest.mark.parametrize("fields", [{"a": 1}, {"a": 1, "b": 1}, {"a": -1, "b": 1, "c": 1}])
 @pytest.mark.parametrize("names", ["a", "ab", "ba"])
 def test_a_part_without_arrays_goes_on_after_the_array_of_another_part(fields: dict[str, int], names: str) -> None:

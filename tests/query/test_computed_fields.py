@@ -29,6 +29,7 @@ def run(stages: list[Any], documents: list[Any]) -> list[Any]:
     return [each for each in parse_pipeline(stages, "").run(documents, Context()) if each is not None]
 
 
+@pytest.mark.usual_cases(4)
 @pytest.mark.parametrize("name", MULTIPLYING)
 def test_copies_are_refused_before_they_fill_the_memory(name: str) -> None:
     with pytest.raises(InvalidQuery, match=r"computed fields of a document are too large|characters together"):

@@ -205,6 +205,7 @@ def test_loops_inside_of_loops_are_bounded_for_each_document() -> None:
 LARGE = {"big": list(range(400_000)), "text": "x" * 400_000, "rows": [{"v": 1}] * 40_000}
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(
     "step",
     [
@@ -236,6 +237,7 @@ def test_what_takes_an_array_at_once_is_not_counted_in_short_expressions() -> No
     assert {evaluate(expression, LARGE, context) for _ in range(100)} == {300_000}
 
 
+@pytest.mark.extended
 def test_matches_of_a_pattern_are_bounded() -> None:
     assert refusal_of({"$regexFindAll": {"input": "$text", "regex": "x"}}, LARGE) == ("/e/$regexFindAll", 51151)
 

@@ -269,6 +269,7 @@ LONG_ARRAY = {"a": list(range(20_000)), "o": [{"b": [1] * 200} for _ in range(10
 MANY = range(600)
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize(
     "spec",
     [
@@ -291,6 +292,7 @@ for _ in range(48):
 BINARY = {"$binary": {"base64": "AAAA" * 200_000, "subType": "00"}}
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(
     ("spec", "value"),
     [

@@ -57,6 +57,7 @@ def test_a_join_of_few_documents_reads_what_an_index_finds(database: Database, f
     assert read_count == 2
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("foreign", ["_id", "k", "plain"])
 def test_a_join_of_many_documents_reads_the_collection_once(database: Database, foreign: str) -> None:
     found, read_count = answer(database, [join(foreign)])
@@ -71,6 +72,7 @@ def test_a_join_that_finds_the_same_documents_again_and_again_goes_on_with_a_tab
     assert read_count <= 3 * COUNT
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("foreign", ["k", "plain"])
 def test_a_collection_without_room_in_memory_is_joined_batch_by_batch(
     database: Database, monkeypatch: pytest.MonkeyPatch, foreign: str

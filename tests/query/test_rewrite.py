@@ -174,6 +174,7 @@ def test_a_planned_pipeline_meets_no_error_that_the_written_one_avoids(pipeline:
     assert answer(database, pipeline).documents == plainly(pipeline, documents)
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("database", [Database, lambda: PartedDatabase(2)])
 @pytest.mark.parametrize("size", [1, 20])
 def test_a_sample_reads_few_documents_and_draws_from_all_over_the_collection(

@@ -514,6 +514,7 @@ def test_an_index_finds_a_text_that_lacks_the_optional_end_of_a_prefix(pattern: 
         assert pair.check("count", {"filter": {"a": {"$regex": pattern}}, "hint": hint}) == told({"count": 2})
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("shard_count", [1, 8])
 @pytest.mark.parametrize("more", [{}, {"sort": {"k": -1}}, {"filter": {"k": {"$gte": 0}}}, {"projection": {"k": 0}}])
 def test_a_sorted_page_that_ends_by_its_bytes_is_read_by_the_index(shard_count: int, more: Body) -> None:

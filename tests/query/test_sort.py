@@ -55,6 +55,7 @@ def nested(levels: int, value: Any) -> Any:
     return value
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(
     ("fields", "value"),
     [

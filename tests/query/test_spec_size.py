@@ -28,6 +28,7 @@ def update(spec: Any, pointer: str) -> None:
     parse_update(spec, None, pointer)
 
 
+@pytest.mark.usual_cases(3)
 @pytest.mark.parametrize(
     ("parse", "make"),
     [
@@ -93,6 +94,7 @@ def test_a_pattern_that_is_too_long_is_refused_before_it_is_looked_at(source: st
     assert caught.value.pointer == "/filter/a/$regex"
 
 
+@pytest.mark.usual_cases(4)
 @pytest.mark.parametrize("operator", ["$in", "$nin"])
 @pytest.mark.parametrize(
     "value",
@@ -143,6 +145,7 @@ def test_array_filters_count_with_the_update() -> None:
         parse_update({"$set": {"a.$[x0]": 1}}, filters, "/update")
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(
     ("parse", "spec"),
     [
@@ -156,6 +159,7 @@ def test_long_lists_of_plain_values_are_no_parts(parse: Callable[[Any, str], Any
     parse(spec, "/x")
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize(
     "spec",
     [

@@ -141,6 +141,7 @@ def test_a_sort_that_decodes_one_end_of_documents_has_the_order_of_whole_ones(
     assert [*map(orjson.loads, found)] == sorted(pair.one.documents("c"), key=parse_sort(sort, "").key)
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(
     ("stages", "count"),
     [

@@ -46,6 +46,7 @@ def test_lookup_looks_for_equal_values_once() -> None:
     assert calls[1] - calls[0] < 1000 * 10
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("local", [1, [1, 2], [1] * 5000, list(range(5000))])
 def test_lookup_pauses_while_it_looks_for_values_and_while_it_finds_documents(local: Any) -> None:
     lookup = {"$lookup": {"localField": "a", "foreignField": "k", "as": "j", "pipeline": [KEYS]}}
@@ -70,6 +71,7 @@ def test_lookup_finds_each_document_once_and_in_order_whatever_the_order_of_valu
 DOCUMENTS = {"$documents": {"$map": {"input": {"$range": [0, 3000]}, "in": {"x": "$$this", "y": {"$literal": 1}}}}}
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(
     "stages",
     [
@@ -87,6 +89,7 @@ def test_a_stage_that_holds_documents_pauses_while_it_works_on_them(stages: list
     assert len(steps) > 2 * 3000 // 64
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(
     ("accumulator", "count"),
     [("$minN", 3000), ("$maxN", 700), ("$topN", 3000), ("$bottomN", 700), ("$median", 0), ("$percentile", 0)],
@@ -111,6 +114,7 @@ def test_a_facet_pauses_after_each_of_its_pipelines() -> None:
     assert max(steps_of([{"$facet": pipelines}], [{"a": [0] * 100}])) < 1000
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(
     "large",
     [

@@ -196,6 +196,7 @@ def test_a_limit_reads_no_more_than_it_needs() -> None:
     assert run([{"$match": {"n": {"$gt": 2}}}, {"$limit": 2}], endless()) == [{"n": 3}, {"n": 4}]
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize(
     "stage",
     [
@@ -244,6 +245,7 @@ def test_missing_counts_as_null_where_an_id_has_one_value(id: object, ids: list[
     assert [group["_id"] for group in run([{"$group": {"_id": id}}], items) if group is not None] == ids
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize(
     "stage",
     [

@@ -322,6 +322,7 @@ def test_conditions_times_elements_are_bounded(update: Any, array_filters: Any) 
 MANY = range(1000)
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(
     ("update", "array_filters"),
     [
@@ -364,6 +365,7 @@ def test_elements_are_counted_once_however_deep_they_lie() -> None:
     assert changed == {"a": [[[["x" * 20] * 100] * 5] * 5] * 10}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("element", "paths"),
     [({}, [f"p{number}" for number in range(32)]), ({"a": {"b": [0] * 20}}, ["a", "a.b", "c"])],
@@ -383,11 +385,13 @@ def test_elements_that_an_array_filter_does_not_mean_cost_its_conditions_alone()
     assert [len(element) for element in changed["a"]] == [601] * 5 + [1] * 1995
 
 
+@pytest.mark.extended
 def test_one_change_of_every_element_passes_in_a_large_array() -> None:
     document = {"a": [0] * 500_000}
     assert applied(document, {"$inc": {"a.$[]": 1}}) == {"a": [1] * 500_000}
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(
     ("update", "array_filters"),
     [

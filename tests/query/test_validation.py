@@ -203,6 +203,7 @@ def _with_schemas(inner: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
 schemas = st.recursive(_simple | st.booleans(), _with_schemas, max_leaves=6)
 
 
+@pytest.mark.extended
 @settings(max_examples=examples(400), deadline=None)
 @given(schemas, st.dictionaries(_names, values, max_size=3))
 def test_the_verdict_is_that_of_the_reference_implementation(schema: Any, document: dict[str, Any]) -> None:

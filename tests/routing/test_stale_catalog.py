@@ -42,6 +42,7 @@ def differences(change: Change, *, writes: bool, by_snapshot: bool = False) -> d
     return {name: pair for name, pair in pairs.items() if pair[0] != pair[1]}
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("writes", [False, True])
 @pytest.mark.parametrize("name", [name if name in ALWAYS else long(name) for name in CHANGES])
 def test_a_node_with_an_old_catalog_answers_as_a_current_one(name: str, writes: bool) -> None:

@@ -41,6 +41,7 @@ def open_node(path: Path, election_timeout_ms: int) -> Runtime:
     return Runtime.open(load_settings({**values, **times}), on_fatal=fail)
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("starts_between", [0, 2])
 async def test_a_node_with_a_shorter_timeout_refuses_votes_for_as_long_as_it_has_promised_before(
     tmp_path: Path, starts_between: int

@@ -86,6 +86,7 @@ def test_the_default_limit_follows_the_tightest_cgroup_or_the_machine(
     assert default_bytes_max(tmp_path) == (expected or of_machine)
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 @pytest.mark.skipif(not resident_bytes(), reason="this system does not tell how much memory a process takes")
 def test_a_node_ends_a_pipeline_that_passes_its_memory_and_goes_on() -> None:

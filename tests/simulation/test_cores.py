@@ -44,6 +44,7 @@ def test_seed_that_once_found_a_fault(seed: int) -> None:
     assert result.is_ok, result.verdict
 
 
+@pytest.mark.extended
 def test_trace_hash_is_the_same_in_every_process() -> None:
     hashes = {
         subprocess.run(

@@ -74,6 +74,7 @@ def verdicts(first_seed: int) -> Iterator[str]:
             yield result.verdict
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", sampled(range(4), every=4))
 def test_what_is_read_as_of_one_moment_fits_one_order_with_all_transactions(seed: int) -> None:
     result = run(PLANS[seed % 2], seed)
@@ -81,6 +82,7 @@ def test_what_is_read_as_of_one_moment_fits_one_order_with_all_transactions(seed
     assert result.counters["snapshots_read"] > 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("fault", sampled(FAULTS, every=4), ids=lambda fault: fault.name)
 def test_each_rule_of_a_cut_is_needed(fault: Fault) -> None:
     with planted(fault):

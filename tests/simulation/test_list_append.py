@@ -187,6 +187,7 @@ def serial(count: int, processes: int = 10, per_key: int = 200) -> list[Operatio
     return history
 
 
+@pytest.mark.extended
 def test_one_old_read_among_thousands_of_transactions_is_found() -> None:
     history = serial(5000)
     assert found(*history) == ()
@@ -251,6 +252,7 @@ def random_history(random: Random) -> list[Operation]:
     return [*history, operation("txn", last, 1000, 1001, result=last)]
 
 
+@pytest.mark.extended
 def test_verdicts_are_those_of_trying_every_order() -> None:
     verdicts = []
     for seed in range(3000):

@@ -72,6 +72,7 @@ def test_a_broken_promise_is_illegal(why: str, history: list[Operation]) -> None
     assert why in detail
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("has_shards", [False, True])
 def test_merges_keep_their_promises_under_faults(has_shards: bool) -> None:
     result = run_seed(1, plan=plan(has_shards=has_shards))
@@ -79,6 +80,7 @@ def test_merges_keep_their_promises_under_faults(has_shards: bool) -> None:
     assert all(result.counters[f"ok_{f}"] for f in (MERGE, PUSH, MARKS))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("has_shards", [False, long(True)])
 @pytest.mark.parametrize("why", FAULTS)
 def test_the_judge_finds_a_planted_fault(why: str, has_shards: bool) -> None:

@@ -58,11 +58,13 @@ DIRECTED = tuple(fault.name for fault in faults() if fault.test)
 ROOT = Path(__file__).parents[2]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", sampled(CHEAP, every=4))
 def test_few_seeds_find_the_planted_fault(name: str) -> None:
     assert first_caught(FAULTS[name], (CHEAP[name], *SEEDS)) is not None
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("name", "lasting", "seed"),
     [
@@ -76,6 +78,7 @@ def test_lasting_faults_find_an_outage_that_ends_with_them(name: str, lasting: s
     assert "no service while faults last" in caught.verdict
 
 
+@pytest.mark.extended
 def test_seeds_with_large_frames_find_a_start_that_misreads_them() -> None:
     seeds = [LARGE_FIRST + number * LARGE_EVERY for number in range(1, 20)]
     assert first_caught(FAULTS["a large frame behind another one read in part"], seeds) is not None
@@ -95,6 +98,7 @@ def run_directed(name: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", sampled(DIRECTED, every=14))
 def test_directed_test_finds_the_planted_fault(name: str) -> None:
     done = run_directed(name)

@@ -97,6 +97,7 @@ PROGRAM = (
 """Seeds in which snapshots, joins and moves of replicas happen: where sets of names are gone through."""
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("group", sampled(range(GROUPS), every=4))
 def test_seeds_keep_every_promise_and_recover(group: int) -> None:
     size = SEEDS // GROUPS
@@ -109,6 +110,7 @@ def test_seeds_keep_every_promise_and_recover(group: int) -> None:
     assert [name for name in wanted if not counters[name]] == []
 
 
+@pytest.mark.extended
 def test_large_frames_survive_crashes() -> None:
     result = run_seed(LARGE_FIRST)
     assert result.is_ok, result.verdict
@@ -123,6 +125,7 @@ def test_a_node_joins_while_another_one_leaves() -> None:
     assert "joins_refused" not in result.counters
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(("seed", "plan"), FOUND_FAULTS)
 def test_seed_that_once_found_a_fault(seed: int, plan: Plan) -> None:
     result = run_seed(seed, plan=plan)
@@ -130,6 +133,7 @@ def test_seed_that_once_found_a_fault(seed: int, plan: Plan) -> None:
     assert any(name.startswith("fault_") for name in result.counters)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("old_count", [1, 3])
 def test_cluster_of_two_releases_is_upgraded_in_the_middle_of_a_run(old_count: int) -> None:
     plans = [Plan(old_count=old_count, old_level=level, faults=FAULTS) for level in (1, 2, 1, 2)]
@@ -139,6 +143,7 @@ def test_cluster_of_two_releases_is_upgraded_in_the_middle_of_a_run(old_count: i
     assert any(result.counters.get("downgrades") for result in results)
 
 
+@pytest.mark.extended
 def test_readers_are_told_all_changes_while_nodes_fail_and_their_log_is_cut_short() -> None:
     plans = [Plan(reader_count=3, faults=FAULTS), Plan(reader_count=3, faults=SNAPSHOT_FAULTS, **SMALL_LOG)]
     results = [run_seed(seed, plan=plan) for seed in range(3) for plan in plans]
@@ -148,6 +153,7 @@ def test_readers_are_told_all_changes_while_nodes_fail_and_their_log_is_cut_shor
     assert [name for name in wanted if not counters[name]] == []
 
 
+@pytest.mark.extended
 def test_trace_hash_is_the_same_in_every_process() -> None:
     hashes = {
         subprocess.run(
@@ -163,6 +169,7 @@ def test_trace_hash_is_the_same_in_every_process() -> None:
     assert len(set(next(iter(hashes)).split())) == 3
 
 
+@pytest.mark.extended
 def test_suppressed_decisions_leave_a_run_without_faults() -> None:
     whole = run_seed(5)
     without = run_seed(5, suppressed=frozenset(range(whole.decision_count)))
@@ -172,6 +179,7 @@ def test_suppressed_decisions_leave_a_run_without_faults() -> None:
     assert without.is_ok, without.verdict
 
 
+@pytest.mark.extended
 def test_trace_draws_a_column_per_node() -> None:
     lines = run_seed(0, trace=True).trace
     assert lines[0].split()[:3] == ["time", "ms", "n1"]

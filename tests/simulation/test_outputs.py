@@ -75,6 +75,7 @@ def test_a_broken_promise_is_illegal(why: str, history: list[Operation]) -> None
     assert why in detail
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("has_shards", [False, True])
 def test_outs_in_several_steps_keep_their_promises(monkeypatch: pytest.MonkeyPatch, has_shards: bool) -> None:
     # Results of the true size would take minutes.
@@ -94,6 +95,7 @@ def test_outs_in_several_steps_keep_their_promises(monkeypatch: pytest.MonkeyPat
     assert result.counters["ok_out"] >= plan.out_client_count
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("has_shards", [False, long(True)])
 def test_only_the_fence_keeps_stalled_steps_out(monkeypatch: pytest.MonkeyPatch, has_shards: bool) -> None:
     monkeypatch.setattr("raftdoc.database.outputs.lease.LEASE_MS", 100)

@@ -97,6 +97,7 @@ def test_requests_stay_in_one_database_under_faults() -> None:
     assert all(result.counters[f"ok_{f}"] > 1 for f in (LEND, STAMP, GLANCE, CENSUS))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("fault", [HASTY_RENAME, long(TRUSTING_LEADER)], ids=lambda fault: fault.name)
 def test_the_judge_finds_a_planted_fault(fault: Fault) -> None:
     small = replace(draw_swaps(Random(0)), node_count=3, swapped_shard_counts=(1, 2), delay_tail_ns=0)

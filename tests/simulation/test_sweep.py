@@ -17,6 +17,7 @@ def result(seed: int, verdict: str = "ok", decisions: int = 0) -> SeedResult:
     return SeedResult(seed, "cores", verdict == "ok", verdict, 10, "", {"elections": 1}, decisions, [])
 
 
+@pytest.mark.extended
 def test_sweep_in_processes_finds_what_one_process_finds() -> None:
     seeds = range(2)
     found = [sweep("cores", seeds, jobs=jobs, resume=None, on_result=lambda _: None) for jobs in (1, 2)]
@@ -82,6 +83,7 @@ def test_another_file_without_a_line_end_is_not_taken_for_a_torn_result(tmp_path
     assert path.read_bytes() == b'{"item":"ink"}'
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("length", [0, 3, 20])
 def test_a_torn_first_result_is_replaced(tmp_path: Path, length: int) -> None:
     path = tmp_path / "sweep.jsonl"

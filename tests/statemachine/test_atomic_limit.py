@@ -31,6 +31,7 @@ def runner_at(level: int) -> Runner:
     return runner
 
 
+@pytest.mark.extended
 def test_more_documents_and_entries_than_that_are_refused_and_nothing_is_done(
     documents: list[tuple[int, bytes]],
 ) -> None:

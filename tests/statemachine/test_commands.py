@@ -235,6 +235,7 @@ def test_the_secret_of_a_row_is_the_field_with_the_key_or_hash() -> None:
     assert secrets == {Op.INITIALISE: b"k" * 32, Op.SET_USER: [b"s", 9, b"k", b"v"], Op.ADD_TOKEN: b"h"}
 
 
+@pytest.mark.usual_cases(4)
 @pytest.mark.parametrize("count", [0, 1, 15, 16, 300, 70_000])
 def test_batch_is_an_array_of_the_commands(count) -> None:
     command = commands.drop_collection("c")

@@ -91,6 +91,7 @@ def check_totals(reader: DocumentReader, filter: Any, name: str) -> None:
         assert repr(found[0]) == repr(expected), hint
 
 
+@pytest.mark.extended
 def test_every_plan_gives_what_the_plain_evaluation_gives() -> None:
     met: Counter[str] = Counter()
     for seed in range(examples(60)):
@@ -112,6 +113,7 @@ def test_every_plan_gives_what_the_plain_evaluation_gives() -> None:
     assert met.keys() == {"union", "sorted union", "merge", "keys", "covered", "read", "turn", "sort"}
 
 
+@pytest.mark.extended
 def test_every_plan_finds_what_several_conditions_find_in_one_array() -> None:
     for seed in range(examples(40)):
         drawn = Elements(seed)

@@ -61,6 +61,7 @@ def test_no_plan_and_no_check_misses_a_match_of_an_expression(documents: Any, as
         hides_nothing(reader, expression, sort)
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("field", ["$a", "$a.b", "$a.0", "$b", "$$ROOT.a"])
 def test_an_index_takes_the_same_values_for_equal_as_an_expression(field: str) -> None:
     indexes = [{"fields": {"a": 1}}, {"fields": {"a.b": 1}}, {"fields": {"b": 1}, "sparse": True}]

@@ -237,6 +237,7 @@ def named_index(name: str, fields: list[str], **options: object) -> bytes:
     return commands.create_index("c", parse_index_definition(definition))
 
 
+@pytest.mark.extended
 def test_fields_times_elements_are_bounded_over_all_indexes_and_what_is_stored_can_go() -> None:
     runner = Runner()
     for number in range(16):
@@ -523,6 +524,7 @@ def test_index_that_is_not_ready_is_not_read() -> None:
     assert collection.estimate(collection.indexes[0], b"", None) == 1
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("unique", [False, True])
 @pytest.mark.parametrize("reverse", [False, True])
 @given(st.lists(st.integers(0, 9) | st.text("ab", max_size=2), max_size=12, unique_by=repr), st.integers(0, 9))

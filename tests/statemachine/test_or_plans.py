@@ -43,6 +43,7 @@ def test_no_plan_misses_a_match_of_a_branch(documents: Any, one: Any, other: Any
     check(reader, {"$and": [{"$or": one}, {"$or": other}]}, sort, 2)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("arrays", [[], [[], [1, 5], [None], [{"b": 1}]]])
 def test_branches_that_overlap_or_touch_give_each_document_once(arrays: list[Any]) -> None:
     indexes = [{"fields": {"a": 1}, "sparse": True}, {"fields": {"a": -1, "b": 1}}]
@@ -52,6 +53,7 @@ def test_branches_that_overlap_or_touch_give_each_document_once(arrays: list[Any
             check(reader, {"$or": [{"a": one}, {"a": other}]}, sort, 2)
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(
     ("filter", "sort"),
     [
@@ -117,6 +119,7 @@ def test_a_list_that_the_first_release_began_backwards_goes_on() -> None:
     assert rest("_id", "d7", Position("q", 0, b"", id_key("d7"))) == []
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(
     ("filter", "sort"),
     [
@@ -137,6 +140,7 @@ def test_wide_branches_do_not_displace_a_plan_that_reads_little(filter: Any, sor
     assert found.counters.documents_examined < 10
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("fields", [{"a": 1}, {"a": -1}, {"a": 1, "b": -1}, {"c": 1, "a": 1}, {"a": 1, "c": 1}])
 def test_the_ids_give_the_order_if_the_other_sort_key_has_one_value(fields: Any) -> None:
     reader = collection([{"a": n % 2, "b": n % 3, "c": [1, n]} for n in range(20)], [{"fields": fields}])

@@ -13,6 +13,7 @@ from random import Random
 from typing import Any, Final
 
 import orjson
+import pytest
 
 from raftdoc.document.document import can_be_id, parse_document, with_id
 from raftdoc.document.json_writer import encode_json
@@ -189,5 +190,6 @@ def check(seed: int) -> int:
     return total
 
 
+@pytest.mark.extended
 def test_values_of_every_type_are_found_in_every_way() -> None:
     assert sum(map(check, range(SEEDS))) > 2 * SEEDS

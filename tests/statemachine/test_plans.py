@@ -112,6 +112,7 @@ def check(reader: DocumentReader, filter: Any, sort: Any, limit: int) -> None:
         assert total[0] == len(expected), plan
 
 
+@pytest.mark.usual_cases(8)
 @pytest.mark.parametrize(
     ("document", "filter"),
     [
@@ -306,6 +307,7 @@ def test_a_budget_of_documents_is_for_what_an_index_narrows() -> None:
     assert (len(found.documents), found.plan.name) == (5, "a")
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("sort", [{"a": 1, "_id": 1}, {"a": -1, "_id": -1}, {"a": -1, "_id": 1}])
 def test_a_sort_may_end_with_the_id_and_be_given_by_an_index(sort: Any) -> None:
     reader = collection([{"a": n // 20} for n in range(1000)], INDEXES[:1])
@@ -410,6 +412,7 @@ def test_documents_that_a_run_cannot_remember_are_given_once(monkeypatch: pytest
     check(reader, {"a": {"$gte": 0}}, {"a": -1}, 50)
 
 
+@pytest.mark.extended
 def test_what_many_conditions_on_one_path_say_is_left_to_the_filter_beyond_some() -> None:
     reader = collection([{"a": n % 50, "b": n} for n in range(300)], [INDEXES[0], INDEXES[2]])
     several = [{"a": {"$gt": n - 60}} for n in range(80)] + [{"a": {"$in": list(range(10, 60))}}] * 20

@@ -210,6 +210,7 @@ def compare(place: Path, histories: list[list[tuple[int, bytes]]]) -> None:
         assert then == now, msgpack.unpackb(payload)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seeds", [range(6), pytest.param(range(6, 200), marks=pytest.mark.long)], ids=["some", "many"])
 def test_random_histories_give_the_state_and_the_answers_of_the_second_release(tmp_path: Path, seeds: range) -> None:
     histories = [history(seed) for seed in seeds]

@@ -45,6 +45,7 @@ def engine(tmp_path: Path) -> Iterator[RocksEngine]:
     engine.close()
 
 
+@pytest.mark.usual_cases(9)
 @pytest.mark.parametrize("kept", [[], [b"0200", b"0400"]], ids=["one gap", "three gaps"])
 @pytest.mark.parametrize("order", ORDERS)
 @pytest.mark.parametrize("read", READS)
@@ -58,6 +59,7 @@ def test_many_reads_in_a_gap_go_over_it_only_a_few_times(
     assert iterator.walk_count <= 10 * (len(kept) + 1)
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("gaps_max", [3, 1000])
 @pytest.mark.parametrize("kept_count", [0, 1, 5, 50, 500])
 def test_known_gaps_change_no_answer(

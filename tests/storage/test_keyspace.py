@@ -90,6 +90,7 @@ def test_changes_lie_in_the_order_of_their_revisions(keys: GroupKeys, revisions:
     assert sorted(map(keys.change, revisions)) == [keys.change(revision) for revision in sorted(revisions)]
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize("kind", TICKETED)
 @given(keyspaces, st.lists(st.tuples(st.integers(0, 1 << 63), names), max_size=6))
 def test_what_is_forgotten_lies_in_the_order_of_its_tickets(

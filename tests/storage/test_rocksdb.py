@@ -155,6 +155,7 @@ def _delete_until_compacted(directory: Path, count: int) -> None:
     engine.close()
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("flush_count", [1, 2, 5])
 def test_a_killed_writer_leaves_a_prefix_with_at_least_what_it_flushed(tmp_path: Path, flush_count: int) -> None:
     flushed = killed_writer(tmp_path / "state", flush_count)

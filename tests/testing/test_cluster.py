@@ -45,6 +45,7 @@ def test_a_paused_node_is_passed_over(raftdoc_cluster: LocalCluster, raftdoc_dat
         raftdoc_cluster.resume("n3")
 
 
+@pytest.mark.extended
 def test_nodes_of_a_locked_cluster_are_killed_and_started_too() -> None:
     with LocalCluster(3) as cluster, Client(cluster.urls) as nobody:
         nobody.create_user("ada", "correct horse", roles=["root"])
@@ -79,6 +80,7 @@ def test_a_port_is_kept_for_a_node_while_it_is_down() -> None:
                 pass
 
 
+@pytest.mark.extended
 def test_all_nodes_are_killed_and_started_one_after_the_other() -> None:
     with LocalCluster(2) as cluster, Client(cluster.urls) as client:
         docs = client.create_database("shop").collection("c").with_options(timeout_s=PATIENCE_S)
@@ -90,6 +92,7 @@ def test_all_nodes_are_killed_and_started_one_after_the_other() -> None:
         assert docs.get("a") == {"_id": "a"}
 
 
+@pytest.mark.extended
 def test_a_node_that_has_ended_by_itself_is_started_again() -> None:
     with LocalCluster(1) as cluster:
         pid = cluster.pid("n1")

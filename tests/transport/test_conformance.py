@@ -63,6 +63,7 @@ async def test_both_lanes_carry_in_both_directions(world: World) -> None:
     assert sorted(a.numbers(N2)) == [20, 21]
 
 
+@pytest.mark.usual_cases(1)
 async def test_a_frame_comes_to_its_receiver_only(world: World) -> None:
     ends = [await world.start(node) for node in (N1, N2, N3)]
     await connect(ends)
@@ -85,6 +86,7 @@ async def test_what_is_sent_to_nobody_is_dropped_in_silence(world: World) -> Non
     assert not a.is_connected(NodeId("n9"))
 
 
+@pytest.mark.usual_cases(2)
 async def test_a_cut_of_one_direction_is_only_that(world: World) -> None:
     a, b = await world.start(N1), await world.start(N2)
     await connect([a, b])
@@ -139,6 +141,7 @@ async def test_a_peer_that_starts_again_is_known_by_its_boot_id(world: World) ->
     assert (b.numbers(N1), a.numbers(N2)) == ([1], [2])
 
 
+@pytest.mark.usual_cases(1)
 async def test_nothing_comes_after_close(world: World) -> None:
     ends = [await world.start(node) for node in (N1, N2, N3)]
     await connect(ends)
@@ -153,6 +156,7 @@ async def test_nothing_comes_after_close(world: World) -> None:
     assert 2 not in ends[0].numbers(N2)
 
 
+@pytest.mark.usual_cases(1)
 async def test_a_peer_that_is_taken_off_the_list_is_left_alone(world: World) -> None:
     ends = [await world.start(node) for node in (N1, N2, N3)]
     await connect(ends)

@@ -39,6 +39,7 @@ async def assert_apart(a: Endpoint, b: Endpoint) -> None:
     assert a.frames == b.frames == []
 
 
+@pytest.mark.usual_cases(1)
 async def test_a_node_with_the_certificate_of_another_is_refused_by_both_sides(
     world: TcpWorld, certificates: PeerCertificates, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -105,6 +106,7 @@ async def test_a_bad_certificate_stops_nobody_before_tls_is_required(
     assert any("it may not accept the certificate of this node" in line for line in told)
 
 
+@pytest.mark.usual_cases(1)
 async def test_a_bad_certificate_is_refused_where_tls_is_required(
     world: TcpWorld, certificates: PeerCertificates, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -120,6 +122,7 @@ async def test_a_bad_certificate_is_refused_where_tls_is_required(
 RENEWED = "raftdoc_peer_links_renewed_total"
 
 
+@pytest.mark.usual_cases(1)
 async def test_links_are_renewed_without_losing_a_frame(certificates: PeerCertificates) -> None:
     # On a busy machine, a handshake or a link must not time out: that may lose frames.
     world = TcpWorld(TcpSettings(renewal_ms_max=20, handshake_timeout_ms=60_000, silence_ms_max=60_000))
@@ -145,6 +148,7 @@ async def test_links_are_renewed_without_losing_a_frame(certificates: PeerCertif
     await world.close()
 
 
+@pytest.mark.usual_cases(1)
 async def test_a_new_certificate_that_peers_refuse_does_not_cost_the_old_link(
     world: TcpWorld, certificates: PeerCertificates, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -163,6 +167,7 @@ async def test_a_new_certificate_that_peers_refuse_does_not_cost_the_old_link(
     assert a.reports == b.reports == []
 
 
+@pytest.mark.usual_cases(1)
 async def test_a_link_that_cannot_be_renewed_tells_its_reason_once(
     world: TcpWorld, certificates: PeerCertificates, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -116,6 +116,7 @@ async def deaf_server() -> AsyncIterator[tuple[str, list[DeafPeer]]]:
 # Queues -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(("frames_max", "size"), [(10_000, 10_000), (5, 10_000), (5, 300_000)])
 async def test_a_peer_that_does_not_read_costs_a_bounded_queue(frames_max: int, size: int) -> None:
     settings = TcpSettings(
@@ -178,6 +179,7 @@ async def _drained(world: TcpWorld, a: Endpoint, b: Endpoint) -> list[Item]:
     return [item for _, items in b.frames[:-1] for item in items if type(item[1]) is not AppendEntries]
 
 
+@pytest.mark.usual_cases(1)
 async def test_a_full_queue_keeps_the_messages_that_nobody_sends_again(narrow: TcpWorld) -> None:
     a, b = await _with_full_queue(narrow)
     items = [make(1, 20_000) for make in (forward, forwarded, call, piece)]
@@ -299,6 +301,7 @@ class Asker:
         self.answered_since_break = 0
 
 
+@pytest.mark.usual_cases(1)
 @BOTH_WAYS
 async def test_two_nodes_that_ask_each_other_stop_ending_links_after_a_cut_and_wait_for_nothing(
     world: TcpWorld,
@@ -363,6 +366,7 @@ async def test_a_peer_that_takes_nothing_for_long_is_given_up() -> None:
         await caller.transport.close()
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("has_tls", [False, True], ids=["tcp", "tls"])
 async def test_a_slow_peer_keeps_its_link_while_it_takes_bytes(certificates: PeerCertificates, has_tls: bool) -> None:
     """TLS does not count the bytes that it has passed on, so its buffer stays the same while a large frame leaves."""
@@ -429,6 +433,7 @@ async def test_frames_without_a_link_are_counted(world: TcpWorld) -> None:
 # Frames -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.usual_cases(1)
 @BOTH_WAYS
 async def test_large_frames_come_whole(world: TcpWorld) -> None:
     a, b = await world.start(N1), await world.start(N2)

@@ -38,6 +38,7 @@ def hold_first(page: Page, pattern: str) -> list[Any]:
     return held
 
 
+@pytest.mark.extended
 def test_a_database_is_created_renamed_filled_and_deleted(look: Look, raftdoc_database: Any) -> None:
     page = look.at("data")
     name = f"{raftdoc_database.name}-two"
@@ -65,6 +66,7 @@ def test_a_database_is_created_renamed_filled_and_deleted(look: Look, raftdoc_da
     expect(page.get_by_role("link", name=f"{name}-b")).to_have_count(0)
 
 
+@pytest.mark.extended
 def test_an_edit_keeps_every_digit_of_what_it_does_not_change(look: Look, raftdoc_database: Any, goods: Any) -> None:
     page = look.at(f"data/{raftdoc_database.name}/goods")
     page.get_by_role("button", name="ink").click()
@@ -106,6 +108,7 @@ def test_two_people_never_overwrite_each_other(look: Look, raftdoc_database: Any
     assert goods.get("ink")["stock"] == 7
 
 
+@pytest.mark.extended
 def test_a_deleted_document_can_be_brought_back(look: Look, raftdoc_database: Any, goods: Any) -> None:
     page = look.at(f"data/{raftdoc_database.name}/goods")
     page.get_by_role("button", name="pen").click()
@@ -117,6 +120,7 @@ def test_a_deleted_document_can_be_brought_back(look: Look, raftdoc_database: An
     assert goods.get("pen") == {"_id": "pen", "name": "Pen", "stock": 7, "barcode": 12}
 
 
+@pytest.mark.extended
 def test_every_deleted_document_can_be_brought_back(look: Look, raftdoc_database: Any, goods: Any) -> None:
     page = look.at(f"data/{raftdoc_database.name}/goods")
     remember = """async (database) => {
@@ -130,6 +134,7 @@ def test_every_deleted_document_can_be_brought_back(look: Look, raftdoc_database
     expect(page.get_by_role("button", name="old0")).to_be_visible()
 
 
+@pytest.mark.extended
 def test_undo_brings_back_what_was_saved_if_it_could_not_be_read_again(
     look: Look, raftdoc_database: Any, goods: Any
 ) -> None:
@@ -163,6 +168,7 @@ def test_what_users_stored_stays_text(look: Look, raftdoc_database: Any) -> None
     assert "taken" not in page.title()
 
 
+@pytest.mark.extended
 def test_completion_offers_the_fields_and_values_that_are_there(look: Look, raftdoc_database: Any, goods: Any) -> None:
     page = look.at(f"data/{raftdoc_database.name}/goods")
     expect(page.get_by_role("button", name="ink")).to_be_visible()
@@ -177,6 +183,7 @@ def test_completion_offers_the_fields_and_values_that_are_there(look: Look, raft
     expect(page).to_have_url(re.compile(re.escape("filter=name+%3D+Ink")))
 
 
+@pytest.mark.extended
 def test_a_refused_filter_has_no_count(look: Look, raftdoc_database: Any, goods: Any) -> None:
     page = look.at(f"data/{raftdoc_database.name}/goods")
     expect(page.get_by_text("2 found")).to_be_visible()
@@ -187,6 +194,7 @@ def test_a_refused_filter_has_no_count(look: Look, raftdoc_database: Any, goods:
     assert page.locator(".found").text_content() == ""
 
 
+@pytest.mark.extended
 def test_an_unreadable_filter_is_not_said_to_match_nothing(look: Look, raftdoc_database: Any, goods: Any) -> None:
     page = look.at(f"data/{raftdoc_database.name}/goods?filter=cap")
     expect(page.get_by_text("0 found")).to_be_visible()
@@ -234,6 +242,7 @@ def test_files_are_imported_and_exported(look: Look, raftdoc_database: Any, good
     ]
 
 
+@pytest.mark.extended
 def test_a_table_as_excel_saves_it_keeps_its_letters(
     look: Look, raftdoc_database: Any, goods: Any, tmp_path: Path
 ) -> None:
@@ -253,6 +262,7 @@ def test_a_table_as_excel_saves_it_keeps_its_letters(
     assert goods.get("bag") == {"_id": "bag", "name": "Größe"}
 
 
+@pytest.mark.extended
 def test_a_file_that_would_be_misread_cannot_be_imported(look: Look, raftdoc_database: Any, goods: Any) -> None:
     page = look.at(f"data/{raftdoc_database.name}/goods")
     dialog = page.get_by_role("dialog")
@@ -265,6 +275,7 @@ def test_a_file_that_would_be_misread_cannot_be_imported(look: Look, raftdoc_dat
         dialog.get_by_role("button", name="Cancel").click()
 
 
+@pytest.mark.extended
 def test_what_is_typed_while_a_document_is_saved_stays(look: Look, raftdoc_database: Any, goods: Any) -> None:
     page = look.at(f"data/{raftdoc_database.name}/goods?id=%22pen%22")
     text = text_of(page)
@@ -287,6 +298,7 @@ def test_what_is_typed_while_a_document_is_saved_stays(look: Look, raftdoc_datab
     assert goods.get("pen") == {"_id": "pen", "n": 12}
 
 
+@pytest.mark.extended
 def test_what_is_typed_during_a_save_stays_if_it_meets_a_conflict(
     look: Look, raftdoc_database: Any, goods: Any
 ) -> None:
@@ -308,6 +320,7 @@ def test_what_is_typed_during_a_save_stays_if_it_meets_a_conflict(
     assert goods.get("pen") == {"_id": "pen", "name": "Red pen", "stock": 5, "barcode": 12}
 
 
+@pytest.mark.extended
 def test_a_document_can_be_changed_when_it_is_there_and_not_before(
     look: Look, raftdoc_database: Any, goods: Any
 ) -> None:
@@ -327,6 +340,7 @@ def test_a_document_can_be_changed_when_it_is_there_and_not_before(
     expect(text_of(page)).to_have_value(re.compile("Ink"))
 
 
+@pytest.mark.extended
 def test_a_document_stays_open_until_its_change_is_answered(look: Look, raftdoc_database: Any, goods: Any) -> None:
     page = look.at(f"data/{raftdoc_database.name}/goods?id=%22pen%22")
     expect(text_of(page)).to_have_value(re.compile("Pen"))
@@ -342,6 +356,7 @@ def test_a_document_stays_open_until_its_change_is_answered(look: Look, raftdoc_
     assert goods.get("pen") == {"_id": "pen", "name": "Pen", "stock": 7, "barcode": 12}
 
 
+@pytest.mark.extended
 def test_a_collection_is_renamed(look: Look, raftdoc_database: Any, goods: Any) -> None:
     page = look.at(f"data/{raftdoc_database.name}/goods")
     page.get_by_role("button", name="More").click()
@@ -352,6 +367,7 @@ def test_a_collection_is_renamed(look: Look, raftdoc_database: Any, goods: Any) 
     expect(page.get_by_role("button", name="pen")).to_be_visible()
 
 
+@pytest.mark.extended
 def test_an_import_that_is_stopped_says_how_far_it_came(look: Look, raftdoc_database: Any, goods: Any) -> None:
     page = look.at(f"data/{raftdoc_database.name}/goods")
     expect(page.get_by_role("button", name="ink")).to_be_visible()
@@ -368,6 +384,7 @@ def test_an_import_that_is_stopped_says_how_far_it_came(look: Look, raftdoc_data
     expect(page.get_by_text("The import was stopped: 2,000 documents created.")).to_be_visible()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("was_lost", [False, True])
 def test_a_write_that_an_administrator_has_cancelled_is_not_sent_again(
     look: Look, raftdoc_database: Any, goods: Any, was_lost: bool
@@ -387,6 +404,7 @@ def test_a_write_that_an_administrator_has_cancelled_is_not_sent_again(
     assert goods.get("new") is None
 
 
+@pytest.mark.extended
 def test_an_import_says_which_documents_may_be_there(look: Look, raftdoc_database: Any, goods: Any) -> None:
     """Who imports them again would have them twice."""
     unknown = {"code": "key_expired", "outcome": "unknown", "detail": "Nobody knows."}
@@ -456,6 +474,7 @@ IDS_AND_CELLS = [
 ]
 
 
+@pytest.mark.extended
 def test_a_table_doubles_no_document_by_the_type_of_its_id(look: Look, raftdoc_database: Any) -> None:
     # All cases share one tab, which takes longer to load than a case.
     for number, (id, cells) in enumerate(IDS_AND_CELLS):
@@ -469,18 +488,21 @@ def test_a_table_doubles_no_document_by_the_type_of_its_id(look: Look, raftdoc_d
         expect(page.get_by_role("dialog")).to_have_count(0)
 
 
+@pytest.mark.extended
 def test_an_import_names_the_cell_that_keeps_numbers_as_texts(look: Look, raftdoc_database: Any, goods: Any) -> None:
     table = "title,price,stock\n1984,2.5,1\nEmma,NULL,\nKim,NULL,3\n"
     told = import_a_table(look.at(f"data/{raftdoc_database.name}/goods"), table)
     assert 'These columns stay texts, with all their numbers: price ("NULL" in line 3).' in told
 
 
+@pytest.mark.extended
 def test_an_import_says_if_stray_quotes_may_have_joined_rows(look: Look, raftdoc_database: Any, goods: Any) -> None:
     table = 'number\ttitle\n1\tpen\n2\t"ink\n3\tnail 2"\n'
     told = import_a_table(look.at(f"data/{raftdoc_database.name}/goods"), table)
     assert "Line 3 has a quoted cell with line breaks and separators" in told
 
 
+@pytest.mark.extended
 def test_an_import_that_is_under_way_cannot_be_started_again(look: Look, raftdoc_database: Any, goods: Any) -> None:
     page = look.at(f"data/{raftdoc_database.name}/goods")
     held = hold_first(page, "**/goods/docs")
@@ -497,12 +519,14 @@ def test_an_import_that_is_under_way_cannot_be_started_again(look: Look, raftdoc
     assert "1 document created" in result_of_import(page)
 
 
+@pytest.mark.extended
 def test_a_table_replaces_an_id_that_exists_with_both_types(look: Look, raftdoc_database: Any, goods: Any) -> None:
     goods.insert_many([{"_id": 42}, {"_id": "42"}])
     told = import_a_table(look.at(f"data/{raftdoc_database.name}/goods"), f"_id\n42\n{'9' * 30}\n{{x\n")
     assert "2 documents created, 1 replaced" in told
 
 
+@pytest.mark.extended
 def test_no_request_of_an_import_replaces_a_document_twice(look: Look, raftdoc_database: Any, goods: Any) -> None:
     """A node does the lines of one request in any order, so an earlier row could replace a later one."""
     page = look.at(f"data/{raftdoc_database.name}/goods")
@@ -514,6 +538,7 @@ def test_no_request_of_an_import_replaces_a_document_twice(look: Look, raftdoc_d
     assert goods.get("cap")["stock"] == 5
 
 
+@pytest.mark.extended
 def test_an_export_takes_a_filter_that_is_too_long_for_a_url(look: Look, raftdoc_database: Any, goods: Any) -> None:
     stocks = ",".join(map(str, range(100, 2100)))
     page = look.at(f"data/{raftdoc_database.name}/goods?filter=stock+in+({stocks})")
@@ -523,6 +548,7 @@ def test_an_export_takes_a_filter_that_is_too_long_for_a_url(look: Look, raftdoc
     assert "goods-filtered.ndjson" in told
 
 
+@pytest.mark.extended
 def test_a_refused_retry_does_not_tell_that_nothing_was_imported(look: Look, raftdoc_database: Any, goods: Any) -> None:
     page = look.at(f"data/{raftdoc_database.name}/goods")
     lose_an_answer_and_refuse_the_retry(page)
@@ -533,6 +559,7 @@ def test_a_refused_retry_does_not_tell_that_nothing_was_imported(look: Look, raf
     assert "not written" not in told
 
 
+@pytest.mark.extended
 def test_a_line_with_an_unknown_outcome_is_not_told_as_not_written(
     look: Look, raftdoc_database: Any, goods: Any
 ) -> None:
@@ -545,6 +572,7 @@ def test_a_line_with_an_unknown_outcome_is_not_told_as_not_written(
     assert "9007199254740993: The deadline passed" in told
 
 
+@pytest.mark.extended
 def test_an_import_stops_at_a_request_that_was_cancelled_halfway(look: Look, raftdoc_database: Any, goods: Any) -> None:
     """The browser may have sent it twice, and the first attempt may have done what the second did not reach."""
     cancelled = '{"_id":1,"status":409,"error":{"code":"cancelled","outcome":"not_applied"}}\n'
@@ -558,6 +586,7 @@ def test_an_import_stops_at_a_request_that_was_cancelled_halfway(look: Look, raf
     assert "Documents 1,501 to 2,000 of this file may be there" in told
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("status", [401, 503])
 def test_an_import_repeats_a_request_whose_lines_failed_for_now(
     look: Look, raftdoc_database: Any, goods: Any, status: int
@@ -575,6 +604,7 @@ def test_an_import_repeats_a_request_whose_lines_failed_for_now(
     assert goods.count_documents({"name": "Cap"}) == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("body", ["", "<html>Log in</html>"])
 def test_the_page_of_a_proxy_is_not_taken_for_a_write(look: Look, raftdoc_database: Any, goods: Any, body: str) -> None:
     page = look.at(f"data/{raftdoc_database.name}/goods")
@@ -585,6 +615,7 @@ def test_the_page_of_a_proxy_is_not_taken_for_a_write(look: Look, raftdoc_databa
     assert goods.exists("new")
 
 
+@pytest.mark.extended
 def test_an_import_is_sent_again_if_a_proxy_gives_up(look: Look, raftdoc_database: Any, goods: Any) -> None:
     def give_up(route: Any) -> None:
         route.fetch()
@@ -598,6 +629,7 @@ def test_an_import_is_sent_again_if_a_proxy_gives_up(look: Look, raftdoc_databas
     assert goods.count_documents({"name": "Cap"}) == 1
 
 
+@pytest.mark.extended
 def test_an_import_is_sent_again_if_its_answer_breaks_off(look: Look, raftdoc_database: Any, goods: Any) -> None:
     page = look.at(f"data/{raftdoc_database.name}/goods")
     held = hold_first(page, "**/goods/docs")
@@ -616,6 +648,7 @@ def test_an_import_is_sent_again_if_its_answer_breaks_off(look: Look, raftdoc_da
     assert goods.count_documents({"name": "Cap"}) == 1
 
 
+@pytest.mark.extended
 def test_a_document_that_may_be_there_is_not_created_twice(look: Look, raftdoc_database: Any, goods: Any) -> None:
     page = look.at(f"data/{raftdoc_database.name}/goods")
     lose_an_answer_and_refuse_the_retry(page)
@@ -630,6 +663,7 @@ def test_a_document_that_may_be_there_is_not_created_twice(look: Look, raftdoc_d
     assert "may have been done" in told
 
 
+@pytest.mark.extended
 def test_rules_are_suggested_and_older_documents_checked(look: Look, raftdoc_database: Any, goods: Any) -> None:
     page = look.at(f"data/{raftdoc_database.name}/goods?tab=rules")
     page.get_by_role("button", name="Suggest rules").click()
@@ -648,6 +682,7 @@ def test_rules_are_suggested_and_older_documents_checked(look: Look, raftdoc_dat
     assert text.evaluate("field => field.value.slice(field.selectionStart, field.selectionEnd)") == "8"
 
 
+@pytest.mark.extended
 def test_rules_end_when_their_field_is_emptied(look: Look, raftdoc_database: Any, goods: Any) -> None:
     page = look.at(f"data/{raftdoc_database.name}/goods?tab=rules")
     rules = page.get_by_label("Rules as JSON Schema")
@@ -661,6 +696,7 @@ def test_rules_end_when_their_field_is_emptied(look: Look, raftdoc_database: Any
     goods.put("cap", {"name": "Cap"})
 
 
+@pytest.mark.extended
 def test_an_index_is_created_and_deleted(look: Look, raftdoc_database: Any, goods: Any) -> None:
     page = look.at(f"data/{raftdoc_database.name}/goods?tab=indexes")
     page.get_by_role("button", name="New index").click()
@@ -674,6 +710,7 @@ def test_an_index_is_created_and_deleted(look: Look, raftdoc_database: Any, good
     expect(page.get_by_text("No index yet")).to_be_visible()
 
 
+@pytest.mark.extended
 def test_a_field_that_only_a_later_page_has_gets_a_head(look: Look, raftdoc_database: Any) -> None:
     raftdoc_database.collection("orders").insert_many([*({"_id": n} for n in range(200)), {"_id": 200, "refund": 7}])
     page = look.at(f"data/{raftdoc_database.name}/orders")
@@ -682,6 +719,7 @@ def test_a_field_that_only_a_later_page_has_gets_a_head(look: Look, raftdoc_data
     assert page.locator(".endless thead th").all_inner_texts() == ["_id", "refund"]
 
 
+@pytest.mark.extended
 def test_a_long_collection_scrolls_by_cursor_with_few_elements(look: Look, raftdoc_database: Any) -> None:
     numbers = raftdoc_database.collection("numbers")
     numbers.insert_many([{"_id": n, "square": n * n} for n in range(3000)])

@@ -16,7 +16,7 @@ from .conftest import Look, expect, look_at
 if TYPE_CHECKING:
     from playwright.sync_api import Browser
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.extended, pytest.mark.processes]
 
 
 def test_the_index_that_a_slow_query_misses_is_found_and_created(look: Look, raftdoc_database: Any) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from .conftest import Look, expect
 
-pytestmark = [pytest.mark.processes, pytest.mark.one_node]
+pytestmark = [pytest.mark.extended, pytest.mark.processes, pytest.mark.one_node]
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from .conftest import Look, expect
 if TYPE_CHECKING:
     from playwright.sync_api import Page, Route
 
-pytestmark = [pytest.mark.processes, pytest.mark.one_node, pytest.mark.usefixtures("goods")]
+pytestmark = [pytest.mark.extended, pytest.mark.processes, pytest.mark.one_node, pytest.mark.usefixtures("goods")]
 
 
 def press(page: Page, name: str) -> None:

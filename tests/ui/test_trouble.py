@@ -24,7 +24,7 @@ from .test_data import OF_A_NODE, import_a_cap, result_of_import
 if TYPE_CHECKING:
     from playwright.sync_api import Browser, Page, Route
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.extended, pytest.mark.processes]
 
 
 @pytest.fixture(scope="module")

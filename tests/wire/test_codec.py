@@ -60,6 +60,7 @@ def types_of(value: Any) -> Any:
 # Round trips ------------------------------------------------------------------------------------------
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("cls", ALL_CLASSES, ids=lambda cls: cls.__name__)
 def test_every_message_comes_back_as_it_was(cls: type) -> None:
     @given(values_of(cls))

@@ -47,6 +47,7 @@ def ada(terminal: Terminal) -> Terminal:
     return terminal
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(
     "command",
     [
@@ -83,6 +84,7 @@ def test_the_commands_after_a_login_get_in_until_the_logout(ada: Terminal) -> No
     assert ada.run("status").code == NEEDS_LOGIN
 
 
+@pytest.mark.extended
 def test_import_export_and_their_processes_get_in(ada: Terminal) -> None:
     (ada.home / "new.ndjson").write_text('{"_id": "1"}\n{"_id": "2"}\n')
     assert ada.run("import", "shop", "new", "new.ndjson").output == "2 created\n"
@@ -90,6 +92,7 @@ def test_import_export_and_their_processes_get_in(ada: Terminal) -> None:
     assert (exported.code, exported.output[:11]) == (0, "2 documents"), exported.errors
 
 
+@pytest.mark.extended
 def test_other_users_continue_an_import_with_keep(cluster: LocalCluster, terminal: Terminal) -> None:
     path, command = terminal.home / "shifts.ndjson", ("import", "shop", "shifts", "shifts.ndjson")
     users = ("early", "late", "night")
@@ -109,6 +112,7 @@ def test_other_users_continue_an_import_with_keep(cluster: LocalCluster, termina
     assert (refused.code, "another user" in refused.errors) == (2, True), refused.errors
 
 
+@pytest.mark.extended
 def test_an_import_drops_nothing_if_its_user_may_not_write(ada: Terminal) -> None:
     (ada.home / "kept.ndjson").write_text('{"_id": "1"}\n{"_id": "2"}\n')
     assert ada.run("import", "shop", "kept", "kept.ndjson").code == 0
@@ -120,6 +124,7 @@ def test_an_import_drops_nothing_if_its_user_may_not_write(ada: Terminal) -> Non
     assert ada.run("user", "drop", "planner").code == 0
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("roles", [None, ["owner@shop"]], ids=["own-grant", "token-within-it"])
 @pytest.mark.parametrize("verb", ["write", "read"])
 def test_an_import_drops_nothing_if_its_user_may_use_only_some_documents(
@@ -178,6 +183,7 @@ def test_an_export_says_if_its_user_may_read_only_some_documents(
         client.drop_role("half")
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("is_narrowed", [True, False])
 def test_a_folder_and_a_snapshot_say_if_their_user_may_read_only_a_part(
     cluster: LocalCluster,
@@ -259,12 +265,14 @@ def test_a_user_is_asked_for_the_password_and_it_is_no_argument(terminal: Termin
     assert (wrong.code, "the user or the password is wrong" in wrong.errors) == (NEEDS_LOGIN, True)
 
 
+@pytest.mark.extended
 def test_the_user_comes_before_the_token_and_the_token_before_the_login(ada: Terminal) -> None:
     by_token = ada.run("status", token="rdt_wrong")
     assert (by_token.code, "the token in RAFTDOC_TOKEN is not valid" in by_token.errors) == (NEEDS_LOGIN, True)
     assert ada.run("status", "--user", "ada", typed=(PASSWORD,), token="rdt_wrong").code == 0
 
 
+@pytest.mark.extended
 def test_a_token_is_the_only_output_and_ends_when_it_is_dropped(ada: Terminal) -> None:
     created = ada.run("token", "create", "ci", "--role", "read@shop", "--expires", "30d")
     token = created.output.strip()
@@ -278,6 +286,7 @@ def test_a_token_is_the_only_output_and_ends_when_it_is_dropped(ada: Terminal) -
     assert ada.run("status", token=token).code == NEEDS_LOGIN
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("role", "lack"), [("monitor", "has no right in shop"), ("read@shop", "needs the right write in shop")]
 )
@@ -289,6 +298,7 @@ def test_a_refusal_does_not_blame_a_user_for_the_roles_of_a_token(ada: Terminal,
     assert "both its roles and its user" in denied.errors
 
 
+@pytest.mark.extended
 def test_who_may_see_no_data_is_not_told_that_there_is_none(ada: Terminal) -> None:
     token = ada.run("token", "create", "watcher", "--role", "monitor").output.strip()
     schedule = ada.run("backup", "schedule", "shop", token=token)
@@ -302,6 +312,7 @@ def test_who_may_see_no_data_is_not_told_that_there_is_none(ada: Terminal) -> No
     assert "there are no indexes that you may see" in indexes.output
 
 
+@pytest.mark.extended
 def test_a_user_that_is_added_while_the_password_is_typed_stays(
     ada: Terminal, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -316,6 +327,7 @@ def test_a_user_that_is_added_while_the_password_is_typed_stays(
     assert "read@first" in ada.run("user", "show", "eve").output
 
 
+@pytest.mark.extended
 def test_a_watch_ends_with_its_token_and_says_how_to_continue(ada: Terminal) -> None:
     token = ada.run("token", "create", "feed").output.strip()
     with ada.start("watch", "shop", "--snapshot", token=token) as watch:
@@ -329,6 +341,7 @@ def test_a_watch_ends_with_its_token_and_says_how_to_continue(ada: Terminal) -> 
     assert b"resume with --since=" in errors
 
 
+@pytest.mark.extended
 def test_a_user_without_the_right_to_administrate_changes_their_own_password(ada: Terminal, tmp_path: Path) -> None:
     added = ada.run("user", "add", "bob", "--role", "read@shop", "--generate")
     old = added.output.splitlines()[1].removeprefix("password: ")
@@ -348,6 +361,7 @@ def test_a_user_without_the_right_to_administrate_changes_their_own_password(ada
     assert bob.run("status").code == NEEDS_LOGIN
 
 
+@pytest.mark.extended
 def test_the_help_names_the_exit_code_of_a_missing_right(ada: Terminal) -> None:
     token = ada.run("token", "create", "narrow", "--role", "read@other").output.strip()
     (ada.home / "a.txt").write_text("a")
@@ -357,6 +371,7 @@ def test_the_help_names_the_exit_code_of_a_missing_right(ada: Terminal) -> None:
     assert ada.run("token", "drop", "narrow").code == 0
 
 
+@pytest.mark.extended
 def test_a_copy_goes_to_a_second_cluster_with_a_login_of_its_own(ada: Terminal) -> None:
     token = ada.run("token", "create", "copy").output.strip()
     copy = ("copy", "shop", "shop", "--to")
@@ -371,6 +386,7 @@ def test_a_copy_goes_to_a_second_cluster_with_a_login_of_its_own(ada: Terminal) 
         assert ada.run("shell", "shop", "-c", "get orders 1", "--url", there).code == 0
 
 
+@pytest.mark.extended
 def test_roles_are_written_in_short(ada: Terminal) -> None:
     assert ada.run("role", "add", "clerk", "--grant", "read,write@shop/orders*", "--grant", "monitor").code == 0
     assert "clerk    read,write@shop/orders* monitor" in ada.run("role", "list").output
@@ -392,6 +408,7 @@ def test_the_secret_of_the_cluster_helps_when_every_password_is_lost(terminal: T
     assert (refused.code, "is not that of this cluster" in refused.errors) == (NEEDS_LOGIN, True)
 
 
+@pytest.mark.extended
 def test_a_restore_names_the_role_that_the_owner_of_its_database_lacks(cluster: LocalCluster, ada: Terminal) -> None:
     assert ada.run("backup", "create", "shop", "saved").code == 0
     restore = ("backup", "restore", "shop", "saved", "--as", "mine")

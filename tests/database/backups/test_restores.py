@@ -264,6 +264,7 @@ async def test_a_database_that_is_being_restored_is_refused_on_every_node_until_
         await world.database("n1").refuse_unfinished(world.request(), "shop")
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("parts", [1, 3])
 async def test_no_node_does_the_write_of_an_attempt_that_has_lost_the_database(parts: int) -> None:
     """Some nodes have no replica, and ask others."""

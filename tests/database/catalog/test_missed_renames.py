@@ -71,6 +71,7 @@ async def send_before_n3_knows(world: World, ask: Ask, **headers: str) -> Answer
     return await sent
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("headers", [{}, {"Idempotency_Key": "k"}], ids=["plain", "key"])
 @pytest.mark.parametrize("name", WRITES)
 async def test_a_write_spares_the_database_that_had_the_name(world: World, name: str, headers: dict[str, str]) -> None:
@@ -83,12 +84,14 @@ async def test_a_write_spares_the_database_that_had_the_name(world: World, name:
     assert await state_of(SHOP) != shop
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("name", READS)
 async def test_a_read_comes_from_the_database_that_has_the_name(world: World, name: str) -> None:
     await world.database("n1").rename_database(world.request(), "twin", "shop")
     assert b'"of":"twin"' in (await send_before_n3_knows(world, READS[name])).body
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("stage", [{"$out": "new"}, {"$out": "orders"}, {"$merge": "new"}])
 async def test_a_pipeline_writes_to_a_database_that_has_its_name_back(world: World, stage: dict[str, str]) -> None:
     await world.database("n1").rename_database(world.request(), "old", "shop")
@@ -96,6 +99,7 @@ async def test_a_pipeline_writes_to_a_database_that_has_its_name_back(world: Wor
     assert answer.status == 200, answer.body
 
 
+@pytest.mark.usual_cases(1)
 async def test_a_key_is_looked_up_in_the_database_that_has_the_name(world: World) -> None:
     await world.database("n1").rename_database(world.request(), "twin", "shop")
     await Client(world, "n1").send(WRITES["put"], Idempotency_Key="k")

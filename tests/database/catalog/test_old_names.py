@@ -46,6 +46,7 @@ def lose_catalog_at_the_rename(patch: pytest.MonkeyPatch, world: World, nodes: I
     patch.setattr(Catalog, "rename", rename_unheard)
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("leads", [True, False], ids=["the leader", "both followers"])
 async def test_a_rename_does_not_succeed_while_nodes_that_can_lead_have_missed_it(leads: bool) -> None:
     async with World(5) as world:

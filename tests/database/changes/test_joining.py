@@ -88,6 +88,7 @@ def read(random: Random, logs: Sequence[Log]) -> list[Event]:
     return found
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("seed", range(40))
 def test_everything_is_reported_once_in_the_order_of_its_group_and_a_drop_between_the_epochs(seed: int) -> None:
     random = Random(seed)

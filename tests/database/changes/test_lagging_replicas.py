@@ -44,6 +44,7 @@ async def delete(world: World, node: str) -> None:
     await let_pass(LONG_S)
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("options", [{}, {"parts": 2}], ids=["whole", "parts"])
 @pytest.mark.parametrize("reads", ["lease", "readindex"])
 @pytest.mark.parametrize("fault", ["log", "engine", "link"])

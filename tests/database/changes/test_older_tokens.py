@@ -124,6 +124,7 @@ class Mirror:
         return {key: body for key, body in bodies.items() if scope.has(key[0]) and scope.means(body)}
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("shard_count", [0, 4])
 @pytest.mark.parametrize("subject", [Subject(), Subject("b"), Subject(None, EVEN), Subject("b", EVEN)])
 def test_a_reader_that_goes_back_to_any_earlier_token_ends_with_the_database(

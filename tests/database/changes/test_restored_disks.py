@@ -43,6 +43,7 @@ async def read(feed: Feed, node: NodeId, count: int) -> None:
         assert shown(await feed.next(node, most=1)) == [("replace", "a")]
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("new_count", [0, 2, 12], ids=["no writes", "fewer writes", "more writes"])
 async def test_every_node_refuses_a_token_of_lost_changes_and_takes_an_earlier_one(parts: int, new_count: int) -> None:
     async with World(3) as world:
@@ -83,6 +84,7 @@ async def test_a_snapshot_of_lost_documents_does_not_continue_in_a_change_log_th
                 await feed.next("n1")
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("leases", [True, False])
 async def test_a_token_beyond_the_log_is_refused_to_a_reader_that_does_not_wait(parts: int, leases: bool) -> None:
     async with World(3, leases=leases) as world:
@@ -114,6 +116,7 @@ class PausedClock(SteadyClock):
         return self._ns
 
 
+@pytest.mark.usual_cases(1)
 async def test_a_leader_that_was_paused_with_its_clocks_does_not_take_later_changes_for_lost(parts: int) -> None:
     async with World(3) as world:
         clocks = {id: PausedClock() for id in world.ids}

@@ -89,6 +89,7 @@ def is_held(world: World) -> bool:
     )
 
 
+@pytest.mark.extended
 async def test_the_sum_of_all_accounts_is_right_while_money_moves(world: World) -> None:
     is_over = False
 
@@ -174,6 +175,7 @@ async def test_collections_are_reported_from_a_snapshot_at_which_no_shard_has_wh
         assert not max(machines, key=lambda machine: machine.applied_index).has_collection("accounts")
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("pipeline", [[], [{"$unionWith": "new"}]], ids=["read", "joined"])
 async def test_documents_are_not_hidden_because_a_shard_does_not_have_their_collection_yet(
     world: World, monkeypatch: pytest.MonkeyPatch, pipeline: list[Any]

@@ -85,6 +85,7 @@ async def notes(world: World) -> list[dict[str, Any]]:
     return [document for document in await documents(world, UPKEEP) if "files_id" in document]
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize("content", [b"", SMALL, bytes(CHUNK_BYTES), bytes(2 * CHUNK_BYTES), LARGE])
 async def test_every_node_reads_what_one_has_stored(world: World, content: bytes) -> None:
     written = await put(world, "a/b c.png", content, on="n2")
@@ -249,6 +250,7 @@ async def put_due(world: World, number: int, **members: Any) -> None:
     )
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("members", [{}, {"files_id": [1] * 9000}], ids=["no file", "too long for a filter"])
 async def test_a_document_that_is_no_note_does_not_stop_the_garbage_collector(
     world: World, members: dict[str, Any]
@@ -524,6 +526,7 @@ async def test_an_upload_holds_a_few_chunks_however_long_it_is(world: World) -> 
     assert written.file.length == taken * CHUNK_BYTES
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("chunk_count", [1, 3])
 async def test_uploads_to_a_database_take_turns(
     world: World, monkeypatch: pytest.MonkeyPatch, chunk_count: int
@@ -902,6 +905,7 @@ async def test_an_upload_makes_the_indexes_again_after_a_driver_has_dropped_the_
             assert len(await database.list_indexes(world.request(), "shop", collection)) == 1
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("dropped", [(CHUNKS,), (FILES, CHUNKS)])
 async def test_an_upload_fails_if_its_first_chunks_were_dropped(dropped: tuple[str, ...]) -> None:
     async with World(1) as world:
@@ -951,6 +955,7 @@ def test_only_the_ending_of_a_name_decides_the_media_type(name: str) -> None:
     assert guessed_type(name) == "image/png"
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("content", [SMALL, LARGE], ids=["small", "large"])
 async def test_a_unique_index_refuses_a_file_at_once(world: World, content: bytes) -> None:
     index: dict[str, Any] = {"fields": {"metadata.sha256": 1}, "unique": True}
@@ -995,6 +1000,7 @@ async def test_a_round_of_the_garbage_collector_ends_although_more_notes_become_
         assert 0 < len(numbers) < 9
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("options", [{}, {"whole": True}])
 async def test_chunks_are_unique_where_one_group_has_them_all(world: World, options: dict[str, object]) -> None:
     database = world.database("n1")

@@ -51,6 +51,7 @@ def set_lease(monkeypatch: pytest.MonkeyPatch, lease_ms: int) -> None:
     monkeypatch.setattr("raftdoc.database.outputs.lease.LEASE_MS", lease_ms)
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.usefixtures("steps")
 @pytest.mark.parametrize("has_keys", [False, True])
 @pytest.mark.parametrize("results", [("abc", "def", "cdx"), ("abcdefx", "abcdefy", "abcdefz")])
@@ -133,6 +134,7 @@ async def die() -> None:
     raise asyncio.CancelledError
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.usefixtures("steps")
 async def test_the_retry_of_an_out_that_was_passed_begins_again(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     set_lease(monkeypatch, 20)

@@ -100,6 +100,7 @@ async def test_a_real_duplicate_refuses_the_step(world: World, documents: list[d
     assert await numbers(world) == [1]
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("on", ["mail", "user.name"])
 @pytest.mark.parametrize("id", ["a", "b"])
 async def test_a_merge_continues_if_its_counterpart_is_there_for_every_insert_and_for_no_search(

@@ -397,6 +397,7 @@ async def test_a_key_whose_time_is_over_writes_again_although_its_idle_group_sti
     assert await report(world) == [{"_id": "a", "n": 11, "note": "kept"}]
 
 
+@pytest.mark.usual_cases(1)
 async def test_the_answer_to_an_out_in_several_steps_tells_their_state_and_their_violations(world: World) -> None:
     """With an older state, a stale read that waits for it finds the documents from before."""
     database = world.database("n1")
@@ -566,6 +567,7 @@ async def test_two_attempts_at_an_out_with_other_results_leave_one_of_them(
     assert (await find(database, world.request(), "shop", "runs", {"sort": {"_id": 1}}))[0] in results
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("key", [None, "k"])
 async def test_a_small_out_replaces_more_bytes_than_one_step_may_delete(world: World, key: str | None) -> None:
     for number in range(40):
@@ -591,6 +593,7 @@ class Weighing:
         return await self._database.commit_transaction(*arguments, **options)
 
 
+@pytest.mark.usual_cases(1)
 async def test_a_merge_into_large_documents_builds_no_more_than_a_step_can_write(world: World) -> None:
     made = [{"_id": number, "n": 1} for number in range(40)]
     for document in made:
@@ -643,6 +646,7 @@ class Busy:
         return await self._world.database("n1").commit_transaction(*arguments, **options)
 
 
+@pytest.mark.usual_cases(1)
 async def test_the_steps_of_a_merge_grow_again_behind_a_busy_document(world: World) -> None:
     store, made = Busy(world), [{"_id": id, "seen": True} for id in ("a", *range(500))]
     await write(world, {"$merge": "report"}, made, store=store, request=world.request(timeout_ms=60_000))

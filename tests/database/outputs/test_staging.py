@@ -139,6 +139,7 @@ async def test_an_out_that_succeeds_leaves_no_staging_collection(world: World, k
     assert await shop(world) == {"stock": NEW}
 
 
+@pytest.mark.usual_cases(1)
 @each_key
 async def test_an_error_has_changed_nothing_or_names_the_saved_result(world: World, key: str | None) -> None:
     outcomes = set()
@@ -162,6 +163,7 @@ async def test_an_error_has_changed_nothing_or_names_the_saved_result(world: Wor
     assert outcomes >= {"not_applied", "unknown"}
 
 
+@pytest.mark.usual_cases(1)
 async def test_the_retry_after_a_killed_node_succeeds_or_names_the_saved_result(world: World) -> None:
     mixed_count = 0
     for at in count():
@@ -184,6 +186,7 @@ async def test_the_retry_after_a_killed_node_succeeds_or_names_the_saved_result(
     assert mixed_count
 
 
+@pytest.mark.usual_cases(1)
 async def test_two_attempts_at_once_leave_one_result_and_no_staging_collection(world: World) -> None:
     other = [each | {"second": True} for each in NEW]
 
@@ -312,6 +315,7 @@ async def test_a_result_that_is_not_whole_replaces_nothing(world: World) -> None
     assert await shop(world) == {"stock": NEW}
 
 
+@pytest.mark.usual_cases(1)
 async def test_a_retry_finishes_wherever_the_first_attempt_at_that_broke_off(world: World) -> None:
     for at in count():
         name, store = await broken_off(world, world.request()), Interrupted(world, at, lose)
@@ -323,6 +327,7 @@ async def test_a_retry_finishes_wherever_the_first_attempt_at_that_broke_off(wor
         await reset(world)
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("step_bytes", [MIB, 1], ids=["small documents", "larger than a transaction"])
 async def test_a_retry_does_not_run_the_pipeline_on_a_result_that_was_finished_by_hand(
     world: World, monkeypatch: pytest.MonkeyPatch, step_bytes: int
@@ -416,6 +421,7 @@ async def test_the_last_saved_document_cannot_arrive_after_an_error_that_has_cha
     assert await shop(world) == {"stock": NEW[:1]}
 
 
+@pytest.mark.usual_cases(1)
 async def test_an_error_does_not_call_a_result_saved_that_lacks_its_last_document(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -130,6 +130,7 @@ async def test_an_old_document_may_be_deleted_meanwhile(world: World, key: str |
     assert await stock(world) == NEW
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("at", range(3))
 async def test_a_retry_completes_an_out_that_broke_off(world: World, key: str | None, at: int) -> None:
     async def lose() -> None:

@@ -146,6 +146,7 @@ ASKED: list[tuple[Any, Any, dict[str, Any]]] = [
 ]
 
 
+@pytest.mark.usual_cases(3)
 @pytest.mark.parametrize(("parse", "make", "body"), ASKED)
 async def test_a_request_means_the_same_once_it_has_travelled(
     world: World, parse: Any, make: Any, body: dict[str, Any]

@@ -33,6 +33,7 @@ async def read(world: World, on: str, token: tuple[tuple[GroupId, Index], ...]) 
     return None if document is None else document.body
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("parts", [1, 2])
 @pytest.mark.parametrize("way", ["created", "renamed", "restored", "restored unheard"])
 async def test_a_token_keeps_a_read_from_the_earlier_database_of_a_name(way: str, parts: int) -> None:
@@ -123,6 +124,7 @@ async def status_behind(
         return answer.status
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(("missed", "ask"), [([WHOLE, PUT], GET), ([WHOLE, PUT], COUNT)])
 async def test_a_shard_that_lacks_a_new_collection_does_not_hide_a_write_to_the_primary_shard(
     missed: list[Ask], ask: Ask
@@ -130,6 +132,7 @@ async def test_a_shard_that_lacks_a_new_collection_does_not_hide_a_write_to_the_
     assert await status_behind(2, [], missed, ask) == 200
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize(
     ("parts", "write", "missed", "ask"),
     [
@@ -175,6 +178,7 @@ async def test_the_token_of_a_drop_hides_the_documents_in_every_shard(ask: Ask) 
     assert await status_behind(2, [PUT], [Ask("DELETE", ORDERS)], ask) == 404
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("path", [ORDERS, f"{ORDERS}/indexes"])
 async def test_a_stale_read_with_the_token_of_a_write_finds_the_collection_that_it_has_created(path: str) -> None:
     assert await status_behind(2, [], [PUT], Ask("GET", path)) == 200

@@ -206,6 +206,7 @@ async def test_a_feed_continues_when_a_node_is_lost(world: World) -> None:
     assert sorted(seen) == list(range(30))
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("parts", [1, 2])
 async def test_a_feed_that_waits_continues_when_the_replica_leaves_its_node(
     monkeypatch: pytest.MonkeyPatch, parts: int
@@ -500,6 +501,7 @@ async def test_a_feed_begins_although_a_full_shard_cannot_take_new_settings_of_t
             assert shown(await feed.until("n1", "insert")) == [("insert", "a")]
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(("before", "after"), [(1, 1), (1, 2), (2, 1), (2, 3)])
 @pytest.mark.parametrize("is_renamed", [False, True])
 async def test_a_feed_continues_at_a_node_that_knows_an_earlier_database_of_its_name(

@@ -232,6 +232,7 @@ async def test_any_node_continues_with_the_pages_of_another(world: World) -> Non
     assert found == told(await ask(world, "n1", "one", "orders/find", {**body, "limit": 1000}))
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("body", [{"limit": 5}, {"limit": 5, "sort": {"n": 1}}])
 async def test_a_list_does_not_continue_in_a_later_collection_of_its_name(world: World, body: Body) -> None:
     """It would be taken for a whole one, with the beginning of one collection and the end of another."""

@@ -168,6 +168,7 @@ class Run:
         return bool(replacing)
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize(
     ("old", "new", "is_key_fresh", "overtakes"),

@@ -213,6 +213,7 @@ async def test_a_key_is_not_used_for_another_epoch_of_a_collection(world: World)
     assert await get(world, "n4", "ada") is None
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("epochs", [({}, {"whole": True}), ({"whole": True}, {})], ids=["whole", "spread"])
 async def test_all_or_nothing_is_not_repeated_in_another_epoch_of_a_collection(
     world: World, epochs: tuple[dict[str, object], ...]
@@ -242,6 +243,7 @@ async def test_a_first_write_that_made_a_collection_is_not_repeated_in_one_that_
         await database.drop_collection(world.request(), "shop", "orders")
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("is_whole", [True, False])
 @pytest.mark.parametrize("kind", ["create", "upsert", "bulk", "atomic", "transaction"])
 async def test_a_retry_is_not_done_again_because_its_collection_was_dropped(
@@ -308,6 +310,7 @@ async def test_an_upsert_of_many_makes_a_collection_again_that_the_node_has_know
     assert (request_status.outcome.code, request_status.done) == ("ok", 1)
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("options", [{"whole": True}, {"near": "-"}], ids=["whole", "near"])
 async def test_a_retry_that_finds_no_collection_neither_denies_its_write_nor_does_it_again(
     world: World, options: dict[str, object]
@@ -522,6 +525,7 @@ async def test_a_bulk_over_several_groups_is_done_completely_or_not_at_all(world
     assert (await database.collection_info(world.request(), "shop", "orders")).document_count == len(IDS)
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(
     ("mode", "tried", "left"), [(Mode.ORDERED, 4, 21), (Mode.ORDERED_PAST_MISSING, 9, 17), (Mode.ATOMIC, None, 24)]
 )

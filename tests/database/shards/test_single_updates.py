@@ -197,6 +197,7 @@ async def test_deletions_upserts_and_refusals(world: World) -> None:
         )
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize("nodes", [("n1", "n2"), ("n2", "n1")])
 @pytest.mark.parametrize(
     "wanted",

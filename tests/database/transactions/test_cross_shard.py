@@ -306,6 +306,7 @@ async def test_a_transaction_is_not_done_again_when_its_shard_has_forgotten_the_
     assert (await sums(world, "n2"))[0] == START + 3
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("options", [{"whole": True}, {"near": "/"}], ids=["whole", "near"])
 async def test_a_transaction_is_neither_denied_nor_done_again_after_the_drop_of_a_collection_that_it_needs(
     world: World, options: dict[str, object]
@@ -426,6 +427,7 @@ def made_for_it(world: World, key: str) -> Request:
     return request
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("believed", [{}, {"whole": True}], ids=["plain", "whole"])
 async def test_a_retry_gets_its_first_answer_from_a_node_that_is_wrong_about_where_its_documents_are(
     world: World, believed: dict[str, object]
@@ -494,6 +496,7 @@ async def test_the_refusal_that_a_shard_remembers_of_one_retry_does_not_deny_the
         await world.database("n2").commit_transaction(request, "bank", [], writes, bytes_max=MIB)
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(
     ("options", "amount"),
     [({"whole": True}, 1), ({"near": "/"}, 1), ({"whole": True}, 0)],
@@ -530,6 +533,7 @@ async def test_a_transaction_is_not_done_again_in_a_collection_that_a_broken_off
     assert (await first.request_outcome(world.request(), "bank", "loan")).outcome.is_ok
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("is_key_fresh", [True, False], ids=["client's retry", "user's retry"])
 async def test_a_transaction_is_not_done_again_when_one_of_its_collections_is_distributed_again(
     world: World, is_key_fresh: bool
@@ -672,6 +676,7 @@ async def test_clients_that_write_the_same_documents_all_get_through_and_lose_no
     assert sum(await sums(world, "n1")) == START * len(NAMES)
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("key", [None, "k"])
 async def test_an_ordered_bulk_of_large_documents_takes_several_transactions(
     world: World, key: str | None, monkeypatch: pytest.MonkeyPatch
@@ -831,6 +836,7 @@ async def test_what_a_lost_coordinator_has_left_is_ended_and_until_then_writes_w
     assert (await get(world, "n2", "accounts", NAMES[0]))["sum"] == START - 1
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("log_ahead_ms", [0, 3_600_000])
 async def test_a_follower_ends_what_is_left_if_its_leader_cannot_ask_the_primary_shard(
     world: World, monkeypatch: pytest.MonkeyPatch, log_ahead_ms: int
@@ -863,6 +869,7 @@ async def test_what_is_left_is_ended_also_if_the_leader_before_had_a_fast_clock(
         await transfer(world, "n1", NAMES[0], NAMES[1], 1)
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("node", ["n1", "n2", "n3"])
 async def test_a_read_sees_what_is_committed_although_its_group_has_not_heard_of_it(world: World, node: str) -> None:
     """The process died when the primary shard had decided."""

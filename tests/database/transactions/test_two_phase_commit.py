@@ -44,11 +44,13 @@ PATIENCE_NS = 60 * NS_PER_S
 """Nothing here waits for it: the machine may be busy."""
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("seed", sampled(range(12), every=4))
 def test_transactions_over_groups_are_atomic_serializable_and_done_once(seed) -> None:
     assert World(seed).run() is None
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("fault", sampled(FAULTS, every=3), ids=lambda fault: fault.name)
 def test_each_rule_is_needed(fault: Fault) -> None:
     assert first_found(fault, (fault.seed, *SEEDS_OF_A_FAULT)) is not None
@@ -437,6 +439,7 @@ def test_the_coordinator_knows_every_refusal_that_the_state_machine_does_not_rem
     assert undecided - {BUSY} | codes_in("idempotency.records", records) - {"ok"} == UNSETTLED
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(("count", "wait_ms", "aborted"), [(500, 1500, 1), (4096, 5000, 0), (4096, 9000, 1)])
 async def test_a_large_transaction_has_more_time_from_its_first_attempt(count: int, wait_ms: int, aborted: int) -> None:
     """Its deadline has no room for several attempts, and a retry knows nothing of them."""

@@ -34,6 +34,7 @@ async def change(world: World, on: str, **wanted: Any) -> Changed:
     return await world.database(on).change_documents(world.request(), "shop", "jobs", UpdateSpec(**wanted))
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize(
     "wanted",
     [
@@ -65,6 +66,7 @@ async def test_a_change_by_revision_does_not_starve(world: World, wanted: Any) -
     assert stored["n"] == 2 + sum(counts)
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("rivals", ["by id", "by filter"])
 @pytest.mark.parametrize("multi", [False, True])
 async def test_a_change_over_shards_does_not_starve(rivals: str, multi: bool) -> None:
@@ -92,6 +94,7 @@ async def test_a_change_over_shards_does_not_starve(rivals: str, multi: bool) ->
         assert stored["n"] == 4 + sum(counts)
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("sort", [{"due": 1}, None])
 async def test_workers_take_each_job_once_and_by_turns(world: World, sort: Any) -> None:
     leader = await world.leader()

@@ -99,6 +99,7 @@ async def test_a_document_that_has_lost_its_first_place_is_not_taken(shop: Shop,
     assert (taken.document, await shop.numbers()) == (b'{"_id":"d","n":2}', {"a": 9})
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("parts", [1, 2])
 async def test_writers_on_all_nodes_take_the_least_used_document_in_turn(shop: Shop, parts: int) -> None:
     await shop.create({"_id": "a", "n": 0}, {"_id": "d", "n": 0}, parts=parts)

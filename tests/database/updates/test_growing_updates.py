@@ -52,6 +52,7 @@ def memory_below(byte_count: int) -> Iterator[None]:
         tracemalloc.stop()
 
 
+@pytest.mark.extended
 async def test_results_that_are_too_much_for_one_command_are_written_with_several(world: World) -> None:
     for is_retry in (False, True):
         changed = await change(world, copying(2), key="once")
@@ -65,6 +66,7 @@ async def test_an_atomic_update_is_refused_before_it_has_made_all_results(world:
     assert (await change(world, {"$set": {"n": 0}}, filter={"n": 0})).matched == COUNT
 
 
+@pytest.mark.extended
 async def test_results_that_are_refused_do_not_stay_in_memory(world: World) -> None:
     with memory_below(70 * MIB), pytest.raises(TooLarge):
         await change(world, copying(20))
@@ -110,6 +112,7 @@ async def test_documents_that_another_update_has_made_large_are_read_again_a_few
     assert (await change(world, {"$set": {"n": 1}}, filter={"n": 1})).matched == 60
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("multi", [False, True])
 async def test_a_command_with_the_new_document_does_not_have_the_update_as_well(world: World, multi: bool) -> None:
     for letter in "ab":

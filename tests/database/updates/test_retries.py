@@ -50,6 +50,7 @@ async def drop(world: World) -> None:
     await world.database("n1").drop_collection(world.request(), "shop", "c")
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize("come_between", [spoil, drop])
 @pytest.mark.parametrize(
     "wanted",

@@ -182,6 +182,7 @@ STEPS: dict[str, Callable[[Incoming], bool]] = {
 }
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("step", STEPS)
 async def test_crash_at_every_step_of_an_install_leaves_the_old_state_or_the_new(step: str) -> None:
     async with small_log() as world:

@@ -17,6 +17,7 @@ SCALE = 256
 TURN_BYTES = 4096
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("lagging_percent", [2, 10, 15, 20, 24, 30])
 def test_the_copies_keep_up_with_the_writes_whatever_share_a_lagging_group_has(lagging_percent: int) -> None:
     log = open_log(MemoryFiles(), segment_bytes=LOG_SEGMENT_BYTES // SCALE, log_bytes_max=LOG_BYTES_MAX // SCALE)

@@ -58,6 +58,7 @@ def states_after_crash(done: int, states: list[LogModel], needed: list[int]) -> 
     return states[acknowledged : acknowledged + 2]
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("survival", SURVIVAL)
 def test_p6_crash_at_every_operation_keeps_all_acknowledged_frames_whole(survival: str) -> None:
     files = MemoryFiles(auto_settle=False)

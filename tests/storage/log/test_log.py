@@ -52,6 +52,7 @@ def test_everything_of_a_group_comes_back(tmp_path: Path) -> None:
     assert (found.last_index, found.last_term, found.term_runs) == (5, 3, ((3, 2), (5, 3)))
 
 
+@pytest.mark.usual_cases(4)
 @pytest.mark.parametrize("is_closed", [False, True])
 @pytest.mark.parametrize("first_bytes", [1, CHUNK_BYTES - 160, CHUNK_BYTES - 120, CHUNK_BYTES - 80, CHUNK_BYTES])
 def test_a_frame_that_is_larger_than_one_read_comes_back(first_bytes: int, *, is_closed: bool) -> None:

@@ -143,6 +143,7 @@ class SharedLogWorld:
         self.reopen([newest])
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize("seed", [*range(30), 1039, 1042, 1073, 1239])
 def test_the_log_holds_what_the_model_holds_through_crashes_and_releases(seed: int) -> None:
     world = SharedLogWorld(seed)
@@ -150,6 +151,7 @@ def test_the_log_holds_what_the_model_holds_through_crashes_and_releases(seed: i
         world.step()
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize("read_bytes", [HEADER_BYTES, HEADER_BYTES + 1, 97, 211, 1009])
 @pytest.mark.parametrize("seed", range(4))
 def test_the_size_of_a_read_makes_no_difference(monkeypatch: pytest.MonkeyPatch, seed: int, read_bytes: int) -> None:

@@ -69,6 +69,7 @@ def copies(raftdoc_cluster: LocalCluster) -> Iterator[Client]:
         yield client
 
 
+@pytest.mark.extended
 def test_a_stored_index_comes_back_though_a_new_one_like_it_is_refused(
     run: Run, shop: Database, copies: Client, tmp_path: Path
 ) -> None:
@@ -178,6 +179,7 @@ def _moment_now() -> str:
     return shown_time(moment_ms)
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("is_dropped", [False, True])
 def test_an_index_that_was_gone_at_the_moment_deletes_nothing_that_comes_back(
     run: Run, raftdoc_database: Database, copies: Client, tmp_path: Path, is_dropped: bool
@@ -202,6 +204,7 @@ def test_an_index_that_was_gone_at_the_moment_deletes_nothing_that_comes_back(
     assert copies[f"{shop.name}-end"]["orders"].indexes(), "at the end of a backup, the indexes are known"
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("is_replaced", [False, True])
 def test_a_restore_names_a_collection_whose_settings_no_backup_has(
     run: Run, shop: Database, copies: Client, tmp_path: Path, is_replaced: bool
@@ -277,6 +280,7 @@ def test_documents_that_came_back_before_a_refused_one_are_named(run: Run, shop:
     assert (code, printed, "ä/1 of notes" in faults) == (1, f"{shop.name}: orders/7 as in the backup\n", True)
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("error", [KeyboardInterrupt(), OutcomeUnknown("no answer")], ids=["ctrl-c", "no-answer"])
 def test_a_document_that_may_have_come_back_is_named(
     run: Run, shop: Database, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: BaseException
@@ -346,6 +350,7 @@ def test_keeping_writes_verifies_and_tells(raftdoc_cluster: LocalCluster, shop: 
     assert "0" not in values
 
 
+@pytest.mark.extended
 def test_a_copy_follows_its_database(raftdoc_cluster: LocalCluster, shop: Database, copies: Client) -> None:
     name = f"{shop.name}-copy"
     command = [sys.executable, "-m", "raftdoc", "copy", "--url", raftdoc_cluster.urls[0], shop.name, name, "--follow"]
@@ -365,6 +370,7 @@ def test_a_copy_follows_its_database(raftdoc_cluster: LocalCluster, shop: Databa
     assert _is_like(copies[name], shop)
 
 
+@pytest.mark.extended
 def test_large_documents_are_copied_a_few_at_a_time(
     raftdoc_cluster: LocalCluster, shop: Database, copies: Client
 ) -> None:
@@ -463,6 +469,7 @@ def test_nothing_is_due_in_a_copy_while_it_follows(
     assert copies[name].info()["options"] == {}
 
 
+@pytest.mark.extended
 def test_a_copy_that_follows_has_the_rules_and_indexes_of_its_database(
     raftdoc_cluster: LocalCluster, shop: Database, copies: Client
 ) -> None:

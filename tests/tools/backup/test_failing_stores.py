@@ -201,6 +201,7 @@ async def _keep(archive: SmallArchive, monkeypatch: pytest.MonkeyPatch) -> list[
     return told
 
 
+@pytest.mark.extended
 async def test_a_schedule_has_what_it_tells_and_writes_no_new_base(monkeypatch: pytest.MonkeyPatch) -> None:
     for archive in _archives():
         told = await _keep(archive, monkeypatch)

@@ -13,7 +13,7 @@ from raftdoc.client.blocking import Client
 from raftdoc.testing import LocalCluster
 from raftdoc.tools.backup.take import BackupReader
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.extended, pytest.mark.processes, pytest.mark.timeout(300)]
 
 
 def test_a_backup_by_hand_begins_again(

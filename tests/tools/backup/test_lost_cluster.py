@@ -15,6 +15,7 @@ from raftdoc.testing.cluster import LocalCluster
 from raftdoc.tools.reporting_client import ReportingClient
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("is_copy", [False, True], ids=["restore", "copy"])
 def test_a_command_that_loses_its_cluster_says_how_to_continue(
     raftdoc_cluster: LocalCluster,

@@ -15,6 +15,7 @@ from raftdoc.tools.backup.take import BackupReader
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
 
+@pytest.mark.extended
 def test_a_collection_with_a_short_life_does_not_end_every_backup(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

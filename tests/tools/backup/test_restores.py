@@ -104,6 +104,7 @@ def _run(cluster: LocalCluster, work: Callable[[AsyncClient], Awaitable[Any]]) -
     return asyncio.run(run())
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("parts", [1, 3])
 def test_a_restore_that_was_interrupted_continues(
     cluster: LocalCluster, client: Client, tmp_path: Path, capsys: pytest.CaptureFixture[str], parts: int
@@ -142,6 +143,7 @@ def test_a_restore_that_was_interrupted_continues(
     assert [index["name"] for index in client[copy]["orders"].indexes()] == ["n_1"]
 
 
+@pytest.mark.extended
 def test_a_restore_that_continues_tells_that_its_manual_backup_is_damaged(
     cluster: LocalCluster, client: Client, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -162,6 +164,7 @@ def test_a_restore_that_continues_tells_that_its_manual_backup_is_damaged(
     assert manual.name in capsys.readouterr().err
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("name", "how"), [("whole", "--as=warned"), ("single", "--only=orders/a")])
 def test_a_restore_tells_of_a_manual_backup_that_it_could_not_read_once(
     cluster: LocalCluster,
@@ -193,6 +196,7 @@ def test_a_restore_tells_of_a_manual_backup_that_it_could_not_read_once(
     assert "the share is away. Other backups are used" in capsys.readouterr().err
 
 
+@pytest.mark.extended
 def test_another_moment_starts_again(cluster: LocalCluster, client: Client, tmp_path: Path) -> None:
     _made(client, "books")
     assert main(["backup", "create", f"--url={cluster.urls[0]}", "books", str(tmp_path)]) == 0
@@ -209,6 +213,7 @@ def test_another_moment_starts_again(cluster: LocalCluster, client: Client, tmp_
     assert _run(cluster, work) == COUNT + 1
 
 
+@pytest.mark.extended
 def test_a_restore_does_not_give_its_name_to_what_another_one_has_begun(
     cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:
@@ -258,6 +263,7 @@ def test_an_attempt_writes_nothing_once_another_one_has_its_database(
     assert client[name].list_collection_names() == []
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize("parts", [1, 2])
 @pytest.mark.parametrize("begins_anew", [True, False])
 @pytest.mark.parametrize("late", ["add", "delete", "drop", "note", "give_up", "publish"])
@@ -443,6 +449,7 @@ def test_a_restore_that_is_interrupted_before_it_has_its_collections_still_sprea
     assert client["later"]["users"].index("name_1")["unique"]
 
 
+@pytest.mark.extended
 @on_three_nodes
 def test_nodes_may_restart_meanwhile(cluster: LocalCluster, client: Client, tmp_path: Path) -> None:
     notes = _made(client, "notes")
@@ -461,6 +468,7 @@ def test_nodes_may_restart_meanwhile(cluster: LocalCluster, client: Client, tmp_
     assert _contents(client["notes-again"]) == _contents(notes)
 
 
+@pytest.mark.extended
 def test_a_copy_that_was_interrupted_continues(cluster: LocalCluster, client: Client) -> None:
     live = _made(client, "live")
     counts, name = [], "a"
@@ -504,6 +512,7 @@ def _after_the_first_line(monkeypatch: pytest.MonkeyPatch, act: Callable[[], Any
     monkeypatch.setattr(BackupReader, "_pieces", breaking)
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("parts", [1, 3])
 @pytest.mark.parametrize("way", ["backup", "copy"])
 def test_removals_may_come_before_their_documents(
@@ -635,6 +644,7 @@ class Interrupted(AsyncClient):
             yield piece
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("mark", ["snapshot", "checksums"])
 def test_a_copy_has_the_collections_of_its_moment_and_no_others(
     cluster: LocalCluster, client: Client, mark: str
@@ -659,6 +669,7 @@ def test_a_copy_has_the_collections_of_its_moment_and_no_others(
     assert [index["name"] for index in client[f"after-{len(mark)}"]["users"].indexes()] == ["mail_1"]
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("event", ["broken", "replaced"])
 def test_a_copy_into_shards_continues_if_it_creates_a_collection_with_a_unique_index_again(
     cluster: LocalCluster,
@@ -685,6 +696,7 @@ def test_a_copy_into_shards_continues_if_it_creates_a_collection_with_a_unique_i
     assert _contents(client[name]) == _contents(shop)
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("attempt", ["first", "second"])
 def test_a_copy_into_shards_follows_a_collection_that_begins_with_a_unique_index(
     cluster: LocalCluster, client: Client, attempt: str
@@ -710,6 +722,7 @@ def test_a_copy_into_shards_follows_a_collection_that_begins_with_a_unique_index
     assert [index["unique"] for index in client[name]["users"].indexes()] == [True]
 
 
+@pytest.mark.extended
 @on_three_nodes
 def test_a_backup_leaves_the_leader_to_its_writers(cluster: LocalCluster, client: Client, tmp_path: Path) -> None:
     _made(client, "busy")
@@ -737,6 +750,7 @@ def test_a_backup_leaves_the_leader_to_its_writers(cluster: LocalCluster, client
     assert feeds(url) == before
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("parts", [1, 2])
 def test_a_restore_tells_if_its_documents_are_not_what_the_cluster_had(
     cluster: LocalCluster, client: Client, tmp_path: Path, capsys: pytest.CaptureFixture[str], parts: int

@@ -196,6 +196,7 @@ class LostCompletion(BaseHTTPRequestHandler):
         self.wfile.write(b'HTTP/1.0 %d -\r\nETag: "1"\r\nContent-Length: %d\r\n\r\n%b' % (status, len(body), body))
 
 
+@pytest.mark.usual_cases(3)
 @pytest.mark.parametrize("lost", [b"", b"HTTP/1.0 200 OK\r\nContent-Length: 99\r\n\r\n "], ids=["all", "body"])
 @pytest.mark.parametrize("letter", [b"a", b"b", None])
 def test_a_long_file_whose_last_answer_is_lost_counts_if_the_store_has_its_bytes(
@@ -314,6 +315,7 @@ def test_azure_without_https_names_its_own_setting(azure: str, monkeypatch: pyte
         stores.ObjectStore("az://box").write("file", b"")
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 def test_a_database_goes_to_a_store_and_back(
     server: str, raftdoc_cluster: LocalCluster, raftdoc_database: Database, capsys: pytest.CaptureFixture[str]

@@ -185,6 +185,7 @@ async def test_a_full_target_is_told_and_backups_continue_when_there_is_room(
     assert not [path for path in tmp_path.rglob("*") if path.suffix == ".part"]
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("is_there", [False, True], ids=["missing", "damaged"])
 async def test_what_is_written_after_a_backup_was_lost_can_be_restored(
     raftdoc_cluster: LocalCluster,
@@ -244,6 +245,7 @@ async def test_backups_that_cannot_be_merged_are_verified_and_others_are_written
     assert told.fault == "merging of short backups: 000001.ndjson.zst is damaged"
 
 
+@pytest.mark.extended
 async def test_writes_do_not_wait_for_a_target_that_stands_still(
     raftdoc_cluster: LocalCluster, raftdoc_database: Database, tmp_path: Path
 ) -> None:

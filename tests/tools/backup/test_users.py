@@ -67,6 +67,7 @@ def cluster(folder: Path, key: Path, certificates: Certificates) -> Iterator[Loc
         yield cluster
 
 
+@pytest.mark.extended
 def test_a_locked_cluster_is_backed_up_with_its_users(
     cluster: LocalCluster, certificates: Certificates, folder: Path, key: Path
 ) -> None:

@@ -92,6 +92,7 @@ async def test_a_process_waits_for_a_folder_that_is_missing(tmp_path: Path, monk
     assert events == [f"there is no folder {folder}"] * 2 + ["backups"]
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.processes
 @pytest.mark.parametrize(("news", "is_fault"), [(b'{"users": [', False), (b'{"users": [\n', True)])
 def test_news_that_cannot_be_read_is_a_fault_unless_the_node_ended_within_it(

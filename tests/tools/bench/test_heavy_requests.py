@@ -29,6 +29,7 @@ def test_every_request_has_a_name_of_its_own_and_a_collection_that_is_filled() -
     assert {heavy.collection for heavy in HEAVY} <= {fill.collection for fill in fills(10)}
 
 
+@pytest.mark.extended
 def test_indexes_and_documents_of_the_collections_are_valid() -> None:
     for fill in fills(10):
         for index in fill.indexes:

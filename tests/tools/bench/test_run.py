@@ -119,6 +119,7 @@ async def test_nobody_there_is_counted() -> None:
     assert run.report("nobody").errors[CANNOT_CONNECT] >= 2
 
 
+@pytest.mark.extended
 def test_calls_of_the_client_are_counted_as_requests_are(raftdoc_cluster: LocalCluster) -> None:
     plan = LoadPlan(
         urls=tuple(raftdoc_cluster.urls), workload="mixed", connections=16, keys=50, seconds=3, through="client"
@@ -131,6 +132,7 @@ def test_calls_of_the_client_are_counted_as_requests_are(raftdoc_cluster: LocalC
     assert report.requests > 16
 
 
+@pytest.mark.extended
 def test_shards_are_loaded_at_their_leaders_and_watched(raftdoc_cluster: LocalCluster) -> None:
     plan = LoadPlan(
         urls=tuple(raftdoc_cluster.urls),

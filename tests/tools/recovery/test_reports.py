@@ -206,6 +206,7 @@ def test_an_older_log_does_not_become_the_newest_if_only_its_node_is_recovered()
     assert decode_configuration(first.payload) == Configuration(nodes("n1 n2"))
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.usefixtures("survivors")
 @pytest.mark.parametrize("first_list", ["n1", "n1,n2"])
 def test_a_recovery_with_reports_replaces_one_that_no_election_has_followed(first_list: str) -> None:
@@ -218,6 +219,7 @@ def test_a_recovery_with_reports_replaces_one_that_no_election_has_followed(firs
         assert (node.log.groups[CATALOG_GROUP].last_index, list(node.catalog.databases)) == (5, ["shop"])
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.usefixtures("survivors")
 @pytest.mark.parametrize("is_old", [False, True])
 def test_survivors_show_the_same_plan_only_if_they_had_the_same_reports(

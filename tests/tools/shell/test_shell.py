@@ -227,6 +227,7 @@ def test_json_is_refused_where_a_name_belongs(line: str) -> None:
         run_line(session, cut(line))
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(
     ("commands", "code", "told"), [(b"\xef\xbb\xbfhelp count\r\n", 0, b""), (b"help caf\xe9\n", 2, b"not valid UTF-8")]
 )
@@ -272,6 +273,7 @@ def test_completion_offers_what_the_usage_has_at_that_place(line: str, kind: str
     assert wanted(line) == kind
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("url", ["foo", "http://127.0.0.1:port", "ftp://127.0.0.1:1"])
 def test_what_is_no_address_is_a_mistake_in_the_command(url: str) -> None:
     done = raftdoc("shell", "--url", url, "-c", "dbs")
@@ -337,6 +339,7 @@ def test_commands_run_against_a_cluster(raftdoc_cluster: LocalCluster) -> None:
     ]
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 def test_txn_writes_to_several_collections_or_to_none(raftdoc_cluster: LocalCluster) -> None:
     writes = '[{"collection": "a", "insert": {"_id": "x"}}, {"collection": "b", "insert": {"_id": "x"}}]'
@@ -372,6 +375,7 @@ def test_lines_of_the_standard_input_run_in_order_until_one_fails(raftdoc_cluste
     assert "no such document" not in done.stdout
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("line", "said"),
@@ -398,6 +402,7 @@ def test_a_filter_that_names_a_field_twice_does_not_lose_a_condition() -> None:
         cut('delete orders {"qty": {"$gt": 2}, "qty": {"$lt": 5}}')
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(
     ("call", "is_warned"),
     [("deleteOne({a: 1})", True), ("update({}, {$set: {a: 1}})", True), ("deleteMany({a: 1})", False)],
@@ -470,6 +475,7 @@ def test_indexes_shows_the_rules_of_each_index(raftdoc_cluster: LocalCluster) ->
     assert lines[-2].endswith("expires after 0 s, sparse")
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 def test_the_replicas_of_a_database_include_those_of_its_shards() -> None:
     with LocalCluster(nodes=3, settings={"replicas": "1"}) as cluster, Client(cluster.urls) as client:

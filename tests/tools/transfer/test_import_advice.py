@@ -62,6 +62,7 @@ def test_the_advice_after_an_interruption_doubles_nothing(importer: Importer, op
     assert ("it continues there" in said) == ("created earlier" in again)
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("again", [["--drop"], []])
 def test_an_import_that_lost_the_cluster_after_its_drop_doubles_nothing(importer: Importer, again: list[str]) -> None:
     async def lose(*arguments: object) -> None:
@@ -117,6 +118,7 @@ def test_an_upsert_of_some_documents_gets_no_advice_to_drop_the_others(importer:
     assert "--drop" not in said
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize(
     ("id", "column", "cell", "advice", "right"),
     [
@@ -143,6 +145,7 @@ def test_an_id_in_extended_json_doubles_no_document_without_infer(importer: Impo
     assert importer.rows.find().to_list() == [{"_id": id, "n": 2}]
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize(("id", "cell"), [(UUID_BINARY, UUID_TEXT), (7, "7")])
 @pytest.mark.parametrize(("name", "form"), [("a.csv", "key,n\n%s,1\n"), ("a.ndjson", '{"key":"%s","n":1}\n')])
 def test_an_id_from_another_column_doubles_no_document(
@@ -154,6 +157,7 @@ def test_an_id_from_another_column_doubles_no_document(
     assert "1 created" in importer.run(form % "8", "--upsert", "--id", "key", name=name)
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(
     ("id", "written"),
     [
@@ -213,6 +217,7 @@ def test_keep_tells_of_lines_whose_id_another_document_has(importer: Importer) -
     assert "line 1101" in said
 
 
+@pytest.mark.extended
 def test_an_import_compares_its_lines_with_more_documents_than_one_response_holds(importer: Importer) -> None:
     importer.rows.insert_many([{"_id": id, "text": "x" * 1_000_000} for id in range(17)])
     table = "_id,n\n" + "".join(f"{id},1\n" for id in range(18))

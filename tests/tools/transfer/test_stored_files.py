@@ -58,12 +58,14 @@ def test_one_file_there_and_back(raftdoc_cluster: LocalCluster, shop: Database, 
     assert (again.returncode, again.stderr) == (1, b"raftdoc: there is no file a/b.png\n")
 
 
+@pytest.mark.extended
 def test_standard_input_and_output(raftdoc_cluster: LocalCluster, shop: Database, tmp_path: Path) -> None:
     assert files(raftdoc_cluster, "put", "-", "piped", cwd=tmp_path, given=CONTENT).returncode == 0
     assert files(raftdoc_cluster, "get", "piped", "-", cwd=tmp_path).stdout == CONTENT
     assert files(raftdoc_cluster, "put", "-", cwd=tmp_path).returncode == 2
 
 
+@pytest.mark.extended
 def test_a_folder_is_sent_and_fetched_once(raftdoc_cluster: LocalCluster, shop: Database, tmp_path: Path) -> None:
     for number in range(20):
         path = tmp_path / "shop" / str(number % 3) / f"{number} ü.txt"

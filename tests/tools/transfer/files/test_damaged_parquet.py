@@ -31,6 +31,7 @@ def test_a_group_that_has_lost_a_page_gives_no_row(tmp_path: Path, row_count: in
         next(read_parquet(file, Notes(), ignore_blanks=False), None)
 
 
+@pytest.mark.extended
 def test_no_changed_bit_loses_rows_without_a_message() -> None:
     file = io.BytesIO()
     write_parquet(file, [{"_id": number} for number in range(3)])

@@ -61,6 +61,7 @@ def test_a_fault_is_named_by_its_line_in_the_file(tmp_path: Path, text: str, sai
         read(written(tmp_path, "a", text))
 
 
+@pytest.mark.extended
 def test_the_line_is_right_far_down_in_an_array(tmp_path: Path) -> None:
     documents = [{"n": n, "text": "x" * 200, "more": {"y": [n]}} for n in range(12_000)]
     lines = json.dumps(documents, indent=1).split("\n")
@@ -85,6 +86,7 @@ def test_one_object_with_a_list_of_objects_is_asked_about(tmp_path: Path) -> Non
     assert read(written(tmp_path, "b.json", '{"a": 1, "tags": [1, 2]}')) == [{"a": 1, "tags": [1, 2]}]
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("indent", [None, 1])
 @pytest.mark.parametrize("text_bytes", [1, DOCUMENT_BYTES_CEILING, TEXT_BYTES_MAX])
 def test_the_rows_of_couchdb_are_not_offered_as_documents(tmp_path: Path, text_bytes: int, indent: int | None) -> None:
@@ -246,6 +248,7 @@ def test_a_comment_may_be_cut_by_the_reading(tmp_path: Path) -> None:
     assert read(written(tmp_path, "a.json", text)) == [{"a": 1}, {"a": 2}]
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("cut", range(1, 9))
 def test_a_read_may_end_anywhere_in_a_number_beside_the_documents(tmp_path: Path, cut: int) -> None:
     text = '{"took":'.ljust(READ_BYTES - cut) + '-1.5e-10,"rows":[{"a":1}]}'
@@ -258,6 +261,7 @@ def test_a_fault_in_the_last_read_of_an_array_has_its_own_line(tmp_path: Path) -
         read(written(tmp_path, "a.json", "[\n" + good + '{"a":oops},\n' + good * 2 + "]"))
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("mebibytes", [17, 55])
 def test_a_large_object_gets_the_advice_to_name_its_list(tmp_path: Path, mebibytes: int) -> None:
     path = written(tmp_path, "a.json", json.dumps({"features": [{"a": "x" * 2**20}] * mebibytes}, indent=1))

@@ -60,6 +60,7 @@ def wrote(
     return path
 
 
+@pytest.mark.extended
 @given(documents=DOCUMENTS)
 def test_documents_come_back(tmp_path_factory: pytest.TempPathFactory, documents: list[dict[str, Any]]) -> None:
     folder = tmp_path_factory.mktemp("files")
@@ -71,6 +72,7 @@ def test_documents_come_back(tmp_path_factory: pytest.TempPathFactory, documents
         assert read(path, kind=kind) == documents, path.name
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("kind", ["csv", "tsv"])
 @given(documents=ROWS)
 def test_rows_come_back_with_the_types_of_their_columns(

@@ -21,6 +21,7 @@ from tests.tools.transfer.files.test_spreadsheets import ORDERS, workbook
 TABLE = b"on;n\n05/03/2024;1,5\n17/03/2024;2\n"
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("name", ["-", "/dev/stdin"])
 @pytest.mark.parametrize(
     ("data", "documents"),
@@ -49,6 +50,7 @@ def test_a_full_disk_behind_the_output_is_told_in_a_line() -> None:
     assert (done.returncode, done.stderr) == (74, b"raftdoc: the output cannot be written: No space left on device\n")
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("size", [2000, 400_000])
 def test_a_full_temporary_folder_is_named(tmp_path: Path, size: int) -> None:
     limited = ["sh", "-c", 'ulimit -f 1 && exec "$@"', "sh", sys.executable, "-B", "-m", "raftdoc"]
@@ -79,6 +81,7 @@ def imported(name: str, data: bytes, *options: str) -> bytes:
     return subprocess.run(line, input=data, capture_output=True, check=True).stdout
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("size", [2000, 400_000])
 def test_an_export_names_a_full_temporary_folder(tmp_path: Path, size: int) -> None:
     program = (
@@ -90,6 +93,7 @@ def test_an_export_names_a_full_temporary_folder(tmp_path: Path, size: int) -> N
     assert f"BadFile: the documents cannot be kept in {tmp_path}" in done.stderr.splitlines()[-1]
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("options", [[], ["--drop"]])
 def test_a_named_pipe_with_a_list_in_one_object_is_asked_about(tmp_path: Path, options: list[str]) -> None:
     (pipe := tmp_path / "orders.json").symlink_to("/dev/stdin")
