@@ -1,21 +1,21 @@
-"""The levels of a cluster, and what each one brings.
+"""The cluster versions, and what each one brings. Identifiers and the API call a cluster version a `level`.
 
-A cluster has one level. It says what may be written: to the log, to disk, to a peer. A release knows its own level and
-those before it, so nodes of two releases run side by side as long as the cluster stays at the older one's level; an
-operator raises it when every node runs the newer release (`raftdoc cluster finish-upgrade`). A new cluster begins at
-the highest level that all of its first nodes know.
+A cluster has one version. It says what may be written: to the log, to disk, to a peer. A release knows its own version
+and those before it, so nodes of two releases run side by side as long as the cluster stays at the older one's version;
+an operator raises it when every node runs the newer release (`raftdoc cluster finish-upgrade`). A new cluster begins at
+the highest version that all of its first nodes know.
 
-To bring something new with a level:
+To bring something new with a version:
 
-1. Add a line to the level that is not released yet. Once a level is released, nothing is added to it.
-2. A command that changes what it *does* asks for its level at apply: `command[1] >= 2`. What is no single command's
-   asks `staged.progress.feature_level`. Below the level, it does what it did before, to the byte.
-3. A new op, or a form of the fields that an older node cannot read, names the level it needs where it is encoded
-   (`raftdoc.statemachine.commands`); below it the proposal is refused. `Database.level` and `Directory.level` say where
-   the cluster stands, as this node knows it; it never goes down.
-4. A new peer message names the wire version that it came with (`raftdoc.wire.messages`). It is sent from the level on,
-   when every link speaks that version.
-5. A new form on disk is written only where the directory has the level's disk format (`DataDirectory.format`).
+1. Add a line to the version that is not released yet. Once a version is released, nothing is added to it.
+2. A command that changes what it *does* checks its version at apply: `command[1] >= 2`. Work outside a command checks
+   `staged.progress.feature_level`. Below that version, it does what it did before, to the byte.
+3. A new op names its version in its row (`raftdoc.statemachine.commands.ops`), and a new form of its fields in its
+   encoder. Below that version, the proposal is refused. `Database.level` and `Directory.level` say where the cluster
+   stands, as this node knows it; it never goes down.
+4. A new peer message names the wire version that it came with (`raftdoc.wire.messages`). It is sent from that cluster
+   version on, when every link speaks that wire version.
+5. A new form on disk is written only where the directory has the version's disk format (`DataDirectory.format`).
 """
 
 from __future__ import annotations
@@ -25,25 +25,25 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 
 LEVEL_MIN: Final = 1
-"""The lowest level that this release runs at."""
+"""The lowest cluster version that this release runs at."""
 
 LEVEL_MAX: Final = 3
-"""The highest level that this release knows."""
+"""The highest cluster version that this release knows."""
 
 CALLS_SINCE: Final = 2
-"""From this level of the cluster on, nodes ask each other for what is in a database by calls (`routing.dispatcher`).
+"""From this cluster version on, nodes ask each other for what is in a database by RPC (`routing.dispatcher`).
 Below it, `api` hands requests on by HTTP."""
 
 
 class Level(NamedTuple):
     release: str
-    """The first release that knows the level."""
+    """The first release that knows the version."""
     disk_format: int
-    """Of every data directory in a cluster at this level: it keeps older releases out."""
+    """The format of every data directory at this cluster version. It keeps older releases out."""
     wire_version: int
-    """That every node of a cluster at this level speaks; one that does not is refused."""
+    """The wire version that every node speaks at this cluster version. A node that does not is refused."""
     brings: tuple[str, ...]
-    """One line for each thing that is done, written or sent from this level on."""
+    """One line for each thing that is done, written or sent from this version on."""
 
 
 LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
@@ -56,7 +56,7 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
             brings=(
                 "catalog: the command RAISE_LEVEL",
                 "updates: new members named by digits come in the order of their numbers, leading zeros or not",
-                "peers: calls, so that a node without a replica of a database reaches one that has it",
+                "peers: RPCs, so that a node without a replica of a database reaches one that has it",
                 "idempotency: callers' own keys stay their time, and are refused when there is no room for more",
                 "idempotency: a caller's own key that is free again meets nothing that is left of its earlier request",
                 "idempotency: a caller's own key is free when it has expired, even if its record is not forgotten yet",
@@ -72,14 +72,14 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
                 "writes: an atomic command that changes more than 100,000 documents and entries of indexes is refused",
                 "changes: the command SET_CHANGES, and the change log that it switches on",
                 "collections: the command RENAME_COLLECTION, and its record in the change log",
-                "changes: the step UPDATED, by which the result of an update is told as an update",
-                "changes: feeds, and the call by which a node without a replica reads them",
+                "changes: the step UPDATED, by which the result of an update is logged as an update",
+                "changes: feeds, and the RPC by which a node without a replica reads them",
                 "peers: a follower with readers of feeds asks its leader to tell it of commits at once",
                 "indexes: a unique one that is being built fails for duplicates that are still there at its end",
                 "indexes: an entry that has made 32 MiB of index entries of arrays leaves other work to later ones",
                 "indexes: after 128 MiB of them, CREATE_MANY refuses its other documents",
                 "indexes: the command EXPIRE says at which entry to begin, and the leader's clock",
-                "indexes: DROP_INDEX for a failed one only; the home of parts notes the last request for each index",
+                "indexes: DROP_INDEX for a failed one only; the primary shard notes the last request for each index",
                 "indexes: DROP_INDEX for one with certain fields only",
                 "transactions: the command TRANSACTION",
                 "transactions: the commands PREPARE, DECIDE, FINISH and RESOLVE, and what they lock",
@@ -87,18 +87,18 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
                 "transactions: PREPARE notes the bytes that its writes read or wrote",
                 "transactions: DECIDE names all checks that fail, or else the first write that fails in any group",
                 "catalog: a node may join, or be given up while it joins, although another one is leaving",
-                "catalog: the record of the cluster has the level at which it began",
+                "catalog: the record of the cluster has the version at which it began",
                 "cursors: they are encrypted, so that they tell no id or value of a document",
                 "documents: the `_id` of a new one may be an object",
                 "updates: the `_id` does not count for the length of the changed document",
-                "access: the command GUARDED, by which somebody writes who may not write every document",
+                "access: the command GUARDED, for the writes of users with row filters",
                 "databases: revisions begin by the time of the first command, so that no earlier ETag fits",
                 "databases: the commands BEGIN_RESTORE, NOTE_RESTORE and RENAME_DATABASE",
                 "databases: the commands SET_FENCE and FENCED, and the attempt at a restore in those of the catalog",
                 "databases: the commands TAKE_LEASE, RENEW_LEASE and RAISE_EPOCH",
                 "databases: the record of one says where in the catalog's log it was renamed",
-                "databases: the command BEGIN_LIFE, behind a log that has lost its end",
-                "databases: BEGIN_LIFE notes that a group has begun anew",
+                "databases: the command BEGIN_EPOCH, behind a log that has lost its end",
+                "databases: BEGIN_EPOCH notes that a group has begun anew",
                 "backups: the commands SET_BACKUP and NOTE_BACKUP",
                 "backups: a schedule still needs the key after any later note, and when its database is renamed",
                 "access: the commands SET_USER, SET_ROLE, ADD_TOKEN and DROP_ACCESS",
@@ -111,11 +111,11 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
                 "updates: a `$push` that leaves the same elements changes nothing, in every version of Python",
                 "updates: a change whose result is the stored document keeps its revision",
                 "updates: a merge patch replaces dates, decimals and their like as a whole",
-                "peers: calls by which nodes tell about themselves",
+                "peers: RPCs by which nodes tell about themselves",
                 "peers: the digest of a database with very many indexes has one name for those of a collection",
-                "databases: parts, each with a group of its own, and the commands for them",
-                "databases: ALIGN gives the parts the settings of the change log",
-                "databases: the calls for one moment over all parts",
+                "databases: shards, each with a group of its own, and the commands for them",
+                "databases: ALIGN gives the shards the settings of the change log",
+                "databases: the RPCs for a consistent snapshot of all shards",
                 "catalog: the command KEEP_LEADER, so that a group stays with the leader that an operator has chosen",
                 "peers: nodes tell each other the size and the load of their replicas, and the space on their disk",
                 "peers: with that, they tell which groups they lead",
@@ -127,10 +127,10 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
             disk_format=3,
             wire_version=3,
             brings=(
-                "peers: the share of a part in a pipeline names the order into which its stages were rewritten",
+                "peers: the share of a shard in a pipeline names the order into which its stages were rewritten",
                 "peers: that share can be a page, whose skipped documents are not sent",
                 "updates: a command does the statements of a driver up to the first that is refused (`Mode.PREFIX`)",
-                "peers: the calls by which a node has the leader hold back the other writes of a busy document",
+                "peers: the RPCs by which a node has the leader hold back the other writes of a busy document",
                 "queries: nodes keep long results, and ask each other for their pages; cursors name such a result",
                 "idempotency: the command PUT_MANY, whose puts share one record",
                 "transactions: they may have 100,000 writes and 200,000 checks, more bytes and more entries of indexes",

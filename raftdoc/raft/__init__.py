@@ -44,6 +44,16 @@ The core does not apply entries, measure time or repeat proposals, and does not 
 Reading order: `state` (shared by all roles; what becomes durable when), `election`, `follower`, `leader` with
 `replication`, `progress`, `reads`, `lease` and `transfer`; then `membership` (the list of configurations),
 `reconfiguration` and `catch_up` (how a leader changes them), and `installation` (how a follower's log begins again).
+`core` is the one object that callers use; `messages`, `ready`, `settings`, `snapshots` and `log` have what they
+exchange with it. `quorum` counts votes, `thrift` chooses the followers that get entries at once, and `invariants`
+checks simulated clusters.
+
+Where it is decided:
+- when a write is committed: `leader`
+- when a replica begins an election: `election` (`tick`, `campaign`)
+- whether the leader may answer a read without a round: `lease`
+- when a follower gets a snapshot instead of entries: `replication` (`fill`)
+- which node gets the leadership if the caller names none: `transfer` (`_choose`)
 """
 
 from raftdoc.raft.core import Raft

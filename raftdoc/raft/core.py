@@ -91,7 +91,7 @@ class Raft:
     def tick(self, now_ns: int, *, may_campaign: bool = True) -> None:
         """Let time pass: elections, heartbeats, check-quorum, the deadline of a transfer.
 
-        Who may not campaign by itself still does so by order, and goes on if it leads.
+        A replica that may not campaign by itself still does so on request, and stays leader if it leads.
         """
         if self._state.has_failed:
             return
@@ -297,7 +297,7 @@ class Raft:
         if state.has_failed:
             return NEVER_DUE_NS
         if leader is not None:
-            # Who has stepped down settles with the next tick at the latest.
+            # A leader that has stepped down settles with the next tick at the latest.
             return leader.due_ns() if state.role is Role.LEADER else 0
         return 0 if self._follower_reads.is_asking else state.election_deadline_ns
 
@@ -434,7 +434,7 @@ class Raft:
     def _on_response(self, sender: NodeId, message: Response, now_ns: int) -> None:
         state = self._state
         if message.boot_id != state.settings.boot_id:
-            return  # the answer to an earlier life of this node
+            return  # the answer to an earlier run of this node
         if message.term > state.term and not _is_pre_vote(message):
             state.become_follower(message.term, None)
             return

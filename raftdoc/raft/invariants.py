@@ -85,7 +85,7 @@ class Member(Protocol):
 
 
 class Known(NamedTuple):
-    """An entry as it was first seen; everybody who has that index and term has to have the same."""
+    """An entry as it was first seen; every replica with that index and term has to have the same."""
 
     previous_term: Term
     kind: int

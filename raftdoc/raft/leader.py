@@ -258,7 +258,7 @@ class Leader:
         for progress in self._progress.values():
             progress.heard_ns = progress.moved_ns = now_ns
             progress.since_ns = progress.born_ns = progress.timed_ns = progress.awaits_until_ns = 0
-        # Who is a quorum alone has nobody to wait for: no answer would ever end this round.
+        # A leader that is a quorum alone has no peer to wait for: no answer would ever end this round.
         self.reads.confirm(now_ns)
 
     def on_persisted(self, now_ns: int) -> None:

@@ -48,7 +48,7 @@ class LogView:
         self.compacted_index = restored.compacted_index
         self.compacted_term = restored.compacted_term
         self.compacted_time_ms = 0
-        """The log time at compacted_index, where a snapshot brought it in this life; else 0."""
+        """The log time at compacted_index, where a snapshot brought it in this run of the node; else 0."""
         self.last_index = restored.last_index
         self.last_term = restored.last_term
         # Invariant: runs are by rising first index; the first begins at compacted_index + 1 where there is an entry.

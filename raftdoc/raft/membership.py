@@ -1,4 +1,4 @@
-"""Who belongs to a group, and how that changes: values, and the list of configurations that a log holds.
+"""The members of a group, and how they change: values, and the list of configurations that a log holds.
 
 A configuration takes effect when its entry is appended, committed or not. So the list is kept beside the log: a
 truncation takes the newest ones back, to any depth, and recovery makes it again from the state and the log.
@@ -19,7 +19,7 @@ from raftdoc.raft.settings import Configuration
 
 
 class MembershipChange(NamedTuple):
-    """Who shall belong to the group: the whole of it, whatever belongs to it now."""
+    """The wanted members of the group: all of them, whatever its members are now."""
 
     voters: tuple[NodeId, ...]
     learners: tuple[NodeId, ...] = ()

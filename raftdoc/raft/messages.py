@@ -3,7 +3,7 @@
 All are NamedTuples of msgpack's own types (int, bool, str, bytes, None, tuples of these), so that the
 codec can send them as arrays without looking inside. `term` is always first. A request carries the
 sender's boot_id; its response echoes it, and a response whose boot_id is not that of the receiver's
-present life is dropped by the receiver.
+present run is dropped by the receiver.
 
 Source: dissertation figure 3.1 (AppendEntries, RequestVote), 9.6 (pre-vote), 3.10 (TimeoutNow), 6.4 (ReadIndex).
 """

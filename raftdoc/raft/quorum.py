@@ -14,7 +14,7 @@ def majority(count: int) -> int:
 
 
 def has_quorum(configuration: Configuration, agreed: Collection[NodeId]) -> bool:
-    """Return whether those who agreed are a majority of every half.
+    """Return whether the voters that agreed are a majority of every half.
 
     Source: dissertation 4.3.
     """
@@ -22,12 +22,12 @@ def has_quorum(configuration: Configuration, agreed: Collection[NodeId]) -> bool
 
 
 def has_lost(configuration: Configuration, refused: Collection[NodeId]) -> bool:
-    """Return whether those who refused make a quorum impossible."""
+    """Return whether the voters that refused make a quorum impossible."""
     return any(sum(voter not in refused for voter in half) < majority(len(half)) for half in halves(configuration))
 
 
 def quorum_value(configuration: Configuration, values: Mapping[NodeId, int]) -> int:
-    """Return the largest value that a majority of every half has reached. Who is not in values has reached 0."""
+    """Return the largest value that a majority of every half has reached. A missing voter has reached 0."""
     reached = _reached(configuration.voters, values)
     if configuration.voters_outgoing:
         return min(reached, _reached(configuration.voters_outgoing, values))

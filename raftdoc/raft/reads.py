@@ -18,7 +18,7 @@ from raftdoc.raft.state import State
 
 
 class Asker(NamedTuple):
-    """Who waits: a caller of this node (`peer` None), or a follower."""
+    """The reader that waits: a caller of this node (`peer` None), or a follower."""
 
     peer: NodeId | None
     context: int

@@ -27,7 +27,7 @@ class RejectReason(Enum):
     """It is full."""
     DISK_STALLED = "disk_stalled"
     NO_TARGET = "no_target"
-    """Nobody, or not the one who was asked for, can take leadership over."""
+    """No voter, or not the requested one, can take over the leadership."""
     INVALID = "invalid"
     """A membership without a voter, or with a node named twice."""
     CHANGE_PENDING = "change_pending"
@@ -43,7 +43,7 @@ class Rejection(NamedTuple):
 
     reason: RejectReason
     leader: NodeId | None
-    """Who leads, as far as this node knows; while leadership is handed over that is still this node."""
+    """The leader, as far as this node knows; while leadership is handed over that is still this node."""
 
 
 class LogMark(NamedTuple):

@@ -1,4 +1,4 @@
-"""How a leader changes who belongs to the group: into the joint configuration and out of it, one change at a time.
+"""How a leader changes the members of the group: into the joint configuration and out of it, one change at a time.
 
     learners differ only     one entry
     voters differ            a joint entry; committed by a majority of both halves, and the lease settled (L5);

@@ -29,7 +29,7 @@ class Configuration(NamedTuple):
     """Once it is no more joint: until then one of them may still vote as an outgoing voter."""
 
     def members(self) -> frozenset[NodeId]:
-        """Return everybody who gets the log."""
+        """Return all nodes that get the log."""
         return frozenset(self.voters) | frozenset(self.voters_outgoing) | frozenset(self.learners)
 
     def all_voters(self) -> tuple[NodeId, ...]:
@@ -66,7 +66,7 @@ class RaftSettings:
     priority: int = 0
     """The higher, the sooner a node campaigns; 0 or more."""
     earlier_timeout_ns: int = 0
-    """W of this node's life before this one, whose promises hold for that long."""
+    """W of this node's previous run, whose promises hold for that long."""
     refuse_votes_after_boot: bool = True
     """False only for a replica that never existed before: nobody's lease can rest on its promise."""
 

@@ -13,7 +13,7 @@ from raftdoc.raft.settings import Configuration
 
 
 class SnapshotOffer(NamedTuple):
-    """A leader of `term`, in the life `boot_id`, offers its state after the entry (index, index_term)."""
+    """A leader of `term`, in its run `boot_id`, offers its state after the entry (index, index_term)."""
 
     term: Term
     index: Index  # type: ignore[assignment]  # the field's word wins over tuple.index

@@ -173,7 +173,7 @@ class State:
             self.election_deadline_ns += GIVING_WAY_TIMEOUTS * base_ns
 
     def hears_leader(self, now_ns: int) -> bool:
-        """Return whether a promise to a living leader, or to one of an earlier life, forbids a vote now."""
+        """Return whether a promise to a live leader, or from an earlier run of this node, forbids a vote now."""
         return now_ns < self.refuse_votes_until_ns or now_ns < self.heard_ns + self.settings.election_timeout_ns
 
     def is_up_to_date(self, last_index: Index, last_term: Term) -> bool:
@@ -192,9 +192,9 @@ class State:
         return (self.log.last_term, self.log.last_index) >= self.floor
 
     def promise_anew(self, now_ns: int) -> None:
-        """Refuse votes for W from now, whatever the clock read before: it jumped (L4), or this life is new (L3).
+        """Refuse votes for W from now, whatever the clock read before: it jumped (L4), or the node has started (L3).
 
-        No promise that was given lasts longer than that from now, by this life's W or that of the one before.
+        No promise that was given lasts longer than that from now, by this run's W or that of the one before.
         """
         settings = self.settings
         self.refuse_votes_until_ns = now_ns + max(settings.election_timeout_ns, settings.earlier_timeout_ns)
@@ -202,7 +202,7 @@ class State:
         self.reset_election_deadline(now_ns)
 
     def _begin(self, now_ns: int) -> None:
-        """Set the first deadlines of this life."""
+        """Set the first deadlines after a start."""
         # W of each peer that has a shorter one: it refuses votes for that long after it has heard a leader.
         self.shorter_promises_ns: dict[NodeId, int] = {}
         # The commit index at which this node stopped leading because its entries reached no quorum.
@@ -211,7 +211,7 @@ class State:
         if self._was_alone():
             self.election_deadline_ns = now_ns
         elif self.settings.refuse_votes_after_boot:
-            # L3: the life before this one may have promised a leader not to vote.
+            # L3: the previous run of this node may have promised a leader not to vote.
             self.promise_anew(now_ns)
 
     def _was_alone(self) -> bool:

@@ -32,7 +32,7 @@ class Transfer:
         self._leaves = False
         """This node has no vote any more: it follows as soon as the order is given."""
         self.target: NodeId | None = None
-        """Who is to lead; None: no transfer is under way."""
+        """The next leader; None: no transfer is in progress."""
 
     def begin(self, target: NodeId | None, now_ns: int, unfit: Container[NodeId] = ()) -> Rejection | None:
         """Take no more proposals, let the target catch up, then order it to campaign. None: the best voter."""
@@ -65,7 +65,7 @@ class Transfer:
         return has_quorum(state.configuration, [state.settings.node, *living])
 
     def leave(self, now_ns: int) -> None:
-        """Hand over to the best voter, and lead no more: the group goes on without this node (dissertation 4.2.2)."""
+        """Hand over to the best voter, and lead no more: the group continues without this node (dissertation 4.2.2)."""
         self._leaves = True
         if self._is_ordered or (self.target is None and self.begin(None, now_ns) is not None):
             self._state.become_follower(self._state.term, None)
@@ -99,7 +99,7 @@ class Transfer:
         return (self._heir(unfit, now_ns) or best) if best is not None and best in unfit else best
 
     def _heir(self, unfit: Container[NodeId], now_ns: int) -> NodeId | None:
-        """Return the best voter that lives, takes entries and is not unfit."""
+        """Return the best voter that is up, takes entries and is not unfit."""
         for peer in self._ranked(now_ns):
             takes_entries = self._progress[peer].state is ProgressState.REPLICATE
             if takes_entries and self._is_heard(peer, now_ns) and peer not in unfit:

@@ -1,4 +1,4 @@
-"""A checksum of documents alone, whatever their order, their revisions and the cluster are.
+"""A checksum of documents alone, independent of their order, their revisions and the cluster.
 
 The state digest of a collection also covers revisions and times, so only replicas can compare it. Copies compare this.
 """
@@ -17,7 +17,7 @@ SEPARATOR: Final = "/"
 
 
 class Checksum:
-    """Of a set of documents, each with its `_id` in it. Checksums of sets without a common document can be added."""
+    """The checksum of a set of documents, each with its `_id`. Checksums of disjoint sets can be added."""
 
     __slots__ = ("_sum", "byte_count", "count")
 

@@ -49,13 +49,13 @@ class Collection:
     indexes: list[CollectionIndex] = field(default_factory=list)
     """The indexes, in the order of their ids."""
     rules: CollectionRules | None = None
-    """The rules for its documents. None: there are none."""
+    """The schema of its documents. None: it has no schema."""
     is_described_anew: bool = False
     """Whether this slice has changed the descriptor."""
 
     @property
     def is_plain(self) -> bool:
-        """Whether a document is stored without anything else: there are no indexes and no rules."""
+        """Whether a document is stored without anything else: there are no indexes and no schema."""
         return not self.indexes and self.rules is None
 
     def copy(self) -> Collection:

@@ -83,8 +83,8 @@ def begin_restore(target: DatabaseSlice, command: Command) -> Outcome:
     staged = target.staged
     if target.collections():
         return Outcome("conflict", time_ms=staged.time_ms)
-    # The number that the time has given is nearly always above that already. With the sum of both, a database that is
-    # restored again and again would use up all revisions.
+    # The base that revisions got from the time is nearly always above that already. With the sum of both, a database
+    # that is restored again and again would use up all revisions.
     staged.revisions_above = max(staged.revisions_above, above - staged.revisions_begin)
     staged.put_meta(staged.keys.meta(REVISIONS_NAME), b"%d" % staged.revisions_above)
     staged.progress.request_horizon_ms = staged.time_ms

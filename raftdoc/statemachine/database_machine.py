@@ -53,8 +53,8 @@ from raftdoc.statemachine.effort import (
     DOCUMENT,
     ENDLESS,
     INDEX_ENTRY,
-    JUDGEMENT,
     READ_BYTES_PER_US,
+    VALIDATION,
     TakesLong,
     effort_of_updates,
 )
@@ -89,8 +89,8 @@ from raftdoc.statemachine.shards.service import (
     LOG_SETTINGS,
     PLAIN,
     Service,
+    distribution_of,
     load_service,
-    spread_of,
 )
 from raftdoc.statemachine.staging import Ahead, Locked, Staged, load_number, load_progress, state_format
 from raftdoc.statemachine.transactions.handlers import Transaction
@@ -119,15 +119,15 @@ ATOMIC_STEPS_MAX weighs more by its bytes."""
 
 
 def _effort_in(collection: Collection, command: bytes, document_count: int, update_count: int) -> int:
-    """Return the effort of a bulk for indexes, rules and updates, if its documents are like the stored ones."""
+    """Return the effort of a bulk for indexes, the schema and updates, if its documents are like the stored ones."""
     stored_count = max(1, collection.document_count)
     entry_count = document_count * sum([max(1, index.entry_count // stored_count) for index in collection.indexes])
     if collection.indexes and not collection.document_count and b'":[' in command:
-        # No document tells yet whether these arrays are in an index.
+        # No stored document shows yet whether these arrays are in an index.
         entry_count += command.count(b",")
-    judging = 0 if collection.rules is None else document_count * JUDGEMENT
+    validating = 0 if collection.rules is None else document_count * VALIDATION
     updating = update_count * (collection.document_bytes // stored_count // BYTES_PER_US)
-    return entry_count * INDEX_ENTRY + judging + updating
+    return entry_count * INDEX_ENTRY + validating + updating
 
 
 class DatabaseMachine:
@@ -197,7 +197,7 @@ class DatabaseMachine:
 
     @property
     def feature_level(self) -> int:
-        """The highest level of a command applied so far."""
+        """The highest cluster version of a command applied so far."""
         return self._progress.feature_level
 
     @property
@@ -291,7 +291,7 @@ class DatabaseMachine:
             id, is_committed = msgpack.unpackb(command)[3:]
             locked = self._prepared.get(id)
             if locked is None and is_committed and self._service is not None and self._service.span is not None:
-                # A new leader of a part may not have applied the PREPARE yet, which can have any size.
+                # A new leader of a shard may not have applied the PREPARE yet, which can have any size.
                 return ENTRY_BYTES_MAX
             return max(_FINISH_WEIGHT_MIN, 0 if locked is None else locked.byte_count)
         if op == Op.PUT_MANY and self._log is not None and self._log.first_old is not None:
@@ -470,11 +470,11 @@ class DatabaseMachine:
 
     @property
     def service(self) -> Service | None:
-        """What this group serves of a database with parts. None: the database has one part."""
+        """What this group serves of a sharded database. None: the database is not sharded."""
         return self._service
 
     def unsettled(self) -> list[tuple[str, Described | None]]:
-        """Return collections that parts may still have in another form, as they are in this group, which is home.
+        """Return collections that shards may still have in another form, as this primary shard has them.
 
         There are at most as many as fit into one command.
         """
@@ -498,7 +498,7 @@ class DatabaseMachine:
         return found
 
     def closing(self) -> list[str]:
-        """Return the collections that this group, which is home, is about to drop."""
+        """Return the collections that this primary shard is about to drop."""
         service = self._service
         return [] if service is None or service.span is not None else sorted(service.closed)
 
@@ -656,18 +656,20 @@ class DatabaseMachine:
         return self._outlook.expired(self._driven_collections(), time_ms) if self._driven else []
 
     def next_expired(self, ref: IndexRef, time_ms: int, after: bytes) -> bytes:
-        """Return the first entry of a time-to-live index, from `after` on, that has expired at time_ms; empty: there is
-        none. It is told without the prefix of the index, and so is the same on every replica."""
+        """Return the first entry of a time-to-live index, from `after` on, that has expired at time_ms.
+
+        Empty: no entry has. It comes without the prefix of the index, and so is the same on every replica.
+        """
         return next_expired(self._engine, self._collections.get(ref.collection), ref, time_ms, after)
 
     @property
     def has_locks(self) -> bool:
-        """Whether a transaction over several groups has locked something here."""
+        """Whether a cross-shard transaction has locked something here."""
         return self._progress.prepared_count > 0
 
     @property
     def transactions(self) -> OpenTransactions:
-        """The transactions over several groups that are open here."""
+        """The cross-shard transactions that are open here."""
         return OpenTransactions(self._engine, self._keys, self._progress, self._prepared)
 
     @property
@@ -723,9 +725,9 @@ class DatabaseMachine:
             raise NotFound("collection", name) from None
 
     def _check_own(self, service: Service, collection: Collection | None, id_key: bytes) -> None:
-        spread = PLAIN if collection is None else spread_of(collection.options)
-        if not service.has(id_key, spread):
-            raise Moved(spread.near, is_whole=spread.is_whole)
+        distribution = PLAIN if collection is None else distribution_of(collection.options)
+        if not service.has(id_key, distribution):
+            raise Moved(distribution.near, is_whole=distribution.is_whole)
 
     def _check_open(self) -> None:
         if self._closed is not None:

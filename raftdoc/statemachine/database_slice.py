@@ -1,4 +1,4 @@
-"""A database's part of a slice: copies of the collections that it uses, and its other changes."""
+"""The working state of a database during one call of apply: copies of the collections in use, and other changes."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ DROPPED_PREFIX: Final = "dropped/"
 """The META names: the next collection id; the name of a closed database; remains of a dropped collection or index."""
 
 ANEW_NAME: Final = "begun_anew"
-"""The META record of a group that a recovery has begun anew, empty."""
+"""The META record of a group that a recovery has replaced with an empty one."""
 
 DROPPED_CHANGES_PREFIX: Final = DROPPED_PREFIX + "changes/"
 
@@ -63,11 +63,9 @@ TIMED_MAX: Final = 1 << 42
 
 EMPTY_OPTIONS: Final = b"{}"
 
-"""The commands (op, level, request, collection, id key, ...) that look up this one document."""
-
 
 class Savepoint(NamedTuple):
-    """The state of a slice at one moment."""
+    """The state of a slice, for `roll_back`."""
 
     changes: Changes
     progress: Progress
@@ -124,7 +122,7 @@ class DatabaseSlice:
         """The ranges that are being removed: name (`documents_name`, `entries_name`) to the next position in it."""
         self.closed = closed
         self.service = service
-        """What this group serves of a database with parts. None: the database has one part."""
+        """What this group serves of a sharded database. None: the database is not sharded."""
         self.log = log
         self._change_bounds = change_bounds
         self.guards: Guards | None = None
@@ -165,7 +163,7 @@ class DatabaseSlice:
         """Return a new collection with this unused name. None: the database has the maximal number of collections.
 
         Raises:
-            Undecided: this is a part, and home has to create the collection first.
+            Undecided: this is a shard, and the primary shard has to create the collection first.
         """
         staged = self.staged
         if self.service is not None and self.service.span is not None:

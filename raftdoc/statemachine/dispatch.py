@@ -21,7 +21,7 @@ Handler: TypeAlias = Callable[[_T, Command], Outcome]
 
 
 class Target(Protocol):
-    """The state that a machine's handlers change: its part of a slice."""
+    """The state that a machine's handlers change during one call of apply."""
 
     @property
     def staged(self) -> Staged: ...

@@ -34,9 +34,9 @@ BRIEF_COMMAND_BYTES_MAX: Final = 8 * KIB
 BRIEF_EFFORT_MAX: Final = 500
 BRIEF_BYTES_MAX: Final = 64 * KIB
 READ_BYTES_MIN: Final = 512
-"""What the shortest record or query counts for."""
+"""The bytes that even the shortest record or query counts as."""
 FIRST_NEW_ID: Final = 1 << 31
-"""Of collections that only a draft has: home gives out ids from 1 on."""
+"""The first id of collections that only a draft has. The primary shard gives out ids from 1 on."""
 
 
 class DraftSlice(DatabaseSlice):
@@ -96,7 +96,7 @@ class Draft:
         staged.index = Index(staged.index + 1)
 
     def create_collections(self, names: Iterable[str]) -> None:
-        """Have collections of these names. A part of a database cannot create them itself, as home has to know them."""
+        """Add missing collections to the draft. A shard cannot create them: only the primary shard may."""
         target = self._target
         missing = [name for name in names if target.collection(name) is None]
         for id_, name in enumerate(missing, FIRST_NEW_ID):

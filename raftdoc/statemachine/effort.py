@@ -29,7 +29,7 @@ PARSED_VALUE: Final = 5
 """Parsing one more condition of a filter, or one more value of its lists."""
 PARSED_UPDATE: Final = 20
 """Parsing the update or the filter of one line of a bulk, besides its members."""
-JUDGEMENT: Final = 20
+VALIDATION: Final = 20
 """Checking an ordinary document against a schema."""
 RULE_STEP: Final = 2
 """Checking one more value against a schema, if a document has many."""

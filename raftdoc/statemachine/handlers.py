@@ -13,7 +13,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 from raftdoc.document.shard_hash import HashRange
 from raftdoc.statemachine import database_handlers as database
-from raftdoc.statemachine.catalog import access_handlers, backup_schedules, membership
+from raftdoc.statemachine.catalog import access_handlers, backup_handlers, membership
 from raftdoc.statemachine.catalog import handlers as catalog
 from raftdoc.statemachine.catalog.slice import CatalogSlice
 from raftdoc.statemachine.changes import handlers as changes
@@ -163,8 +163,8 @@ CATALOG_HANDLERS: Final[Mapping[int, Handler[CatalogSlice]]] = {
     Op.SET_ROLE: access_handlers.set_role,
     Op.ADD_TOKEN: access_handlers.add_token,
     Op.DROP_ACCESS: access_handlers.drop_access,
-    Op.SET_BACKUP: backup_schedules.set_backup,
-    Op.NOTE_BACKUP: backup_schedules.note_backup,
+    Op.SET_BACKUP: backup_handlers.set_backup,
+    Op.NOTE_BACKUP: backup_handlers.note_backup,
 }
 
 

@@ -29,7 +29,7 @@ class Idempotency(NamedTuple):
     retention_ms: int = IDEMPOTENCY_RETENTION_MS
     """How long the outcome is remembered, in log time. Fixed before the proposal: nodes' settings may differ."""
     whole: Whole | None = None
-    """For the first of several commands, from level 2 on."""
+    """For the first of several commands, from cluster version 2 on."""
 
 
 class Outcome(NamedTuple):
@@ -48,9 +48,9 @@ class Outcome(NamedTuple):
     entry_index: Index = NO_INDEX
     """The index of the entry that decided it, if no revision has it. Set for waiting callers, never by apply."""
     violations: tuple[int, str] | None = None
-    """The number of documents that were stored although they break the rules of their collection, and the rule that the
-    first one breaks. This is not remembered under a key. It does not exist below level 2, whose nodes do not know this
-    field."""
+    """The number of documents that were stored although they violate the schema of their collection, and the rule that
+    the first one breaks. This is not remembered under a key. It does not exist below cluster version 2, whose nodes do
+    not know this field."""
 
     @property
     def is_ok(self) -> bool:
@@ -107,4 +107,4 @@ class RequestRecord(NamedTuple):
     whole: Whole | None = None
     """For a request with several commands."""
     answer_ticket: int = 0
-    """The place of the answer's document, if it is stored apart; 0: it is not."""
+    """The ticket of the answer's document, if it is stored apart; 0: it is not."""

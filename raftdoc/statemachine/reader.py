@@ -1,4 +1,4 @@
-"""One database at one moment, for queries: the DocumentReader of each collection, over one engine snapshot.
+"""A snapshot of one database for queries: the DocumentReader of each collection, over one engine snapshot.
 
     reader = DatabaseReader(engine, collections)        # machine.reader()
     orders = reader.collection("orders")
@@ -32,7 +32,7 @@ from raftdoc.statemachine.indexes.estimate import KeptEstimates
 from raftdoc.statemachine.indexes.reads import IndexView
 from raftdoc.statemachine.indexes.records import IndexInfo
 from raftdoc.statemachine.outcome import CollectionInfo, StoredDocument
-from raftdoc.statemachine.shards.service import LOG_SETTINGS, Distribution, Service, spread_of
+from raftdoc.statemachine.shards.service import LOG_SETTINGS, Distribution, Service, distribution_of
 from raftdoc.storage.engine import Engine, EngineSnapshot
 from raftdoc.storage.keyspace import prefix_stop
 from raftdoc.storage.overlay import OverlaidSnapshot
@@ -43,7 +43,7 @@ PAUSE_DOCUMENTS: Final = 64
 
 def collection_epoch(id: int, created_ms: int) -> int:
     """Return a number that tells a collection from earlier and later ones of its name. It is never 0."""
-    # Other databases of this name had collections with the same ids. All parts have both from home.
+    # Other databases of this name had collections with the same ids. All shards get both from the primary.
     return zlib.crc32(b"%d/%d" % (id, created_ms)) or 1
 
 
@@ -62,7 +62,7 @@ class DatabaseReader:
         estimates: KeptEstimates | None = None,
     ) -> None:
         """`snapshot` is read instead of the current state. Estimates still come from the engine. `service` is what a
-        group of a database with parts serves."""
+        group of a sharded database serves."""
         self._engine = engine
         self._snapshot = snapshot or engine.snapshot()
         self._collections = dict(collections)
@@ -74,25 +74,25 @@ class DatabaseReader:
     ) -> CollectionReader:
         """Return the reader of a collection. With `row_filter`, it only has the documents that match.
 
-        `taken_for` is how the caller takes the collection to be spread: he asks this group because of that.
+        `taken_for` is the distribution that the caller assumed when it chose this group.
 
         Raises:
             NotFound: the collection does not exist.
-            Moved: no document of the collection is in this group, or it is spread in another way.
+            Moved: no document of the collection is in this group, or it has another distribution.
         """
         collection = self._collections.get(name)
         if collection is None:
             raise NotFound("collection", name)
         if self._service is not None:
-            spread = spread_of(collection.options)
-            if spread.is_whole != (self._service.span is None) or spread != (taken_for or spread):
-                raise Moved(spread.near, is_whole=spread.is_whole)
+            distribution = distribution_of(collection.options)
+            if distribution.is_whole != (self._service.span is None) or distribution != (taken_for or distribution):
+                raise Moved(distribution.near, is_whole=distribution.is_whole)
         return CollectionReader(self._engine, self._snapshot, collection, row_filter, self._estimates)
 
     @property
     def is_settled(self) -> bool:
-        """Whether all parts of the database have the collections of this group, which is home."""
-        # The settings of the log do not count: a full part cannot take them, and backups have to go on.
+        """Whether all shards of the database have the collections of this primary shard."""
+        # The settings of the log do not count: a full shard cannot take them, and backups have to go on.
         return self._service is None or self._service.unsettled.keys() <= {LOG_SETTINGS}
 
     def whole(self, name: str) -> CollectionReader:
@@ -112,7 +112,9 @@ class DatabaseReader:
         found = self._collections.get(collection)
         if found is None:
             return iter(())
-        if self._service is not None and (self._service.span is not None or not spread_of(found.options).is_whole):
+        if self._service is not None and (
+            self._service.span is not None or not distribution_of(found.options).is_whole
+        ):
             raise OnePartOnly(f"the documents of {collection} are in several groups, and cannot be joined yet")
         # This scan is separate, because the caller reads another collection at the same time.
         return (
@@ -120,19 +122,19 @@ class DatabaseReader:
         )
 
     def finder(self, collection: str, row_filter: Filter | None = None) -> ByIndex | None:
-        """Return what finds documents that a query joins. None: the collection is missing, or in several groups."""
+        """Return the finder of documents for a join. None: the collection is missing, or in several groups."""
         is_here = self._service is None and collection in self._collections
         return ByIndex(self.collection(collection, row_filter)) if is_here else None
 
-    def after(self, place: tuple[str, bytes], collection: str | None) -> Iterator[tuple[str, bytes, StoredDocument]]:
-        """Yield (collection, id key, document) after a place, in this order, of one collection or of all."""
+    def after(self, position: tuple[str, bytes], collection: str | None) -> Iterator[tuple[str, bytes, StoredDocument]]:
+        """Yield (collection, id key, document) after a position, in this order, of one collection or of all."""
         for name in sorted(self._collections) if collection is None else [collection]:
             found = self._collections.get(name)
-            if found is None or name < place[0]:
+            if found is None or name < position[0]:
                 continue
             prefix = found.prefix
             # No id key is the beginning of another one.
-            start = prefix + place[1] + b"\0" if name == place[0] else prefix
+            start = prefix + position[1] + b"\0" if name == position[0] else prefix
             for key, value in self._snapshot.scan(start, prefix_stop(prefix)):
                 yield name, key[len(prefix) :], stored_document(value)
 

@@ -26,7 +26,7 @@ from raftdoc.storage.engine import Changes, Engine, EngineReads
 from raftdoc.storage.keyspace import HEAD_BYTES, GroupKeys
 
 STATE_FORMAT: Final = 2
-"""The highest format that this release knows. The level of a state determines its format: see `state_format`."""
+"""The highest format that this release knows. The cluster version decides the format in use: see `state_format`."""
 STATE_NAME: Final = "state"
 """The name of the META record with Progress."""
 
@@ -37,11 +37,11 @@ KEY_SCOPE_BYTES: Final = 8
 
 NONE_APPLIED: Final = Index(0)
 
-PART_BYTES: Final = HEAD_BYTES + 8
-"""The length of the part of a key that all entries of one index have in common."""
+INDEX_PREFIX_BYTES: Final = HEAD_BYTES + 8
+"""The length of the key prefix that all entries of one index have in common."""
 
 REQUEST_COUNTERS: Final = 5
-"""The number of counters that level 2 adds to the record. Those of the change log follow, then those of
+"""The number of counters that cluster version 2 adds to the record. Those of the change log follow, then those of
 transactions, then `session_count`. The record ends after the last of these three that is in use."""
 CHANGE_COUNTERS: Final = 4
 
@@ -56,17 +56,17 @@ class Progress:
     log_time_ms: int = 0
     """The log time of the last applied entry. It never goes back."""
     feature_level: int = 0
-    """The highest level of any applied command. This is the cluster's level, as far as this group knows it."""
+    """The cluster version as far as this group knows it: the highest of any applied command."""
     request_count: int = 0
     request_ticket: int = 0
-    """The ticket of the newest idempotency record: see `requests`."""
+    """The ticket of the newest idempotency record: see `idempotency.records`."""
     request_horizon_ms: int = 0
     """The latest time in any UUIDv7 key that was forgotten."""
     request_digest: int = 0
     meta_digest: int = 0
     """The digest over META and COLLECTION records, without this one."""
     request_bytes: int = 0
-    """The size of idempotency records that are not kept apart. This and the following are counted from level 2 on."""
+    """The size of idempotency records that are not kept apart. This and the following count from version 2 on."""
     kept_count: int = 0
     """The number of records of callers' own keys that made room for others."""
     kept_bytes: int = 0
@@ -81,7 +81,7 @@ class Progress:
     change_bytes: int = 0
     change_digest: int = 0
     prepared_count: int = 0
-    """The number of transactions over several groups that have locks here. 0: nothing is locked."""
+    """The number of cross-shard transactions that have locks here. 0: nothing is locked."""
     condition_count: int = 0
     """The number of their conditions about whole collections."""
     decision_count: int = 0
@@ -119,7 +119,7 @@ class Progress:
 
 
 class Locked(NamedTuple):
-    """What a prepared transaction keeps from others here. It is in memory as well, by the transaction: a search of the
+    """What a prepared transaction has locked here. It is also kept in memory: a search of the
     engine would go over all that were deleted since the last compaction."""
 
     since_ms: int
@@ -136,7 +136,7 @@ _T = TypeVar("_T")
 
 
 class Ahead(Generic[_T]):
-    """Holds at most one entry that was computed before it is applied. `_T` is a machine's part of a slice."""
+    """Holds at most one entry that was computed before it is applied. `_T` is a machine's slice."""
 
     __slots__ = ("_entry", "_outcomes", "_target")
 
@@ -217,9 +217,9 @@ class Staged:
         self.command = 0
         """The number of the current command in its entry."""
         self.transaction: bytes | None = None
-        """The transaction over several groups whose writes are done now."""
+        """The cross-shard transaction whose writes are done now."""
         self.prepared: Mapping[bytes, Locked] = {}
-        """The transactions over several groups that wait here for their decision. It is replaced, and never changed."""
+        """The cross-shard transactions that wait here for their decision. It is replaced, and never changed."""
         self.revisions_above = 0
         """Added to the log index in revisions: see the command BEGIN_RESTORE."""
         self.revisions_begin = 0
@@ -235,7 +235,7 @@ class Staged:
         self.work_keys = 0
         """The number of documents and index entries that were stored or removed. Each time counts."""
         self.index_bytes = 0
-        """The memory of the index entries that the current entry has made of arrays, or removed: see `index_room`."""
+        """The memory of the index entries that the current entry has made of arrays, or removed: see `indexes.room`."""
         self.violations: tuple[int, str] | None = None
         """The violations of the current command: see `Outcome`."""
 
@@ -324,11 +324,11 @@ class Staged:
     def put_in_order(self) -> None:
         """Sort the changes by their keys, because the engine then takes many changes in a third of the time.
 
-        This sorts one part at a time: a sort holds Python's lock to its end.
+        This sorts one key prefix at a time: a sort holds the GIL to its end.
         """
         changes, parts = self.changes, dict[bytes, list[bytes]]()
         for key in changes:
-            parts.setdefault(key[:PART_BYTES], []).append(key)
+            parts.setdefault(key[:INDEX_PREFIX_BYTES], []).append(key)
         self.changes = {key: changes[key] for part in sorted(parts) for key in sorted(parts[part])}
 
     def put_meta(self, key: bytes, value: bytes | None) -> None:
@@ -382,7 +382,7 @@ def digest_of_all(keys: Iterable[bytes], values: Iterable[bytes]) -> int:
 
 
 def state_format(level: int) -> int:
-    """Return the format of a state at a level: a node must know it to open or receive the state."""
+    """Return the format of a state at a cluster version: a node must know it to open or receive the state."""
     return STATE_FORMAT if level >= 2 else 1
 
 

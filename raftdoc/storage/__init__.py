@@ -1,5 +1,17 @@
-"""Bytes on disk: the Raft log that all groups share (`log`), the engine of the state (`engine`, `rocksdb`, `memory`),
-its keys (`keyspace`), and the data directory that contains them (`data_directory`).
+"""Bytes on disk: the Raft log, the engine of the state, and the data directory that contains them.
+
+    log              the Raft log that all groups share
+    engine           the interface of the ordered key-value store
+    rocksdb          the engine on disk
+    memory           the engine in memory, for tests and simulation
+    overlay          an engine's snapshot with unwritten changes on top
+    keyspace         the layout of all keys
+    estimate         the number of keys in a range
+    snapshot         a group's state as chunks, for another node
+    spill            temporary files of large queries
+    data_directory   a node's files, identity and format
+    folders          makes the names of files durable
+    folder_lock      lets one command at a time change a folder
 
 The caller's duties:
 
@@ -10,6 +22,12 @@ The caller's duties:
 4. Call blocking methods (`SharedLog.write`, `release`, `Engine.flush`) in a thread, all others on the loop. The loop
    may write a small frame itself if the disk is quick (`node.log_writer`).
 5. Let an OSError of the log stop the node. Nothing here tries again.
+
+Where it is decided:
+- under which key a document or an index entry is stored: `keyspace`; the keys of values are in `document.key`
+- whether a bad frame of the log is cut off, or stops the node: `log.recovery` (`_tear`)
+- when a disk is full: `log.space` (`is_full`)
+- when a query that spills is refused: `spill` (`take_disk`)
 
 This package does not decide what to write, when to flush or truncate, or which groups the node has.
 """

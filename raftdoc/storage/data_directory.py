@@ -26,8 +26,8 @@ tell, so the directory remembers how far its log came.
 log/ and state/ may be volumes of their own, and the wrong one may be mounted. So each names its owner. Release 0.1.0
 neither writes nor reads these marks: its directories get them at their first start here, and can go back to it.
 
-The format is that of the cluster's level (`raftdoc.levels`): a release opens the formats of all levels that it knows. A
-new directory begins with the lowest, and gets the one of its cluster before anything of that level is written here.
+The format is that of the cluster version (`raftdoc.levels`): a release opens the formats of all versions that it knows.
+A new directory begins with the lowest, and gets the one of its cluster before anything of that version is written here.
 
 A small file is replaced whole: written beside, synced, renamed, the directory synced.
 """
@@ -286,7 +286,7 @@ class DataDirectory:
         self._change_start(election_timeout_ms=election_timeout_ms)
 
     def note_log(self) -> bool:
-        """Remember how far the log has come: no later start goes on with less. Return whether there is a log yet.
+        """Remember how far the log has come: a later start refuses a shorter log. Return whether there is a log yet.
 
         Raises:
             DiskFailed: it cannot be written.
@@ -336,7 +336,7 @@ class DataDirectory:
         write_record(self.path / "known_starts.json", dict(starts.items()))
 
     def forget_starts(self) -> None:
-        """Take this directory and those of the peers as they are: an operator goes on with what is left."""
+        """Take this directory and those of the peers as they are: an operator continues with what is left."""
         record = read_record(self.path / "start.json") or {"start": 0}
         write_record(self.path / "start.json", {"start": record["start"], "log_segment": self._newest_segment()})
         self.save_known_starts({})
@@ -348,7 +348,7 @@ class DataDirectory:
         owner = (self.path / "identity.json").stat()
         for pattern in ("lock", "*.json", "log/*.log", "log/spare-*"):
             for file in self.path.glob(pattern):
-                # Safety: that user may have put a link here to a file that is not his.
+                # Safety: that user may have put a link here to another user's file.
                 os.chown(file, owner.st_uid, owner.st_gid, follow_symlinks=False)
 
     def raise_format(self, format: int) -> None:
@@ -541,7 +541,7 @@ def _make_private(state: Path) -> None:
     """
     state.mkdir(mode=PRIVATE, exist_ok=True)
     if state.stat().st_mode & OTHERS:
-        # Not if it belongs to somebody else: he has opened it to this user.
+        # Not if it has another owner, who has opened it to this user.
         with suppress(PermissionError):
             state.chmod(PRIVATE)
 

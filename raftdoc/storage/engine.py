@@ -23,7 +23,7 @@ Changes: TypeAlias = dict[bytes, bytes | None]
 class EngineBusy(Exception):
     """The engine is behind with flushing and wrote nothing of the batch: write the same batch again later.
 
-    Not an error of the tree in `raftdoc.errors`: it never reaches a caller, apply waits and goes on.
+    Not an error of the tree in `raftdoc.errors`: it never reaches a caller, apply waits and tries again.
     """
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 def alone_in(folder: Path) -> Iterator[None]:
     """Wait for the lock of a folder, and hold it. It leaves no file, and ends with its process.
 
-    The caller goes on without the lock if the folder cannot be opened, or its file system cannot lock folders.
+    The caller continues without the lock if the folder cannot be opened, or its file system cannot lock folders.
     """
     with ExitStack() as stack:
         with suppress(OSError):

@@ -8,9 +8,9 @@
     0x03  DIGEST         collection id (4 B)                     state digest of the collection
     0x10  DOCUMENT       collection id (4 B) | id key            revision, time, normalised JSON
     0x20  INDEX          collection id (4 B) | index id (4 B) | value key | id key, of a unique index without id key
-    0x30  CHANGE         position (8 B)                          one change, for those who follow the database
+    0x30  CHANGE         position (8 B)                          one change, for change feeds
     0x38  PREPARED       transaction (16 B)                      what it has locked here, and the results of its writes
-    0x39  LOCK           collection, UTF-8 | 0x00 | id key       who locks the document, and what it will be
+    0x39  LOCK           collection, UTF-8 | 0x00 | id key       its transactions, and the new document
     0x3a  CONDITION      collection, UTF-8 | 0x00 | transaction  filters: no document that matches may change
     0x3b  DECISION       transaction (16 B)                      committed here: the groups that have to finish it
     0x3c  ENDED          transaction (16 B)                      whether it was committed, until its time is over

@@ -166,7 +166,7 @@ class RocksSnapshot:
         self._iterator: RdictIter | None = iterator
         self._translated = translated
         self._mover: object = None
-        """Who moved the iterator last: a scan that finds another there seeks its own place again."""
+        """The scan that moved the iterator last. Any other scan seeks its own position again."""
         self._gaps: list[tuple[bytes, bytes | None, bytes | None]] = []
         """The known gaps in order: where each begins, and the keys before and after it, if there are any."""
         self._seek_counts: dict[tuple[bytes | None, bool], int] = {}
@@ -383,7 +383,7 @@ class RocksEngine:
             with self._translated:
                 self._db.write(batch, self._write_options)
         except DiskFull as error:
-            # RocksDB takes nothing while a flush lacks space, and goes on by itself some seconds after there is some.
+            # RocksDB takes nothing while a flush lacks space, and resumes by itself some seconds after there is some.
             raise EngineBusy(error.detail) from error
 
     def scan(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
@@ -622,6 +622,6 @@ def _table_options(block_cache_bytes: int) -> BlockBasedOptions:
     table.set_pin_top_level_index_and_filter(False)
     table.set_pin_l0_filter_and_index_blocks_in_cache(True)
     table.set_checksum_type(ChecksumType.xxh3())
-    # From version 6 on, a checksum also covers the file and the place of its block. Release 0.1.0 reads that too.
+    # From version 6 on, a checksum also covers the file and the position of its block. Release 0.1.0 reads that too.
     table.set_format_version(6)
     return table

@@ -39,7 +39,7 @@ def test_a_keep_that_is_not_named_does_not_undo_one_that_was_named_a_moment_befo
     assert catalog.machine.backups["shop"].settings_json == b'{"every_ms":1,"keep_ms":9,"spares_earlier":false}'
 
 
-def test_what_came_of_a_schedule_is_known_until_the_place_changes() -> None:
+def test_what_came_of_a_schedule_is_known_until_the_destination_changes() -> None:
     catalog = _scheduled("s3://a")
     since_ms = catalog.machine.backups["shop"].since_ms
     assert catalog.one(commands.note_backup("shop", since_ms, {"until_ms": 7})).code == "ok"

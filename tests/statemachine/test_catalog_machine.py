@@ -208,7 +208,7 @@ def _spread(name: str, shard_count: int, node_groups_max: int = GROUPS_MAX) -> b
     )
 
 
-def test_a_database_with_parts_has_a_group_for_each_and_opens_when_they_are_told() -> None:
+def test_a_sharded_database_has_a_group_for_each_and_opens_when_they_are_told() -> None:
     catalog = Catalog()
     made, again = catalog.run(_spread("shop", 2), _spread("shop", 2))
     assert (made.created, again.created, again.code) == (True, False, "ok")
@@ -242,7 +242,7 @@ def test_the_record_of_a_database_says_where_it_was_last_renamed() -> None:
         assert machine.databases["old"].renamed_at == catalog.machine.applied_index
 
 
-def test_groups_of_parts_are_limited() -> None:
+def test_groups_of_shards_are_limited() -> None:
     catalog = Catalog()
     parts_max = (GROUPS_MAX - 1) // (SHARDS_MAX + 1)
     made = [catalog.one(_spread(f"d{number}", SHARDS_MAX)).code for number in range(parts_max + 1)]
@@ -250,7 +250,7 @@ def test_groups_of_parts_are_limited() -> None:
     assert catalog.one(_database("small")).is_ok
 
 
-def test_a_database_without_parts_counts_against_the_limit_of_groups() -> None:
+def test_an_unsharded_database_counts_against_the_limit_of_groups() -> None:
     catalog = Catalog()
     count, rest = divmod(GROUPS_MAX - 1, SHARDS_MAX + 1)
     catalog.run(*[_spread(f"d{number}", SHARDS_MAX) for number in range(count)], _spread("rest", rest - 1))
@@ -259,7 +259,7 @@ def test_a_database_without_parts_counts_against_the_limit_of_groups() -> None:
     assert len(catalog.machine.groups) == GROUPS_MAX
 
 
-def test_no_database_with_parts_brings_a_node_more_groups_than_it_may_have() -> None:
+def test_no_sharded_database_brings_a_node_more_groups_than_it_may_have() -> None:
     catalog = Catalog()
     assert catalog.one(_spread("shop", 2, node_groups_max=3)).is_ok
     refused = catalog.one(_spread("store", 2, node_groups_max=5))
@@ -272,7 +272,7 @@ def test_no_database_with_parts_brings_a_node_more_groups_than_it_may_have() -> 
     assert catalog.one(_spread("store", 2, node_groups_max=7)).is_ok
 
 
-def test_a_node_with_too_many_groups_keeps_no_database_with_parts_from_other_nodes() -> None:
+def test_a_node_with_too_many_groups_keeps_no_sharded_database_from_other_nodes() -> None:
     catalog = Catalog()
     catalog.run(*[_database(f"d{number}") for number in range(5)])
     others = [NodeId(f"m{number}") for number in range(3)]

@@ -1,4 +1,4 @@
-"""The catalog: the life of a node, and where groups are placed. Every command is decided when it is applied."""
+"""The catalog: the states of a node, and where groups are placed. Every command is decided when it is applied."""
 
 from __future__ import annotations
 

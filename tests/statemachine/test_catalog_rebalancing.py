@@ -1,4 +1,4 @@
-"""Rebalancing passes in the catalog: one at a time, numbered, and not ended by who means another."""
+"""Rebalancing passes in the catalog: one at a time, numbered, and not ended by a command about another."""
 
 from __future__ import annotations
 

@@ -61,7 +61,7 @@ def step_of(write: tuple[str, str, str, dict[str, Any]]) -> tuple[str, Step]:
 
 
 def answered(reader: DatabaseReader) -> list[Any]:
-    """Return what all reads answer, without what they cost, and in which life of the collection a page ends: one that
+    """Return what all reads answer, without what they cost, and in which epoch of the collection a page ends: one that
     only a draft has is created anew for each page."""
     try:
         found = []
@@ -98,7 +98,7 @@ def test_reads_with_pending_writes_answer_as_after_the_commit(before: Any, write
     assert pending == answered(runner.machine.reader())
 
 
-def test_a_draft_is_of_the_moment_when_it_was_begun() -> None:
+def test_a_draft_is_a_snapshot_from_when_it_was_begun() -> None:
     runner = Runner()
     runner.one(commands.put("c", "a", b'{"_id":"a","n":1}'))
     draft = runner.machine.draft()
@@ -130,7 +130,7 @@ def test_members_come_in_the_order_that_the_commit_gives_them() -> None:
     assert orjson.dumps(pending) == committed.body
 
 
-def test_a_draft_judges_documents_with_filters_of_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_draft_validates_documents_with_filters_of_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
     """It works in a thread while the node applies writes, and a filter counts the tests of one document in itself."""
     judges: list[Filter] = []
     judge = Filter.judge

@@ -1,4 +1,4 @@
-"""Replicas store and sum up what msgpack and xxhash make: another version that made it otherwise would part them."""
+"""Replicas store and sum up what msgpack and xxhash make: another version must not make it differently."""
 
 from __future__ import annotations
 

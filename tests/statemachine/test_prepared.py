@@ -44,7 +44,7 @@ INDEX = parse_index_definition({"name": "by_qty", "fields": {"qty": 1}})
 
 @pytest.fixture
 def runner() -> Runner:
-    """A group that has a part of the database."""
+    """A shard of the database."""
     made = Runner()
     made.one(commands.put("stock", "ink", b'{"_id":"ink","qty":5}'))
     made.one(commands.set_changes(ChangesAction.KEEP, old=True))
@@ -52,7 +52,7 @@ def runner() -> Runner:
 
 
 @pytest.fixture
-def home() -> Runner:
+def primary() -> Runner:
     return Runner()
 
 
@@ -141,7 +141,7 @@ def test_a_repeated_prepare_has_the_same_vote_and_locks_once(runner) -> None:
 
 
 def test_a_prepare_that_comes_after_the_finish_is_refused(runner) -> None:
-    """Else its locks would wait for a decision that the home group may have forgotten."""
+    """Else its locks would wait for a decision that the primary shard may have forgotten."""
     for is_committed in (True, False):
         id = T if is_committed else U
         runner.one(prepare(id))
@@ -170,7 +170,7 @@ def test_ended_transactions_are_forgotten_when_their_time_is_over_and_not_before
         assert is_sound(runner)
 
 
-def test_what_refuses_a_part_is_named_by_its_place_in_the_whole_request(runner) -> None:
+def test_what_refuses_a_share_is_named_by_its_position_in_the_whole_request(runner) -> None:
     numbers = ([4], [9])
     failed = commands.prepare(T, ParticipantShare([("stock", checks.revision(INK, 7))], [TAKEN], [TAKE], numbers))
     assert (runner.one(failed).code, runner.one(failed).data) == ("transaction_conflict", {"failed": (4,)})
@@ -290,7 +290,7 @@ def test_nobody_changes_what_a_condition_is_about_before_or_after_the_change(run
 
 
 @pytest.mark.parametrize("is_prepared", [True, False])
-def test_a_condition_is_judged_by_what_is_already_prepared(runner, is_prepared) -> None:
+def test_a_condition_is_validated_by_what_is_already_prepared(runner, is_prepared) -> None:
     """Write skew: two transactions that each check what the other inserts. One of them may commit."""
     check = since(runner, {"qty": 1})
     assert runner.one(prepare(T, check, writes=[insert("a", qty=2)])).is_ok
@@ -404,7 +404,7 @@ def test_a_prepared_document_has_the_steps_of_a_build_in_each_index(runner, monk
     assert is_sound(runner)
 
 
-def test_only_the_home_group_writes_collections_with_unique_indexes(runner) -> None:
+def test_only_the_primary_shard_writes_collections_with_unique_indexes(runner) -> None:
     runner.one(
         commands.create_index("stock", parse_index_definition({"name": "u", "fields": {"qty": 1}, "unique": True}))
     )
@@ -483,24 +483,24 @@ def test_a_prepared_transaction_leaves_the_changes_and_documents_of_one_that_is_
             step = update_steps.replace(id_key(id), body, upsert=True)
             writes.append((name, update_steps.update(id_key(id), base=body) if kind == 2 else step))
             there.add((name, id))
-    whole, spread = Runner(), Runner()
-    for runner in (whole, spread):
+    whole, sharded = Runner(), Runner()
+    for runner in (whole, sharded):
         runner.run(*[commands.put(name, "a", b'{"_id":"a","qty":1}') for name in ("stock", "other")])
         runner.one(commands.create_index("stock", INDEX))
         build(runner)
         runner.one(commands.set_changes(ChangesAction.KEEP, old=old))
     checked = ("stock", checks.matches(id_key("a"), {}))
     done = whole.one(commands.transaction([checked], writes, [TAKE]))
-    assert spread.one(prepare(T, checked, writes=writes)).data["results"] == done.data["results"]
-    assert logged(spread) == []
-    assert is_sound(spread)
-    restarted = Runner(engine=spread.engine)
+    assert sharded.one(prepare(T, checked, writes=writes)).data["results"] == done.data["results"]
+    assert logged(sharded) == []
+    assert is_sound(sharded)
+    restarted = Runner(engine=sharded.engine)
     restarted.one(commands.finish(T, is_committed=True))
     assert [change._replace(position=0) for change in logged(restarted)] == [
         change._replace(position=0, over_groups=T) for change in logged(whole)
     ]
     for kind in (KeyKind.DOCUMENT, KeyKind.INDEX, KeyKind.DIGEST, KeyKind.PREPARED, KeyKind.LOCK):
-        assert list(spread.engine.scan(*KEYS.kind_range(kind))) == list(whole.engine.scan(*KEYS.kind_range(kind)))
+        assert list(sharded.engine.scan(*KEYS.kind_range(kind))) == list(whole.engine.scan(*KEYS.kind_range(kind)))
     assert is_sound(restarted)
 
 
@@ -555,8 +555,8 @@ def test_a_finish_weighs_what_the_change_log_gets(runner, writes: Sequence[tuple
         assert list(map(len, entries_of(machine, [T, U, V]))) == [1, 2]
 
 
-def test_a_part_that_has_not_applied_a_vote_takes_its_commit_for_a_large_one() -> None:
-    """So does a new leader. Home still forgets many transactions in one entry."""
+def test_a_shard_that_has_not_applied_a_vote_takes_its_commit_for_a_large_one() -> None:
+    """So does a new leader. The primary shard still forgets many transactions in one entry."""
     for span, counts in ((spans(1)[0], [1, 1, 1]), (None, [3])):
         runner = Runner()
         runner.one(commands.serve(span))
@@ -608,8 +608,8 @@ def test_a_database_without_open_transactions_has_no_trace_of_them() -> None:
     assert contents(after.engine) == contents(plain.engine)
 
 
-def test_a_condition_about_a_collection_is_judged_where_its_documents_are() -> None:
-    """A node may not know yet that all documents of a collection are in the home group, or that they are not."""
+def test_a_condition_about_a_collection_is_validated_where_its_documents_are() -> None:
+    """A node may not know yet that all documents of a collection are in the primary shard, or that they are not."""
     condition = commands.prepare(T, part([("small", checks.unchanged({"qty": 1}, [(GroupId(7), Index(9))]))], []))
     described = 5, 1_000, b'{"whole":true}', (), False
     for span, is_there in ((spans(2)[0], False), (None, True)):
@@ -624,8 +624,8 @@ def test_a_condition_about_a_collection_is_judged_where_its_documents_are() -> N
         assert (runner.one(condition).code != "moved") is is_there
 
 
-def test_transactions_do_not_keep_a_part_from_closing_a_collection() -> None:
-    """Those that have locks may end. New ones get none, and do not wait either: they may have locks in other parts."""
+def test_transactions_do_not_keep_a_shard_from_closing_a_collection() -> None:
+    """Those that have locks may end. New ones get none, and do not wait either: they may have locks in other shards."""
     runner = Runner()
     runner.one(commands.serve(spans(1)[0]))
     opened, closed = ([("stock", (5, 1_000, b"{}", (), is_closed))] for is_closed in (False, True))
@@ -641,7 +641,7 @@ def test_transactions_do_not_keep_a_part_from_closing_a_collection() -> None:
     assert runner.one(prepare(V, writes=[insert("pen")])).is_ok
 
 
-def test_a_part_is_made_like_home_only_while_that_concerns_no_open_transaction() -> None:
+def test_a_shard_is_aligned_only_while_that_concerns_no_open_transaction() -> None:
     runner = Runner()
     runner.one(commands.serve(spans(1)[0]))
     described = 5, 1_000, b"{}", (), False
@@ -662,73 +662,76 @@ def test_a_part_is_made_like_home_only_while_that_concerns_no_open_transaction()
     assert is_sound(runner)
 
 
-# What the home group does --------------------------------------------------------------------------------
+# What the primary shard does -----------------------------------------------------------------------------
 
 
-def test_the_home_group_writes_its_part_commits_and_remembers_the_answer_in_one_entry(home) -> None:
+def test_the_primary_shard_writes_its_share_commits_and_remembers_the_answer_in_one_entry(primary) -> None:
     own = ParticipantShare([], [insert("pen", qty=1)], numbers=([], [1]))
     results = [("", 2, 9), None]
     command = commands.decide(T, own, groups=[GroupId(7)], results=results, answer=b'"x"', idempotency=key())
-    outcome = home.one(command)
+    outcome = primary.one(command)
     assert [result.revision for result in decode_results(outcome.data["results"])] == [9, 1 << 20]
     assert (outcome.data["answer"], outcome.data["transaction"]) == (b'"x"', T)
-    assert home.one(command) == outcome._replace(replayed=True)
-    assert home.one(commands.resolve(T)).data is True
-    assert qty(home, "pen") == 1
+    assert primary.one(command) == outcome._replace(replayed=True)
+    assert primary.one(commands.resolve(T)).data is True
+    assert qty(primary, "pen") == 1
 
 
-def test_a_refusal_at_home_is_remembered_under_the_key_and_no_later_try_commits(home) -> None:
+def test_a_refusal_in_the_primary_shard_is_remembered_under_the_key_and_no_later_try_commits(primary) -> None:
     own = ParticipantShare([("stock", checks.matches(INK, {}))], numbers=([3], []))
-    refused = home.one(commands.decide(T, own, groups=[GroupId(7)], idempotency=key()))
+    refused = primary.one(commands.decide(T, own, groups=[GroupId(7)], idempotency=key()))
     assert (refused.code, refused.data) == ("transaction_conflict", {"failed": (3,)})
-    assert home.one(decide(U)) == refused._replace(replayed=True)
-    assert home.one(commands.resolve(T)).data is False
+    assert primary.one(decide(U)) == refused._replace(replayed=True)
+    assert primary.one(commands.resolve(T)).data is False
 
 
-def test_before_a_refusal_is_answered_the_home_group_is_asked_under_the_key(home) -> None:
+def test_before_a_refusal_is_answered_the_primary_shard_is_asked_under_the_key(primary) -> None:
     """An earlier attempt may have committed, and have changed what this one was refused for."""
-    committed = home.one(decide(T))
+    committed = primary.one(decide(T))
     refusal = commands.decide(
         U, ParticipantShare(), refusal=("transaction_conflict", {"failed": (0,)}), idempotency=key()
     )
-    assert home.one(refusal) == committed._replace(replayed=True)
+    assert primary.one(refusal) == committed._replace(replayed=True)
     first = commands.decide(
         U, ParticipantShare(), refusal=("transaction_conflict", {"failed": (0,)}), idempotency=key("new")
     )
-    assert (home.one(first).code, home.one(first).data) == ("transaction_conflict", {"failed": (0,)})
-    assert home.one(decide(V, name="new")).code == "transaction_conflict"
+    assert (primary.one(first).code, primary.one(first).data) == ("transaction_conflict", {"failed": (0,)})
+    assert primary.one(decide(V, name="new")).code == "transaction_conflict"
 
 
-def test_a_question_about_an_undecided_transaction_aborts_it_for_good(home) -> None:
-    assert home.one(commands.resolve(T)).data is False
-    assert home.one(decide(T)).code == "aborted"
-    assert home.one(commands.resolve(T)).data is False
+def test_a_question_about_an_undecided_transaction_aborts_it_for_good(primary) -> None:
+    assert primary.one(commands.resolve(T)).data is False
+    assert primary.one(decide(T)).code == "aborted"
+    assert primary.one(commands.resolve(T)).data is False
     # The key is free: the next attempt is decided.
-    assert home.one(decide(U)).is_ok
+    assert primary.one(decide(U)).is_ok
 
 
-def test_a_transaction_whose_time_is_over_cannot_commit(home) -> None:
-    assert home.one(decide(T), time_ms=DEADLINE_MS + 1).code == "aborted"
-    assert home.machine.request_outcome("k") is None
+def test_a_transaction_whose_time_is_over_cannot_commit(primary) -> None:
+    assert primary.one(decide(T), time_ms=DEADLINE_MS + 1).code == "aborted"
+    assert primary.machine.request_outcome("k") is None
 
 
-def test_the_home_group_forgets_a_commit_only_when_all_have_finished_and_the_time_is_over(home) -> None:
-    home.one(decide(T))
-    home.one(decide(U, name="other"))
-    home.one(commands.finish(U, is_committed=True))
-    assert home.one(commands.resolve(U)).data is True
+def test_the_primary_shard_forgets_a_commit_only_when_all_have_finished_and_the_time_is_over(primary) -> None:
+    primary.one(decide(T))
+    primary.one(decide(U, name="other"))
+    primary.one(commands.finish(U, is_committed=True))
+    assert primary.one(commands.resolve(U)).data is True
     late = DEADLINE_MS + 1
     for _ in range(FORGET_EACH_ENTRIES):
-        home.one(commands.sweep(1), time_ms=late)
-    assert (home.one(commands.resolve(T), time_ms=late).data, home.one(commands.resolve(U), time_ms=late).data) == (
+        primary.one(commands.sweep(1), time_ms=late)
+    assert (
+        primary.one(commands.resolve(T), time_ms=late).data,
+        primary.one(commands.resolve(U), time_ms=late).data,
+    ) == (
         True,
         False,
     )
-    home.one(commands.finish(T, is_committed=True), time_ms=late)
+    primary.one(commands.finish(T, is_committed=True), time_ms=late)
     for _ in range(FORGET_EACH_ENTRIES):
-        home.one(commands.sweep(1), time_ms=late)
-    assert not list(home.engine.scan(KEYS.prefix(KeyKind.PREPARED), KEYS.prefix(KeyKind.DEDUP)))
-    assert is_sound(home)
+        primary.one(commands.sweep(1), time_ms=late)
+    assert not list(primary.engine.scan(KEYS.prefix(KeyKind.PREPARED), KEYS.prefix(KeyKind.DEDUP)))
+    assert is_sound(primary)
 
 
 def test_outcomes_of_a_closed_database(runner) -> None:

@@ -53,7 +53,7 @@ def test_a_renamed_collection_keeps_documents_options_indexes_and_its_id(runner:
     assert is_sound(runner)
 
 
-def test_a_collection_in_the_place_is_dropped_only_if_the_command_says_so(runner: Runner) -> None:
+def test_a_collection_with_the_new_name_is_dropped_only_if_the_command_says_so(runner: Runner) -> None:
     runner.run(commands.create_many("d", MANY, atomic=True))
     outcome = runner.one(TO_D)
     assert (outcome.code, outcome.data) == (
@@ -152,7 +152,7 @@ def test_a_transaction_that_waits_for_its_decision_keeps_both_names(runner: Runn
 
 
 @pytest.mark.parametrize("span", [None, spans(2)[0]])
-def test_a_database_with_parts_refuses_and_says_what_to_use(span) -> None:
+def test_a_sharded_database_refuses_and_says_what_to_use(span) -> None:
     runner = Runner()
     runner.one(commands.serve(span))
     outcome = runner.one(TO_D)

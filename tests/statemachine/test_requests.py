@@ -107,13 +107,13 @@ KEYED_BY_A_NODE = [
 def test_every_command_that_takes_a_key_is_in_the_table() -> None:
     of_the_catalog = {commands.create_database, commands.rename_database, commands.drop_database}
     of_the_catalog |= {encode.func for encode, _ in KEYED_BY_A_NODE}
-    of_home = {commands.claim, commands.decide}
+    of_primary = {commands.claim, commands.decide}
     takes_key = {
         function
         for name, function in inspect.getmembers(commands, inspect.isfunction)
         if not name.startswith("_") and "idempotency" in inspect.signature(function).parameters
     }
-    assert takes_key == KEYED.keys() | of_the_catalog | of_home
+    assert takes_key == KEYED.keys() | of_the_catalog | of_primary
 
 
 @pytest.mark.parametrize("encode", KEYED, ids=lambda function: function.__name__)

@@ -95,7 +95,7 @@ def test_a_write_that_breaks_a_rule_is_refused_and_changes_nothing(way: str) -> 
     assert runner.machine.collection("c") == before
 
 
-def test_of_many_documents_those_that_keep_the_rules_are_written() -> None:
+def test_of_many_documents_those_that_fit_the_schema_are_written() -> None:
     created = ruled().one(MANY["create many"])
     assert [result[0] for result in created.data] == ["ok", "schema_violation"]
     assert created.data[1][2] == TOLD
@@ -154,7 +154,7 @@ def test_options_change_one_by_one_and_survive_a_restart() -> None:
     assert again.machine.digest() == recompute_digest(again.engine, KEYS)
 
 
-def test_judging_that_takes_long_is_not_for_the_loop() -> None:
+def test_validation_that_takes_long_is_not_for_the_loop() -> None:
     engine = MemoryEngine()
     machine = DatabaseMachine(engine, KEYS, effort_max=APPLY_EFFORT_US_MAX)
     numbers = {"properties": {"a": {"items": {"allOf": [{"minimum": 0}] * 20}}}}
@@ -166,14 +166,14 @@ def test_judging_that_takes_long_is_not_for_the_loop() -> None:
     assert machine.apply([write])[0][0].is_ok
 
 
-def test_ordinary_documents_are_judged_on_the_loop() -> None:
+def test_ordinary_documents_are_validated_on_the_loop() -> None:
     machine = DatabaseMachine(MemoryEngine(), KEYS, effort_max=APPLY_EFFORT_US_MAX)
     machine.apply([entry(1, [commands.create_collection("c", merged_options({}, {"schema": QTY}))])])
     puts = [commands.put("c", str(number), body(str(number), qty=number)) for number in range(100)]
     assert all(outcome.is_ok for outcome in machine.apply([entry(2, puts)])[0])
 
 
-def test_replicas_judge_alike_however_they_cut_their_work() -> None:
+def test_replicas_validate_alike_however_they_cut_their_work() -> None:
     options = merged_options({}, {"schema": QTY, "on_violation": "warn"})
     ways = [*ONE_BY_ONE.values(), *MANY.values()]
     refusing = commands.set_collection("c", {"on_violation": "refuse"})

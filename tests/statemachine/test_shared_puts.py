@@ -78,7 +78,7 @@ def test_a_command_that_has_done_nothing_keeps_a_late_copy_from_doing_something(
     assert (done(runner.one(command)), runner.machine.collection("c").document_count) == ([], 0)
 
 
-def test_a_grant_judges_each_put_by_itself() -> None:
+def test_a_grant_validates_each_put_by_itself() -> None:
     runner = Runner()
     runner.one(alone(key_of(9), "c", 7))
     puts = [(key_of(0), "a", 7), (key_of(1), "b", 1), (key_of(2), "c", 1)]

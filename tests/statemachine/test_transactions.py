@@ -141,7 +141,7 @@ def test_a_repeat_under_the_same_key_has_the_first_answer_commit_or_conflict(run
     runner.one(commands.put("stock", "ink", b'{"_id":"ink","qty":9}'))
     runner.one(commands.delete("orders", "o1"))
     again = buy(runner, enough, key=refused)
-    # Who was told that nothing was done may have done it otherwise: it is never done later.
+    # A caller that was told that nothing was done may have done it otherwise: it is never done later.
     assert (again.code, again.replayed, again.data["failed"]) == ("transaction_conflict", True, (0,))
     assert buy(runner, enough, key=committed).replayed
     assert body(runner, "stock", "ink")["qty"] == 9
@@ -158,7 +158,7 @@ def test_what_a_client_keeps_with_the_key_may_have_its_full_size_beside_the_resu
     assert runner.one(command).data["answer"] == answer
 
 
-def test_a_filter_that_cannot_judge_the_document_refuses_and_says_which(runner: Runner) -> None:
+def test_a_filter_that_cannot_test_the_document_refuses_and_says_which(runner: Runner) -> None:
     deep: Any = {"a": 1}
     for _ in range(6):
         deep = {"a": {"$elemMatch": deep}}
@@ -404,7 +404,7 @@ def test_the_changes_are_looked_through_once_for_all_checks(runner: Runner, monk
     assert looked_at == sorted(set(looked_at)) != []
 
 
-def test_each_of_many_checks_is_judged_as_if_alone(runner: Runner) -> None:
+def test_each_of_many_checks_is_validated_as_if_alone(runner: Runner) -> None:
     since(runner, 0)
     random, indexes = Random(0), [runner.machine.applied_index]
     for _ in range(30):

@@ -31,7 +31,7 @@ from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.idempotency.records import PART_MARK
 from raftdoc.statemachine.outcome import CollectionInfo, Idempotency, Outcome, Whole
-from raftdoc.statemachine.shards.service import CLAIMED, PLAIN, Distribution, is_claim, spread_in
+from raftdoc.statemachine.shards.service import CLAIMED, PLAIN, Distribution, distribution_in, is_claim
 from raftdoc.statemachine.transactions.decide import is_decision
 
 log = logging.getLogger("raftdoc.database")
@@ -148,7 +148,7 @@ class PrimaryShard:
         # Safety: this comes first. The next database of this name must not remember what `learn` finds in this one.
         record = await self._placements.record(database, deadline_ns=request.deadline_ns)
         info = await self.learn(request, database, collection, creates=False)
-        distribution = PLAIN if info is None else spread_in(info.options)
+        distribution = PLAIN if info is None else distribution_in(info.options)
         if divided_by not in (None, distribution):
             raise Moved(distribution.near, is_whole=distribution.is_whole)
         if distribution.is_whole:
@@ -249,7 +249,7 @@ class PrimaryShard:
                 return None
             await self._create(request, database, collection)
             return await self.learn(request, database, collection, creates=True, ids=ids)
-        near, is_whole = spread_in(info.options)
+        near, is_whole = distribution_in(info.options)
         self._placements.learn(database, collection, Moved(near, is_whole=is_whole))
         return info
 

@@ -1,6 +1,7 @@
-"""The effect of the commands about users, roles and tokens.
+"""Applies the commands about users, roles and tokens.
 
-These records decide who gets in. The apply of a group never depends on them, so they cannot make replicas differ.
+These records decide which requests are authenticated and allowed. The apply of a group never depends on them, so they
+cannot make replicas differ.
 
 Invariant: a cluster with users has an administrator. So a command searches for one only if it may take one away.
 """

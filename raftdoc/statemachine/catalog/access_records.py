@@ -72,7 +72,7 @@ class _GrantsOfRoles(Mapping[str, tuple[Grant, ...]]):
 
 
 class AccessState:
-    """All records of access at one moment. It never changes: each change creates another one."""
+    """A snapshot of all records of access. It never changes: each change creates another one."""
 
     def __init__(
         self,
@@ -90,7 +90,7 @@ class AccessState:
         """By the names of the cluster's own roles."""
 
     def may_revoke(self, earlier: AccessState) -> bool:
-        """Return whether somebody may have lost a right since an earlier state.
+        """Return whether a user may have lost a right since an earlier state.
 
         A new user, role or token takes nothing away, but the first user locks the cluster.
         """

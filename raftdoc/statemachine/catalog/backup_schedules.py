@@ -1,21 +1,14 @@
 """Schedules of backups, as the catalog stores them: one META record for each database that has one.
 
-The record says where the backups go, and how far they have come: so that each node can tell, whichever writes them. It
+The record says where the backups go, and their progress, so that every node can report it. It
 has no credentials.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import orjson
-
-from raftdoc.statemachine.commands import encode_options
-from raftdoc.statemachine.commands.ops import Command
-from raftdoc.statemachine.outcome import OK, Outcome
-
-if TYPE_CHECKING:
-    from raftdoc.statemachine.catalog.slice import CatalogSlice
 
 BACKUP_PREFIX: Final = "backup/"
 NOTHING_YET: Final = b"{}"
@@ -30,58 +23,11 @@ class BackupSchedule(NamedTuple):
     settings_json: bytes
     """The other settings, with sorted names."""
     since_ms: int
-    """When backups to this place began."""
+    """When backups to this destination began."""
     status_json: bytes = NOTHING_YET
-    """How far they have come, as the node that writes them said last."""
+    """Their progress, as last reported by the node that writes them."""
 
     @property
     def is_encrypted(self) -> bool:
-        """Whether only a node with a key may write to the place."""
+        """Whether only a node with a key may write to the destination."""
         return bool(orjson.loads(self.status_json).get("is_encrypted"))
-
-
-def set_backup(target: CatalogSlice, command: Command) -> Outcome:
-    _, _, _, name, place, settings = command
-    time_ms = target.staged.time_ms
-    database, known = target.databases.get(name), target.backups.get(name)
-    if database is None or database.state != "open":
-        return Outcome("database_not_found", time_ms=time_ms)
-    if place is None:
-        if known is None:
-            return Outcome("backup_not_found", time_ms=time_ms)
-        target.remove_backup(name)
-        return Outcome(OK, time_ms=time_ms)
-    settings = settings_after(known, place, settings)
-    if known is not None and known.place == place:
-        record = known._replace(settings_json=settings)
-    else:
-        record = BackupSchedule(name, place, settings, time_ms)
-    if record != known:
-        target.set_backup(record)
-    return Outcome(OK, created=known is None, time_ms=time_ms)
-
-
-def settings_after(known: BackupSchedule | None, place: str, settings_json: bytes) -> bytes:
-    """Return the settings of a schedule that is set. With `spares_earlier` they name no time to keep, so that stays.
-
-    Safety: a time that nobody has named for this place may be shorter than that of the backups in it.
-    """
-    settings = orjson.loads(settings_json)
-    if known is None or not settings.get("spares_earlier"):
-        return settings_json
-    staying = ("keep_ms", "spares_earlier") if known.place == place else ("keep_ms",)
-    before = orjson.loads(known.settings_json)
-    return encode_options(settings | {name: before[name] for name in staying if name in before})
-
-
-def note_backup(target: CatalogSlice, command: Command) -> Outcome:
-    _, _, _, name, since_ms, status = command
-    time_ms = target.staged.time_ms
-    known = target.backups.get(name)
-    if known is None or known.since_ms != since_ms:
-        return Outcome("backup_not_found", time_ms=time_ms)
-    if known.is_encrypted:
-        # Safety: a late note of a node without the key must not let such nodes write.
-        status = encode_options(orjson.loads(status) | {"is_encrypted": True})
-    target.set_backup(known._replace(status_json=status))
-    return Outcome(OK, time_ms=time_ms)

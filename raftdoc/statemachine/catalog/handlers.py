@@ -1,4 +1,4 @@
-"""The effect of the catalog's commands, except those about members: its identity, databases, rebalancing passes."""
+"""Applies the catalog's commands about the cluster's identity and version, databases, and rebalancing passes."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def initialise(target: CatalogSlice, command: Command) -> Outcome:
 
 
 def create_database(target: CatalogSlice, command: Command) -> Outcome:
-    # Commands of before the count existed do not have it, and only databases with parts have those.
+    # Old commands lack the replica count. Only sharded databases have the placements of shards.
     _, _, _, name, options, replicas, preferred_leader, *more = command
     time_ms = target.staged.time_ms
     known = target.databases.get(name)
@@ -50,10 +50,10 @@ def create_database(target: CatalogSlice, command: Command) -> Outcome:
         is_same = known.state != "closing" and known.options_json == options
         return Outcome(OK if is_same else "conflict", data=known.group, time_ms=time_ms)
     replica_count = more[0] if more else REPLICAS
-    parts = more[1] if len(more) > 1 else ()
-    if len(target.databases) >= DATABASES_MAX or _group_count(target) + 1 + len(parts) > GROUPS_MAX:
+    shards = more[1] if len(more) > 1 else ()
+    if len(target.databases) >= DATABASES_MAX or _group_count(target) + 1 + len(shards) > GROUPS_MAX:
         return Outcome("limit_reached", time_ms=time_ms)
-    if parts and (crowd := _crowd(target, [replicas, *(nodes for nodes, _ in parts)], more[2])):
+    if shards and (crowd := _crowd(target, [replicas, *(nodes for nodes, _ in shards)], more[2])):
         return Outcome("limit_reached", data={"detail": crowd}, time_ms=time_ms)
     group = target.take_group()
     record = DatabaseRecord(
@@ -61,24 +61,24 @@ def create_database(target: CatalogSlice, command: Command) -> Outcome:
         group,
         time_ms,
         options,
-        "opening" if parts else "open",
+        "opening" if shards else "open",
         *_still_there(target, replicas, preferred_leader),
         replica_count,
-        parts=tuple([target.take_group() for _ in parts]),
+        parts=tuple([target.take_group() for _ in shards]),
     )
     target.set_database(record)
-    for part, (nodes, leader) in zip(record.parts, parts, strict=True):
-        target.set_group(ShardRecord(part, group, *_still_there(target, nodes, leader), replica_count))
+    for shard, (nodes, leader) in zip(record.parts, shards, strict=True):
+        target.set_group(ShardRecord(shard, group, *_still_there(target, nodes, leader), replica_count))
     return Outcome(OK, created=True, data=group, time_ms=time_ms)
 
 
 def _group_count(target: CatalogSlice) -> int:
-    return len(target.databases) + len(target.parts)
+    return len(target.databases) + len(target.shards)
 
 
 def _crowd(target: CatalogSlice, placements: Sequence[Sequence[NodeId]], groups_max: int) -> str | None:
-    """Return what is wrong where a node would have too many groups with those that are placed now."""
-    groups: Iterable[GroupRecord] = chain(target.databases.values(), target.parts.values())
+    """Return the reason for a refusal, if these placements would give a node too many groups."""
+    groups: Iterable[GroupRecord] = chain(target.databases.values(), target.shards.values())
     present = [record.placement for record in groups]
     counts = Counter(node for nodes in (*present, *placements) for node in nodes)
     # A node that has too many already does not matter if it gets none.
@@ -140,7 +140,7 @@ def rename_database(target: CatalogSlice, command: Command) -> Outcome:
     renamed_at = target.staged.index
     target.set_database(known._replace(name=new_name, options_json=encode_options(options), renamed_at=renamed_at))
     if backup is not None:
-        # What was backed up lies under the earlier name. The place is the same, so it still needs the key.
+        # What was backed up lies under the earlier name. The destination is the same, so it still needs the key.
         status = ONLY_ENCRYPTED if backup.is_encrypted else NOTHING_YET
         target.set_backup(backup._replace(database=new_name, since_ms=time_ms, status_json=status))
     return Outcome(OK, data=known.group, time_ms=time_ms)
@@ -169,8 +169,8 @@ def forget_database(target: CatalogSlice, command: Command) -> Outcome:
     if known.state != "closing":
         return Outcome("conflict", time_ms=time_ms)
     target.remove_database(name)
-    for part in known.parts:
-        target.remove_part(part)
+    for shard in known.parts:
+        target.remove_shard(shard)
     return Outcome(OK, time_ms=time_ms)
 
 
@@ -207,5 +207,5 @@ def keep_leader(target: CatalogSlice, command: Command) -> Outcome:
 
 
 def raise_level(target: CatalogSlice, _: Command) -> Outcome:
-    # The level is the highest of all applied commands, so this command has already raised it.
+    # The cluster version is the highest of all applied commands, so this command has already raised it.
     return Outcome(OK, data=target.staged.progress.feature_level, time_ms=target.staged.time_ms)

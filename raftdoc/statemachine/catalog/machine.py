@@ -24,8 +24,8 @@ from raftdoc.statemachine.catalog.records import (
     load_cluster,
     load_databases,
     load_nodes,
-    load_parts,
     load_rebalancing,
+    load_shards,
 )
 from raftdoc.statemachine.catalog.slice import CatalogSlice
 from raftdoc.statemachine.digest import machine_digest
@@ -75,8 +75,8 @@ class CatalogMachine:
         self._cluster = load_cluster(engine, keys)
         self._nodes = load_nodes(engine, keys)
         self._databases = load_databases(engine, keys)
-        self._parts = load_parts(engine, keys)
-        self._groups = _groups(self._databases, self._parts)
+        self._shards = load_shards(engine, keys)
+        self._groups = _groups(self._databases, self._shards)
         self._next_group = GroupId(load_number(engine, keys, NEXT_GROUP_NAME, FIRST_GROUP))
         self._rebalancing = load_rebalancing(engine, keys)
         self._access = load_access(engine, keys)
@@ -94,7 +94,7 @@ class CatalogMachine:
 
     @property
     def level(self) -> int:
-        """The level of the cluster: the highest level of an applied command. Each level begins with RAISE_LEVEL."""
+        """The cluster version: the highest of any applied command. Each version begins with RAISE_LEVEL."""
         return max(LEVEL_MIN, self._progress.feature_level)
 
     @property
@@ -104,7 +104,7 @@ class CatalogMachine:
 
     @property
     def first_level(self) -> int:
-        """The level at which the cluster began."""
+        """The version at which the cluster began."""
         return LEVEL_MIN if self._cluster is None else self._cluster.first_level
 
     @property
@@ -129,14 +129,14 @@ class CatalogMachine:
 
     @property
     def groups(self) -> Mapping[GroupId, GroupRecord]:
-        """Where each group is: the home groups of all databases, then those of their parts."""
+        """Where each group is: the first group of every database, then the other shards."""
         return MappingProxyType(self._groups)
 
     def owner_of(self, group: GroupId) -> DatabaseRecord | None:
         """Return the record of the database that a group belongs to, whatever its state."""
         record = self._groups.get(group)
         if isinstance(record, ShardRecord):
-            record = self._groups.get(record.home)
+            record = self._groups.get(record.primary)
         assert record is None or isinstance(record, DatabaseRecord), record
         return record
 
@@ -210,7 +210,7 @@ class CatalogMachine:
             self._cluster,
             self._nodes,
             self._databases,
-            self._parts,
+            self._shards,
             self._next_group,
             self._rebalancing,
             self._access,
@@ -231,8 +231,8 @@ class CatalogMachine:
         self._cluster = target.cluster
         self._nodes = target.nodes
         self._databases = target.databases
-        self._parts = target.parts
-        self._groups = _groups(self._databases, self._parts)
+        self._shards = target.shards
+        self._groups = _groups(self._databases, self._shards)
         self._next_group = target.next_group
         self._rebalancing = target.rebalancing
         self._access = target.access
@@ -262,6 +262,6 @@ class CatalogMachine:
 
 
 def _groups(
-    databases: Mapping[str, DatabaseRecord], parts: Mapping[GroupId, ShardRecord]
+    databases: Mapping[str, DatabaseRecord], shards: Mapping[GroupId, ShardRecord]
 ) -> dict[GroupId, GroupRecord]:
-    return {**{record.group: record for record in databases.values()}, **parts}
+    return {**{record.group: record for record in databases.values()}, **shards}

@@ -1,13 +1,13 @@
-"""The effect of the commands about members: the states of a node, and the placement of groups.
+"""Applies the commands about members: the states of a node, and the placement of groups.
 
-A node's life, and the commands that change it:
+The states of a node, and the commands that change them:
 
     ADD_NODE -> joining -> member <-> draining
                    \\         |          |
                     `--------+----------+---> leaving -> removed
 
-One node joins at a time, and a member begins to leave only while no other node joins or leaves. From level 2 on, a node
-may join while another one leaves: that removal may need it, if a third node has died.
+One node joins at a time, and a member begins to leave only while no other node joins or leaves. From cluster version 2
+on, a node may join while another one leaves: that removal may need it, if a third node has died.
 
 A removed node stays in the catalog, so that its id is never used again. Every command may arrive twice, or late: the
 state at apply decides.
@@ -170,4 +170,4 @@ def _refuse_leaving(target: CatalogSlice, node: NodeRecord, level: int) -> Outco
 
 def _has_replicas(target: CatalogSlice, node: NodeId) -> bool:
     has_primary_group = any(node in record.replicas for record in target.databases.values())
-    return has_primary_group or any(node in record.replicas for record in target.parts.values())
+    return has_primary_group or any(node in record.replicas for record in target.shards.values())

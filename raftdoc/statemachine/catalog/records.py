@@ -32,12 +32,12 @@ NEXT_GROUP_NAME: Final = "next_group"
 REBALANCING_NAME: Final = "rebalancing"
 NODE_PREFIX: Final = "node/"
 DATABASE_PREFIX: Final = "database/"
-PART_PREFIX: Final = "part/"
+SHARD_PREFIX: Final = "part/"
 
 FIRST_GROUP: Final = GroupId(1)
 
 RESTORING: Final = "restoring"
-"""The option of a database that is being restored: a note of who restores it. It has not all its documents yet."""
+"""The option of a database that is being restored: a note about the restore. Documents are still missing."""
 RESTORING_SUFFIX: Final = ".restoring"
 """Restores and copies add this to the name of a database until it is complete."""
 ATTEMPT: Final = "attempt"
@@ -46,7 +46,7 @@ NO_ATTEMPT: Final = "none"
 """Stands for the attempt of a database whose note names none, or that has no note."""
 
 DatabaseState = Literal["opening", "open", "closing"]
-"""Only a database with parts is `opening`: its groups are told what they serve."""
+"""Only a sharded database is `opening`: its groups are told what they serve."""
 
 
 class ClusterRecord(NamedTuple):
@@ -54,7 +54,7 @@ class ClusterRecord(NamedTuple):
     cursor_key: bytes
     created_ms: int
     first_level: int = LEVEL_MIN
-    """The level at which the cluster began. Only stored from level 2 on: the first release does not know it."""
+    """The version at which the cluster began. Only stored from version 2 on: release 0.1.0 does not know it."""
 
 
 class NodeRecord(NamedTuple):
@@ -72,7 +72,7 @@ NEVER_RENAMED: Final = Index(0)
 class DatabaseRecord(NamedTuple):
     name: str
     group: GroupId
-    """Its home group. Without parts, that has everything."""
+    """The group of its primary shard. In an unsharded database, that group has everything."""
     created_ms: int
     options_json: bytes
     """JSON with sorted names."""
@@ -89,8 +89,8 @@ class DatabaseRecord(NamedTuple):
     note: str = ""
     """Why the last move was given up. Empty: it was not."""
     parts: tuple[GroupId, ...] = ()
-    """The groups of its parts, in the order of their places. Only stored if there are any: the first release does not
-    know them."""
+    """The groups of its other shards, in the order of their hash ranges. Only stored if there are any: the first
+    release does not know them."""
     renamed_at: Index = NEVER_RENAMED
     """Where in the catalog's log it was last renamed, also at the end of a restore. Only stored if it was."""
 
@@ -106,11 +106,11 @@ class DatabaseRecord(NamedTuple):
 
 
 class ShardRecord(NamedTuple):
-    """Where the group of a part is. The fields that a `DatabaseRecord` also has mean the same."""
+    """Where the group of a shard is. The fields that a `DatabaseRecord` also has mean the same."""
 
     group: GroupId
-    home: GroupId
-    """The home group of its database."""
+    primary: GroupId
+    """The primary shard of its database."""
     replicas: tuple[NodeId, ...]
     preferred_leader: NodeId
     replica_count: int
@@ -133,7 +133,7 @@ class ChosenLeader(NamedTuple):
 
     group: GroupId
     node: NodeId | None
-    """None: he left it to the group who leads."""
+    """None: the operator left the choice to the group."""
     since_ms: int
 
 
@@ -170,8 +170,8 @@ def load_databases(engine: Engine, keys: GroupKeys) -> dict[str, DatabaseRecord]
     return {record.name: record for record in records}
 
 
-def load_parts(engine: Engine, keys: GroupKeys) -> dict[GroupId, ShardRecord]:
-    records = [ShardRecord(*fields) for fields in _load(engine, keys, PART_PREFIX)]
+def load_shards(engine: Engine, keys: GroupKeys) -> dict[GroupId, ShardRecord]:
+    records = [ShardRecord(*fields) for fields in _load(engine, keys, SHARD_PREFIX)]
     return {record.group: record for record in records}
 
 

@@ -1,4 +1,4 @@
-"""The catalog's part of a slice: copies of its records, and the changes to write."""
+"""The working state of the catalog during one call of apply: copies of its records, and the changes to write."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ from raftdoc.statemachine.catalog.records import (
     DATABASE_PREFIX,
     NEXT_GROUP_NAME,
     NODE_PREFIX,
-    PART_PREFIX,
     REBALANCING_NAME,
+    SHARD_PREFIX,
     ClusterRecord,
     DatabaseRecord,
     GroupRecord,
@@ -49,8 +49,8 @@ class CatalogSlice:
         "handlers",
         "next_group",
         "nodes",
-        "parts",
         "rebalancing",
+        "shards",
         "staged",
     )
 
@@ -60,7 +60,7 @@ class CatalogSlice:
         cluster: ClusterRecord | None,
         nodes: Mapping[NodeId, NodeRecord],
         databases: Mapping[str, DatabaseRecord],
-        parts: Mapping[GroupId, ShardRecord],
+        shards: Mapping[GroupId, ShardRecord],
         next_group: GroupId,
         rebalancing: RebalancingRecord,
         access: AccessState,
@@ -72,7 +72,7 @@ class CatalogSlice:
         self.cluster = cluster
         self.nodes = dict(nodes)
         self.databases = dict(databases)
-        self.parts = dict(parts)
+        self.shards = dict(shards)
         self.next_group = next_group
         self.rebalancing = rebalancing
         self.access = access
@@ -101,8 +101,8 @@ class CatalogSlice:
         self._put(f"{BACKUP_PREFIX}{database}", None)
 
     def group(self, group: GroupId) -> GroupRecord | None:
-        """Return where the group of a database, or of a part, is."""
-        return self.parts.get(group) or next(
+        """Return where the group of a database, or of a shard, is."""
+        return self.shards.get(group) or next(
             (record for record in self.databases.values() if record.group == group), None
         )
 
@@ -110,12 +110,12 @@ class CatalogSlice:
         if isinstance(record, DatabaseRecord):
             self.set_database(record)
         else:
-            self.parts[record.group] = record
-            self._put(_part_name(record.group), encode_record(record))
+            self.shards[record.group] = record
+            self._put(_shard_name(record.group), encode_record(record))
 
-    def remove_part(self, group: GroupId) -> None:
-        del self.parts[group]
-        self._put(_part_name(group), None)
+    def remove_shard(self, group: GroupId) -> None:
+        del self.shards[group]
+        self._put(_shard_name(group), None)
 
     def set_node(self, record: NodeRecord) -> None:
         self.nodes[record.id] = record
@@ -151,5 +151,5 @@ class CatalogSlice:
         self.staged.put_meta(self.staged.keys.meta(name), value)
 
 
-def _part_name(group: GroupId) -> str:
-    return f"{PART_PREFIX}{group:010d}"
+def _shard_name(group: GroupId) -> str:
+    return f"{SHARD_PREFIX}{group:010d}"

@@ -24,7 +24,7 @@ PATHS_MAX: Final = 16
 
 class FilterIndex(Generic[T]):
     def __init__(self, filters: Sequence[tuple[bytes | None, T]], level: int) -> None:
-        """`filters`: each as JSON, or None for every document, with what stands for it in the answers."""
+        """`filters`: each as JSON, or None for every document, with the value that `candidates` returns for it."""
         self.level = level
         self.values = [value for _, value in filters]
         self._always = self.values

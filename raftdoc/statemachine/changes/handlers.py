@@ -1,4 +1,4 @@
-"""The effect of SET_CHANGES: who reads the change log, and who wants it to be kept."""
+"""Applies SET_CHANGES, which records that the change log has readers, or has to be kept without them."""
 
 from __future__ import annotations
 

@@ -9,7 +9,7 @@ A change is one record. It is written in the same batch as the change itself:
     CHANGE | position -> msgpack [operation, collection id, collection, id key, revision, log time, command,
                                   document or nil, and where old documents are kept: old document or nil]
 
-The command is its number in the entry; in a transaction over several groups [number, transaction]. A deletion has the
+The command is its number in the entry; in a cross-shard transaction [number, transaction]. A deletion has the
 JSON of its id in the place of the document, if the id is not text and old documents are not kept.
 
 A position is `log index << 20 | ordinal`. Ordinals count from 1, so `index << 20` is before all changes of an entry. A
@@ -46,8 +46,8 @@ CREATE_INDEX: Final = 6
 DROP_INDEX: Final = 7
 SET_COLLECTION: Final = 8
 ALIGN: Final = 9
-"""In a part: from here on its collections are as home had them at the index `revision`. Feeds put the changes of all
-groups in order by it."""
+"""In a shard: from here on its collections are as the primary shard had them at the index `revision`. Feeds put the
+changes of all groups in order by it."""
 RENAME_COLLECTION: Final = 10
 OPERATIONS: Final = (
     "insert",
@@ -88,7 +88,7 @@ class Change(NamedTuple):
     transaction: int
     """The number of documents that the same command changed, all visible at once. 1 for a single write."""
     over_groups: bytes = b""
-    """The id of the transaction over several groups that it belongs to, if it does."""
+    """The id of the cross-shard transaction that it belongs to, if it does."""
     id: bytes | None = None
     """The JSON of the id as a deleted document had it, where neither `old` nor the key tells that."""
 
@@ -153,7 +153,7 @@ class ChangeWriter:
         self.add(staged, operation, collection, b"", 0, document, None)
 
     def add_alignment(self, staged: Staged, as_of: Index) -> None:
-        """Note that the collections of a part have become those of home."""
+        """Note that the collections of a shard have become those of the primary shard."""
         self._put(staged, (ALIGN, 0, "", b"", as_of, staged.time_ms, staged.command, None))
 
     @staticmethod
@@ -175,7 +175,7 @@ WRITER_WITH_OLD: Final = ChangeWriter(keeps_old=True)
 
 
 class ChangeView:
-    """The change log at one moment. It pins an engine snapshot, so close it soon."""
+    """A snapshot of the change log. It pins an engine snapshot, so close it soon."""
 
     __slots__ = ("_keys", "_log", "_snapshot", "applied_index")
 

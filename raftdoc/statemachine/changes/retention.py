@@ -96,7 +96,7 @@ def close_segment(log: ChangeLog, progress: Progress) -> ChangeLog:
 
 
 def forget(log: ChangeLog, time_ms: int, data_bytes: int, bounds: ChangeBounds) -> ChangeLog | None:
-    """Return the log after forgetting at a moment. None: it has no readers and is switched off."""
+    """Return the log after forgetting at a log time. None: it has no readers and is switched off."""
     if _is_unread(log, time_ms):
         return None
     byte_count, bytes_max = log.closed_bytes, max(bounds.bytes_max, data_bytes // DATA_SHARE)

@@ -1,10 +1,10 @@
-"""Whether results of queries are still valid. The change log decides, by each document before and after its changes.
+"""Validates the queries of optimistic transactions against each document before and after its logged changes.
 
 So both new and removed documents are noticed, and writes that a query does not cover do not matter. If the log cannot
 tell, because it began later or has too many changes to examine, the answer is no. That costs the caller another try,
 but never leads to a wrong commit. The first question switches the log on, with old documents.
 
-All queries of a transaction are judged in one pass over the changes: it may have made thousands of them, and other
+All queries of a transaction are validated in one pass over the changes: it may have made thousands of them, and other
 writes of the group wait.
 """
 
@@ -36,16 +36,16 @@ CHANGES_MAX: Final = 10_000
 BYTES_MAX: Final = 8 << 20
 CHANGES_PER_QUERY: Final = 2
 BYTES_PER_QUERY: Final = 2 << 10
-"""Where that is more than the two above. The 1000 checks of level 2 never reach it."""
+"""The limit per query, if the sum exceeds the two limits above. The 1000 checks of cluster version 2 never reach it."""
 TESTS_MAX: Final = 10_000_000
-"""Of changes by queries. Level 2 never exceeds it."""
+"""The number of tests of a change against a query. Version 2 never exceeds it."""
 RENEWAL_MS: Final = CHANGES_UNREAD_MS_MAX // 7
 """The interval at which the log is told that it has a reader."""
 NOWHERE: Final = -1
 
 
 class Query(NamedTuple):
-    """What was read before, and is asked about."""
+    """An earlier read that has to be validated."""
 
     number: int
     collection: str
@@ -63,7 +63,7 @@ def query_of(number: int, collection: str, condition: bytes | None, entry: Index
     """Return a query whose result includes an entry, or None; the answer names it by its number.
 
     Raises:
-        InvalidRequest: the condition is no filter.
+        InvalidRequest: the condition is not a valid filter.
     """
     after = NOWHERE if entry is None else end_of(entry)
     if condition is None:

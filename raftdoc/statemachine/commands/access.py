@@ -32,10 +32,10 @@ def set_user(
     epoch: int | bytes | None = None,
     idempotency: Idempotency | None = None,
 ) -> bytes:
-    """Create or change a user. None leaves a part unchanged.
+    """Create or change a user. None leaves a field unchanged.
 
-    With `must_exist`, no user is created. With `must_be_new`, none is changed. With `epoch`, he must still have that
-    password.
+    With `must_exist`, no user is created. With `must_be_new`, none is changed. With `epoch`, the user must still have
+    that password.
 
     Outcome: ok with created, data = number of the change; user_not_found; role_not_found with data = the role;
     precondition_failed; login_required; last_administrator; limit_reached.

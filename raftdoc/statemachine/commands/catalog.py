@@ -46,7 +46,7 @@ def add_node(cluster_id: ClusterId, node: NodeId, store: StoreId, *, http: str, 
 
 
 def set_node_state(node: NodeId, state: NodeState) -> bytes:
-    """Bring a node into another state of its life.
+    """Bring a node into another state.
 
     Outcome: ok, also if the node has the state already; node_not_found; change_pending with data = the node that is
     joining or leaving; quorum_at_risk (no node would be left); conflict (this state cannot follow the current one).
@@ -89,7 +89,7 @@ def end_rebalancing(number: int, *, note: str = "") -> bytes:
 
 
 def keep_leader(group: GroupId, node: NodeId | None) -> bytes:
-    """Record that an operator has chosen who leads a group. None: the next leader. BEGIN_REBALANCING ends it.
+    """Record that an operator has chosen the leader of a group. None: the next leader. BEGIN_REBALANCING ends it.
 
     Outcome: ok; group_not_found.
     """
@@ -97,9 +97,9 @@ def keep_leader(group: GroupId, node: NodeId | None) -> bytes:
 
 
 def raise_level(level: int) -> bytes:
-    """Bring the cluster to a level, for good. Every node has to be ready for it: an older node stops here.
+    """Bring the cluster to a cluster version, for good. Every node has to be ready for it: an older node stops here.
 
-    Outcome: ok, also if the cluster has this or a higher level; data = the level of the cluster.
+    Outcome: ok, also if the cluster has this or a higher version; data = the version of the cluster.
     """
     return encode(Op.RAISE_LEVEL, None, level, needs=level)
 
@@ -118,7 +118,7 @@ def create_database(
     """Create a database. Apply numbers its groups, but the proposer has chosen the placement.
 
     `replica_count` is the number of replicas that each group should have when there are enough nodes. `parts` has the
-    replicas and the preferred leader of each part. A database with parts is not open yet: see `open_database`. It is
+    replicas and the preferred leader of each shard. A sharded database is not open yet: see `open_database`. It is
     refused where a node would get more than `node_groups_max` groups.
 
     Outcome: ok, created or not, data = group; conflict (other options, or the old database is still being dropped);
@@ -160,8 +160,9 @@ def forget_database(name: str, group: GroupId) -> bytes:
 def set_backup(
     database: str, place: str | None, settings: dict[str, Any] | None = None, *, idempotency: Idempotency | None = None
 ) -> bytes:
-    """Have a database backed up to a place by schedule; None: no more. What has come of it stays known while the place
-    is the same. For the time to keep, see `backup_schedules.settings_after`.
+    """Have a database backed up to a destination by schedule. None deletes the schedule.
+
+    Its status is kept while the destination is the same. For the time to keep, see `backup_handlers.settings_after`.
 
     Outcome: ok, created or not; database_not_found; backup_not_found: there was no schedule to delete.
     """
@@ -169,7 +170,7 @@ def set_backup(
 
 
 def note_backup(database: str, since_ms: int, status: dict[str, Any]) -> bytes:
-    """Say how far the backups of a database have come. `since_ms` is that of the schedule by which they were written.
+    """Record the progress of a database's backups. `since_ms` is that of the schedule by which they were written.
 
     Outcome: ok; backup_not_found: there is another schedule now, or none.
     """
@@ -177,7 +178,7 @@ def note_backup(database: str, since_ms: int, status: dict[str, Any]) -> bytes:
 
 
 def note_restore(database: str, note: dict[str, Any], *, attempt: str | None = None) -> bytes:
-    """Say that a database is being restored, and how far that has come. RENAME_DATABASE ends it.
+    """Record that a database is being restored, and the progress. RENAME_DATABASE ends it.
 
     Outcome: ok, with the number of this command in its entry; database_not_found.
     """

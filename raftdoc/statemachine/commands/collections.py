@@ -54,7 +54,7 @@ def create_index(collection: str, definition: IndexDefinition, *, idempotency: I
     """Create an index, and its collection if it does not exist. An index whose build failed is built again.
 
     Outcome: ok, created or not; conflict (another index has the name, or the index has another name); limit_reached.
-    If parts build the index, the data of ok is the `last_request` for `drop_failed_index`.
+    If shards build the index, the data of ok is the `last_request` for `drop_failed_index`.
     """
     return encode(Op.CREATE_INDEX, idempotency, collection, encode_json(definition.specification()))
 
@@ -72,7 +72,7 @@ def drop_index_of(
 
 
 def drop_failed_index(collection: str, name: str, last_request: str | None) -> bytes:
-    """Drop an index whose build the proposer has seen fail, unless somebody has asked for it again.
+    """Drop an index whose build the proposer has seen fail, unless it was requested again.
 
     `last_request` is the data of the proposer's CREATE_INDEX. Outcome: ok; index_not_found; collection_not_found.
     """
@@ -96,7 +96,7 @@ def expire(
 
     `bounds`: the entry of the index at which to begin, and the leader's clock. From the first entry on, every replica
     would go over all that were deleted before. And log time never goes back: after a clock that was ahead, documents
-    have expired by log time that have not expired. Needs level 2.
+    have expired by log time that have not expired. Needs cluster version 2.
 
     Outcome: ok, data = the number of deleted documents.
     """

@@ -13,8 +13,8 @@ from raftdoc.statemachine.commands.ops import (
 from raftdoc.statemachine.outcome import Idempotency
 
 ANEW_MAX: Final = 1 << 42
-"""The `lost_max` of a group that begins anew: nobody knows how many lives it had. The revisions of others begin by the
-time (`DatabaseSlice`), and are above this in 2060."""
+"""The `lost_max` of a group that starts empty after a recovery: its number of epochs is unknown. The revisions of
+other groups begin by the time (`DatabaseSlice`), and are above this in 2060."""
 
 
 class ChangesAction(IntEnum):
@@ -38,8 +38,8 @@ def set_changes(
     this daily. KEEP: the log stays on with these settings, with or without readers. None: the setting does not change.
     STOP: the log is switched off and deleted.
 
-    Outcome: ok, created if the log was off, data = {"first", "first_old"} of `changes.ChangeView`, or nil if the log is
-    off.
+    Outcome: ok, created if the log was off, data = {"first", "first_old"} of `changes.log.ChangeView`, or nil if the
+    log is off.
     """
     return encode(Op.SET_CHANGES, idempotency, int(action), old, keep_ms)
 
@@ -48,7 +48,8 @@ def begin_restore(above: Index, *, idempotency: Idempotency | None = None) -> by
     """Prepare an empty database for the documents of an earlier one.
 
     Their revisions are above all that the earlier one had, up to the log index `above`, so that no ETag of it ever fits
-    another version of a document. Idempotency keys of before this moment are refused: what they did is not remembered.
+    another version of a document. Idempotency keys from before the restore are refused: what they did is not
+    remembered.
 
     Outcome: ok; conflict: the database has collections.
     """
@@ -58,9 +59,9 @@ def begin_restore(above: Index, *, idempotency: Idempotency | None = None) -> by
 def begin_epoch(lost_max: int) -> bytes:
     """Continue a log whose end is lost: at most `lost_max` entries. See `tools.recovery.rewrite`.
 
-    What was told of the lost end must not be taken for what comes in its place. So new revisions are above all lost
-    ones, and feeds refuse the tokens of before. In a database with parts, all are made like home again. With 0, home
-    does only that: a part has lost something. Outcome: ok.
+    Clients must not mistake new entries for the lost ones that they have seen. So new revisions are above all lost
+    ones, and feeds refuse earlier tokens. In a sharded database, all shards are aligned again. With 0, the primary
+    shard does only that: a shard has lost something. Outcome: ok.
     """
     return encode(Op.BEGIN_EPOCH, None, lost_max)
 

@@ -189,7 +189,7 @@ def guarded(command: bytes, guard: Callable[[str], bytes | None]) -> bytes:
 
 
 def _level_for(key: bytes) -> int:
-    """Return the level from which a document with this id key can be created: older nodes have no objects as ids."""
+    """Return the cluster version that a new document with this id key needs: older nodes have no objects as ids."""
     return 2 if key[0] == KEY_OBJECT else LEVEL_MIN
 
 

@@ -31,18 +31,17 @@ def encode(op: Op, idempotency: Idempotency | None, *fields: Any, needs: int | N
 
 
 def at_least(level: int, command: bytes) -> bytes:
-    """Return a command that is proposed only if the cluster has this level, because older nodes would do it
-    differently.
+    """Return a command that needs this cluster version, because older nodes would apply it differently.
 
-    Do not use it for a command that could also be done in the old way. Such a command checks its level at apply.
+    Do not use it for a command that could also be done in the old way. Such a command checks its version at apply.
     """
     return command if command[2] >= level else b"%b%c%b" % (command[:2], level, command[3:])
 
 
 def batch(commands: Sequence[bytes], level: int = LEVEL_MAX) -> bytes:
-    """Return the payload of an entry: an array of encoded commands, to be applied at the cluster's level.
+    """Return the payload of an entry: an array of encoded commands, to be applied at the cluster's version.
 
-    This is the one place where a command gets its level. Commands that need a higher one keep it.
+    This is the one place where a command gets its version. Commands that need a higher one keep it.
     """
     count = len(commands)
     if count < 16:

@@ -37,7 +37,7 @@ def refuse_early(command: bytes, level: int) -> None:
     """Refuse a command that must not enter the log: every node has to be able to send it on, and to know it.
 
     Raises:
-        UpgradeUnfinished: the command needs a higher level than the cluster has.
+        UpgradeUnfinished: the command needs a higher version than the cluster has.
         TooLarge: it is longer than any may be.
     """
     if len(command) > COMMAND_BYTES_MAX:

@@ -14,39 +14,40 @@ from raftdoc.statemachine.commands.ops import (
 from raftdoc.statemachine.outcome import Idempotency
 
 Described: TypeAlias = tuple[int, int, bytes, Sequence[bytes], bool, *tuple[str, ...]]
-"""A collection as home has it: its id, the time of its creation in ms, its options, the specifications of its indexes,
-whether it is closed, and the names of its `requested` indexes: see `service`."""
+"""A collection as the primary shard has it: its id, the time of its creation in ms, its options, the specifications of
+its indexes, whether it is closed, and the names of its `requested` indexes: see `statemachine.shards.service`."""
 
 
 def serve(span: HashRange | None) -> bytes:
-    """Have a new group serve a part of a database, or without `span` be the home of a database with parts.
+    """Make a new group the shard for a range of hashes, or without `span` the primary shard.
 
     Outcome: ok, also if it does so already; conflict (it serves something else, or has collections).
     """
-    places = (None, None) if span is None else (span.lo, span.hi - 1)
-    return encode(Op.SERVE, None, *places)
+    bounds = (None, None) if span is None else (span.lo, span.hi - 1)
+    return encode(Op.SERVE, None, *bounds)
 
 
 def align(as_of: Index, collections: Sequence[tuple[str, Described | None]], epoch: int = 0) -> bytes:
-    """Make collections of a part like those of home, as they were at an index of home. None: home does not have it.
+    """Align collections of a shard with the primary shard, as of an index of its log. None: it has no such collection.
 
-    `epoch` is what home adds to its revisions. An index of a later life counts as later.
+    `epoch` is what the primary shard adds to its revisions. An index of a later epoch counts as later.
 
-    Outcome: ok; outdated (the part has already been made like home at a later index).
+    Outcome: ok; outdated (the shard is already aligned as of a later index).
     """
     return encode(Op.ALIGN, None, as_of, tuple(collections), *((epoch,) if epoch else ()))
 
 
 def settle(as_of: Index, names: Sequence[str]) -> bytes:
-    """Record in home that these collections are alike in every part, as they were at an index. Outcome: ok."""
+    """Record in the primary shard that all shards have these collections as of an index. Outcome: ok."""
     return encode(Op.SETTLE, None, as_of, tuple(names))
 
 
 def claim(collection_id: int, idempotency: Idempotency) -> bytes:
-    """Have home remember a caller's own key for a write that another group will do, and thereby also remember. So the
-    key is refused for every other request, wherever its documents are.
+    """Have the primary shard remember a caller's own key for a write that another group will do.
 
-    In a part: have it remember that home decides about a transaction with this key.
+    So the key is refused for every other request, wherever its documents are.
+
+    In a shard: have it remember that the primary shard decides about a transaction with this key.
 
     Outcome: ok, data = {"claimed": the id of the collection when the key was claimed}; or the refusal of the key.
     """

@@ -22,7 +22,7 @@ from raftdoc.statemachine.transactions.transaction_limits import LARGE, LARGE_LE
 
 
 class ParticipantShare(NamedTuple):
-    """One group's part of a transaction over several groups: its checks and writes, each with its collection."""
+    """One participant's share of a two-phase commit: its checks and writes, each with its collection."""
 
     checks: Sequence[tuple[str, Check]] = ()
     writes: Sequence[tuple[str, Step]] = ()
@@ -58,7 +58,7 @@ def transaction(
 
 
 def transaction_id(deadline_ms: int, random: bytes, slow_count: int = 0) -> bytes:
-    """Return the id of a transaction over several groups. It can be committed until this log time of its home group.
+    """Return the id of a cross-shard transaction. It can commit until this log time of the primary shard.
 
     `random` has 7 bytes. `slow_count` tells how many earlier attempts at the same request took too long.
     """
@@ -71,10 +71,10 @@ def prepare(
     *,
     bytes_max: int = DOCUMENT_BYTES_MAX,
 ) -> bytes:
-    """Lock one group's part of a transaction, if its checks pass and its writes are possible.
+    """Lock a participant's share of a transaction, if its checks pass and its writes are possible.
 
     Outcome: that of `transaction`, with positions of the whole request, and {"collections"}: their ids; locked with
-    {"transaction"}: another one has locked a document; aborted: the transaction is over.
+    {"transaction"}: another one has locked a document; aborted: the transaction has ended.
     """
     fields = _transaction_fields(share, bytes_max)
     needs = _level_of_size(len(share.checks), len(share.writes))
@@ -92,9 +92,9 @@ def decide(
     answer: bytes | None = None,
     idempotency: Idempotency,
 ) -> bytes:
-    """Commit a transaction that is prepared in `groups`, if the home group's own part is possible.
+    """Commit a transaction that is prepared in `groups`, if the primary shard's own share is possible.
 
-    `results` has the results of all writes of the request, encoded, and None for those of the home group. With a
+    `results` has the results of all writes of the request, encoded, and None for those of the primary shard. With a
     refusal, its code and data are the outcome, unless the key has another one, or a check or an earlier write of
     `share` fails.
 
@@ -125,7 +125,7 @@ def refuse(code: str, data: Any = None, *, about: tuple[str, bytes] | None = Non
 
 
 def finish(id: bytes, *, is_committed: bool) -> bytes:
-    """Make the writes of a prepared transaction visible, or forget them. In the home group: all others have done so.
+    """Commit or abort a prepared transaction. In the primary shard: record that all participants have done so.
 
     Outcome: ok, also if it is finished already.
     """
@@ -133,7 +133,7 @@ def finish(id: bytes, *, is_committed: bool) -> bytes:
 
 
 def resolve(id: bytes) -> bytes:
-    """Ask the home group for its decision. If there is none yet, the transaction is aborted.
+    """Ask the primary shard for its decision. If there is none yet, the transaction is aborted.
 
     Outcome: ok, data = whether it is committed.
     """
@@ -141,7 +141,7 @@ def resolve(id: bytes) -> bytes:
 
 
 def _level_of_size(check_count: int, write_count: int) -> int:
-    """Return the level that a transaction of this size needs."""
+    """Return the version that a transaction of this size needs."""
     return 2 if SMALL.has_room(check_count, write_count) else LARGE_LEVEL
 
 

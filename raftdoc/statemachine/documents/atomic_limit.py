@@ -13,7 +13,7 @@ from raftdoc.statemachine.documents.update_steps import StepResult, reason_of
 from raftdoc.statemachine.effort import ENDLESS
 
 LEVEL: Final = 2
-"""The level of the cluster from which on this limit applies."""
+"""The cluster version from which this limit applies."""
 
 
 @cache
@@ -36,5 +36,5 @@ def key_count_min(document_count: int, indexes: Sequence[IndexDefinition]) -> in
 
 
 def keys_max(level: int) -> int:
-    """Return the number of documents and index entries that an atomic command may change at a level."""
+    """Return the number of documents and index entries that an atomic command may change at a cluster version."""
     return ATOMIC_KEYS_MAX if level >= LEVEL else ENDLESS

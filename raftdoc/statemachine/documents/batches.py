@@ -1,6 +1,6 @@
 """Creates or deletes the documents of a bulk together, in a third of the time that they take one by one.
 
-These are short cuts for bulks of which nothing is refused. They store the same bytes as `document_writes`, and count
+These are short cuts for bulks of which nothing is refused. They store the same bytes as `documents.writes`, and count
 the same work. For any other bulk they change nothing and return None.
 """
 

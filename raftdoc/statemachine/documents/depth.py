@@ -1,4 +1,4 @@
-"""The levels of the filters and updates in a command.
+"""Limits the nesting depth of the filters and updates in a command.
 
 Apply parses and compiles them by recursion. If it ran out of stack, every replica would stop at the same entry, and
 again after each start. So the proposer refuses what is too deep, whichever protocol has brought it. And every

@@ -1,4 +1,4 @@
-"""Limits the documents that the sender of a command may write, if these are not all.
+"""Row filters at apply: they limit the documents that the sender of a command may write.
 
 A filter examines a document before the write and after it. For this command, a document that does not match does not
 exist. If its id is needed for another document, the write is refused. A document that takes too many tests does not
@@ -76,8 +76,8 @@ def read_guards(staged: Staged, guards: Sequence[tuple[str, bytes]]) -> Guards:
 
 @lru_cache(maxsize=FILTERS_KEPT)
 def filter_of_grants(filter_json: bytes) -> Filter:
-    """Return the filter of a user's grants. It is the same for all his requests, and parsing takes longer than most
-    writes.
+    """Return the filter of a user's grants. It is the same for all requests of the user, and parsing takes longer than
+    most writes.
 
     Raises:
         InvalidRequest: it is too large.
@@ -88,10 +88,11 @@ def filter_of_grants(filter_json: bytes) -> Filter:
 
 
 def check_size_with_grants(whole: JsonValue, asked: JsonValue = None, limits: SizeLimits = SHORT) -> None:
-    """Check the size of a filter that has those of a user's grants, and perhaps the one that he has `asked` for.
+    """Check the size of a filter that has those of a user's grants, and perhaps the one that the user has `asked` for.
 
     Raises:
-        InvalidRequest: it is too large. The error names the grants, unless his own filter is too large by itself.
+        InvalidRequest: it is too large. The error names the grants, unless the user's own filter is too large by
+        itself.
     """
     try:
         check_spec_size(whole, "/filter", limits)

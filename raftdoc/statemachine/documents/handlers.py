@@ -1,4 +1,4 @@
-"""The effect of the commands that write documents."""
+"""Applies the commands that write documents."""
 
 from __future__ import annotations
 
@@ -171,7 +171,7 @@ def do_guarded(target: DatabaseSlice, command: Command) -> Outcome:
         outcome = refusal.outcome
     finally:
         target.guards = None
-    # The handlers create a missing collection before a document is judged. If no document was written, only that is
+    # The handlers create a missing collection before a document is validated. If no document was written, only that is
     # taken back: the change log stays on for the next attempt if a check has asked for it.
     if (
         savepoint is not None

@@ -1,4 +1,4 @@
-"""The answer to many documents, small enough to be remembered. 14 bytes per item would be too many.
+"""The outcome of a bulk in a form that is small enough to be remembered. 14 bytes per item would be too many.
 
 The created documents have consecutive revisions. So the first revision, the number of items and the positions of failed
 items are enough. The index that refused a document is stored, but not its key.

@@ -1,4 +1,4 @@
-"""The effect of PUT_MANY: independent puts that share one command and one idempotency record (see `requests`).
+"""Applies PUT_MANY: independent puts that share one command and one idempotency record (see `idempotency.records`).
 
 Each put has a key of its own, and is done as a PUT would be. A put that does not simply succeed is left out of the
 record, and so is one whose key has a record already. The proposer sends those alone, under their own keys.
@@ -29,7 +29,7 @@ def put_many(target: DatabaseSlice, command: Command) -> Outcome:
         ending = key[STEM_LENGTH:]
         if record is not None or ending in done:
             continue
-        # The change log tells changes with one number as one write. No command of the entry has this number.
+        # The change log reports changes with one number as one write. No command of the entry has this number.
         staged.command = -1 - staged.ordinal
         try:
             outcome = put(target, (Op.PUT, level, None, name, id_key, document))

@@ -25,13 +25,13 @@ from raftdoc.statemachine.documents.update_steps import ChangeKind, EncodedChang
 Document: TypeAlias = "dict[str, JsonValue]"
 
 LENGTH_LEVEL: Final = 2
-"""From this level on, the `_id` does not count for the length of a changed document, and a refusal names the length."""
+"""From this cluster version on, a changed document's length omits the `_id`, and a refusal names the length."""
 
 DEPTH_LEVEL: Final = 2
-"""From this level on, the refusal of too many levels names no line and column."""
+"""From this cluster version on, the refusal of too deep a result names no line and column."""
 
 PURPOSE_LEVEL: Final = 2
-"""From this level on, the refusal of a reserved name says what it is reserved for."""
+"""From this cluster version on, the refusal of a reserved name says what it is reserved for."""
 
 
 class Change:
@@ -68,7 +68,7 @@ class Change:
 
     @property
     def is_replacement(self) -> bool:
-        """Whether it is a new document, and not about the old one."""
+        """Whether it replaces the document, whatever that contains."""
         return isinstance(self._parsed, Update) and self._parsed.is_replacement
 
     def matches(self, document: Document) -> bool:

@@ -4,7 +4,7 @@
     REPLACE  [1, id key, expected, document, upsert]
     UPDATE   [2, id key, expected, change, base or nil]            change: position in the command's list of changes
     DELETE   [3, id key, expected, change or -1]                   only the guard of the change is used
-    UPDATED  [4, id key, expected, document]                       from level 2 on: see `updated`
+    UPDATED  [4, id key, expected, document]                       from cluster version 2 on: see `updated`
 
     change   [kind, body (JSON), array filters (JSON) or nil, guard (JSON) or nil]
 
@@ -49,12 +49,12 @@ ATOMIC_STEPS_MAX: Final = 4096
 REASON_TEXT_MAX: Final = 200
 """The number of characters of one text in a reason."""
 ESCAPING_LEVEL: Final = 2
-"""From this level on, the text of a refusal by apply is the same in every Python."""
+"""From this cluster version on, the text of a refusal by apply is the same in every Python."""
 NO_CHANGE: Final = -1
 UPDATED_LEVEL: Final = 2
-"""From this level on, there are steps of the kind UPDATED."""
+"""From this cluster version on, there are steps of the kind UPDATED."""
 PREFIX_LEVEL: Final = 3
-"""From this level on, there is `Mode.PREFIX`."""
+"""From this cluster version on, there is `Mode.PREFIX`."""
 MISSED: Final = frozenset({"precondition_failed", "document_not_found"})
 """The codes for a step whose document was written after it was found. The proposer examines the document again."""
 
@@ -91,10 +91,10 @@ class Mode(IntEnum):
     ATOMIC = 2
     """No step is done."""
     ORDERED_PAST_MISSING = 3
-    """The steps after it are not done, unless it was refused because its document does not exist. From level 2 on."""
+    """The steps after it are not done, unless its document does not exist. From cluster version 2 on."""
     PREFIX = 4
     """The steps after it are not done, and it has no result. If it is the first one, the command has no final outcome:
-    nothing is remembered. From level 3 on."""
+    nothing is remembered. From cluster version 3 on."""
 
     @property
     def is_ordered(self) -> bool:
@@ -152,7 +152,7 @@ class StepResult(NamedTuple):
 
 DEFERRED: Final = StepResult("over_budget", 0, 0, {"detail": "the line is left to the next command"})
 NO_ROOM: Final = StepResult("over_budget", 0, 0, {"detail": "the lines before it read or wrote too much at once"})
-"""What level 1 answers instead. It stays final after the upgrade: the caller may have sent the line under a new key."""
+"""The result at version 1. It stays final after an upgrade: the caller may have sent the line under a new key."""
 
 
 def change(
@@ -200,13 +200,13 @@ def update(key: bytes, *, expected: int | None = None, change: int = 0, base: by
 def updated(key: bytes, document: bytes, *, expected: int | None = None) -> Step:
     """Return the step that stores the result of an update, which the proposer has worked out.
 
-    It does what a REPLACE does, but the change log tells it as an update.
+    It does what a REPLACE does, but the change log reports it as an update.
     """
     return int(StepKind.UPDATED), key, expected, document
 
 
 def at_level(level: int, step: Step) -> Step:
-    """Return a step as all nodes of a cluster at this level know it. Level 1 has no UPDATED, and no change log."""
+    """Return a step as all nodes at this cluster version know it. Version 1 has no UPDATED, and no change log."""
     if level < UPDATED_LEVEL and step[0] == StepKind.UPDATED:
         return replace(step[1], step[3], expected=step[2])
     return step

@@ -1,4 +1,4 @@
-"""The effect of MODIFY and WRITE_MANY, which change documents in place. See `update_steps` for the steps."""
+"""Applies MODIFY and WRITE_MANY, which change documents in place. See `update_steps` for the steps."""
 
 from __future__ import annotations
 
@@ -42,13 +42,13 @@ from raftdoc.statemachine.refusal import Refused, Undecided
 from raftdoc.statemachine.transactions.transaction_limits import TransactionLimits
 
 ANSWERED_BYTES_MAX: Final = 60 * 1024
-"""The size of a document in an answer that is remembered at level 1. Later levels have no limit."""
+"""The size of a document in an answer that is remembered at cluster version 1. Later versions have no limit."""
 
 REASONS_BYTES_MAX: Final = 24 * 1024
 """The size of all reasons in one answer."""
 
 SAME_BYTES_LEVEL: Final = 2
-"""From this level on, a change whose result is the stored document writes nothing, like a result that a node sends."""
+"""From this cluster version on, a change whose result is the stored document writes nothing, as with UPDATED."""
 
 NOT_FOUND: Final = StepResult("document_not_found")
 STALE: Final = StepResult("precondition_failed")
@@ -69,12 +69,12 @@ class WriteLimit(NamedTuple):
 LIMIT_OF_CHUNK: Final = WriteLimit(2 * MIB, STALE)
 """For an update by filter. The remaining documents are examined again, and come with the next chunk."""
 LIMIT_OF_BULK: Final = WriteLimit(2 * ATOMIC_BATCH_BYTES_MAX, NO_ROOM)
-"""At level 1."""
+"""At cluster version 1."""
 LIMIT_OF_ATOMIC: Final = WriteLimit(2 * ATOMIC_BATCH_BYTES_MAX, too_many_bytes(2 * ATOMIC_BATCH_BYTES_MAX))
 
 
 class Written(NamedTuple):
-    """One write of a document, as the change log tells it."""
+    """One write of a document, as the change log reports it."""
 
     revision: int
     operation: int
@@ -323,7 +323,7 @@ def write_many(target: DatabaseSlice, command: Command) -> Outcome:
     if fields.mode != Mode.ATOMIC:
         limit = LIMIT_OF_CHUNK
         if fields.resume is None:
-            # From level 2 on, the proposer sends the remaining steps with its next command.
+            # From cluster version 2 on, the proposer sends the remaining steps with its next command.
             limit = LIMIT_OF_CHUNK._replace(rest=DEFERRED) if fields.level >= 2 else LIMIT_OF_BULK
         results = do_together(target, fields.collection, fields.steps)
         if results is None:
@@ -449,7 +449,7 @@ def _body(stored: bytes) -> bytes:
 
 
 def _bounded(data: Any) -> dict[str, Any] | None:
-    """Return the reason of a refusal by an index, without parts that could be long."""
+    """Return the reason of a refusal by an index, without members that could be long."""
     if not isinstance(data, dict):
         return None
     return {name: value[:200] if isinstance(value, str) else value for name, value in data.items() if name != "key"}

@@ -1,11 +1,11 @@
-"""Checks documents against the rules of their collection, inside apply. Every written document comes through here."""
+"""Validates documents against the schema of their collection, inside apply. Every written document comes here."""
 
 from __future__ import annotations
 
 from typing import Final
 
 from raftdoc.query.validation.rules import CollectionRules
-from raftdoc.statemachine.effort import BYTES_PER_US, JUDGEMENT, RULE_STEP
+from raftdoc.statemachine.effort import BYTES_PER_US, RULE_STEP, VALIDATION
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.refusal import Refused
 from raftdoc.statemachine.staging import Staged
@@ -16,7 +16,7 @@ HAS_SCHEMA: Final = b'"schema":'
 
 
 def rules_of(options: bytes) -> CollectionRules | None:
-    """Return the rules in the options of a collection. None: it has no rules."""
+    """Return the schema in the options of a collection. None: it has no schema."""
     return CollectionRules(options) if HAS_SCHEMA in options else None
 
 
@@ -24,9 +24,9 @@ def check_document(staged: Staged, rules: CollectionRules, document: bytes) -> N
     """Check a document before it is stored. Note a violation that does not prevent that.
 
     Raises:
-        Refused: the document breaks the rules. Nothing was changed.
+        Refused: the document violates the schema. Nothing was changed.
     """
-    staged.spend(JUDGEMENT + len(document) // BYTES_PER_US + rules.preparation_us)
+    staged.spend(VALIDATION + len(document) // BYTES_PER_US + rules.preparation_us)
     fault = rules.fault(document, lambda steps: staged.spend(steps * RULE_STEP))
     if fault is None:
         return

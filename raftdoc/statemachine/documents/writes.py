@@ -1,4 +1,4 @@
-"""Stores and removes documents, with their indexes, counts and revision. `document_batches` has short cuts for many."""
+"""Stores and removes documents, with their indexes, counts and revision. `documents.batches` does many at once."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def write_document(
     of a write that was decided by an earlier entry: it cannot be refused any more.
 
     Raises:
-        Refused: the rules of the collection, an index or the sender's rights do not allow it. Nothing was changed.
+        Refused: the schema of the collection, an index or the sender's rights do not allow it. Nothing was changed.
     """
     staged, key = target.staged, collection.prefix + id_key
     staged.spend(DOCUMENT)
@@ -87,7 +87,7 @@ def write_document(
 def create_plain(target: DatabaseSlice, collection: Collection, items: Sequence[bytes]) -> tuple[ItemResult, ...]:
     """Create many documents (id key, document, id key, ...) of a plain collection, while no changes are logged.
 
-    It does what `write_document` does for each of them, in half the time. Most bulks are such ones.
+    It does what `write_document` does for each of them, in half the time. Most bulks are of this kind.
     """
     staged, changes, prefix = target.staged, target.staged.changes, collection.prefix
     keys = [prefix + id_key for id_key in items[::2]]

@@ -2,7 +2,7 @@
 
 The note in the catalog names the attempt that has the database. Each group learns of it by SET_FENCE, before the
 attempt gets its answer. Every write names its attempt, and apply compares the two: so it does not matter how long the
-write was under way, or what its node knew. For any other attempt, the database is gone.
+write was in flight, or what its node knew. For any other attempt, the database is gone.
 
 The writes of `$out` are FENCED too, by another token: see `output_leases`.
 """

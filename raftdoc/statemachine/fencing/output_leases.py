@@ -1,8 +1,8 @@
 """The leases that let only one request at a time replace the documents of a collection (`$out`).
 
-The home group keeps them, so they outlast its leader. The epoch of a lease is a fencing token: each write of its owner
-names it, and apply refuses the write if the group knows another one. A new owner tells all parts before it reads. So
-times decide only how long a request waits, and never which documents stay.
+The primary shard keeps them, so they outlast its leader. The epoch of a lease is a fencing token: each write of its
+owner names it, and apply refuses the write if the group knows another one. A new owner tells all shards before it
+reads. So times decide only how long a request waits, and never which documents stay.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def take_lease(target: DatabaseSlice, command: Command) -> Outcome:
 
 
 def renew_lease(target: DatabaseSlice, command: Command) -> Outcome:
-    """A lease whose time is over can still be renewed, if nobody else has had it since."""
+    """An expired lease can still be renewed, if no other owner has had it since."""
     _, _, _, collection, owner, attempt, lease_ms, epoch = command
     key, lease = _stored(target, collection)
     if (owner, epoch) != (lease.owner, lease.epoch):
@@ -61,7 +61,7 @@ def renew_lease(target: DatabaseSlice, command: Command) -> Outcome:
 
 
 def raise_epoch(target: DatabaseSlice, command: Command) -> Outcome:
-    """The new record has no owner. So in home, the next request gets the lease at once, with a higher epoch."""
+    """The new record has no owner. So the primary shard gives the next request the lease at once, at a higher epoch."""
     _, _, _, collection, epoch = command
     key, lease = _stored(target, collection)
     if epoch > lease.epoch:

@@ -1,9 +1,9 @@
 """The orders in which idempotency records are forgotten. They are queues in the engine, the oldest first.
 
     key      ticket, idempotency key: see `GroupKeys.ticketed`
-    value    log time from which it may be forgotten (8 B); from level 2 on also the bytes that it stands for (4 B)
+    value    log time from which it may be forgotten (8 B); from version 2 on also the bytes that it stands for (4 B)
 
-Tickets rise, so new places come last. Memory only has the first few places, read ahead.
+Tickets rise, so new positions come last. Memory only has the first few positions, read ahead.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ _EXPIRES_AND_SIZE = Struct(">QI")
 
 
 class QueuePosition(NamedTuple):
-    """The place of a record in an order."""
+    """The position of a record in an order."""
 
     key: bytes
     """The key in the engine."""
     expires_ms: int
     byte_count: int | None = None
-    """The number of bytes that it stands for. None: it was not counted, at level 1."""
+    """The number of bytes that it stands for. None: it was not counted, at cluster version 1."""
 
     @property
     def value(self) -> bytes:
@@ -46,7 +46,7 @@ class QueueSlice:
     def __init__(self) -> None:
         self.added: list[QueuePosition] = []
         self.taken = 0
-        """The number of places taken out, the oldest first: those in the engine, then those in `added`."""
+        """The number of positions taken out, the oldest first: those in the engine, then those in `added`."""
 
 
 class Queue:
@@ -54,22 +54,22 @@ class Queue:
         self._engine = engine
         self._keys = keys
         self._kind = kind
-        # Invariant: these are the oldest places in the engine, in their order.
+        # Invariant: these are the oldest positions in the engine, in their order.
         self._oldest: deque[QueuePosition] = deque()
         self._read_start, self._read_stop = keys.kind_range(kind)
 
-    def place(self, ticket: int, key: str, expires_ms: int, byte_count: int | None) -> QueuePosition:
+    def position(self, ticket: int, key: str, expires_ms: int, byte_count: int | None) -> QueuePosition:
         return QueuePosition(self._keys.ticketed(self._kind, ticket, key), expires_ms, byte_count)
 
     def oldest(self, slice_: QueueSlice) -> QueuePosition:
-        """Return the oldest place that the slice has not taken. There must be one."""
+        """Return the oldest position that the slice has not taken. There must be one."""
         taken, oldest = slice_.taken, self._oldest
         if taken == len(oldest):
             self._read_ahead()
         return oldest[taken] if taken < len(oldest) else slice_.added[taken - len(oldest)]
 
     def expires_ms(self) -> int:
-        """Return when the oldest place expires. There must be one.
+        """Return when the oldest position expires. There must be one.
 
         Safety: this does not read ahead, because another thread may do that for an entry that takes long.
         """
@@ -84,7 +84,7 @@ class Queue:
             self._read_start = self._oldest.popleft().key + b"\x00"
 
     def _read_ahead(self) -> None:
-        """Extend _oldest from the engine, after its last place: earlier ones are deleted, or will be."""
+        """Extend _oldest from the engine, after its last position: earlier ones are deleted, or will be."""
         start = self._oldest[-1].key + b"\x00" if self._oldest else self._read_start
         for key, value in islice(self._engine.scan(start, self._read_stop), READ_AHEAD):
             if len(value) == _EXPIRES.size:

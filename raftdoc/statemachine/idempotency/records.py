@@ -1,8 +1,8 @@
 """Exactly once: the answers by idempotency key. All machines use this.
 
-A record is stored under its key (DEDUP). Its place in the order of forgetting (DEDUP_EXPIRY) has a ticket. This is the
-log time, or one more than the last ticket if that is higher, so the order is that of the log. Each entry of commands
-first forgets records that have expired by its log time or exceed the bounds, the oldest first and at most
+A record is stored under its key (DEDUP). Its position in the order of forgetting (DEDUP_EXPIRY) has a ticket. This is
+the log time, or one more than the last ticket if that is higher, so the order is that of the log. Each entry of
+commands first forgets records that have expired by its log time or exceed the bounds, the oldest first and at most
 FORGET_PER_ENTRY_MAX. So every replica forgets the same ones, and does little work even if many have expired at once.
 
 A record that should be forgotten, but still exists, still answers, unless it is of a caller's own key and has expired.
@@ -12,10 +12,10 @@ There are two kinds of key. A key that is a UUIDv7 contains its time. All forgot
 the horizon. So an unknown key at or below the horizon may have been used, and is refused. An unknown key above it was
 certainly not used. Therefore these records may be forgotten early. If a key is ahead of log time, its record stays
 until log time reaches it, and so do the records after it. So the horizon is never ahead of log time, and the records
-over the bounds are at most those of IDEMPOTENCY_KEY_AHEAD_MS_MAX. Of a change by filter that takes minutes, the last
-command tells that the next one was not done (`_goes_on`).
+over the bounds are at most those of IDEMPOTENCY_KEY_AHEAD_MS_MAX. If a change by filter takes minutes, the record of
+its last command shows that the next one was not done (`_goes_on`).
 
-All other keys are callers' own. If such a record were forgotten early, the write could be done twice. If its place is
+All other keys are callers' own. If such a record were forgotten early, the write could be done twice. If its room is
 needed, the record moves to another order (DEDUP_KEPT or DEDUP_SESSION), and stays until it expires. When these are
 full, new keys of this kind are refused, except those derived from a known key: requests that have begun can continue.
 
@@ -25,15 +25,15 @@ one expires first. The remaining records then do not answer the new request, whi
 Puts that come together share one record (PUT_MANY), if their keys are UUIDv7 that end with `00` and two more digits,
 and differ only in those. The record is stored under a key that is derived from their stem (`shared_key`). It has the
 fingerprint and the outcome of each put that was done, by the ending of its key. So the record of such a key is its own,
-or else its part of the shared one. Every command looks for both, and it does not matter with which others a put is
+or else its entry in the shared one. Every command looks for both, and it does not matter with which others a put is
 sent again.
 
 If a command answers with a large document, the document is stored apart from its record (ANSWER), with an order of
 forgetting of its own (ANSWER_EXPIRY). If the document was forgotten before its record, a retry learns that the write
 was done and that the document is gone.
 
-At level 1 only the first order exists: keys of both kinds are forgotten early, and large answers are refused. Every
-record answers there until it is forgotten.
+At cluster version 1 only the first order exists: keys of both kinds are forgotten early, and large answers are refused.
+Every record answers there until it is forgotten.
 """
 
 from __future__ import annotations
@@ -67,15 +67,15 @@ ANSWERS_PER_ENTRY_MAX: Final = 4
 INLINE_BYTES_MAX: Final = 60 * 1024
 """The size of a document in a record. Larger documents are stored apart."""
 KEEPING_LEVEL: Final = 2
-"""The level from which on callers' own keys stay until they expire, and large answers are remembered."""
+"""The cluster version from which callers' own keys stay until they expire, and large answers are remembered."""
 SHARING_LEVEL: Final = 3
-"""The level from which on puts can share a record."""
+"""The cluster version from which puts can share a record."""
 STEM_LENGTH: Final = 34
 """The characters that the keys of a shared record have in common."""
 SHARED_KEY_BYTES: Final = IDEMPOTENCY_RECENT_BYTES_MAX // IDEMPOTENCY_RECORDS_MAX
 """What each key of a shared record counts. So the bound of the bytes keeps as many keys as that of the records."""
 PART_MARK: Final = "\x1f"
-"""Separates a caller's key from the part that was added to derive another one. No caller's key has this character."""
+"""Separates a caller's key from the suffix that was added to derive another one. No caller's key has this character."""
 SHARED_ENDING: Final = f"00{PART_MARK}*"
 SESSION_PREFIX: Final = "m:"
 """Begins the keys of drivers' sessions. They expire much sooner than others, so they must not wait behind those.
@@ -122,12 +122,12 @@ def shared_key(key: str) -> str | None:
 
 
 def has_expired(record: RequestRecord, time_ms: int) -> bool:
-    """Return whether a record is of a caller's own key, and its time is over. The group may still have it."""
+    """Return whether a record is of a caller's own key, and has expired. The group may still have it."""
     return record.expires_ms <= time_ms and uuid7_time_ms(record.key) is None
 
 
 class Requests:
-    """The records of one machine. Memory has only the oldest few places, read ahead. The rest is in the engine."""
+    """The records of one machine. Memory has only the oldest few positions, read ahead. The rest is in the engine."""
 
     def __init__(self, engine: Engine, keys: GroupKeys, bounds: RequestBounds) -> None:
         self._engine = engine
@@ -241,7 +241,7 @@ class Requests:
         # A UUIDv7 never has a second request.
         if first is None or uuid7_time_ms(first.key) is not None:
             return False
-        # At level 1, the commands of a bulk have no order.
+        # At cluster version 1, the commands of a bulk have no order.
         has_order = first.whole is not None or record.key.count(PART_MARK) > 1 or is_chunk(first.outcome)
         return has_order and record.outcome.time_ms < first.outcome.time_ms
 
@@ -269,7 +269,7 @@ class Requests:
             progress.request_horizon_ms = max(progress.request_horizon_ms, key_time_ms or 0)
 
     def _forget_kept(self, staged: Staged, queue: Queue, slice_: QueueSlice, length: int) -> int:
-        """Forget callers' own keys that have expired, and no others. Return how many places were taken out."""
+        """Forget callers' own keys that have expired, and no others. Return how many positions were taken out."""
         progress, count_max = staged.progress, min(length, FORGET_PER_ENTRY_MAX)
         for count in range(count_max):
             oldest = queue.oldest(slice_)
@@ -345,7 +345,7 @@ class Requests:
             record = record._replace(outcome=record.outcome._replace(data=data), answer_ticket=ticket)
         value = _encode(record)
         if replaces:
-            # It also takes over the place in the order of forgetting: see `_forget_record`.
+            # It also takes over the position in the order of forgetting: see `_forget_record`.
             _remove(staged, record_key)
             _put(staged, record_key, value)
             return
@@ -358,7 +358,7 @@ class Requests:
 
     def _put_apart(self, staged: Staged, ticket: int, record: RequestRecord, document: bytes) -> None:
         _put(staged, self._keys.ticketed(KeyKind.ANSWER, ticket, record.key), document)
-        _add(staged, staged.answers, self._answers.place(ticket, record.key, record.expires_ms, len(document)))
+        _add(staged, staged.answers, self._answers.position(ticket, record.key, record.expires_ms, len(document)))
         staged.progress.answer_bytes += len(document)
         staged.progress.answer_count += 1
 
@@ -374,27 +374,27 @@ class Requests:
         ticket, _ = ticketed_parts(oldest.key)
         is_of_session = key.startswith(SESSION_PREFIX)
         queue, slice_ = (self._sessions, staged.sessions) if is_of_session else (self._kept, staged.kept)
-        _add(staged, slice_, queue.place(ticket, key, oldest.expires_ms, byte_count))
+        _add(staged, slice_, queue.position(ticket, key, oldest.expires_ms, byte_count))
         progress.session_count += is_of_session
         progress.kept_bytes += byte_count
         progress.kept_count += 1
 
-    def _forget_record(self, staged: Staged, place: QueuePosition) -> None:
-        """Forget the record of an expired place. If a later request has replaced the record, give that a place."""
-        _, key = ticketed_parts(place.key)
+    def _forget_record(self, staged: Staged, position: QueuePosition) -> None:
+        """Forget the record of an expired position. If a later request has replaced the record, queue that one."""
+        _, key = ticketed_parts(position.key)
         record_key = self._keys.dedup(key)
         if PART_MARK in key or uuid7_time_ms(key) is None:
             value = _stored(staged, record_key)
             expires_ms = _decode(key, value).expires_ms
-            if expires_ms > place.expires_ms:
+            if expires_ms > position.expires_ms:
                 self._line_up(staged, _next_ticket(staged), key, expires_ms, len(record_key) + len(value))
                 return
         _remove(staged, record_key)
         staged.progress.request_count -= 1
 
     def _line_up(self, staged: Staged, ticket: int, key: str, expires_ms: int, byte_count: int | None) -> None:
-        """Give a record the last place in the order of forgetting."""
-        _add(staged, staged.recent, self._recent.place(ticket, key, expires_ms, byte_count))
+        """Give a record the last position in the order of forgetting."""
+        _add(staged, staged.recent, self._recent.position(ticket, key, expires_ms, byte_count))
         staged.progress.request_bytes += byte_count or 0
 
 
@@ -403,9 +403,9 @@ def _next_ticket(staged: Staged) -> int:
     return ticket
 
 
-def _add(staged: Staged, queue: QueueSlice, place: QueuePosition) -> None:
-    _put(staged, place.key, place.value)
-    queue.added.append(place)
+def _add(staged: Staged, queue: QueueSlice, position: QueuePosition) -> None:
+    _put(staged, position.key, position.value)
+    queue.added.append(position)
 
 
 def _take(staged: Staged, queue: QueueSlice, oldest: QueuePosition) -> None:
@@ -443,7 +443,7 @@ def _large_document(outcome: Outcome) -> bytes | None:
 
 
 def is_chunk(outcome: Outcome) -> bool:
-    """Return whether a command did a part of a change by filter, and reports its progress."""
+    """Return whether a command did a chunk of a change by filter, and reports its progress."""
     return isinstance(outcome.data, dict) and outcome.data.get("resume") is not None
 
 

@@ -1,1 +1,17 @@
-"""Secondary indexes: their records, their upkeep on every write, their builds, and reads of their entries."""
+"""Secondary indexes: their records, their upkeep on every write, their builds, and reads of their entries.
+
+    records         an index and its stored entries
+    handlers        CREATE_INDEX, DROP_INDEX, BUILD_INDEX and EXPIRE
+    maintenance     updates the indexes for one write
+    batches         the same bytes for many documents, faster
+    room            how many index entries one log entry may make of arrays
+    reads           scans of entries, and the next steps of builds and expiry
+    estimate        the number of entries in a range, for the planner
+    unique_lookup   finds a document by a unique index, without a plan
+
+The entries that a document has in an index are defined in `query.indexes`.
+
+Where it is decided:
+- whether a write breaks a unique index: `maintenance._check_unique`
+- whether a new index conflicts with an old one: `handlers.create_index`
+"""

@@ -1,7 +1,7 @@
 """Adds many documents to indexes together, or removes them, in a third of the time that they take one by one.
 
-These are short cuts for documents that all fit. They store the same bytes as `index_maintenance`, and count the same
-work. Where something may be refused, they change nothing and return False: `index_maintenance` then decides.
+These are short cuts for documents that all fit. They store the same bytes as `indexes.maintenance`, and count the same
+work. Where something may be refused, they change nothing and return False: `indexes.maintenance` then decides.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from raftdoc.statemachine.indexes.room import bytes_of_many, has_index_room
 from raftdoc.statemachine.staging import Staged
 
 BATCH_BYTES_MAX: Final = 2 * INDEX_STEP_BYTES_MAX
-"""Of documents that are decoded at one time. Writes can make a step of a build larger after the leader has cut it."""
+"""The size of documents that are decoded together. Writes can enlarge a build step after the leader has chosen it."""
 
 
 class _Documents(NamedTuple):
@@ -42,7 +42,7 @@ class _Batch(NamedTuple):
     values: list[bytes]
     multikey_paths: tuple[bool, ...]
     room_bytes: int
-    """What they count in `index_room`."""
+    """What they count in `indexes.room`."""
 
 
 def build_together(staged: Staged, index: CollectionIndex, id_keys: list[bytes], bodies: list[bytes]) -> bool:

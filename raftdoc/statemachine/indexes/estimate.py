@@ -16,7 +16,7 @@ from raftdoc.storage.estimate import COUNT_EXACT_MAX, estimated_count
 from raftdoc.storage.keyspace import prefix_stop
 
 PEEK_VALUES: Final = 8
-"""The number of values that are read at one place. If they have more entries than values, values repeat."""
+"""The number of values that are read at one position. If they have more entries than values, values repeat."""
 CUTS_MAX: Final = 2
 KEPT_USES: Final = 32
 KEPT_RANGES_MAX: Final = 256

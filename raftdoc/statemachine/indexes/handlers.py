@@ -1,4 +1,4 @@
-"""The effect of the commands about indexes.
+"""Applies the commands about indexes.
 
 The log drives a build. CREATE_INDEX creates a record whose watermark is before the first document. Each BUILD_INDEX
 names a range of ids that begins at the watermark. Every replica indexes the documents that are in the range at this
@@ -89,7 +89,8 @@ def _is_meant(index: CollectionIndex, condition: tuple[tuple[str, int], ...] | s
     """Return whether an index has the fields that a drop names, or is still failed after the request that it names."""
     if isinstance(condition, tuple):
         return index.definition.fields == condition
-    # Home does not know the builds of its parts. But they build an index again only after another request.
+    # The primary shard does not know the builds of the shards. But they build an index again only after another
+    # request.
     return index.definition.state == "failed" or index.last_request == condition
 
 
@@ -115,7 +116,7 @@ def build_index(target: DatabaseSlice, command: Command) -> Outcome:
 
 
 def _may_end(target: DatabaseSlice, collection: Collection, index: CollectionIndex) -> bool:
-    """Return whether no open transaction can make an index fail. A part has no unique index, so keys cannot collide."""
+    """Return whether no open transaction can make an index fail. A shard has no unique index, so no keys collide."""
     return all(is_indexable(target.staged, index, document) for document in _prepared_documents(target, collection))
 
 

@@ -36,7 +36,7 @@ FIRST_KEY: Final = b""
 """The watermark of a build that has not begun."""
 
 EXPONENT: Final = b"e+"
-"""Part of the JSON of a number that has another form: `1e16`."""
+"""A piece of the JSON of a number that has another form: `1e16`."""
 
 _LENGTH = Struct(">H")
 
@@ -71,7 +71,7 @@ class CollectionIndex:
     """During the build: the id keys below `built_to` of documents that the index does not have, because another one has
     a key of theirs. The last step looks at them again."""
     last_request: str = ""
-    """In the home of parts: tells the last CREATE_INDEX for this index from all others. Each may begin a new build."""
+    """In a primary shard: identifies the last CREATE_INDEX for this index. Each one may begin a new build."""
 
     def copy(self) -> CollectionIndex:
         return CollectionIndex(
@@ -167,7 +167,7 @@ class CollectionIndex:
         return both != known
 
     def encode(self) -> tuple[Any, ...]:
-        """Return the index's part of the descriptor."""
+        """Return the index's section of the descriptor."""
         definition = self.definition
         return (
             definition.id,
@@ -193,7 +193,7 @@ class CollectionIndex:
 
 
 def parse_entry(index: CollectionIndex, key: bytes, value: bytes) -> IndexEntry:
-    """Return the parts of a stored entry."""
+    """Return the fields of a stored entry."""
     rest = key[len(index.prefix) :]
     length = value[0] << 8 | value[1]
     if index.definition.unique:
@@ -214,7 +214,7 @@ def new_index(keys: GroupKeys, collection_id: int, definition: IndexDefinition, 
 
 
 def decode_index(keys: GroupKeys, collection_id: int, record: tuple[Any, ...]) -> CollectionIndex:
-    """Return an index from its part of the descriptor, without its totals.
+    """Return an index from its section of the descriptor, without its totals.
 
     Raises:
         ValueError, TypeError: the record is not valid.

@@ -18,7 +18,7 @@ from raftdoc.statemachine.refusal import LOCKED, Undecided
 from raftdoc.statemachine.staging import Staged
 
 LEVEL: Final = 2
-"""The level of the cluster from which on the index entries are counted."""
+"""The cluster version from which the index entries are counted."""
 OVERHEAD_BYTES: Final = 200
 """What an index entry takes in memory besides its key and its value."""
 

@@ -1,4 +1,4 @@
-"""The effect of commands in the groups of a database with parts: see `service`."""
+"""Applies commands in the groups of a sharded database: see `service`. `statemachine.handlers` uses the wrappers."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from raftdoc.statemachine.shards.service import (
     PLAIN,
     Distribution,
     Service,
-    spread_of,
+    distribution_of,
 )
 from raftdoc.statemachine.transactions.checks import CheckKind
 from raftdoc.statemachine.transactions.locks import BUSY
@@ -62,9 +62,9 @@ def _of_own(handler: Handler[DatabaseSlice], documents_of: Callable[[Command], D
         assert service is not None, command[0]
         for name, id_key in documents_of(command):
             collection = target.collection(name)
-            spread = PLAIN if collection is None else spread_of(collection.options)
-            if not service.has(id_key, spread):
-                raise Undecided(Outcome(MOVED, data=spread, time_ms=target.staged.time_ms))
+            distribution = PLAIN if collection is None else distribution_of(collection.options)
+            if not service.has(id_key, distribution):
+                raise Undecided(Outcome(MOVED, data=distribution, time_ms=target.staged.time_ms))
             _check_open(target, collection, command)
         return handler(target, command)
 
@@ -80,9 +80,9 @@ def _of_own_collections(handler: Handler[DatabaseSlice]) -> Handler[DatabaseSlic
         _, _, _, names, checks, *_ = command
         for number, _, _, _, *near in [check for check in checks if check[1] == CheckKind.SINCE]:
             collection = target.collection(names[number])
-            spread = PLAIN if collection is None else spread_of(collection.options)
-            if spread != Distribution(near[0] if near else None, is_whole=service.span is None):
-                raise Undecided(Outcome(MOVED, data=spread, time_ms=target.staged.time_ms))
+            distribution = PLAIN if collection is None else distribution_of(collection.options)
+            if distribution != Distribution(near[0] if near else None, is_whole=service.span is None):
+                raise Undecided(Outcome(MOVED, data=distribution, time_ms=target.staged.time_ms))
             _check_open(target, collection, command)
         return handler(target, command)
 
@@ -90,10 +90,10 @@ def _of_own_collections(handler: Handler[DatabaseSlice]) -> Handler[DatabaseSlic
 
 
 def _check_open(target: DatabaseSlice, collection: Collection | None, command: Command) -> None:
-    """Raises: Undecided: the collection is about to be dropped, or has not reached every part."""
+    """Raises: Undecided: the collection is about to be dropped, or has not reached every shard."""
     assert target.service is not None
     if collection is not None and target.service.is_closed(collection.name):
-        # A transaction must not wait here with locks in other parts: they close the collection only without them.
+        # A transaction must not wait here with locks in other shards: they close the collection only without them.
         raise Undecided(Outcome(BUSY if command[0] == Op.PREPARE else LOCKED, time_ms=target.staged.time_ms))
 
 
@@ -101,11 +101,11 @@ def refuse_moved(target: DatabaseSlice, _: Command) -> Outcome:
     raise Undecided(Outcome(MOVED, data=PLAIN, time_ms=target.staged.time_ms))
 
 
-# Collections, in home -----------------------------------------------------------------------------
+# Collections, in the primary shard ----------------------------------------------------------------
 
 
 def noted(handler: Handler[DatabaseSlice]) -> Handler[DatabaseSlice]:
-    """Return a handler that notes the collection it is about: the parts have to be made alike."""
+    """Return a handler that notes the collection it is about: the shards have to be aligned."""
 
     def handle(target: DatabaseSlice, command: Command) -> Outcome:
         outcome = handler(target, command)
@@ -131,7 +131,7 @@ def arriving(create: Handler[DatabaseSlice]) -> Handler[DatabaseSlice]:
         _, _, _, name, options = command
         outcome, service = create(target, command), target.service
         assert service is not None, name
-        if outcome.created and spread_of(options) != PLAIN:
+        if outcome.created and distribution_of(options) != PLAIN:
             target.set_service(service._replace(arriving=service.arriving | {name}))
         return outcome
 
@@ -139,7 +139,7 @@ def arriving(create: Handler[DatabaseSlice]) -> Handler[DatabaseSlice]:
 
 
 def when_free(create: Handler[DatabaseSlice]) -> Handler[DatabaseSlice]:
-    """Return a handler that creates no collection while a part may still have the documents of an earlier one."""
+    """Return a handler that creates no collection while a shard may still have the documents of an earlier one."""
 
     def handle(target: DatabaseSlice, command: Command) -> Outcome:
         service, name = target.service, command[3]
@@ -152,13 +152,13 @@ def when_free(create: Handler[DatabaseSlice]) -> Handler[DatabaseSlice]:
 
 
 def when_closed(drop: Handler[DatabaseSlice]) -> Handler[DatabaseSlice]:
-    """Return a handler that closes a collection, and drops it when every part has closed it."""
+    """Return a handler that closes a collection, and drops it when every shard has closed it."""
 
     def handle(target: DatabaseSlice, command: Command) -> Outcome:
         service, name = target.service, command[3]
         assert service is not None, name
         collection = target.collection(name)
-        if collection is None or spread_of(collection.options).is_whole or service.may_drop(name):
+        if collection is None or distribution_of(collection.options).is_whole or service.may_drop(name):
             return drop(target, command)
         if name not in service.closed:
             _note(target, name, is_closed=True)
@@ -168,9 +168,9 @@ def when_closed(drop: Handler[DatabaseSlice]) -> Handler[DatabaseSlice]:
 
 
 def create_index_on_primary(target: DatabaseSlice, command: Command) -> Outcome:
-    """Create an index. A unique one can only be judged where all documents of the collection are."""
+    """Create an index. A unique one can only be enforced where all documents of the collection are."""
     collection = target.collection(command[3])
-    is_whole = collection is not None and spread_of(collection.options).is_whole
+    is_whole = collection is not None and distribution_of(collection.options).is_whole
     definition = parse_index_definition(orjson.loads(command[4]))
     if not is_whole and definition.unique:
         detail = (
@@ -199,14 +199,14 @@ def _note_request(target: DatabaseSlice, name: str, index_name: str) -> str:
 
 
 def set_changes_on_primary(target: DatabaseSlice, command: Command) -> Outcome:
-    """Note that the parts need new settings. A reader tells each group itself."""
+    """Note that the shards need new settings. A reader tells each group itself."""
     if command[3] != ChangesAction.FOLLOW:
         _note(target, LOG_SETTINGS)
     return set_changes(target, command)
 
 
 def refuse_to_rename(target: DatabaseSlice, _: Command) -> Outcome:
-    """Refuse a rename: the parts follow home one after the other, and a reader would find a collection in some only."""
+    """Refuse a rename: shards are aligned one after the other, so a reader would find the collection in only some."""
     detail = "a collection of a database with several parts cannot be renamed: copy its documents with $merge"
     return Outcome(OnePartOnly.code, data={"detail": detail}, time_ms=target.staged.time_ms)
 
@@ -218,7 +218,7 @@ def settle(target: DatabaseSlice, command: Command) -> Outcome:
     left = {name: index for name, index in service.unsettled.items() if index > as_of or name not in names}
     if len(left) < len(service.unsettled):
         requested = frozenset([each for each in service.requested if each[0] in left])
-        # Every part has these now, and has to be told that they are open.
+        # Every shard has these now, and has to be told that they are open.
         arrived = service.arriving.difference(left)
         left |= dict.fromkeys(sorted(arrived), target.staged.index)
         target.set_service(service._replace(unsettled=left, arriving=service.arriving - arrived, requested=requested))
@@ -231,19 +231,19 @@ def claim(target: DatabaseSlice, command: Command) -> Outcome:
 
 
 def begin_alignment(target: DatabaseSlice, lost_max: int) -> None:
-    """Note that every part has to be made like home: a group has lost at most `lost_max` entries of its log."""
+    """Note that every shard has to be aligned: a group has lost at most `lost_max` entries of its log."""
     service, staged = target.service, target.staged
     if service is None:
         return
     unsettled = {**service.unsettled, EVERYTHING: staged.index}
     if service.span is None:
-        # Parts may have collections that home does not know any more. Their ids are not given again.
+        # Parts may have collections that the primary shard does not know any more. Their ids are not given again.
         target.skip_collection_ids(min(lost_max, COLLECTIONS_LOST_MAX))
         unsettled |= dict.fromkeys(target.collections(), staged.index)
         if target.log is not None and target.log.is_kept:
             unsettled[LOG_SETTINGS] = staged.index
         if not target.collections():
-            # A home that begins anew has lost all: what parts have is left to those who want to read it.
+            # A primary shard that starts empty has lost everything. The shards keep their data for a rescue.
             unsettled[EVERYTHING] = Index(0)
     target.set_service(service._replace(unsettled=unsettled))
 
@@ -255,11 +255,11 @@ def _drop_others(target: DatabaseSlice, ids: set[int]) -> None:
             target.drop_collection(collection)
 
 
-# Collections, in a part ---------------------------------------------------------------------------
+# Collections, in a shard --------------------------------------------------------------------------
 
 
 def describe(collection: Collection | None, service: Service) -> Described | None:
-    """Return a collection of home in the form in which ALIGN has it."""
+    """Return a collection of the primary shard in the form in which ALIGN has it."""
     if collection is None:
         return None
     specifications = tuple([encode_json(index.definition.specification()) for index in collection.indexes])
@@ -269,7 +269,7 @@ def describe(collection: Collection | None, service: Service) -> Described | Non
 
 
 def describe_log(log: ChangeLog | None, service: Service) -> Described:
-    """Return the settings of home's change log in the form in which ALIGN has them: as the fields of SET_CHANGES."""
+    """Return the settings of the primary shard's change log as ALIGN has them: as the fields of SET_CHANGES."""
     fields = [int(ChangesAction.STOP), None, None]
     if log is not None and log.is_kept:
         fields = [int(ChangesAction.KEEP), log.first_old is not None, log.keep_ms]
@@ -307,9 +307,10 @@ def align(target: DatabaseSlice, command: Command) -> Outcome:
 
 
 def _check_removed(target: DatabaseSlice, collections: Iterable[tuple[str, Described | None]]) -> None:
-    """Make sure that nothing is left of collections that this part makes again under the id that they had.
+    """Make sure that nothing is left of collections that this shard makes again under the id that they had.
 
-    Home has them again if it has lost that they were dropped. What removes the old documents would take new ones too.
+    The primary shard has them again if it has lost their drop. The sweep of the old documents would remove new ones
+    too.
 
     Raises:
         Undecided: something is left.
@@ -345,7 +346,7 @@ def _align_indexes(
     missing = {definition.name: definition for definition in definitions}
     for index in list(collection.indexes):
         wanted = missing.get(index.definition.name)
-        # Safety: the build may succeed now, and the index would delete documents though nobody has asked for it again.
+        # Safety: the build may succeed now, and the index would delete documents though no user has asked for it again.
         starts_again = index.definition.state == "failed" and index.definition.name in requested
         if wanted is None or starts_again or not index.definition.is_same_index(wanted):
             remove_index(target, collection, index)

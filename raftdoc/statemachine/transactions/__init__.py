@@ -1,1 +1,19 @@
-"""Transactions at apply: optimistic checks in one group, and two-phase commit with locks across shards."""
+"""Transactions at apply: optimistic checks in one group, and two-phase commit with locks across shards.
+
+A transaction in one group is one command, TRANSACTION, and takes no locks. Across shards, each participant validates
+and locks its share (PREPARE). The primary shard records the decision (DECIDE). Then the participants commit or abort
+(FINISH). `database.transactions` has the coordinator that sends these commands.
+
+    checks               the kinds of checks
+    handlers             TRANSACTION
+    prepare              PREPARE and FINISH, in a participant
+    decide               DECIDE and RESOLVE, in the primary shard
+    locks                the stored locks, and how other commands respect them
+    open_transactions    a view of the prepared and decided transactions
+    transaction_limits   how large a transaction may be
+
+Where it is decided:
+- whether the checks of a transaction pass: `handlers.validate_checks`
+- whether a cross-shard transaction commits: `decide.decide`
+- whether a write has to wait for a lock: `locks.write_beside_locks`
+"""

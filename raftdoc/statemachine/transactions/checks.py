@@ -5,10 +5,10 @@
     SINCE    [2, filter (JSON), indexes]   no document of the collection that matches was created, deleted or changed
                                            after the read that named these indexes, [[group, index], ...]; nil instead
                                            of the filter: no document at all. An earlier database of the name was
-                                           another group: what was read there is no longer so
+                                           another group: reads from it are outdated
 
-A filter that names ids is checked only in the parts of these. So SINCE ends with the `near` of its collection, if the
-proposer has chosen the parts by one: a group that knows better refuses the command.
+A filter that names ids is checked only in the shards of these. So SINCE ends with the `near` of its collection, if the
+proposer has chosen the shards by one: a group that knows better refuses the command.
 
 In the command, each check is preceded by the position of its collection. A filter consists of comparisons and logic,
 which every replica evaluates alike: see `query.filters.portable`.

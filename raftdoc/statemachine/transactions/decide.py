@@ -1,8 +1,9 @@
-"""The effect of DECIDE and RESOLVE: the home group decides what becomes of a transaction over several groups.
+"""Applies DECIDE and RESOLVE: the primary shard records the decision of a two-phase commit.
 
-No process owns a transaction, so none can be lost with its owner. Whoever finds a lock asks the home group. There,
-"no record" only means that the transaction is undecided; when its time is over, or when RESOLVE has said so, it is
-aborted, and DECIDE comes too late.
+No process owns a transaction, so none can be lost with its owner. A node that finds a lock asks the primary shard.
+There,
+"no record" only means that the transaction is undecided; when its deadline has passed, or when RESOLVE has said so, it
+is aborted, and DECIDE comes too late.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.refusal import Undecided
-from raftdoc.statemachine.transactions.handlers import Transaction, begin, do_writes, judge
+from raftdoc.statemachine.transactions.handlers import Transaction, begin, do_writes, validate_checks
 from raftdoc.statemachine.transactions.prepare import ABORTED, Numbers, end, first_refusal, is_over, renumbered
 from raftdoc.storage.keyspace import KeyKind
 
@@ -26,7 +27,7 @@ def decide(target: DatabaseSlice, command: Command) -> Outcome:
     staged = target.staged
     staged.afford(len(results))
     if refusal is not None:
-        # Another group has refused its part. The key remembers that, unless it remembers a commit.
+        # Another group has refused its share. The key remembers that, unless it remembers a commit.
         code, data = refusal
         theirs = Outcome(code, data=data, time_ms=staged.time_ms)
         return _refuse(target, Transaction(*transaction), id, numbers, theirs)
@@ -49,13 +50,15 @@ def decide(target: DatabaseSlice, command: Command) -> Outcome:
 
 
 def _refuse(target: DatabaseSlice, fields: Transaction, id: bytes, numbers: Numbers, theirs: Outcome) -> Outcome:
-    """Return the refusal of the other groups, unless a check or an earlier write of home fails. Nothing is written.
+    """Return the refusal of the other groups, unless a check or an earlier write of the primary shard fails.
+
+    Nothing is written.
 
     Raises:
         Undecided: a write is refused, but the transaction was aborted.
     """
     runs = begin(target, fields)
-    own = judge(target, fields)
+    own = validate_checks(target, fields)
     position = (theirs.data or {}).get("position")
     if own is None and position is not None:
         if is_over(target, id):

@@ -1,7 +1,7 @@
-"""The effect of the command TRANSACTION: it evaluates its checks, then does all of its writes or nothing.
+"""Applies TRANSACTION: it evaluates its checks, then does all of its writes or nothing.
 
-An entry is applied as a whole, so nothing can change between the checks and the writes. Transactions over several
-groups: see `prepare_commands`.
+An entry is applied as a whole, so nothing can change between the checks and the writes. For cross-shard transactions,
+see `prepare`.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ def transact(target: DatabaseSlice, command: Command) -> Outcome:
         check_room(target)
         check_index_room(target.staged)
     runs = begin(target, fields)
-    refusal = judge(target, fields)
+    refusal = validate_checks(target, fields)
     if refusal is not None:
         return refusal
     outcome = do_writes(target, fields, runs)
@@ -77,7 +77,7 @@ def do_writes(target: DatabaseSlice, fields: Transaction, runs: Sequence[Run]) -
     return outcome
 
 
-def judge(target: DatabaseSlice, fields: Transaction) -> Outcome | None:
+def validate_checks(target: DatabaseSlice, fields: Transaction) -> Outcome | None:
     """Return the refusal that names all failed checks. None: all checks passed."""
     staged = target.staged
     failed, queries = set[int](), []

@@ -1,9 +1,9 @@
-"""What transactions over several groups have locked here, and how other commands respect it.
+"""The locks of prepared cross-shard transactions, and how other commands respect them.
 
-A transaction that is prepared in a group waits until its home group has decided. Until then, nobody may change what it
-has checked, or read what it will change: the documents themselves, and for a check of a whole collection every document
-that matches, before or after its change. A command that meets a lock does nothing at all, and is not remembered. Its
-proposer tries again.
+A transaction that is prepared in a group waits until the primary shard has decided. Until then, no command may change
+what it has checked, or read what it will change: the documents themselves, and for a check of a whole collection every
+document that matches, before or after its change. A command that meets a lock does nothing at all, and is not
+remembered. Its proposer tries again.
 
     PREPARED    [log time, bytes, [[collection, id key]], [collection], vote, [earlier write]]
     LOCK        [[transaction], revision, operation, document or nil]      revision 0: the document was only checked
@@ -50,8 +50,8 @@ from raftdoc.storage.engine import Engine
 from raftdoc.storage.keyspace import GroupKeys, KeyKind
 
 BUSY: Final = "busy"
-"""The code for a PREPARE that was not tried, because a cut keeps all writes out of the group for a moment, or because a
-collection is closed. Its sender must give up the locks that it has elsewhere: both wait for them."""
+"""The code for a PREPARE that was not tried, because a consistent snapshot briefly keeps all writes out of the group,
+or because a collection is closed. Its sender must give up the locks that it has elsewhere: both wait for them."""
 DEADLINE_BYTES: Final = 8
 PATIENCE_MS: Final = 1000
 """How much longer than others the second attempt at a slow transaction may wait; the next ones 3, 7 and 15 times as
@@ -61,7 +61,7 @@ FORGET_EACH_ENTRIES: Final = 16
 deleted since the last compaction."""
 FORGET_AT_ONCE_MAX: Final = 2048
 TESTS_MAX: Final = 1_000_000
-"""Of documents by conditions, for one command. From level 3 on, a command that needs more waits as for a lock."""
+"""Tests of documents against conditions per command. From version 3 on, one that needs more waits as for a lock."""
 
 Document = tuple[str, bytes]
 """The collection and the id key."""
@@ -119,7 +119,7 @@ def deadline_ms(id: bytes) -> int:
 
 
 def patience_ms(id: bytes) -> int:
-    """Return how much longer than others a transaction may wait for its decision before somebody has it aborted."""
+    """Return how much longer than others a transaction may wait for its decision before a node has it aborted."""
     slow_count = id[-1]
     return PATIENCE_MS * ((1 << slow_count) - 1)
 
@@ -152,7 +152,7 @@ def conditions_in(target: DatabaseSlice, collection: str) -> Conditions:
     if not staged.progress.condition_count:
         return NO_CONDITIONS
     known, level = target.conditions.get(collection), staged.progress.feature_level
-    # Safety: replicas cut their slices differently, so what is kept in one must not decide anything.
+    # Safety: replicas divide the log into different slices, so what is kept in one must not decide anything.
     if known is None or known.level != level:
         prefix, found = staged.keys.lock_prefix(KeyKind.CONDITION, collection), []
         for id in sorted(id for id, locked in staged.prepared.items() if collection in locked.conditions):
@@ -170,8 +170,8 @@ def stored(target: DatabaseSlice, document: Document) -> bytes | None:
     return None if collection is None else target.staged.get(collection.prefix + id_key)
 
 
-def judge_beside_locks(target: DatabaseSlice, fields: Transaction) -> None:
-    """Refuse to judge the checks of a transaction by documents that are about to change.
+def validate_beside_locks(target: DatabaseSlice, fields: Transaction) -> None:
+    """Refuse to validate the checks of a transaction against documents that are about to change.
 
     Raises:
         Undecided: one of them does.
@@ -185,7 +185,7 @@ def judge_beside_locks(target: DatabaseSlice, fields: Transaction) -> None:
             if lock is not None and lock.revision:
                 raise _met(target, lock.holders[0])
             continue
-        # The judge refuses a filter that is not valid, with the reason.
+        # `validate_checks` refuses a filter that is not valid, with the reason.
         with suppress(InvalidRequest):
             filter = _filter_of(staged, subject)
             queries.setdefault(name, []).append((subject, (b"", filter)))
@@ -237,7 +237,7 @@ def beside_locks(
 
     def handle(target: DatabaseSlice, command: Command) -> Outcome:
         if command[0] == Op.TRANSACTION:
-            judge_beside_locks(target, Transaction(*command))
+            validate_beside_locks(target, Transaction(*command))
         return write_beside_locks(target, dict.fromkeys(documents_of(command)), partial(handler, target, command))
 
     return handle
@@ -297,7 +297,7 @@ def _concerned(target: DatabaseSlice, name: str, id_before: int | None) -> bytes
 
 
 def forget_ended(staged: Staged) -> None:
-    """Forget ended transactions whose time is over, now and then: none of their messages can do anything any more."""
+    """Forget ended transactions after their deadline, now and then: their late messages have no effect any more."""
     if not staged.progress.ended_count or staged.index % FORGET_EACH_ENTRIES:
         return
     start = staged.keys.prefix(KeyKind.ENDED)

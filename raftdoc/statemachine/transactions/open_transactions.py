@@ -1,4 +1,4 @@
-"""The transactions over several groups that are open in one of them, for reads and for those who finish them."""
+"""The cross-shard transactions that are open in one group, for reads and for the intent resolver."""
 
 from __future__ import annotations
 

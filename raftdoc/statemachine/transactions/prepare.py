@@ -1,11 +1,11 @@
-"""The effect of PREPARE and FINISH: one group's part of a transaction over several.
+"""Applies PREPARE and FINISH: a participant's two steps in a two-phase commit.
 
 PREPARE works out what the writes would do, as TRANSACTION does them, and takes all of it back. What remains are locks
-with the new documents, and the vote: the results of the writes. FINISH makes them visible, or forgets them. A lock
-leaves by nothing else, and never by time.
+with the new documents, and the vote: the results of the writes. FINISH makes them visible, or forgets them. Nothing
+else releases a lock: it has no timeout.
 
 Of several writes of one document, FINISH stores only the last one. But the change log gets all of them, as it does from
-TRANSACTION: a program may insert a message and delete it again, only to have a feed tell it.
+TRANSACTION: a program may insert a message and delete it again, only to have a feed report it.
 """
 
 from __future__ import annotations
@@ -26,23 +26,23 @@ from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.refusal import Undecided
 from raftdoc.statemachine.shards.service import MOVED
 from raftdoc.statemachine.transactions.checks import CheckKind
-from raftdoc.statemachine.transactions.handlers import CONFLICT, Transaction, begin, do_writes, judge
+from raftdoc.statemachine.transactions.handlers import CONFLICT, Transaction, begin, do_writes, validate_checks
 from raftdoc.statemachine.transactions.locks import (
     Document,
     Lock,
     Prepared,
     deadline_ms,
     decode_prepared,
-    judge_beside_locks,
     lock_key,
     lock_of,
     stored,
+    validate_beside_locks,
     write_beside_locks,
 )
 from raftdoc.storage.keyspace import KeyKind
 
 ABORTED: Final = "aborted"
-"""The code for a transaction that ended without a commit, or whose time is over. It can never be done any more."""
+"""The code for a transaction that ended without a commit, or whose deadline has passed. It can never commit."""
 
 LOCK_EFFORT: Final = 10
 """Releasing one lock: see `effort`."""
@@ -60,9 +60,9 @@ def prepare(target: DatabaseSlice, command: Command) -> Outcome:
     if is_over(target, id):
         return Outcome(ABORTED, time_ms=staged.time_ms)
     if staged.progress.prepared_count:
-        judge_beside_locks(target, fields)
+        validate_beside_locks(target, fields)
     runs = begin(target, fields)
-    refusal = judge(target, fields) or _refuse_collections(target, fields)
+    refusal = validate_checks(target, fields) or _refuse_collections(target, fields)
     if refusal is not None:
         return renumbered(refusal, numbers)
     named = dict.fromkeys([(fields.collections[collection], step[1]) for collection, step in fields.writes])
@@ -158,7 +158,7 @@ def finish(target: DatabaseSlice, command: Command) -> Outcome:
         progress.prepared_count -= 1
         end(target, id, is_committed=is_committed)
     elif staged.get(decision) is not None:
-        # This is the home group: all others have finished it.
+        # This is the primary shard: all others have finished it.
         staged.put_meta(decision, None)
         progress.decision_count -= 1
         end(target, id, is_committed=True)
@@ -218,7 +218,7 @@ def _collection(target: DatabaseSlice, name: str) -> Collection:
 
 
 def end(target: DatabaseSlice, id: bytes, *, is_committed: bool) -> None:
-    """Remember what became of a transaction, until its time is over."""
+    """Remember what became of a transaction, until its deadline."""
     staged = target.staged
     staged.put_meta(staged.keys.transaction(KeyKind.ENDED, id), msgpack.packb(is_committed))
     staged.progress.ended_count += 1
@@ -231,7 +231,7 @@ def is_over(target: DatabaseSlice, id: bytes) -> bool:
 
 
 def renumbered(refusal: Outcome, numbers: Numbers) -> Outcome:
-    """Return the refusal of one group's part with the positions of the whole request."""
+    """Return the refusal of a participant's share with the positions of the whole request."""
     checks, writes = numbers
     data = dict(refusal.data or {})
     if "failed" in data:
@@ -254,7 +254,7 @@ def first_refusal(refusals: Sequence[Outcome]) -> Outcome:
 
 
 def _order(refusal: Outcome) -> tuple[int, int]:
-    """Return the sort key of a refusal: a check that cannot be judged, checks that do not hold, then the writes."""
+    """Return the sort key of a refusal: a check that cannot be validated, checks that do not hold, then the writes."""
     data = refusal.data or {}
     if "position" not in data and data.get("pointer", "").startswith(_CHECKS):
         return 0, int(data["pointer"][len(_CHECKS) :].partition("/")[0])

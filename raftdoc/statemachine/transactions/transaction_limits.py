@@ -1,4 +1,4 @@
-"""How large a transaction may be at each level of the cluster."""
+"""How large a transaction may be at each cluster version."""
 
 from __future__ import annotations
 

@@ -6,15 +6,15 @@
     magic      4   "rdfr"
     flags      4   OPENING, CLOSING
     segment    8   sequence number of the segment that contains it
-    life       8   random number of the process that wrote it
+    epoch      8   random number of the process that wrote it
     offset     4   its offset in the segment
     durable    4   up to this offset of the segment, everything was known to be durable when it was written
     body_bytes 4
     reserved   4
 
-A frame is only valid at the place where it was written: its segment and offset must be correct. Its life must be that
-of the frame before it, unless it is the first frame of its life (OPENING). So two things are never taken for data: the
-old content of a reused file, and bytes after the end that an earlier process did not sync.
+A frame is only valid at the position where it was written: its segment and offset must be correct. Its epoch must be
+that of the frame before it, unless it is the first frame of its epoch (OPENING). So two things are never taken for
+data: the old content of a reused file, and bytes after the end that an earlier process did not sync.
 """
 
 from __future__ import annotations

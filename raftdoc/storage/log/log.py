@@ -79,7 +79,7 @@ class SharedLog:
             reserve_bytes: the disk counts as full if it has less free space than this.
             log_bytes_max: above this size, `relocate` has work to do.
             files: used instead of the directory's own files, for simulation.
-            life: 64 random bits that no earlier process used.
+            epoch: 64 random bits that no earlier process used.
 
         Raises:
             LogCorrupt: something durable is damaged; the error names file and offset.

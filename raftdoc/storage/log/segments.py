@@ -1,6 +1,6 @@
 """The parts of a segment file besides frames.
 
-    header      48 bytes: magic, version, table_bytes, sequence, file_bytes, life, checksum
+    header      48 bytes: magic, version, table_bytes, sequence, file_bytes, epoch, checksum
     table       the small state of every group when the segment began, so that an idle group needs no older segment
     frames      one after another
     ...         zeros, or the old content of a reused file
@@ -46,7 +46,7 @@ class SegmentHeader(NamedTuple):
     file_bytes: int
     """The file has at least this size."""
     epoch: int
-    """The life of the process that created it."""
+    """The epoch of the process that created it."""
     table: bytes
 
     @property

@@ -1,0 +1,58 @@
+"""Applies SET_BACKUP and NOTE_BACKUP: the schedule of a database's backups, and their progress."""
+
+from __future__ import annotations
+
+import orjson
+
+from raftdoc.statemachine.catalog.backup_schedules import BackupSchedule
+from raftdoc.statemachine.catalog.slice import CatalogSlice
+from raftdoc.statemachine.commands import encode_options
+from raftdoc.statemachine.commands.ops import Command
+from raftdoc.statemachine.outcome import OK, Outcome
+
+
+def set_backup(target: CatalogSlice, command: Command) -> Outcome:
+    _, _, _, name, place, settings = command
+    time_ms = target.staged.time_ms
+    database, known = target.databases.get(name), target.backups.get(name)
+    if database is None or database.state != "open":
+        return Outcome("database_not_found", time_ms=time_ms)
+    if place is None:
+        if known is None:
+            return Outcome("backup_not_found", time_ms=time_ms)
+        target.remove_backup(name)
+        return Outcome(OK, time_ms=time_ms)
+    settings = settings_after(known, place, settings)
+    if known is not None and known.place == place:
+        record = known._replace(settings_json=settings)
+    else:
+        record = BackupSchedule(name, place, settings, time_ms)
+    if record != known:
+        target.set_backup(record)
+    return Outcome(OK, created=known is None, time_ms=time_ms)
+
+
+def settings_after(known: BackupSchedule | None, place: str, settings_json: bytes) -> bytes:
+    """Return the settings of a schedule that is set. With `spares_earlier` they name no time to keep, so that stays.
+
+    Safety: a time that no user has named for this destination may be shorter than that of the backups in it.
+    """
+    settings = orjson.loads(settings_json)
+    if known is None or not settings.get("spares_earlier"):
+        return settings_json
+    staying = ("keep_ms", "spares_earlier") if known.place == place else ("keep_ms",)
+    before = orjson.loads(known.settings_json)
+    return encode_options(settings | {name: before[name] for name in staying if name in before})
+
+
+def note_backup(target: CatalogSlice, command: Command) -> Outcome:
+    _, _, _, name, since_ms, status = command
+    time_ms = target.staged.time_ms
+    known = target.backups.get(name)
+    if known is None or known.since_ms != since_ms:
+        return Outcome("backup_not_found", time_ms=time_ms)
+    if known.is_encrypted:
+        # Safety: a late note of a node without the key must not let such nodes write.
+        status = encode_options(orjson.loads(status) | {"is_encrypted": True})
+    target.set_backup(known._replace(status_json=status))
+    return Outcome(OK, time_ms=time_ms)
