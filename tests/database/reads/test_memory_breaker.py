@@ -85,7 +85,7 @@ def test_repeated_refusals_take_no_more_memory_and_smaller_queries_continue(idle
 async def growing(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[World]:
     """Nodes that are above their limit, and grow between any two steps of a query."""
     for name in ("memory_breaker.SAMPLE_NS", "queries.SLICE_NS", "queries.THREAD_SLICE_NS"):
-        monkeypatch.setattr(f"raftdoc.database.{name}", 0)
+        monkeypatch.setattr(f"raftdoc.database.reads.{name}", 0)
     async with World(3) as world:
         await world.database("n1").create_database(world.request(), "shop", request.param)
         items = [(n, orjson.dumps({"_id": n, "n": n})) for n in range(1000)]

@@ -174,7 +174,7 @@ async def test_changes_of_a_transaction_over_shards_carry_its_name(world: World)
 async def test_a_feed_continues_if_the_batches_of_all_shards_are_too_long_together(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    for side in ("caller", "answerer"):
+    for side in ("client", "server"):
         monkeypatch.setattr(f"raftdoc.routing.rpc.{side}.ANSWERS_BYTES_MAX", 400_000)
     async with World(5) as world:
         database = world.database("n1")

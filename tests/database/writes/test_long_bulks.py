@@ -26,7 +26,7 @@ def small_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bulk, "CHUNK_DOCUMENTS", 1)
 
 
-@pytest.mark.parametrize(("owner", "name"), [(placement, "place_of"), (commands, "create_many")])
+@pytest.mark.parametrize(("owner", "name"), [(placement, "hash_of"), (commands, "create_many")])
 async def test_other_requests_run_between_the_lines_of_a_bulk(
     monkeypatch: pytest.MonkeyPatch, owner: object, name: str
 ) -> None:
