@@ -32,6 +32,7 @@ from raftdoc.document import DocumentId, JsonValue
 from raftdoc.errors import Conflict, DatabaseReplaced, InvalidRequest, NotFound, RaftdocError, Unfinished
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
 from raftdoc.limits import LIST_BYTES_MAX
+from raftdoc.query.indexes.definition import IndexFields
 from raftdoc.query.reads.answers import Work, find_work
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_find
@@ -286,7 +287,7 @@ class Store:
         return index_of(await self.list_indexes(request, database, collection), name)
 
     async def drop_index(
-        self, request: Request, database: str, collection: str, name: str, fields: tuple[tuple[str, int], ...] = ()
+        self, request: Request, database: str, collection: str, name: str, fields: IndexFields = ()
     ) -> Outcome:
         return await self._placements.newest(self.components.indexes.drop)(request, database, collection, name, fields)
 

@@ -7,7 +7,7 @@ changes.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
@@ -18,7 +18,7 @@ from raftdoc.database.reads.documents import Reads
 from raftdoc.database.writes.writes import Writes
 from raftdoc.errors import NotFound, UpgradeUnfinished
 from raftdoc.ids import GroupId
-from raftdoc.query.indexes.definition import IndexDefinition, IndexState
+from raftdoc.query.indexes.definition import IndexDefinition, IndexFields, IndexState
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.routing.directory import Directory, database_machine
 from raftdoc.routing.outcomes import applied
@@ -66,7 +66,7 @@ class Indexes:
         return [_status(replica.group, shown, info) for info in infos]
 
     async def drop(
-        self, request: Request, database: str, collection: str, name: str, fields: Sequence[tuple[str, int]] = ()
+        self, request: Request, database: str, collection: str, name: str, fields: IndexFields = ()
     ) -> Outcome:
         """Drop an index at once; its entries are removed in the background.
 

@@ -65,7 +65,7 @@ def drop_index(collection: str, name: str, *, idempotency: Idempotency | None = 
 
 
 def drop_index_of(
-    collection: str, name: str, fields: Sequence[tuple[str, int]], *, idempotency: Idempotency | None = None
+    collection: str, name: str, fields: Sequence[tuple[str, int | str]], *, idempotency: Idempotency | None = None
 ) -> bytes:
     """Drop an index if it has these fields. Outcome: ok; index_not_found; collection_not_found."""
     return encode(Op.DROP_INDEX, idempotency, collection, name, fields, needs=2)
