@@ -21,10 +21,10 @@ HEARTBEAT_INTERVAL_MS: Final = 100
 ELECTION_TIMEOUT_MS: Final = 1000
 """W: a follower refuses votes this long after it heard a leader; timeouts are drawn from [W, 2W)."""
 CLOCK_RATE_ERROR_MAX: Final = 0.01
-"""rho: how far the rate of one node's clock may be from another's."""
+"""rho: the largest difference between the clock rates of two nodes."""
 LEASE_MARGIN_MS: Final = 5
 SLOW_MS: Final = 100
-"""From when on a request is slow."""
+"""A request that takes at least this long is slow."""
 
 REQUEST_TIMEOUT_MS: Final = 10_000
 REQUEST_TIMEOUT_MS_MAX: Final = 600_000
@@ -36,14 +36,14 @@ LOOP_BLOCK_MS_MAX: Final = 5
 DOCUMENT_BYTES_MAX: Final = 1 * MIB
 DOCUMENT_BYTES_CEILING: Final = 16 * MIB
 DOCUMENT_ROOM_BYTES: Final = 8 * KIB
-"""Of a text beside its document: the `_id`, twice at most and with its escapes, and what is to be done."""
+"""The room in a request besides its document: the `_id`, at most twice and with escapes, and the operation."""
 DOCUMENT_TEXT_FACTOR: Final = 3
 """By how much white space and escapes may make a text longer. An escape of JSON has up to three times the bytes of a
 character outside ASCII."""
 DOCUMENT_DEPTH_MAX: Final = 100
 BODY_DEPTH_MAX: Final = DOCUMENT_DEPTH_MAX + 10
-"""Of a body or a line that is about documents: a transaction has five levels around the members of a `$set`.
-Also of a filter or an update in the log: apply takes up to seven frames of the stack for a level."""
+"""The nesting depth of a body or a line with documents: a transaction has five levels around the members of a `$set`.
+It also limits a filter or an update in the log, because apply uses up to seven stack frames per level."""
 DOCUMENT_ID_BYTES_MAX: Final = 512
 NAME_LENGTH_MAX: Final = 120
 INTEGER_MIN: Final = -(1 << 63)
@@ -52,24 +52,24 @@ LIST_LIMIT_DEFAULT: Final = 100
 LIST_LIMIT_MAX: Final = 10_000
 LIST_BYTES_MAX: Final = 16 * MIB
 FILTER_DEPTH_MAX: Final = 100
-"""Levels of `$and $or $nor $not $elemMatch` in each other."""
+"""The nesting depth of `$and $or $nor $not $elemMatch`."""
 FILTER_VALUES_MAX: Final = 4096
-"""Of one `$all`; and of one `$in` or `$nin` in a short filter (`query/spec_size.py`)."""
+"""The values of one `$all`, and of one `$in` or `$nin` in a short filter (`query/spec_size.py`)."""
 FILTER_TESTS_MAX: Final = 1_000_000
-"""Of one document by a filter or a sort: some 200 ms. Conditions or fields, times elements of arrays."""
+"""The tests of one document by a filter or a sort, about 200 ms: conditions or fields, times array elements."""
 DOCUMENT_TESTS_PER_BYTE_MAX: Final = 2
-"""Where that is more than FILTER_TESTS_MAX: a short filter may go through a large document a few times."""
+"""Applies if it gives more than FILTER_TESTS_MAX: a short filter may scan a large document a few times."""
 UPDATE_TESTS_MAX: Final = 1_000_000
-"""Of elements of arrays, by the conditions and the operators of one update, in one document: some 200 ms."""
+"""The tests of array elements by the conditions and operators of one update in one document, about 200 ms."""
 SKIP_MAX: Final = 10_000_000
 SORT_BYTES_MAX: Final = 64 * MIB
 """What one query may hold to sort in memory, if it cannot spill."""
 SPILL_AFTER_BYTES: Final = 32 * MIB
 """What a sort or a group holds in memory before it spills to a temporary file."""
 SPILL_MEMORY_BYTES: Final = 128 * MIB
-"""Of the temporary files of a node that stay in memory."""
+"""How much of a node's temporary files stays in memory."""
 SPILL_BYTES_MAX: Final = 16 * 1024 * MIB
-"""Of those on disk, unless a setting says otherwise."""
+"""The default limit of a node's temporary files on disk."""
 DISTINCT_BYTES_MAX: Final = 16 * MIB
 SCAN_SLICE_BYTES: Final = 64 * KIB
 """A scan looks at the clock after this many bytes of documents, or 16 documents."""
@@ -80,77 +80,78 @@ ATOMIC_BATCH_BYTES_MAX: Final = 8 * MIB
 ATOMIC_KEYS_MAX: Final = 100_000
 """Documents and entries of indexes that one atomic command changes: the engine takes them in one go, some 90 ms."""
 PATCH_OPERATIONS_MAX: Final = 1000
-"""Of one JSON Patch: it is applied in one go."""
+"""The operations of one JSON Patch, which is applied without a pause."""
 
 # Files ------------------------------------------------------------------------------------------
 FILE_NAME_BYTES_MAX: Final = 1024
-"""It has to fit into an index."""
+"""A file name has to fit into an index."""
 FILE_BYTES_MAX: Final = 1 << 42
 FILE_UPLOADS_MAX: Final = 256
-"""That a node takes at a time. Each holds up to 1 MiB of its file, and the CHUNKS_SENT_MAX that all may have sent."""
+"""Concurrent uploads per node. Each holds up to 1 MiB of its file, besides the FILE_CHUNKS_SENT_MAX that all share."""
 FILE_STARTS_MAX: Final = 4
 """Uploads of a node to one database that have a turn at a time, for their first chunks or for a later one."""
 FILE_SMALL_STARTS_MAX: Final = 64
 """The same for small files, which spend their turn on round trips. Together they are as large as the chunks below."""
 FILE_CHUNKS_SENT_MAX: Final = 32
-"""Of all uploads of a node: sent, and not yet stored."""
+"""The chunks of all uploads of a node that are sent and not yet stored."""
 FILE_KEPT_MS: Final = 10 * 60 * 1000
-"""For this long, the bytes of a file that was replaced or deleted are kept for those who are reading them; and those of
-an upload that breaks off with its node."""
+"""How long the bytes of a replaced or deleted file are kept for its readers. The same applies to an upload that ends
+with its node."""
 
 # The catalog ------------------------------------------------------------------------------------
 DATABASES_MAX: Final = 256
 SHARDS_MAX: Final = 64
-"""Of one database."""
+"""The shards of one database."""
 GROUPS_MAX: Final = 1024
-"""Of all databases: a home group for each, and one for each part."""
+"""The groups of all databases: one for each primary shard, and one for each other shard."""
 NODE_GROUPS_MAX: Final = 500
-"""What a new database with parts may bring a node to, if a setting does not say otherwise: idle, 15 % of a core."""
+"""By default, a new sharded database may not bring a node above this many groups. Idle, they take 15% of a core."""
 REPLICAS: Final = 3
 """Replicas of a database's group, if the cluster has enough nodes."""
 REPLICAS_MAX: Final = 7
 REMOVED_NODES_MAX: Final = 4096
 """Their ids are kept, so that none is used again."""
 COLLECTIONS_MAX: Final = 10_000
-"""Of one database."""
+"""The collections of one database."""
 USERS_MAX: Final = 10_000
 ROLES_MAX: Final = 1000
 TOKENS_MAX: Final = 10_000
 
 RULE_STEPS_MAX: Final = 100_000
-"""Of one document that is judged by the schema of its collection: some 200 ms."""
+"""The steps to validate one document against its collection's schema, about 200 ms."""
 RULE_STEPS_PER_BYTE_MAX: Final = 2
-"""Where that is more."""
+"""Applies if it gives more than RULE_STEPS_MAX."""
 
 VIOLATIONS_EXAMINED_MAX: Final = 10_000
-"""Documents that are judged for one page of `C/violations`: half a second."""
+"""The documents that are validated for one page of `C/violations`, about half a second."""
 
 # Indexes ----------------------------------------------------------------------------------------
 INDEXES_MAX: Final = 64
-"""Of one collection."""
+"""The indexes of one collection."""
 INDEX_FIELDS_MAX: Final = 32
 INDEX_DEFINITION_BYTES_MAX: Final = 16 * KIB
-"""As JSON: it is written again with every step of its build, and its filter is asked at every write."""
+"""The JSON size of a definition. It is rewritten at every build step, and its filter is evaluated at every write."""
 INDEX_KEY_BYTES_MAX: Final = 2 * KIB
 INDEX_ENTRIES_PER_DOCUMENT_MAX: Final = 1000
 """In one index: the entries of a document change in one go, together with it."""
 INDEX_WORK_MAX: Final = 512_000
-"""Of one document in all indexes, or one for each of its bytes: fields times elements of arrays; some 300 ms."""
+"""The index work for one document in all indexes, or one unit for each of its bytes: fields times array elements, about
+300 ms."""
 INDEX_SHARE_MAX: Final = 64_000
-"""What one index may take of that."""
+"""The share of that work that one index may take."""
 TTL_S_MAX: Final = (1 << 31) - 1
 INDEX_STEP_DOCUMENTS_MAX: Final = 400
 INDEX_STEP_BYTES_MAX: Final = 128 * KIB
 """One step of a build is applied in one go, some 3 ms."""
 INDEX_STEPS_IN_FLIGHT_MAX: Final = 8
 INDEX_STEPS_IN_FLIGHT_MAX_BUSY: Final = 8
-"""While others write: they go with their turns. All of them together are applied in some 3 ms."""
+"""The build steps in flight while clients write. They share the clients' turns, and take about 3 ms together."""
 INDEX_STEP_DOCUMENTS_MAX_BUSY: Final = 52
 INDEX_STEP_INTERVAL_MS_BUSY: Final = 3
 """Size and interval of build steps while clients write: 17,000 documents per second, about 20 % of a core on each
 node."""
 INDEX_BUSY_MS: Final = 250
-"""After the last write of somebody else."""
+"""How long a group counts as busy after the last write of a client."""
 EXPIRE_DOCUMENTS_MAX: Final = 64
 EXPIRE_BYTES_MAX: Final = 2 * MIB
 """An entry expires no more documents after this many bytes of them."""
@@ -159,44 +160,45 @@ EXPIRE_BYTES_MAX: Final = 2 * MIB
 QUERY_PARTS_MAX: Final = 250_000
 """Members and nested elements of a filter, an update, a projection or a pipeline: parsed in 3 to 15 us each."""
 QUERY_VALUES_MAX: Final = 500_000
-"""Elements of all its arrays, at 0.1 to 3 us each."""
+"""The elements of all its arrays, at 0.1 to 3 us each."""
 QUERY_BODY_BYTES_MAX: Final = 8 * MIB
-"""Of a query or an update over HTTP: 100,000 UUIDs, or twice as many ObjectIds."""
+"""The body of a query or an update over HTTP: 100,000 UUIDs, or twice as many ObjectIds."""
 SHORT_QUERY_PARTS_MAX: Final = 2048
 SHORT_QUERY_VALUES_MAX: Final = 8192
 """Parts and values of what apply or the loop parses."""
 PIPELINE_STAGES_MAX: Final = 1000
 PIPELINE_DEPTH_MAX: Final = 20
-"""Pipelines inside of pipelines, as of `$lookup`."""
+"""The nesting depth of pipelines, as in `$lookup`."""
 PIPELINE_BYTES_MAX: Final = 64 * MIB
-"""Of documents, as JSON, that one stage holds: a sort, a group, a join. In Python they take some five times that."""
+"""The JSON size of the documents that one sort, group or join holds. In Python they take about five times that."""
 
 # Exactly once -----------------------------------------------------------------------------------
 IDEMPOTENCY_KEY_BYTES_MAX: Final = 128
 IDEMPOTENCY_RETENTION_MS: Final = 24 * 3600 * 1000
 TRANSACTION_ANSWER_BYTES_MAX: Final = 64 * KIB
-"""Of what a client keeps with the key of a transaction, as JSON."""
+"""The JSON size of the result that a client stores with the key of a transaction."""
 TRANSACTION_MS: Final = 30_000
-"""In which a transaction over several groups can be committed. Each group compares it with its own log time."""
+"""The time within which a two-phase commit must finish. Each group compares it with its own log time."""
 IDEMPOTENCY_RECORDS_MAX: Final = 1_000_000
-"""Of a database. Above this, or IDEMPOTENCY_RECENT_BYTES_MAX, the oldest keys that are UUIDv7 go before their time."""
+"""The records of one database. Above this, or IDEMPOTENCY_RECENT_BYTES_MAX, the oldest UUIDv7 keys are evicted
+early."""
 IDEMPOTENCY_RECENT_BYTES_MAX: Final = 1024 * MIB
 IDEMPOTENCY_KEPT_BYTES_MAX: Final = 8192 * MIB
-"""Of callers' own keys beyond that, which stay their time: some 100,000,000, or 1,100 a second for a day, and twice
-these bytes on disk. New ones are refused above it."""
+"""The size of the other keys, which are never evicted early: about 100,000,000 keys, or 1,100 a second for a day. They
+take twice these bytes on disk. Above the limit, new ones are refused."""
 IDEMPOTENCY_ANSWER_BYTES_MAX: Final = 64 * KIB
-"""Of one record, without a document that lies apart, and without what a client keeps with it."""
+"""The size of one record, without a separately stored document and without the client's own result."""
 IDEMPOTENCY_ANSWERS_BYTES_MAX: Final = 512 * MIB
-"""Of documents that lie apart; the oldest go before their time."""
+"""The total size of the separately stored documents. The oldest are evicted early."""
 IDEMPOTENCY_KEY_AHEAD_MS_MAX: Final = 5 * 60 * 1000
 
 # Change log -------------------------------------------------------------------------------------
 CHANGES_KEEP_MS: Final = 24 * 3600 * 1000
 CHANGES_KEEP_MS_MIN: Final = 3600 * 1000
-"""However many bytes that is."""
+"""Changes are kept at least this long, whatever their size."""
 CHANGES_KEEP_MS_MAX: Final = 90 * 24 * 3600 * 1000
 CHANGES_BYTES_MAX: Final = 1024 * MIB
-"""Above this, and a tenth of the documents, changes go before their time."""
+"""Above this size and a tenth of the documents' size, changes are deleted early."""
 CHANGES_UNREAD_MS_MAX: Final = 7 * 24 * 3600 * 1000
 """A log that nobody has read for this long is switched off."""
 
@@ -235,9 +237,10 @@ APPLY_ACCESS_CHANGES_MAX: Final = 8
 APPLY_EFFORT_US_MAX: Final = 10_000
 """What one entry may take to apply on the loop, by an estimate; one that takes longer is worked out in a thread."""
 LONG_COMMAND_US: Final = 2000
-"""A bulk that takes longer to apply, by an estimate, has an entry of its own and enters the log by turns."""
+"""A bulk that takes longer to apply, by an estimate, has an entry of its own and is throttled on its way into the
+log."""
 LONG_IN_FLIGHT_US_MAX: Final = 20_000
-"""Of such commands of one group that are not applied yet; one alone may take any time. Others wait behind them."""
+"""The estimated apply time of such commands in flight in one group. A single one may exceed it. Others wait."""
 SCAN_SLICE_MS: Final = 1
 
 # Replication ------------------------------------------------------------------------------------
@@ -248,15 +251,15 @@ CLUSTER_NODES_MAX: Final = 64
 
 # Snapshots --------------------------------------------------------------------------------------
 SNAPSHOT_CHUNK_BYTES: Final = 256 * KIB
-"""Of keys and values: some 600 small documents, 2 ms of the loop to make or to write."""
+"""The keys and values of one chunk: about 600 small documents, which take the loop 2 ms to read or to write."""
 SNAPSHOT_WINDOW_CHUNKS: Final = 16
 """Sent and not yet written by the receiver, which holds them in memory."""
 SNAPSHOT_WINDOW_BYTES: Final = 8 * MIB
-"""The same, of keys and values; one chunk alone may have more."""
+"""The same window in bytes of keys and values. A single chunk may exceed it."""
 SNAPSHOT_STREAMS_MAX: Final = 2
-"""That a node sends at a time, and that it receives at a time."""
+"""How many snapshots a node sends concurrently, and how many it receives concurrently."""
 SNAPSHOT_BYTES_PER_S: Final = 16 * MIB
-"""What a node that has writes to do sends of snapshots."""
+"""The snapshot rate of a node that also has writes."""
 SNAPSHOT_IDLE_BYTES_PER_S: Final = 512 * MIB
 SNAPSHOT_RESEND_MS: Final = 1000
 """After this long without an answer, the sender asks whether its chunks are lost."""
@@ -282,18 +285,19 @@ FRAME_BYTES_MAX: Final = 64 * MIB
 PEER_QUEUE_BYTES_MAX: Final = 64 * MIB
 PEER_QUEUE_FRAMES_MAX: Final = 4096
 PEER_QUEUE_RESERVE_FACTOR: Final = 4
-"""Messages that nobody sends again may fill a queue to this multiple of its limits. Then the link is ended."""
+"""Messages that are never resent may fill a queue to this multiple of its limits. Then the link is closed."""
 PEER_HEARTBEAT_QUEUE_BYTES_MAX: Final = 1 * MIB
-"""Heartbeats and answers that wait longer than this many bytes last are of no use to anybody."""
+"""Heartbeats and responses behind more than this many queued bytes would arrive too late to be useful."""
 PEER_WRITE_BUFFER_BYTES_MAX: Final = 1 * MIB
 """Handed to the kernel's side of a connection before frames begin to queue here."""
 PEER_SILENCE_MS_MAX: Final = 3000
 """A connection whose peer acknowledges nothing, or takes nothing, for this long is broken."""
 PEER_LOOK_INTERVAL_MS: Final = 1000
 PEER_QUIET_LOOKS_MAX: Final = 10
-"""While a node's next process waits, and nothing comes from the one before it: then that one hangs."""
+"""After this many checks without a frame from a node's old process, while its new one waits, the old one counts as
+hung."""
 PEER_HANDSHAKES_MAX: Final = 256
-"""Connections that have not yet said who they are; the oldest gives way."""
+"""Connections that have not finished the handshake. Above this, the oldest is closed."""
 PEER_CLOSE_TIMEOUT_MS: Final = 500
 PEER_FIRST_MEETING_MS: Final = 10_000
 """For this long after its start, a node does not warn of peers that it has not met yet."""
@@ -303,21 +307,21 @@ PEER_RENEWAL_MS_MAX: Final = 600_000
 RECONNECT_BACKOFF_MS_MIN: Final = 20
 RECONNECT_BACKOFF_MS_MAX: Final = 1000
 
-# Calls between nodes ----------------------------------------------------------------------------
+# RPCs between nodes -----------------------------------------------------------------------------
 CALLS_MAX: Final = 10_000
-"""That a node has under way to others, and that it does for others, each."""
+"""The outgoing RPCs in flight on a node, and separately the incoming ones."""
 PATIENT_CALLS_MAX: Final = 5_000
-"""Of these, those of feeds, which wait until something happens: they leave room for what is done at once."""
+"""How many of these may be long polls of feeds. The rest is kept for RPCs that do not wait."""
 CALLS_BYTES_MAX: Final = 32 * MIB
-"""Of the operations that a node has under way to others: half of a peer's queue, if all go to one."""
+"""The size of a node's outgoing RPCs in flight: half of a peer's queue, if all go to one peer."""
 ANSWER_PIECE_BYTES: Final = 256 * KIB
 ANSWER_PIECES_IN_FLIGHT: Final = 4
-"""Of one answer: sent, and not yet said to be there."""
+"""The pieces of one response that are sent and not yet acknowledged."""
 ANSWERS_IN_FLIGHT_MAX_PEER: Final = 8
 """Long answers that are sent to one peer at a time: with their pieces, an eighth of its queue."""
 ANSWERS_BYTES_MAX: Final = 256 * MIB
-"""Of the long answers of other nodes that a node puts together, and of those that it has for others, each. One batch
-of a feed alone may be longer: it has a whole entry."""
+"""The size of the long responses that a node assembles, and separately of those that it sends. A single feed batch may
+be longer, because it has a whole entry."""
 
 # The log on disk --------------------------------------------------------------------------------
 LOG_SEGMENT_BYTES: Final = 16 * MIB
@@ -329,11 +333,11 @@ LOG_CACHE_BYTES: Final = 32 * MIB
 LOG_LOOP_WRITE_BYTES_MAX: Final = 64 * KIB
 """What the loop itself writes and syncs, instead of handing it to the log writer's thread."""
 LOG_LOOP_WRITE_US_MAX: Final = 5000
-"""A write that took longer than this has the thread do the next ones, LOG_LOOP_WRITE_PAUSE times as long."""
+"""After a write that took longer than this, the thread does all writes for LOG_LOOP_WRITE_PAUSE times that duration."""
 LOG_LOOP_WRITE_MEAN_US_MAX: Final = 2000
-"""Where small writes take longer than this in the mean, the thread does all of them."""
+"""If small writes take longer than this on average, the thread does all of them."""
 LOG_LOOP_WRITE_PAUSE: Final = 32
-"""Slow writes hold the loop for no more than a 32nd of its time."""
+"""Slow writes block the loop for no more than a 32nd of its time."""
 DISK_RESERVE_BYTES: Final = 64 * MIB
 FLUSH_APPLIED_BYTES: Final = 32 * MIB
 FLUSH_KEYS: Final = 100_000
@@ -342,7 +346,7 @@ FLUSH_DELETION_WEIGHT: Final = 3
 """A deleted key counts as this many. Until a flush, and the compaction that follows, each search for the first entry of
 an index goes over all that was deleted in front of it: a queue of jobs is slow."""
 BLOCK_CACHE_BYTES: Final = 64 * MIB
-"""Of RocksDB: data, index and filter blocks together."""
+"""RocksDB's cache for data, index and filter blocks together."""
 STATE_OPEN_FILES_MAX: Final = 256
 
 # HTTP -------------------------------------------------------------------------------------------
@@ -350,30 +354,31 @@ ACCESS_GRACE_MS: Final = 5 * 60 * 1000
 """How long a node that hears from no majority of the catalog still lets users in."""
 HTTP_CONNECTIONS_MAX: Final = 4096
 OPTIONS_BYTES_MAX: Final = 32 * KIB
-"""Of the body of an operation that is about something else than documents."""
+"""The body of an operation that is not about documents."""
 GRANTS_BYTES_MAX: Final = 32 * KIB
-"""Of the grants of a user or a role as they are stored, which can be longer than they were sent."""
+"""The stored size of the grants of a user or a role, which can exceed their size in the request."""
 ACCOUNT_BYTES_MAX: Final = GRANTS_BYTES_MAX + 16 * KIB
-"""Of a body that sets a user or a role. A restore sends the longest grants, roles and keys in one request."""
+"""The body that sets a user or a role. A restore sends the longest grants, roles and keys in one request."""
 PARSED_AT_ONCE_BYTES_MAX: Final = 32 * KIB
-"""What is larger is parsed in a thread; a document that is not takes the loop LOOP_BLOCK_MS_MAX at worst."""
+"""Larger input is parsed in a thread. A smaller document blocks the loop for LOOP_BLOCK_MS_MAX at worst."""
 QUERY_PARSED_AT_ONCE_BYTES_MAX: Final = 4 * KIB
-"""The same of a filter or a pipeline, of which closures are made: some 5 us for a member."""
+"""The same for a filter or a pipeline, which is compiled to closures at about 5 us per member."""
 PARSE_QUEUE_BYTES_MAX: Final = 128 * MIB
-"""Of bodies and lines that wait for that thread; one alone may have any size."""
+"""The total size of the bodies and lines that wait for that thread. A single one may have any size."""
 PACKED_BYTES_MIN: Final = 1 * KIB
-"""Larger answers are compressed for clients that take them so, and larger bodies by clients that do so."""
+"""Larger responses are compressed for clients that accept it. Clients compress larger bodies likewise."""
 PACKED_AT_ONCE_BYTES_MAX: Final = 64 * KIB
-"""What is larger is compressed in a thread: this takes 0.1 ms as zstd and 0.6 ms as gzip."""
+"""Larger content is compressed in a thread. This size takes 0.1 ms with zstd and 0.6 ms with gzip."""
 DESCRIPTORS_MIN: Final = 512
 """Files of the state (256) and of the log, links to peers, and some clients."""
 DESCRIPTORS_RESERVED: Final = 64
 """The last ones that a process may open are not for clients: a node needs more files as it works."""
 HTTP_HEADER_BYTES_MAX: Final = 8190
 HTTP_HEADER_KEPT_BYTES_MAX: Final = 4 * KIB
-"""Of the newest header of each connection, which is kept because the next request may repeat it."""
+"""The size up to which a connection keeps its last header, because the next request may repeat it."""
 HTTP_PATH_BYTES_MAX: Final = 8192
-"""Of path and query. Not the same as a header field's: the parser tells which limit was passed, not which line."""
+"""The length of path and query. It must differ from the limit of a header field: the parser reports only which limit
+was exceeded."""
 HTTP_PIPELINE_MAX: Final = 32
 """Requests of one connection that wait; more are left in the socket."""
 HTTP_IDLE_S_MAX: Final = 75
@@ -387,11 +392,11 @@ HTTP_FIRST_REQUEST_S: Final = 0.5
 HTTP_LINGER_S_MAX: Final = 2
 """How long a connection that was refused in mid-body is still read, so that the answer arrives."""
 CURSOR_BYTES_MAX: Final = 6656
-"""Of the token of a feed, which has to fit in a header. The cursor of a list can be longer."""
+"""The length of a feed token, which has to fit in a header. The cursor of a list can be longer."""
 
 # MongoDB's protocol -----------------------------------------------------------------------------
 MONGO_MESSAGE_BYTES_MAX: Final = 48_000_000
-"""That of MongoDB: drivers split what is larger."""
+"""MongoDB's limit. Drivers split larger messages."""
 MONGO_DOCUMENT_BYTES_MAX: Final = 16 * MIB
-"""That of MongoDB: drivers send no larger document. What counts is its JSON, and numbers are up to six times as long in
-BSON."""
+"""MongoDB's limit. Drivers send no larger document. raftdoc limits the JSON size, and numbers are up to six times as
+long in BSON."""

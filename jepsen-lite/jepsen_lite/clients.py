@@ -10,7 +10,7 @@ from random import Random
 from typing import Any
 
 from jepsen_lite.clock import Clock
-from jepsen_lite.exchange import Answer, Request, send
+from jepsen_lite.exchange import Reply, Request, send
 from raftdoc.simulation.history import Recorder
 
 TIMEOUT_S = 2.0
@@ -25,12 +25,12 @@ class Shared:
     clock: Clock
     client_count: int
     credentials: Mapping[str, str]
-    """Headers that say who sends a request; empty, if the cluster is open."""
+    """The authentication headers of a request. Empty if the cluster is open."""
     exchanges: list[tuple[int, int, int]] = field(default_factory=list)
     """Measured by the senders: the index of the invocation, the time when its request left, and that of its answer."""
     timeout_s: float = TIMEOUT_S
     mongo_url: str = ""
-    """Of all nodes, for a driver of MongoDB."""
+    """The URL of all nodes, for a MongoDB driver."""
 
 
 class Client:
@@ -60,7 +60,7 @@ class Client:
         good = [node for node in self.ports if self._avoided_until_s.get(node, 0.0) <= now_s]
         return self.random.choice(good or list(self.ports))
 
-    async def send(self, request: Request, node: str | None = None, *, listen_s: float | None = None) -> Answer:
+    async def send(self, request: Request, node: str | None = None, *, listen_s: float | None = None) -> Reply:
         """Send without recording; an answer without an end is read for `listen_s`."""
         node = node or self.pick_node()
         shared = self.shared
@@ -78,10 +78,10 @@ class Client:
         value: Any,
         request: Request,
         *,
-        read: Callable[[Answer], Any] | None = None,
-        revise: Callable[[Answer], Answer] | None = None,
+        read: Callable[[Reply], Any] | None = None,
+        revise: Callable[[Reply], Reply] | None = None,
         node: str | None = None,
-    ) -> Answer:
+    ) -> Reply:
         """Record, send, record.
 
         Args:
@@ -110,8 +110,8 @@ class Client:
         return answer
 
     async def perform_all(
-        self, f: str, key: str | None, value: Any, act: Callable[[], Awaitable[Answer]], *, id: str | None = None
-    ) -> Answer:
+        self, f: str, key: str | None, value: Any, act: Callable[[], Awaitable[Reply]], *, id: str | None = None
+    ) -> Reply:
         """Record several requests as one operation. The body of act's result is the answer."""
         shared = self.shared
         invoked = shared.recorder.invoke(shared.clock.now_ns(), self.process, f, key, value, id=id)

@@ -27,7 +27,7 @@ POLL_S = 0.06
 ASK_TIMEOUT_S = 2.0
 USER = "jepsen"
 PORTS = range(10_000, 20_000)
-"""Below those that the system gives to outgoing connections: a node that is down finds its own free again."""
+"""Ports below the ephemeral range, so that a restarted node finds its ports free."""
 HAS_DRIVER = find_spec("pymongo") is not None
 """Whether the nodes can speak MongoDB's protocol, and there is a client that does."""
 ENDED = (0, -int(signal.SIGKILL), -int(signal.SIGTERM))
@@ -79,7 +79,7 @@ class Cluster:
         self.exits: list[Exit] = []
         self.disks: dict[str, Disk] = {}
         self.settings = dict(settings)
-        """Of all nodes, also of those that join."""
+        """The settings of all nodes, including those that join."""
         self._secret = secrets.token_hex(16)
         self.credentials: dict[str, str] = {}
         """Headers that every request needs once the cluster is locked."""
@@ -105,7 +105,7 @@ class Cluster:
         await self.wait_ready(self.founders)
 
     async def lock(self) -> None:
-        """Create a user, and a token for all who ask.
+        """Create a user, and a token for all clients.
 
         Raises:
             NotReady: the cluster does not do it.
@@ -216,7 +216,7 @@ class Cluster:
         return process.pid if process is not None and self.is_running(node) else None
 
     def sockets(self, node: str) -> int:
-        """Return the number of open sockets of a node, or 0 if it does not run or the system does not tell."""
+        """Return the number of open sockets of a node, or 0 if it does not run or the system does not report it."""
         pid = self.pid(node)
         place = Path(f"/proc/{pid}/fd")
         if pid is None or not place.exists():
@@ -224,7 +224,7 @@ class Cluster:
         return sum(_is_socket(link) for link in place.iterdir())
 
     def starved_s(self, node: str) -> float:
-        """Return how long the loop of a node has waited for a processor, or 0 if the system does not tell."""
+        """Return how long the loop of a node has waited for a CPU, or 0 if the system does not report it."""
         try:
             return int(Path(f"/proc/{self.pid(node)}/schedstat").read_text().split()[1]) / 1e9
         except OSError:
@@ -323,7 +323,7 @@ class Cluster:
         try:
             await asyncio.to_thread(process.wait)
         finally:
-            # If the fault is ended during a drain, `start` would take the node for running, and it would stay away.
+            # If the fault is ended during a drain, `start` would consider the node running, and it would stay away.
             process.kill()
             process.wait()
             self.is_running(node)

@@ -25,17 +25,19 @@ NONE = "none"
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Return 0 if all is well, 1 if a run is not, and 2 for a wrong command line."""
-    parser = argparse.ArgumentParser(prog="jepsen-lite", description="Attack a raftdoc cluster, and judge what it did.")
+    parser = argparse.ArgumentParser(
+        prog="jepsen-lite", description="Inject faults into a raftdoc cluster, and check what it did."
+    )
     commands = parser.add_subparsers(dest="command", required=True)
     _add_run(commands.add_parser("run", help="run one workload under faults"))
-    check = commands.add_parser("check", help="judge a run directory again, offline")
+    check = commands.add_parser("check", help="check a run directory again, offline")
     check.add_argument("directory", type=Path)
     report = commands.add_parser("report", help="draw the pages of a run directory")
     report.add_argument("directory", type=Path)
     export = commands.add_parser("export", help="print a history in another form")
     export.add_argument("--edn", action="store_true", required=True, help="Jepsen's form")
     export.add_argument("directory", type=Path)
-    grid = commands.add_parser("grid", help="run the named cells of workload and faults; goes on where it ended")
+    grid = commands.add_parser("grid", help="run the named cells of workload and faults; continues an interrupted grid")
     grid.add_argument("cells", nargs="*", help="parts of names; none: all")
     grid.add_argument("--seconds", type=float, default=30.0)
     grid.add_argument("--seed", type=int, default=1)

@@ -19,7 +19,7 @@ DATABASE = "/v1/dbs/jepsen"
 NDJSON = "application/x-ndjson"
 EVENTS = "text/event-stream"
 LINES = NDJSON, EVENTS
-"""Answers of many lines: they are left as they came."""
+"""The content type of responses with many lines, which are not parsed."""
 
 Outcome: TypeAlias = Literal["ok", "fail", "info"]
 
@@ -44,8 +44,8 @@ class Request:
         return self.headers.get("Idempotency-Key")
 
 
-class Answer(NamedTuple):
-    """The result of a request. `status` is 0 if there was no answer."""
+class Reply(NamedTuple):
+    """The result of a request. `status` is 0 if there was no response."""
 
     status: int
     headers: Mapping[str, str]
@@ -65,7 +65,7 @@ class Answer(NamedTuple):
 
     @property
     def raft(self) -> RaftPosition | None:
-        """Its place in the log: a write's own entry, or the state that a read saw."""
+        """Its position in the log: a write's own entry, or the state that a read saw."""
         if self.token is None or "," in self.token:
             return None
         group, index = (int(part) for part in self.token.split(":"))
@@ -94,7 +94,7 @@ async def send(
     credentials: Mapping[str, str],
     *,
     listen_s: float | None = None,
-) -> Answer:
+) -> Reply:
     """Send a request to a port of a node. Return the result, whatever happens.
 
     An answer without an end is read for `listen_s`, and is text.
@@ -108,7 +108,7 @@ async def send(
         async with asyncio.timeout(timeout_s + GRACE_S):
             reply = await exchange(port, request.method, request.path, headers, data, listen_s=listen_s)
     except Unreachable as error:
-        return Answer(0, {}, None, "fail", f"unreachable: {error.errno}", node)
+        return Reply(0, {}, None, "fail", f"unreachable: {error.errno}", node)
     except TimeoutError:
         return lost(request, "timeout", node)
     except Broken as error:
@@ -116,12 +116,12 @@ async def send(
     return judge(request, reply.status, reply.headers, reply.body, node)
 
 
-def lost(request: Request, error: str, node: str) -> Answer:
+def lost(request: Request, error: str, node: str) -> Reply:
     """Return what is known without an answer: a read has changed nothing; of a write nothing is known."""
-    return Answer(0, {}, None, "fail" if request.is_read else "info", error, node)
+    return Reply(0, {}, None, "fail" if request.is_read else "info", error, node)
 
 
-def judge(request: Request, status: int, headers: Mapping[str, str], text: bytes, node: str) -> Answer:
+def judge(request: Request, status: int, headers: Mapping[str, str], text: bytes, node: str) -> Reply:
     """Return the result that an answer reports."""
     try:
         has_lines = headers.get("Content-Type", "").startswith(LINES)
@@ -129,8 +129,8 @@ def judge(request: Request, status: int, headers: Mapping[str, str], text: bytes
     except ValueError:
         return lost(request, "no JSON", node)
     if status < 400:
-        return Answer(status, headers, body, "ok", None, node)
+        return Reply(status, headers, body, "ok", None, node)
     if not isinstance(body, dict) or "code" not in body:
         return lost(request, f"status {status} without a problem", node)
     is_certain = request.is_read or body.get("outcome") == "not_applied"
-    return Answer(status, headers, body, "fail" if is_certain else "info", str(body["code"]), node)
+    return Reply(status, headers, body, "fail" if is_certain else "info", str(body["code"]), node)

@@ -60,7 +60,7 @@ PAIRS: Final = (
     ("out", "pause,partition-leader"),
 )
 """Combinations that are known to find errors. Every fault occurs at least twice, here or alone."""
-OVER_PARTS: Final = (
+SHARDED: Final = (
     ("list-append", "moves,kill"),
     ("set", "moves,partition-leader"),
     ("counter", "moves,pause"),
@@ -72,10 +72,10 @@ OVER_PARTS: Final = (
     ("large-writes", "moves,kill"),
     ("out", "partition-leader"),
 )
-"""The same in a database with parts. Mostly its groups move. Where they stay, some node lacks a replica of each."""
-PARTS: Final = 4
+"""The same in a sharded database. Mostly its groups move. Where they stay, some node lacks a replica of each."""
+SHARDS: Final = 4
 REPLICAS: Final = 3
-"""Of such a database. With fewer replicas than nodes, a group can move."""
+"""The replicas of such a database. With fewer replicas than nodes, a group can move."""
 
 
 class Cell(NamedTuple):
@@ -99,7 +99,7 @@ def cells() -> list[Cell]:
     workloads = [name for name in WORKLOADS if name not in {*WORKLOAD_SETTINGS, "out"}]
     alone = [Cell(workloads[at % len(workloads)], (name,)) for at, name in enumerate(FAULTS)]
     pairs = [Cell(workload, tuple(names.split(","))) for workload, names in PAIRS]
-    return alone + pairs + [Cell(workload, tuple(names.split(",")), PARTS) for workload, names in OVER_PARTS]
+    return alone + pairs + [Cell(workload, tuple(names.split(",")), SHARDS) for workload, names in SHARDED]
 
 
 def run_grid(

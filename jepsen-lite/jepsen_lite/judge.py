@@ -120,7 +120,7 @@ def evidence_of(directory: Path, events: Sequence[Event], found: Mapping[str, An
 
 
 def effects_of(directory: Path, events: Sequence[Event]) -> dict[str, list[RaftPosition]]:
-    """Return the place of each write that took effect, by idempotency key. Empty: the cluster was not asked."""
+    """Return the log position of each write that took effect, by idempotency key. Empty: the cluster was not asked."""
     requests = _read(directory, REQUESTS) if (directory / REQUESTS).exists() else {}
     sent = {event.id for event in events}
     answered = {one.id for one in operations(events) if one.type == "ok"}
@@ -143,7 +143,7 @@ def _resolution(evidence: Evidence) -> Report:
 
 
 def _places(record: Mapping[str, Any]) -> list[RaftPosition]:
-    """Return the place where the write of a looked up key took effect."""
+    """Return the log position where the write of a looked up key took effect."""
     if record["outcome"] != "applied":
         return []
     group = int(record["index"].split(":")[0])
@@ -151,7 +151,7 @@ def _places(record: Mapping[str, Any]) -> list[RaftPosition]:
         # A deletion leaves no revision. So it is known that it happened, but not where.
         return [RaftPosition(group, -1, 0, "")]  # type: ignore[arg-type]
     place = position_of(record["etag"], group)
-    # Revisions of a new database are above those of earlier ones. Nodes of 0.1.0 tell no entry, and have no such.
+    # New databases have higher revisions than earlier ones. Nodes of 0.1.0 report no entry, and have no such databases.
     return [place._replace(index=record.get("entry") or place.index)]
 
 

@@ -76,7 +76,7 @@ class Nemesis:
                 group.create_task(self._beat(fault, rhythm))
 
     async def hold(self, rhythm: Rhythm) -> None:
-        """Wait until every healthy node has served. Else the healing would hide that one never does by itself."""
+        """Wait until every healthy node has served. Otherwise the healing would hide that one never does by itself."""
         end_s = self._clock.given_s() + rhythm.hold_max
         while self._is_waiting() and self._clock.given_s() < end_s:
             await self._clock.sleep(POLL_S)

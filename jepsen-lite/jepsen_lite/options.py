@@ -32,7 +32,7 @@ class Options(NamedTuple):
     is_locked: bool = False
     """Whether the cluster has users, so that every request needs a token."""
     parts: int = 1
-    """The number of parts of the tested database."""
+    """The number of shards of the tested database."""
     is_kept: bool = False
     """Whether the nodes' data directories are kept even if all is well."""
 
@@ -41,7 +41,7 @@ class Options(NamedTuple):
         return tuple(self.workload.split(","))
 
     def share_of(self, process: int) -> int:
-        """Return the place of the workload that a process works for. Clients of one workload have adjacent numbers."""
+        """Return the index of the workload that a process works for. Clients of one workload have adjacent numbers."""
         return process % self.clients * len(self.workloads) // self.clients
 
 

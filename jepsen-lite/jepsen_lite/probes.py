@@ -1,6 +1,6 @@
 """Whether every healthy node serves again while a fault stays on.
 
-The answers to clients cannot show this: those of one node, or of one part, hide the silence of another.
+The answers to clients cannot show this: those of one node, or of one shard, hide the silence of another.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ from operator import sub
 from typing import Final, NamedTuple
 
 from jepsen_lite.clock import Clock
-from jepsen_lite.exchange import Answer, Request
-from jepsen_lite.workloads.workload import ids_in_all_parts, path_of
+from jepsen_lite.exchange import Reply, Request
+from jepsen_lite.workloads.workload import ids_in_all_shards, path_of
 
 COLLECTION: Final = "probes"
 WAIT_S_MAX: Final = 20.0
@@ -53,9 +53,9 @@ class Wait(NamedTuple):
         )
 
 
-def probes_of(part_count: int) -> list[Request]:
-    """Return a write and a read for each part: they take different ways to a leader."""
-    paths = [path_of(COLLECTION, id) for id in ids_in_all_parts("probe", part_count)]
+def probes_of(shard_count: int) -> list[Request]:
+    """Return a write and a read for each shard: they take different ways to a leader."""
+    paths = [path_of(COLLECTION, id) for id in ids_in_all_shards("probe", shard_count)]
     return [request for path in paths for request in (Request("PUT", path, {}), Request("GET", path))]
 
 
@@ -65,7 +65,7 @@ class Prober:
     def __init__(
         self,
         probes: Sequence[Request],
-        send: Callable[[Request, str], Awaitable[Answer]],
+        send: Callable[[Request, str], Awaitable[Reply]],
         side_of: Callable[[str], frozenset[str]],
         starved_s: Callable[[str], float],
         clock: Clock,

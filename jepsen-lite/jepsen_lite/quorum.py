@@ -31,7 +31,8 @@ def has_quorum(voters: Collection[str], is_up: Callable[[str], bool], hears: Cal
 
 
 def side_of(node: str, up: Collection[str], hears: Callable[[str, str], bool]) -> frozenset[str]:
-    """Return the nodes that a node talks with, itself included, if each of them talks with exactly these. Else nothing.
+    """Return the nodes that a node talks with, itself included, if each of them talks with exactly these. Otherwise
+    nothing.
 
     Otherwise, as in a ring, a node may have a majority around it and still be cut off from a leader who stays.
     """

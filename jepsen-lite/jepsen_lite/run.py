@@ -15,7 +15,7 @@ from jepsen_lite.clients import Client, Shared, pace
 from jepsen_lite.clock import Clock
 from jepsen_lite.cluster import Cluster, NotReady
 from jepsen_lite.collect import converge, inspect, look_up
-from jepsen_lite.exchange import DATABASE, Answer, Request, send
+from jepsen_lite.exchange import DATABASE, Reply, Request, send
 from jepsen_lite.faults.disk_library import CannotBuild, Disk, build
 from jepsen_lite.faults.disks import POWER_DELAY_MS, PowerLoss
 from jepsen_lite.faults.fault import World
@@ -129,7 +129,7 @@ class _Run:
         for number in range(self._options.clients):
             ports = {node: await self._port(f"c{number}", node, has_links) for node in self._cluster.founders}
             self._clients.append(Client(number, ports, self._shared, Random(self._random.random())))
-        # The first release knows no parts.
+        # The first release knows no shards.
         options = {"parts": self._options.parts} if self._options.parts > 1 else {}
         answer = await insist(self._clients[0], Request("PUT", DATABASE, options))
         if answer.outcome != "ok":
@@ -139,7 +139,7 @@ class _Run:
         for probe in self._probes:
             await insist(self._clients[0], probe)
 
-    async def _probe(self, request: Request, node: str) -> Answer:
+    async def _probe(self, request: Request, node: str) -> Reply:
         """Send a request past the proxies of the clients."""
         return await send(self._cluster.nodes[node].http_port, node, request, PROBE_TIMEOUT_S, self._shared.credentials)
 
@@ -240,8 +240,8 @@ class _Run:
         }
 
     async def _seal(self) -> None:
-        """Commit a last write in every group: a collection is created in all parts. Any earlier write that was still on
-        its way in a group is then committed as well, or lost.
+        """Commit a last write in every group: a collection is created in all shards. Any earlier write that was still
+        on its way in a group is then committed as well, or lost.
 
         Otherwise a write with an unknown outcome could be committed after the last read, or after the replicas were
         compared.

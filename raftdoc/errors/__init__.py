@@ -3,9 +3,9 @@
     RaftdocError
     ├── InvalidRequest                  400  the caller's fault; nothing was done
     │   ├── MalformedJson               400  names line and column, or the offending value
-    │   ├── InvalidDocument             422  JSON, but no document: root, depth, reserved names
+    │   ├── InvalidDocument             422  JSON, but not a document: root, depth, reserved names
     │   │   ├── NotIndexable            422  an index of the collection cannot take it; carries which
-    │   │   └── SchemaViolation         422  the schema of the collection; carries the place and the keyword
+    │   │   └── SchemaViolation         422  the schema of the collection; carries the pointer and the keyword
     │   ├── InvalidId · InvalidName · InvalidPatch  400
     │   ├── UnknownOption               400  query parameter or member that nothing reads
     │   ├── InvalidCursor               400
@@ -33,13 +33,13 @@
     ├── NotFound                        404  database, collection, document, file, request, group, node, user, role, ...
     ├── Conflict                        409  document, database options
     │   ├── Cancelled                   409  an administrator has cancelled the request
-    │   ├── OnePartOnly                 409  it does not work in a database with several parts
+    │   ├── OnePartOnly                 409  it does not work in a database with several shards
     │   ├── Unfinished                  409  the database is being restored
     │   ├── UnfinishedOutput            409  an $out has broken off, or cannot be finished like this
-    │   ├── PatchConflict               409  a JSON Patch whose test fails or whose place is missing
+    │   ├── PatchConflict               409  a JSON Patch whose test fails or whose path is missing
     │   ├── DuplicateKey                409  _id, or a unique index; carries which, and the key
     │   ├── TransactionConflict         409  carries which checks do not hold
-    │   ├── UpgradeUnfinished           409  it needs a higher level than the cluster has; carries both
+    │   ├── UpgradeUnfinished           409  it needs a higher cluster version; carries both
     │   ├── LastAdministrator · RoleInUse  409  a change of access that is not made
     │   └── MembershipRefused           409  a change of the members that is not made
     │       ├── OtherCluster · NodeIdUsed · NodeUnreachable · NodeTooOld
@@ -52,7 +52,7 @@
     ├── Unavailable                     503  retryable; nothing was done
     │   ├── NotLeader                        carries the leader if known
     │   ├── NoLeader
-    │   ├── NotHosted                        carries who has a replica
+    │   ├── NotHosted                        carries the nodes with a replica
     │   ├── Moved                            another group has the document; carries how to find it
     │   ├── Locked                           by a transaction over several groups
     │   ├── OverBudget                       carries which budget
@@ -73,6 +73,10 @@
 `code` is stable and part of the HTTP contract; `retryable` says that the same request may succeed
 later; `outcome` says what became of a write: `applied`, `not_applied` or `unknown`, and is never
 wrong. Data are attributes; messages are built here, so that they read alike everywhere.
+
+The classes are in `root`, `requests`, `access`, `state`, `availability` and `fatal`; import them from here.
+`shown`, `pointers` and `suggestions` build parts of messages. `mongo_codes` has MongoDB's error codes, and `panics`
+recognises the panics of Rust libraries.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The caller is not known, or may not do this."""
+"""Errors of authentication and authorization."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from raftdoc.errors.state import Conflict
 
 
 class LoginRequired(RaftdocError):
-    """Also where a password is wrong or a token has expired: the answer tells nobody which users there are."""
+    """Also raised for a wrong password or an expired token, so that the response does not reveal which users exist."""
 
     code = "login_required"
     title = "This needs a valid user or token"
@@ -20,19 +20,19 @@ class AccessDenied(RaftdocError):
 
 
 class LoginSlowed(Unavailable):
-    """Too many failed logins; the password was not even looked at."""
+    """Too many failed logins. The password was not checked."""
 
     code = "login_slowed"
     title = "Too many failed logins"
 
 
 class LastAdministrator(Conflict):
-    """Nobody could let anybody in any more."""
+    """The change would leave the cluster without an administrator."""
 
     code = "last_administrator"
-    title = "Somebody has to be able to administrate the cluster"
+    title = "The cluster must keep an administrator"
 
 
 class RoleInUse(Conflict):
     code = "role_in_use"
-    title = "Somebody has the role"
+    title = "The role is in use"

@@ -1,4 +1,4 @@
-"""Nobody's fault: what a node cannot do now, or did too late to say how it went."""
+"""Errors that are not the caller's fault: the node cannot serve the request now, or does not know its outcome."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class NoLeader(Unavailable):
 
 
 class NotHosted(Unavailable):
-    """This node has no replica of the group; `hosts` have, as far as it knows."""
+    """This node has no replica of the group. `hosts` are the nodes that have one, as far as it knows."""
 
     code = "not_hosted"
     title = "The data is on other nodes"
@@ -48,8 +48,11 @@ class NotHosted(Unavailable):
 
 
 class Moved(Unavailable):
-    """This group does not have the document. `near` and `is_whole` are the options of its collection that say who has
-    it. `is_missing`: there is no such collection, and home has to create it. Nodes follow this themselves."""
+    """Another shard has the document. Nodes follow this redirect themselves.
+
+    `near` and `is_whole` are the collection's options that determine the shard. `is_missing`: the collection does not
+    exist, and the primary shard has to create it.
+    """
 
     code = "moved"
     title = "Another group of the database has the document"
@@ -114,7 +117,7 @@ class DiskFull(RaftdocError):
 
 
 class Compacted(RaftdocError):
-    """`index` is no longer there, `first` is the oldest that is; of a feed they are positions."""
+    """`index` is no longer kept, and `first` is the oldest that is. For a feed, both are positions."""
 
     code = "compacted"
     title = "What is asked for is older than the log that is kept"

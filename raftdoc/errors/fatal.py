@@ -6,7 +6,7 @@ from raftdoc.errors.root import RaftdocError
 
 
 class Fatal(RaftdocError):
-    """The node stops: going on could lose or invent data."""
+    """The node stops: continuing could lose or invent data."""
 
     code = "fatal"
     title = "The node must stop"
@@ -73,7 +73,7 @@ class JoinRefused(Fatal):
 
 
 class InvalidSettings(Fatal):
-    """Carries every fault found, one sentence each: an operator mends them all at once."""
+    """Carries all faults, one sentence each, so that an operator can fix them at once."""
 
     code = "invalid_settings"
     title = "The settings are not valid"

@@ -1,4 +1,4 @@
-"""Numbers of errors in MongoDB's dialect, where several modules give the same one. Its clients act on them.
+"""The MongoDB error codes that several modules use. Drivers act on them.
 
 A number that only one operator or command has stands beside it.
 """

@@ -4,5 +4,5 @@ from __future__ import annotations
 
 
 def is_panic(error: BaseException) -> bool:
-    """Return whether a library has panicked. A panic is no Exception, and has no class that can be imported."""
+    """Return whether a library has panicked. A panic is not an Exception, and has no class that can be imported."""
     return type(error).__name__ == "PanicException"

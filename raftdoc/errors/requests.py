@@ -36,7 +36,7 @@ class SchemaViolation(InvalidDocument):
     """The document breaks the schema of its collection: at `pointer`, the keyword that `rule` points to."""
 
     code = "schema_violation"
-    title = "The document breaks a rule of its collection"
+    title = "The document violates the schema of its collection"
     rule = ""
 
 
@@ -117,12 +117,12 @@ class TooLarge(InvalidRequest):
     code = "too_large"
     title = "The request exceeds a limit"
     line: int | None = None
-    """Of the body, counted from 1, if the error is about one. Nodes of an older release do not tell it."""
+    """The line of the body, counted from 1, if the error is about one. Nodes of an older release do not report it."""
 
     def __init__(
         self, what: str, *, limit: int, unit: str = "bytes", came: int | None = None, line: int | None = None
     ) -> None:
-        """`came`: how many there are, where that is known."""
+        """`came` is the actual size, if it is known."""
         has = "" if came is None else f": it has {came}"
         super().__init__(f"{what} is over the limit of {limit} {unit}{has}")
         self.limit = limit
@@ -158,7 +158,7 @@ class WrongChecksum(InvalidRequest):
 
 
 class RangeNotSatisfiable(InvalidRequest):
-    """`length` is that of the whole."""
+    """`length` is the length of the whole file."""
 
     code = "range_not_satisfiable"
     title = "The file has no such bytes"

@@ -1,4 +1,4 @@
-"""What all errors have: a stable code, whether to try again, and what became of a write."""
+"""The root of all errors: a stable code, whether a retry can succeed, and the outcome of a write."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ class RaftdocError(Exception):
         self.pointer = pointer
         self.outcome: OutcomeKind = outcome
         self.replayed = False
-        """Whether it was recorded under an idempotency key, and this is the second answer."""
+        """Whether this error is a replay of the one that was recorded under an idempotency key."""
         self.changed_before = 0
-        """Documents that an update of many had changed when it ended with this."""
+        """How many documents a multi-document update had changed when it failed with this error."""
 
     def copy(self) -> Self:
         """Return an equal error, for one of several requests that fail together: each notes its own outcome in it."""

@@ -1,4 +1,4 @@
-"""A value of a request, as a message shows it: short, however long the value is."""
+"""Formats a value of a request for an error message, with a bounded length."""
 
 from __future__ import annotations
 

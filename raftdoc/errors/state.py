@@ -1,4 +1,5 @@
-"""The state forbids it: what is missing, what is in the way, what a precondition or a key does not let happen."""
+"""Errors caused by the state: something is missing or in the way, or a precondition or an idempotency key forbids
+it."""
 
 from __future__ import annotations
 
@@ -22,12 +23,12 @@ Missing = Literal[
     "backup",
     "file",
 ]
-"""What an error can say is missing. Each has its own code: `database_not_found`, `document_not_found`, ..."""
+"""The kinds of things that can be missing. Each has its own code: `database_not_found`, `document_not_found`, ..."""
 MISSING: Final[tuple[Missing, ...]] = get_args(Missing)
 
 
 class NotFound(RaftdocError):
-    """What is missing decides the code."""
+    """Something does not exist. Its kind determines the code."""
 
     title = "Not found"
 
@@ -47,7 +48,7 @@ class Conflict(RaftdocError):
 
 
 class Cancelled(Conflict):
-    """Nobody should send it again by himself: somebody did not want it."""
+    """The request was cancelled on purpose, so a client should not retry it automatically."""
 
     code = "cancelled"
     title = "An administrator has cancelled the request"
@@ -55,7 +56,7 @@ class Cancelled(Conflict):
 
 class OnePartOnly(Conflict):
     code = "one_part_only"
-    title = "A database with several parts does not do this"
+    title = "A sharded database does not support this"
 
 
 class Unfinished(Conflict):
@@ -101,8 +102,8 @@ class DuplicateKey(Conflict):
 class TransactionConflict(Conflict):
     """Checks of a transaction do not hold: what it read has changed, or a condition is not met. Nothing was done.
 
-    `failed` has the position of each, and what is the matter with it. The same request would be refused again: read
-    anew, and send another one.
+    `failed` has the position of each, and the reason. The same request would be refused again: read
+    again, and send another one.
     """
 
     code = "transaction_conflict"
@@ -114,7 +115,7 @@ class TransactionConflict(Conflict):
 
 
 class MembershipRefused(Conflict):
-    """A change of the cluster's members that is not made; nothing was changed."""
+    """A change of the cluster's members was refused. Nothing was changed."""
 
     code = "membership_refused"
     title = "The change of the cluster's members is refused"
@@ -148,12 +149,12 @@ class QuorumAtRisk(MembershipRefused):
 
 class ChangePending(MembershipRefused):
     code = "change_pending"
-    title = "Another change of the members is under way"
+    title = "Another change of the members is in progress"
     retryable = True
 
 
 class UpgradeUnfinished(Conflict):
-    """Nodes of an older release may still be there, which do not know it; nothing was done."""
+    """The feature needs a higher cluster version, because nodes of an older release may remain. Nothing was done."""
 
     code = "upgrade_unfinished"
     title = "The upgrade of the cluster is not finished"
@@ -168,17 +169,17 @@ class UpgradeUnfinished(Conflict):
 
 
 class LimitReached(RaftdocError):
-    """Nobody was quicker, as with a Conflict: the next attempt would be refused as well."""
+    """A documented limit is reached. Unlike after a Conflict, a retry would be refused as well."""
 
     code = "limit_reached"
     title = "A limit of the cluster is reached"
 
 
 class DatabaseReplaced(RaftdocError):
-    """What a token is of was dropped, and made or restored anew under its name."""
+    """The database of a token was dropped, and then created or restored under the same name."""
 
     code = "database_replaced"
-    title = "The database is another one than that of the token"
+    title = "The token is from an earlier database of this name"
 
 
 class PreconditionFailed(RaftdocError):

@@ -28,12 +28,12 @@ _OTHER_WORDS: Final = {
     "returndocument": "return",
     "u": "update",
 }
-"""What other databases call it."""
+"""The names that other databases use for the same members."""
 _OPTIONS: Final = frozenset({
     "allowdiskuse", "batchsize", "bypassdocumentvalidation", "collation", "comment", "hint", "let", "limit", "multi",
     "projection", "readconcern", "readpreference", "session", "skip", "sort", "upsert", "writeconcern",
 })  # fmt: skip
-"""Of other requests, or of MongoDB's drivers. A filter with one of these would quietly match nothing."""
+"""Options of other requests, or of MongoDB's drivers. A filter with one of these would silently match nothing."""
 
 
 def unknown_member(name: str, known: Collection[str]) -> UnknownOption:

@@ -25,4 +25,11 @@ From the top down, which is also the path of a command:
 
 BSON is encoded and decoded by the package `bson` of PyMongo, which comes with the extra `raftdoc[mongo]`; nothing else
 imports it, and nothing but the setting `mongo` loads this package.
+
+Where it is decided:
+
+- whether a client may run a command: `_check_rights` in `dispatcher`
+- whether a command continues when its connection closes: `GatewayServer.serve`, `Dispatcher.is_read`
+- whether a command can be cancelled: `cancel` in `in_flight`, `_do_now` in `dispatcher`
+- whether a failed or cancelled command aborts its transaction: `_do_or_end` and `_ending_if_cancelled` in `dispatcher`
 """

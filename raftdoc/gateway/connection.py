@@ -1,7 +1,7 @@
-"""One client's connection: messages are put together, and answered one after the other.
+"""One client's connection: assembles messages from bytes, and serves them in order.
 
-A client with `w=0` waits for no answers, and may go long before its writes are done. So all whole messages that it has
-sent are served, and the server counts the connection until then.
+A client with `w=0` waits for no answers, and may disconnect long before its writes are done. So all whole messages that
+it has sent are served, and the server counts the connection until then.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from raftdoc.transport.acceptor import TLS_HANDSHAKE
 from raftdoc.transport.client_listener import is_local
 
 AHEAD_BYTES_MAX: Final = 64 * KIB
-"""What a client may send ahead while it is answered; more is left in the socket."""
+"""How much pipelined input the connection buffers. The rest stays in the socket."""
 STRANGER_BYTES_MAX: Final = 64 * KIB
-"""Of a message of somebody who has not logged in, in a cluster with users: a login takes less than 4 KiB."""
+"""The size limit of a message before login, in a cluster with users. A login takes less than 4 KiB."""
 TAKEN_AT_ONCE: Final = 32
-"""Messages that a client has sent ahead, and that are answered without a wait."""
+"""How many pipelined messages are served before the connection yields to the loop."""
 SPEAKS_PLAIN: Final = "this port speaks MongoDB's protocol without TLS: the URI must not have tls=true"
 SPEAKS_HTTP: Final = "this port speaks MongoDB's protocol, not HTTP"
 HTTP_METHODS: Final = (b"GET ", b"POST", b"PUT ", b"HEAD", b"DELE", b"PATC", b"OPTI")
@@ -46,7 +46,7 @@ class Host(Protocol):
         """Return how long a message of a client may be: at least STRANGER_BYTES_MAX."""
 
     def refused(self, address: str, reason: str) -> None:
-        """Take note of a caller who was refused without an answer, or is not understood."""
+        """Record a caller that was refused without a response, or that speaks another protocol."""
 
     def serve(self, connection: Connection, data: bytes) -> None:
         """Answer a message: `finished` is called then."""
@@ -60,18 +60,18 @@ class Connection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._data = bytearray()
         self._wanted = HEADER.size
-        """Bytes that have to be there before there is something to do."""
+        """How many bytes must be buffered before the next step."""
         self._last = b""
         """The last message, if it is short enough to get several answers."""
         self._is_reading = True
         self._is_taking_up = False
         self._is_full = False
-        """The client does not take its answers: it gets no more of them until it does."""
+        """The client does not read its responses, so it gets no more until it does."""
         self.is_busy = False
         self.is_closing = False
-        """It ends after the answer that is under way."""
+        """The connection closes after the current response."""
         self.work: asyncio.Future[Any] | None = None
-        """What makes the answer, if it can be given up when the client goes."""
+        """The task of the current command, if it can be cancelled when the client disconnects."""
         self.session = Session(id)
 
     @property
@@ -90,7 +90,7 @@ class Connection(asyncio.Protocol):
             self.session.certificate = common_name(transport.get_extra_info("peercert"))
             limit_read_ahead(transport)
         if self._refusal is not None:
-            # It ends when what the client has sent is read: else the client would see it as broken.
+            # Close only after reading what the client has sent. Otherwise the client would see a reset.
             self.is_closing = True
             self._host.refused(self.session.address, self._refusal.detail)
             return
@@ -120,7 +120,7 @@ class Connection(asyncio.Protocol):
                     asyncio.get_running_loop().call_soon(self._take_up)
                     break
         except BaseException:
-            # Nothing would serve the other messages, and the server would count the connection for ever.
+            # Nothing would serve the other messages, and the server would count the connection forever.
             self.abort()
             raise
         self._is_taking_up = False
@@ -130,7 +130,7 @@ class Connection(asyncio.Protocol):
             self._leave_if_done()
 
     def _adjust_reading(self) -> None:
-        """Read as long as little is here, or the next message needs more."""
+        """Keep reading while the buffer is small, or while the next message is incomplete."""
         transport, size = self._transport, len(self._data)
         should_read = size <= AHEAD_BYTES_MAX or size < self._wanted
         if should_read == self._is_reading or transport is None or transport.is_closing():
@@ -146,7 +146,7 @@ class Connection(asyncio.Protocol):
             self._host.lost(self)
 
     def _take_next(self) -> bool:
-        """Serve the next message; return False if it is not all here, or is none."""
+        """Serve the next message. Return False if it is incomplete or not valid."""
         data = self._data
         if len(data) < self._wanted:
             return False
@@ -169,7 +169,7 @@ class Connection(asyncio.Protocol):
         return True
 
     def finished(self, answer: bytes | None) -> None:
-        """Send an answer, if there is one, and go on with the next message."""
+        """Send an answer, if there is one, and continue with the next message."""
         self.is_busy = False
         self.work = None
         if self.session.lockout is not None:
@@ -198,11 +198,11 @@ class Connection(asyncio.Protocol):
         self._take_up()
 
     def refuse(self, error: RaftdocError) -> None:
-        """End the connection, because what came on it is not understood."""
+        """Close the connection after a protocol error."""
         self._refuse(error.detail)
 
     def close(self) -> None:
-        """End the connection when nothing is under way. A command that waits for news does not count."""
+        """Close the connection once it is idle. A waiting hello or change stream counts as idle."""
         self.is_closing = True
         self.session.may_wait = False
         if self.session.is_waiting or self.session.is_streaming:
@@ -228,7 +228,7 @@ class Connection(asyncio.Protocol):
         self._leave_if_done()
 
     def _refuse_frame(self, error: BadFrame) -> None:
-        """Say what the caller speaks instead, if that can be told."""
+        """Name the protocol that the caller speaks instead, if it is recognizable."""
         start = bytes(self._data[:4])
         if start[0] == TLS_HANDSHAKE:
             self._refuse(SPEAKS_PLAIN)

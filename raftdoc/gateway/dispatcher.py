@@ -1,4 +1,4 @@
-"""From a message to its answer: finds the command, checks who sends it and what it says, and does it."""
+"""Turns a message into its response: looks up the command, checks the caller and the fields, and runs the handler."""
 
 from __future__ import annotations
 
@@ -13,11 +13,12 @@ from raftdoc.access.grants import Verb
 from raftdoc.auth.audit import Audit
 from raftdoc.database.database import Database
 from raftdoc.errors import AccessDenied, Cancelled, DeadlineExceeded, LoginRequired, RaftdocError
-from raftdoc.gateway.commands.bulk_writes import BulkWrites, places_of
+from raftdoc.gateway.commands.bulk_writes import BulkWrites, namespaces_of
 from raftdoc.gateway.commands.catalog import Catalog
 from raftdoc.gateway.commands.commits import TOKEN, Commits
 from raftdoc.gateway.commands.explains import Explains
 from raftdoc.gateway.commands.greetings import Greetings
+from raftdoc.gateway.commands.indexes import Indexes
 from raftdoc.gateway.commands.logins import Logins
 from raftdoc.gateway.commands.operations import Operations, lists_operations
 from raftdoc.gateway.commands.reads import Reads
@@ -73,7 +74,7 @@ TOO_FEW_NODES: Final = {
 }
 CHANGES: Final = frozenset({Verb.WRITE, Verb.SCHEMA})
 ALWAYS_NOTED: Final = frozenset({Verb.SCHEMA, Verb.ADMIN})
-"""What the audit has of commands that touch no documents."""
+"""The audit categories of commands that touch no documents."""
 IN_STEPS: Final = frozenset({"bulkWrite", "insert", "update", "delete", "findAndModify", "findandmodify", "aggregate"})
 """Commands that write, and can be cancelled between their steps. Others are done as a whole, or only read."""
 ENDS: Final = frozenset({"commitTransaction", "abortTransaction"})
@@ -103,6 +104,7 @@ class Dispatcher:
             **Operations(database).rows(),
             **self._commits.rows(),
             **Catalog(database, self.transactions).rows(),
+            **Indexes(database, self.transactions).rows(),
         }
         self._rows: Mapping[str, Row] = {
             name: replace(row, fields=row.fields | harmless_for(name) | EVERYWHERE | {name})
@@ -162,7 +164,8 @@ class Dispatcher:
         return self._do(command, row)
 
     async def _do_in_doubt(self, command: Command, row: Row) -> Body:
-        """Do a command that is to be acknowledged by more nodes than there are: it is done, and its client told."""
+        """Run a command whose write concern exceeds the number of nodes. It takes effect, with a write concern
+        error."""
         answer = await settled(self._do_any(command, row))
         return {**answer, "writeConcernError": TOO_FEW_NODES}
 
@@ -195,7 +198,7 @@ class Dispatcher:
         return self._end_transaction(command, row) if command.name in ENDS else self._do_in_transaction(command, row)
 
     async def _end_transaction(self, command: Command, row: Row) -> Body:
-        """Do a commit or an abort, when what the transaction was asked for before is done."""
+        """Run a commit or an abort after the earlier commands of its transaction."""
         transaction = self.transactions.find(command)
         async with nullcontext() if transaction is None else self._turn(command, transaction):
             return await settled(row.handle(command))
@@ -219,7 +222,7 @@ class Dispatcher:
             if not is_commit:
                 # Safety: a commit must not go through without this command.
                 self.transactions.end(command)
-            detail = "the deadline passed while an earlier command of the transaction was under way"
+            detail = "the deadline passed while an earlier command of the transaction was running"
             raise DeadlineExceeded(detail, outcome="unknown" if is_commit else "not_applied") from None
         finally:
             transaction.waiting_count -= 1
@@ -230,7 +233,7 @@ class Dispatcher:
 
     @asynccontextmanager
     async def _ending_if_cancelled(self, command: Command, transaction: Transaction) -> AsyncIterator[None]:
-        """End a transaction if somebody cancels this command of it, unless its commit has begun.
+        """Abort a transaction if this command of it is cancelled, unless its commit has begun.
 
         Raises:
             Cancelled: in place of the answer, or of an error after which the driver would do the work again.
@@ -295,7 +298,7 @@ class Dispatcher:
         if command.name == "killCursors" and not is_first:
             # A driver sends this by itself, for any cursor of the session. That must not end the transaction.
             return
-        database, collection = _place_of(command)
+        database, collection = _namespace_of(command)
         transaction.check_database(database)
         if is_first:
             await self._commits.prepare(command, transaction, collection)
@@ -303,10 +306,10 @@ class Dispatcher:
             raise CommandRefused("$out and $merge cannot be in a multi-document transaction.", NOT_IN_TRANSACTIONS)
 
     async def _do_audited(self, audit: Audit, command: Command, row: Row) -> Body:
-        """Do a command that belongs in the audit, whatever becomes of it."""
+        """Run a command and audit it, whatever its outcome."""
         audit.check()
         status: int | None = None
-        """None: nobody knows what became of it, because the node stops or has met a bug."""
+        """None: the outcome is unknown, because the node stops or has met a bug."""
         try:
             answer = await settled(self._do(command, row))
             status = UNAUTHORIZED if _has_denied_write(command, answer) else 0
@@ -316,7 +319,7 @@ class Dispatcher:
             raise
         finally:
             session = command.session
-            for database, collection in _noted_places(command):
+            for database, collection in _audited_namespaces(command):
                 audit.note(
                     command.request.caller,
                     session.address,
@@ -330,7 +333,7 @@ class Dispatcher:
                 )
 
     def _check_rights(self, command: Command, row: Row) -> None:
-        """Find out who sends a command, and refuse it if he may not do this.
+        """Identify the sender of a command, and check its privileges.
 
         Raises:
             LoginRequired: nobody has logged in, and the cluster has users; or the login has ended.
@@ -365,11 +368,11 @@ def _has_denied_write(command: Command, answer: Body) -> bool:
     return command.has_denied_write or any(error["code"] == UNAUTHORIZED for error in answer.get("writeErrors", ()))
 
 
-def _noted_places(command: Command) -> list[tuple[str, str | None]]:
-    """Return where a command was done: the audit has a line for each place."""
+def _audited_namespaces(command: Command) -> list[tuple[str, str | None]]:
+    """Return the namespaces of a command. The audit log has a line for each."""
     if command.name == "bulkWrite":
         with suppress(CommandRefused):
-            return [*dict.fromkeys(places_of(command))]
+            return [*dict.fromkeys(namespaces_of(command))]
     named = command.body[command.name]
     if command.name == "renameCollection" and isinstance(named, str):
         with suppress(CommandRefused):
@@ -380,12 +383,12 @@ def _noted_places(command: Command) -> list[tuple[str, str | None]]:
 def _database_of(command: Command) -> str:
     """Return the database of a command in a transaction, also if the command will be refused for its names."""
     with suppress(CommandRefused):
-        return _place_of(command)[0]
+        return _namespace_of(command)[0]
     return command.database
 
 
-def _place_of(command: Command) -> tuple[str, str]:
+def _namespace_of(command: Command) -> tuple[str, str]:
     """Return the database of a command in a transaction, and a collection that it uses."""
     if "nsInfo" in command.body:
-        return next(iter(places_of(command)), (command.database, ""))
+        return next(iter(namespaces_of(command)), (command.database, ""))
     return command.database, command.collection("collection" if command.name == "getMore" else "")

@@ -1,4 +1,4 @@
-"""The commands that a node is working on, and those that took long: see `cluster.diagnostics`."""
+"""The commands in flight on a node, and the slow ones: see `cluster.diagnostics`."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ from raftdoc.routing.cancellation import report_cancellation
 
 QUERY: Final = ("filter", "pipeline")
 OPTIONS: Final = ("sort", "projection", "limit", "skip")
-"""They have the same names in a query by HTTP, which has none that is empty or 0."""
+"""The options that have the same names in an HTTP query, which omits those that are empty or 0."""
 DRIVER_OPTIONS: Final = ("collation", "let")
-"""HTTP does not have them, but a filter means something else without them."""
+"""Options that HTTP lacks, but that change the meaning of a filter."""
 STATEMENTS: Final = ("updates", "deletes")
 EXPLAINING: Final = "explain"
-"""Somebody is looking already at why it is slow."""
+"""The caller is already investigating why the query is slow."""
 STATUSES: Final[Mapping[int, int]] = {50: 504, 11601: 409}
 """What an HTTP client gets instead of these codes."""
 
 
 class InFlight:
-    """A `Door` of `activity`. A client sends one command after the other, so a connection has at most one."""
+    """Lists and cancels the commands of drivers. A connection has at most one command in flight."""
 
     def __init__(self, connections: Collection[Connection], slow: SlowLog) -> None:
         self._connections = connections
@@ -39,7 +39,7 @@ class InFlight:
         """Return the answer to the command of a connection.
 
         Raises:
-            Cancelled: somebody has cancelled it.
+            Cancelled: the command was cancelled.
         """
         if isinstance(answer, dict):
             return answer
@@ -66,7 +66,7 @@ class InFlight:
         return False
 
     def end(self, session: Session, message_id: int, answer: Body, now_ns: int) -> None:
-        """Take note that the command of a connection is answered. One that waits for changes is not slow."""
+        """Record that the command of a connection is answered. One that waits for changes is not slow."""
         command, session.command = session.command, None
         if command is None or command.is_feed or command.name == EXPLAINING:
             return
@@ -92,7 +92,7 @@ def _doing_of(command: Command) -> InFlightRequest:
 
 
 def _query_of(command: Command) -> dict[str, Any] | None:
-    """Return what a command asks for, in the words of HTTP; None: it is no query, or too long to be kept."""
+    """Return the command as an HTTP query, or None if it is not a query or is too long to keep."""
     if command.size > QUERY_BYTES_MAX:
         return None
     body = command.body

@@ -1,4 +1,4 @@
-"""The server: where connections come in, what becomes of their commands, and how they end."""
+"""The server for MongoDB drivers: accepts connections, runs their commands, and drains them."""
 
 from __future__ import annotations
 
@@ -39,16 +39,17 @@ from raftdoc.limits import MIB, MONGO_MESSAGE_BYTES_MAX, NS_PER_MS, NS_PER_S, PA
 from raftdoc.node.parser import Parser
 from raftdoc.telemetry.metrics import Registry
 from raftdoc.transport.client_listener import ClientListener, ClientTls
-from raftdoc.transport.pause_detector import GIVEN_UP, STANDSTILL_NS_MAX, STANDSTILL_S_MAX, STOOD_STILL, PauseDetector
+from raftdoc.transport.pause_detector import GIVEN_UP, PAUSE_NS_MAX, PAUSE_S_MAX, STOOD_STILL, PauseDetector
 
 log = logging.getLogger("raftdoc.gateway")
 
 FORGET_IDLE_S: Final = 20
 PARSE_S_MAX: Final = 60
 LARGE_BYTES_MIN: Final = 1 * MIB
-"""Of a message that waits for its turn. The parser has room for smaller ones from a driver's pool of 100."""
+"""From this size on, a message queues for the parser. The parser has room for smaller ones from a driver's pool of
+100."""
 WAITING_BYTES_MAX: Final = 512 * MIB
-"""Of all large messages that are not parsed yet."""
+"""The total size of the large messages that wait for the parser."""
 NEEDS_TLS: Final = "this port speaks MongoDB's protocol with TLS only: the URI must have tls=true"
 
 
@@ -67,7 +68,7 @@ class GatewayServer:
         self._gate = database.access
         self._parser = Parser(database.now_ns)
         self._turn = asyncio.Lock()
-        """Of large messages. Other work waits for the parser behind only one of them."""
+        """Serializes large messages, so that other work waits for the parser behind at most one of them."""
         self._waiting_bytes = 0
         self._now_ns = database.now_ns
         self._pause_detector = PauseDetector(database.now_ns, self._drop_waiting)
@@ -76,7 +77,7 @@ class GatewayServer:
         self._dispatcher = Dispatcher(database, settings, self._parser, random, audit)
         self._ids = count(1)
         self._work: dict[asyncio.Future[bytes | None], Connection] = {}
-        """What makes answers now. A write stays here after its connection has closed."""
+        """The tasks of the running commands. A write stays here after its connection has closed."""
         self._timer: asyncio.TimerHandle | None = None
         cursors = self._dispatcher.cursors
         metrics.gauge("raftdoc_mongo_cursors", "Open cursors of MongoDB clients.", lambda: cursors.count)
@@ -85,7 +86,7 @@ class GatewayServer:
             lambda refusal: Connection(self, next(self._ids), refusal),
             tls or ClientTls(),
             without_tls=lambda: InvalidRequest(NEEDS_TLS),
-            connections_max=settings.connections_max,
+            connections_max=settings.http_connections_max,
             linger_s=settings.linger_s_max,
             failures=metrics.counter(
                 "raftdoc_mongo_tls_failures_total", "Connections of MongoDB clients that ended without a TLS handshake."
@@ -110,14 +111,14 @@ class GatewayServer:
         """Listen. Port 0 is any free one.
 
         Raises:
-            OSError: the address cannot be had.
+            OSError: the address cannot be bound.
         """
         self._pause_detector.start()
         await self._listener.open(host, port)
         self._forget_idle()
 
     async def close(self, drain_s: float = 10.0) -> None:
-        """Stop accepting, let what is under way be answered for up to drain_s, then end every connection."""
+        """Stop accepting, wait up to drain_s for running commands, then close every connection."""
         await self._listener.close()
         await self._listener.end_connections(drain_s)
         for work in self._work:
@@ -187,7 +188,7 @@ class GatewayServer:
             return
         work = self._work_on(connection, self._finish(connection, message, answer))
         if self._dispatcher.is_read(message):
-            # A write goes on when its client has gone: its outcome is decided anyway.
+            # A write continues when its client has gone: its outcome is decided anyway.
             connection.work = work
 
     def _check_size(self, connection: Connection, data: bytes) -> int:
@@ -210,7 +211,7 @@ class GatewayServer:
         return work
 
     def _begin(self, connection: Connection, message: Message, size: int, came_ns: int) -> CommandResult:
-        """Return the answer to a command, or what will have it."""
+        """Return the response to a command, or an awaitable of it."""
         if self._pause_detector.may_have_waited(came_ns) and self._is_given_up(connection, message):
             return describe(Unavailable(GIVEN_UP), message.body)
         try:
@@ -230,8 +231,8 @@ class GatewayServer:
     async def _read(self, connection: Connection, data: bytes, size: int, came_ns: int) -> bytes | None:
         """Answer a message that takes long to read."""
         message = await self._parse(data, size)
-        if self._now_ns() - came_ns > STANDSTILL_NS_MAX:
-            raise DeadlineExceeded(f"a message took more than {STANDSTILL_S_MAX} s to be parsed", outcome="not_applied")
+        if self._now_ns() - came_ns > PAUSE_NS_MAX:
+            raise DeadlineExceeded(f"a message took more than {PAUSE_S_MAX} s to be parsed", outcome="not_applied")
         if self._dispatcher.is_read(message):
             connection.work = asyncio.current_task()
         return await self._finish(connection, message, self._begin(connection, message, size, came_ns))
@@ -257,7 +258,7 @@ class GatewayServer:
             self._waiting_bytes -= size
 
     async def _finish(self, connection: Connection, message: Message, answer: CommandResult) -> bytes | None:
-        """Return an answer as the client gets it, when it is there."""
+        """Wait for a response, and encode it."""
         try:
             body = await self._in_flight.settled(connection.session, answer)
             self._dispatcher.check_open(message, connection.session)
@@ -273,7 +274,7 @@ class GatewayServer:
         return await self._compressed(encoded, message.compressor)
 
     async def _compressed(self, answer: bytes, compressor: Compressor) -> bytes:
-        """Return an answer as the client compresses its messages; as it is, if too many wait for that."""
+        """Compress a response for the client. Leave it uncompressed if too much waits for the thread."""
         deadline_ns = self._now_ns() + PARSE_S_MAX * NS_PER_S
         try:
             return await self._parser.run(partial(compress_answer, answer, compressor), len(answer), deadline_ns)
@@ -328,7 +329,7 @@ class GatewayServer:
             # It could not be read, or not in time.
             connection.refuse(error)
         else:
-            # The client cannot be told what became of its command, so it is told nothing.
+            # The outcome of the command cannot be reported, so the client gets no response.
             log.error("command failed address=%s", connection.session.address, exc_info=error)
             connection.abort()
             if isinstance(error, Fatal):

@@ -11,17 +11,20 @@ from raftdoc.ids import NodeId
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GatewaySettings:
+    """A field that has the name of a node setting gets its value: see `server.settings`."""
+
     document_bytes_max: int = limits.DOCUMENT_BYTES_MAX
-    """Of a document, as it is stored."""
-    connections_max: int = limits.HTTP_CONNECTIONS_MAX
+    """The size limit of a document as it is stored."""
+    http_connections_max: int = limits.HTTP_CONNECTIONS_MAX
+    """Also limits the connections of drivers, which are counted separately."""
     linger_s_max: float = limits.HTTP_LINGER_S_MAX
     request_timeout_ms: int = limits.REQUEST_TIMEOUT_MS
-    """Of the write of one document. The maxTimeMS of a command can only shorten it."""
-    replica_set: str = ""
-    """The name of the replica set as whose members the nodes present themselves; empty: as routers."""
-    port: int = 0
-    """On which clients reach the members of the set, if `addresses` has none of them."""
-    addresses: Mapping[NodeId, str] = field(default_factory=dict)
+    """The timeout of a single-document write. The maxTimeMS of a command can only shorten it."""
+    mongo_replica_set: str = ""
+    """The name of the replica set that the nodes present. Empty: they present themselves as routers."""
+    mongo_advertise: Mapping[NodeId, str] = field(default_factory=dict)
     """Where clients reach the members of the set, as host:port."""
+    port: int = 0
+    """The port of the members that `mongo_advertise` does not list."""
     is_exposed: bool = False
-    """Others than this machine reach the port, and nothing but raftdoc itself keeps them out."""
+    """Whether other machines reach the port, and only raftdoc itself keeps them out."""

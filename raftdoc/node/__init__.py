@@ -1,7 +1,17 @@
 """The node: one loop, many replicas, one fsync per turn. It carries out what the cores decide about consensus.
 
-The node itself decides whether too much waits for another write (`admission`), when it flushes the state and cuts the
-log (`maintenance`), and which replica stops if digests differ (`digests`).
+    node       the turn, which drives all replicas
+    replica    one group's core, state machine and waiting requests
+
+The other modules, by subject:
+
+- writes: `admission`, `proposals`, `document_holds`, `forwarding`, `log_writer`
+- reads: `reads`, `staleness`
+- peers: `outbox`, `heartbeats`, `early`, `campaigns`, `applying`, `loads`, `digests`
+- snapshots: `snapshots`, `snapshot_stream`, `snapshot_sender`, `snapshot_receiver`, `incarnations`
+- time and disk: `clock`, `ticker`, `health`, `maintenance`
+- work off the turn: `executors`, `parser`, `background_tasks`
+- metrics: `metrics`, `gauges`, `snapshot_metrics`
 
 The duties of the host of a Node:
 
@@ -16,4 +26,19 @@ The duties of the host of a Node:
     await node.read_barrier(replica, deadline_ns)            # then read replica.machine at once, without awaiting
 
 The node does not route, retry or parse, and does not know what a database is.
+
+Where it is decided:
+
+- when a client learns the outcome of its write, and whether that is `unknown`: `proposals`
+- when a write is refused because too much waits: `admission.admit`
+- how old the state of a `stale` read is, and when a peer counts as hung: `staleness`
+- which time a new entry gets if a clock is wrong: `Node.entry_time_ms`
+- whether a peer counts as alive: `Node.answers`, `Node.has_lost`
+- whether a node is fit to lead: `Node.can_lead`; for one group, `Applying.lagging`
+- which peer gets the groups of a node with a full disk: `Node._hand_over_if_full`
+- whether a peer that missed the rename of a database is refused: `Node._has_old_name`
+- whether a learner has applied enough to vote: `Applying.fitness`
+- when the state is flushed and the log is truncated: `Maintenance.tick`
+- what a node does about a full or stalled disk: `health`
+- which replica stops if digests differ: `digests`
 """

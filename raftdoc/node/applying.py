@@ -1,4 +1,5 @@
-"""Whether peers keep up with applying the log. The core knows only what they store; their Pings tell the rest."""
+"""Tracks whether peers keep up with applying the log. The core knows only what they store; their Pings carry the
+rest."""
 
 from __future__ import annotations
 
@@ -26,7 +27,7 @@ class Applying:
     def __init__(self, staleness: Staleness, election_timeout_ms: int) -> None:
         self._applied_index = staleness.applied_index
         self._rounds: dict[NodeId, dict[GroupId, CatchUpRounds]] = {}
-        """The rounds in which each peer applies the log, for the groups that this node leads and that peer learns."""
+        """By peer and group, the catch-up rounds of the learners in the groups that this node leads."""
         self._stored: dict[NodeId, dict[GroupId, int]] = {}
         """When the peer first stored the log of one of these groups fast enough."""
         ping_count = max(LAG_PINGS_MIN, election_timeout_ms // HEARTBEAT_INTERVAL_MS)
@@ -56,7 +57,7 @@ class Applying:
         """Return the voters that have not applied what this node had applied an election timeout ago.
 
         If such a voter lacks the entries, a transfer to it holds all writes, and fails. If it has them, it leads, but
-        answers nothing until it has applied them. A voter whose link is down has told nothing, so it lags too.
+        answers nothing until it has applied them. A voter whose link is down has reported nothing, so it lags too.
         """
         goal = self._own[0].get(replica.group, 0)
         peers = set(replica.core.configuration.voters) - {replica.core.node}

@@ -1,11 +1,11 @@
 """Decides what an error in the background work of a node ends: one attempt, or the node.
 
-    with chores.attempt("deleting chunks of files", group):
+    with background_tasks.attempt("deleting chunks of files", group):
         await tidy(database)
 
-What a caretaker does follows from the replicated state, so the next leader would meet the same bug. If that stopped
-the node, one database would stop all nodes, one after the other. A caretaker changes the state only by commands, and
-finds its work again in each round. So it can go on after any error.
+What a background task does follows from the replicated state, so the next leader would meet the same bug. If that
+stopped the node, one database would stop all nodes, one after the other. A background task changes the state only by
+commands, and finds its work again in each round. So it can continue after any error.
 """
 
 from __future__ import annotations
@@ -38,15 +38,15 @@ class BackgroundTasks:
         self._gate = RepeatGate()
         self._failed_ns: dict[Failing, int] = {}
         self._failures = registry.counter(
-            "raftdoc_background_failures_total", "Attempts at background work that a bug has ended."
+            "raftdoc_background_failures_total", "Runs of background tasks that failed because of a bug."
         )
 
     @contextmanager
     def attempt(self, work: str, group: GroupId) -> Iterator[None]:
-        """Go on behind the block if it fails. `work` says to an operator what the block does for the group.
+        """Log and suppress a failure of the block. `work` describes to an operator what the block does for the group.
 
         Raises:
-            AssertionError, Fatal: the node cannot trust its state, or must not go on.
+            AssertionError, Fatal: the node cannot trust its state, or must not continue.
         """
         try:
             yield

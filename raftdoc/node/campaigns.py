@@ -1,7 +1,7 @@
-"""How many groups of a node begin to ask for votes at a time.
+"""Limits how many groups of a node start an election in one tick.
 
 After a restart or a pause, all groups of a node can miss their leaders at once. An election takes each node some half a
-millisecond, so a thousand of them together last longer than the election timeout: all begin anew, and none ends. So a
+millisecond, so a thousand of them together last longer than the election timeout: all begin again, and none ends. So a
 few begin with each tick, first those that have waited longest.
 """
 

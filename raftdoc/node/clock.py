@@ -1,6 +1,6 @@
 """The clocks of a node, and the watchdog that notices when they stop agreeing.
 
-Leases count on CLOCK_BOOTTIME, which goes on while the machine sleeps and is never set.
+Leases count on CLOCK_BOOTTIME, which continues while the machine sleeps and is never set.
 The loop's own time is cached for a whole turn and must never be used for a lease.
 
 Source: breaker L4 of docs/internals/consensus.md.

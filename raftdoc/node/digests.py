@@ -1,7 +1,7 @@
 """Compares the state of replicas while they run: same entries in, same bytes out, or a replica stops.
 
 Every replica takes the digest of its state after the same entries, those whose index is a multiple of
-DIGEST_INTERVAL_ENTRIES, and tells the others. A replica that finds a majority of the group agreeing on other
+DIGEST_INTERVAL_ENTRIES, and sends it to the others. A replica that finds a majority of the group agreeing on other
 bytes than its own is the one that is wrong, and stops, naming what differs.
 
 Source: "State digest" in docs/internals/consensus.md.
@@ -27,7 +27,7 @@ Digest = tuple[tuple[str, str], ...]
 
 
 class Digests:
-    """Of all groups of a node."""
+    """Collects and compares the digests of all groups of a node."""
 
     def __init__(self, node: NodeId) -> None:
         self._node = node
@@ -49,7 +49,7 @@ class Digests:
         """Note this node's own digest at index; return the message for the other nodes.
 
         Raises:
-            StateCorrupt: a majority has told another one.
+            StateCorrupt: a majority has reported another digest.
         """
         sample = tuple(sorted(digest.items()))
         self._note(group, index, self._node, sample, voters)
@@ -59,7 +59,7 @@ class Digests:
         """Note a peer's digest.
 
         Raises:
-            StateCorrupt: a majority has told another one than this node's own.
+            StateCorrupt: a majority has reported another digest than this node's own.
         """
         self._note(group, message.index, peer, message.digest, voters)
 
@@ -68,17 +68,17 @@ class Digests:
 
     def _note(self, group: GroupId, index: Index, node: NodeId, sample: Digest, voters: tuple[NodeId, ...]) -> None:
         samples = self._samples.setdefault(group, OrderedDict())
-        told = samples.setdefault(index, {})
-        told[node] = sample
+        reported = samples.setdefault(index, {})
+        reported[node] = sample
         if len(samples) > SAMPLES_MAX:
             samples.popitem(last=False)
-        own = told.get(self._node)
+        own = reported.get(self._node)
         if own is not None:
-            _judge(group, index, own, [told[voter] for voter in voters if voter in told], len(voters))
+            _compare(group, index, own, [reported[voter] for voter in voters if voter in reported], len(voters))
 
 
-def _judge(group: GroupId, index: Index, own: Digest, told: list[Digest], voter_count: int) -> None:
-    agreed, count = Counter(told).most_common(1)[0] if told else (own, 0)
+def _compare(group: GroupId, index: Index, own: Digest, reported: list[Digest], voter_count: int) -> None:
+    agreed, count = Counter(reported).most_common(1)[0] if reported else (own, 0)
     if count >= majority(voter_count) and agreed != own:
         names = ", ".join(differing(dict(agreed), dict(own)))
         raise StateCorrupt(

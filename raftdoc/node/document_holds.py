@@ -25,7 +25,7 @@ class DocumentHold:
         self._keys: list[bytes] = [msgpack.packb(key) for key in id_keys]
         self._admitted: bytes | None = None
         self._held: dict[int, bytes] = {}
-        """By their identity: a rival may have sent the same bytes as the holder."""
+        """Compared by identity, because another writer may have sent the same bytes as the holder."""
 
     def overlaps(self, other: DocumentHold) -> bool:
         return self._collection == other._collection and any(key in other._keys for key in self._keys)

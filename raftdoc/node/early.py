@@ -1,7 +1,7 @@
-"""Messages for groups that this node has not created yet: kept for a while, because databases are created everywhere
-at nearly the same time, and a leader may be faster than this node's catalog.
+"""Buffers messages for groups that this node has not created yet. All nodes create a database at nearly the same time,
+so a leader may be ahead of this node's catalog.
 
-What is kept is bounded by count and bytes; the oldest goes first. Raft does with lost messages.
+What is kept is bounded by count and bytes; the oldest goes first. Raft tolerates lost messages.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class EarlyMessages:
     def __init__(self) -> None:
         self._kept: deque[Early] = deque()
         self._byte_count = 0
-        """Of payload."""
+        """The total payload size."""
 
     def keep(self, peer: NodeId, group: GroupId, message: Any) -> None:
         self._kept.append((peer, group, message))

@@ -1,8 +1,8 @@
-"""Threads for work that would hold the loop: what takes long goes on beside it.
+"""The threads for work that would block the event loop.
 
-A thread shares Python's lock with the loop, which has it back every 0.2 ms; so others hardly notice, but for single
-calls that keep the lock. Queries come in slices and take turns: a long one does not hold up those that come after it.
-Entries that take long to apply have a thread of their own.
+A thread shares the GIL with the loop, which gets it back every 0.2 ms. So other requests hardly notice, except for
+single calls that keep the GIL. Queries run in slices and take turns, so a long one does not block later ones. Entries
+that take long to apply have their own thread.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 QUERY_THREADS: Final = 2
 """With only one thread, a single long step would delay every other query; more threads would only compete with the
-loop for Python's lock."""
+loop for the GIL."""
 
 
 class Executors:

@@ -1,7 +1,7 @@
-"""Commands sent on to the leader of their group, and commands that peers sent on to this node.
+"""Forwards commands to the leader of their group, and serves the commands that peers forward to this node.
 
 One hop, batched: small writes of one turn for one group travel in one message. The answer is matched by a
-request id that starts at a random number at each boot, so an answer to an earlier life matches nothing.
+request id that starts at a random number at each boot, so an answer to an earlier epoch matches nothing.
 When the link breaks, or the leader hangs and has a successor, what was sent is unknown at once; nobody waits for the
 deadline.
 """
@@ -133,7 +133,7 @@ class Forwarding:
 
 
 def _weight(command: bytes) -> int:
-    """Return what a command counts where messages are cut, in bytes.
+    """Return the weight of a command in bytes, by which commands are split into messages.
 
     One that answers with a document has a message of its own: the answers to a message have to fit into one frame.
     So has a chunk of a bulk: it may wait for its turn at the leader, and the answers to a message leave together.
@@ -217,7 +217,7 @@ class ServedWaiter:
 
     def set_result(self, result: Outcome, /) -> None:
         fields = tuple(result)
-        # Nodes of release 0.1.0 know one field less, and there are no violations beside them.
+        # Nodes of release 0.1.0 know one field less, and there are no violations in a cluster with them.
         self._served.put(self._position, (OUTCOME, fields[:-1] if result.violations is None else fields))
 
     def set_exception(self, exception: BaseException, /) -> None:

@@ -53,7 +53,7 @@ class Health:
         self.is_wall_clock_skewed = False
         self.is_disk_stalled = False
         self.is_disk_hung = False
-        """A write has taken so long that the other nodes should not count on this one."""
+        """A write has taken so long that the other nodes should not rely on this node."""
         self.is_disk_full = False
         self.is_state_full: Callable[[], bool] = lambda: False
         """Whether the state takes no writes for want of space, however much the disk seems to have. A leader would take

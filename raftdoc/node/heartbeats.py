@@ -1,10 +1,10 @@
-"""Heartbeats of many groups in one message, and their answers: a group that is idle costs some numbers in a column.
+"""Coalesces the heartbeats of many groups, and their responses, so that an idle group costs only a few numbers.
 
-A node leads many groups, each of which tells every peer ten times a second that it is there. What leaves in one turn
-for one peer was built at one time, so all of it is one message. The peer asks each group's core whether there is
-anything new in it; where there is not, as almost always, no Ready and no message of its own is made for the group.
+A node leads many groups, and each sends every peer ten heartbeats a second. The heartbeats of one turn for one peer are
+built at the same time, so they form one message. The peer asks each group's core whether its heartbeat has news. Almost
+always it has none, and the group then produces no Ready and no message of its own.
 
-And acknowledgements that say nothing new to anybody who waits: no turn is begun for them (`note_late`).
+An acknowledgement that no request waits for does not start a turn: see `note_late`.
 """
 
 from __future__ import annotations
@@ -86,9 +86,9 @@ def split_responses(message: HeartbeatResponses) -> Iterator[Response]:
 def note_late(
     replicas: Mapping[GroupId, Replica], peer: NodeId, items: list[tuple[GroupId, Any]], read_ns: Callable[[], int]
 ) -> bool:
-    """Return whether a frame is an acknowledgement that nobody waits for: of the slower followers, all of them are.
+    """Return whether a frame is an acknowledgement that no request waits for, as all of the slower followers are.
 
-    It may then lie until the next turn; `read_ns` reads the clock, for how long it took.
+    It can then wait for the next turn. `read_ns` reads the clock, to measure its latency.
     """
     if len(items) != 1:
         return False

@@ -1,4 +1,4 @@
-"""The copies of groups in the state engine: numbers for fresh ones, and the end of those that are of no more use.
+"""Numbers the copies (incarnations) of a group in the state engine, and deletes the obsolete ones.
 
 A group's live incarnation is what the log says. Every other one is what an install left behind, or a group that
 left this node: found at the start, and removed in slices beside everything else.
@@ -21,7 +21,7 @@ log = logging.getLogger("raftdoc.node")
 
 
 class Incarnations:
-    """Called on the loop only."""
+    """Allocates and removes incarnations. Called on the loop only."""
 
     def __init__(
         self, engine: Engine, is_needed: Callable[[GroupId, Incarnation], bool] = lambda group, incarnation: False
@@ -35,7 +35,7 @@ class Incarnations:
         """The highest number per group that this process knows, whether or not anything is stored under it."""
         self._doomed: deque[GroupKeys] = deque()
         self._position = b""
-        """Where the first of them goes on: a scan over what was just deleted is slow."""
+        """Where the removal of the first one continues. A scan over keys that were just deleted is slow."""
         self._timer: asyncio.TimerHandle | None = None
         self._is_closed = False
 
@@ -57,7 +57,8 @@ class Incarnations:
         return incarnation
 
     def recover(self, live: Iterable[tuple[GroupId, Incarnation]]) -> list[GroupKeys]:
-        """Begin to drop everything that is stored and is not live; return what. Before any other call."""
+        """Start to remove every stored incarnation that is not live, and return them. Call this before any other
+        method."""
         wanted = set(live)
         for group, incarnation in wanted:
             self._given[group] = incarnation

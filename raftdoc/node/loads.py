@@ -1,8 +1,8 @@
-"""How large groups are, and what their replicas take of a processor core. Each node measures its own, and tells others.
+"""The size and the CPU load of each group. Each node measures its own replicas, and reports them to its peers.
 
-The processor time of one group cannot be measured: a turn serves all groups at once. So it is estimated from what a
-replica has done: commands, reads, and bytes at a fixed price, and the time that its queries really took. What is told
-is a mean over about MEAN_S, so that a peak moves nothing.
+The CPU time of one group cannot be measured: a turn serves all groups at once. So it is estimated from what a
+replica has done: commands, reads, and bytes at a fixed price, and the time that its queries really took. The reported
+value is a mean over about MEAN_S, so that a peak moves nothing.
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ from raftdoc.node.replica import Replica
 from raftdoc.sharding import Load
 from raftdoc.wire.messages import ReplicaLoads
 
-TOLD_SINCE: Final = 2
-"""The level from which on nodes tell each other."""
+REPORTED_SINCE: Final = 2
+"""The cluster version from which nodes report their loads."""
 INTERVAL_NS: Final = 2 * NS_PER_S
 MEAN_S: Final = 30
 NOTHING: Final = Load()
 
 
 class _Mean(NamedTuple):
-    """Of one replica: its counters at the last look, and what it took since, in millionths of a core."""
+    """The counters of one replica at the last measurement, and its load since then, in millionths of a core."""
 
     applied_us: int
     served_us: int
@@ -36,45 +36,45 @@ class Loads:
     def __init__(self) -> None:
         self._means: dict[GroupId, _Mean] = {}
         self._measured_ns = 0
-        self._told: dict[NodeId, ReplicaLoads] = {}
+        self._reports: dict[NodeId, ReplicaLoads] = {}
         """By node, this one included."""
         self._groups: dict[GroupId, Load] | None = None
-        """All of it by group, when somebody has asked."""
+        """The same by group, computed on demand."""
 
     def measure(self, node: NodeId, replicas: Iterable[Replica], free_bytes: int, now_ns: int) -> ReplicaLoads:
-        """Return what this node has to tell its peers."""
+        """Return the loads that this node reports to its peers."""
         elapsed_ns, self._measured_ns = now_ns - self._measured_ns, now_ns
         self._means = {replica.group: self._mean(replica, elapsed_ns) for replica in replicas}
         sizes = {replica.group: replica.machine.document_bytes for replica in replicas}
         rows = [(group, sizes[group], mean.applying, mean.serving) for group, mean in self._means.items()]
         leads = [replica.group for replica in replicas if replica.is_leader]
-        told = ReplicaLoads(free_bytes, tuple(rows), tuple(leads))
-        self.heard(node, told)
-        return told
+        report = ReplicaLoads(free_bytes, tuple(rows), tuple(leads))
+        self.heard(node, report)
+        return report
 
-    def heard(self, node: NodeId, told: ReplicaLoads) -> None:
-        self._told[node] = told
+    def heard(self, node: NodeId, report: ReplicaLoads) -> None:
+        self._reports[node] = report
         self._groups = None
 
     def forget(self, node: NodeId) -> None:
-        """Forget what a peer has said: it cannot say any more that it is over."""
-        self._told.pop(node, None)
+        """Forget a peer's report, because the peer can no longer update it."""
+        self._reports.pop(node, None)
         self._groups = None
 
     def of(self, group: GroupId) -> Load | None:
-        """Return the load of a group, or None if no node has told of it."""
+        """Return the load of a group, or None if no node has reported it."""
         if self._groups is None:
-            self._groups = _by_group(self._told)
+            self._groups = _by_group(self._reports)
         return self._groups.get(group)
 
     def free_bytes(self, node: NodeId) -> int | None:
-        """Return the free space on the disk of a node, or None if it has not told."""
-        told = self._told.get(node)
-        return None if told is None else told.free_bytes
+        """Return the free space on the disk of a node, or None if it has not reported it."""
+        report = self._reports.get(node)
+        return None if report is None else report.free_bytes
 
     def leader(self, group: GroupId, *, but: Container[NodeId]) -> NodeId | None:
-        """Return a node that led a group when it last told its loads, or None."""
-        return next((node for node, told in self._told.items() if group in told.leads and node not in but), None)
+        """Return a node that led a group when it last reported its loads, or None."""
+        return next((node for node, report in self._reports.items() if group in report.leads and node not in but), None)
 
     def _mean(self, replica: Replica, elapsed_ns: int) -> _Mean:
         before = self._means.get(replica.group)
@@ -92,11 +92,14 @@ class Loads:
         )
 
 
-def _by_group(told: Mapping[NodeId, ReplicaLoads]) -> dict[GroupId, Load]:
-    """Return the load of each group. Replicas apply the same. A leader that has changed serves for a while by what both
-    say, so that the larger counts."""
+def _by_group(report: Mapping[NodeId, ReplicaLoads]) -> dict[GroupId, Load]:
+    """Return the load of each group.
+
+    All replicas apply the same entries. After a leader change, two nodes report serving load for a while, and the
+    larger one counts.
+    """
     groups: dict[GroupId, Load] = {}
-    for loads in told.values():
+    for loads in report.values():
         for group, document_bytes, applying, serving in loads.replicas:
             known = groups.get(group, NOTHING)
             groups[group] = Load(

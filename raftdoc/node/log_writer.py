@@ -1,15 +1,17 @@
-"""Makes the log durable: one blocking call per group commit, for everything that waits.
+"""Makes the log durable, with one blocking call for each group commit.
 
-As a rule a thread does it. The loop hands over frames and goes on; while the disk works, further frames queue up, and
-the next call takes them all. Completions come back to the loop in order.
+Normally a thread writes. The loop hands over frames and continues. While the disk works, more frames queue up, and the
+next call takes them all. Completions come back to the loop in order.
 
-Giving work to a thread and taking it back wakes two threads that then fight over Python's global lock: measured, more
-than half of the processor time of a lone write, and a third of its latency. So where nothing is under way, the frame is
-small and the disk is quick, the loop waits for the disk itself, 0.2 to 0.5 ms. Quick is a disk whose small writes have
-taken no more than LOG_LOOP_WRITE_MEAN_US_MAX on average recently. And a write that takes longer than
-LOG_LOOP_WRITE_US_MAX, by the loop or the thread, has the thread do the next ones, LOG_LOOP_WRITE_PAUSE times as long as
-it took: a disk that stays slow does not hold the loop again, one with hiccups never for more than that share of its
-time. One write in some hundred is slow on any disk; the pause is no longer than what it is to make up for.
+A hand-over wakes two threads, which then compete for the GIL. That was measured as more than half of the CPU time of a
+lone write, and a third of its latency. So if no write is in flight, the frame is small and the disk is fast, the loop
+itself waits for the disk, for 0.2 to 0.5 ms. A disk is fast if its recent small writes took at most
+LOG_LOOP_WRITE_MEAN_US_MAX on average.
+
+After any write that takes longer than LOG_LOOP_WRITE_US_MAX, the thread does all writes for LOG_LOOP_WRITE_PAUSE times
+that duration. So a disk that stays slow does not block the loop again, and a disk with latency spikes blocks it only
+for a bounded share of the time. The pause is proportional, because about one write in a few hundred is slow on any
+disk.
 
 Source: dissertation 10.2.1; the FIFO of persist tasks of docs/internals/consensus.md.
 """
@@ -35,7 +37,7 @@ from raftdoc.raft import PersistTask
 from raftdoc.storage.log.log import LogRecord, PendingWrite, log_record
 
 WRITES_OF_MEAN = 8
-"""Over how many small writes, about, the mean is taken."""
+"""The approximate window of the moving average, in small writes."""
 
 
 class Ticket(NamedTuple):
@@ -63,7 +65,7 @@ class Persister(Protocol):
     """The interface that the turn needs; the simulator has an implementation without a thread."""
 
     def submit(self, ticket: Ticket) -> bool:
-        """Take a frame; True: it is durable already, and nobody will be told again."""
+        """Take a frame. Return True if it is durable already; no completion follows then."""
 
     def oldest_submitted_ns(self) -> int | None: ...
 
@@ -87,8 +89,8 @@ def persist_record(group: GroupId, task: PersistTask) -> LogRecord:
 class LogWriter:
     """Writes tickets in the order of `submit`: small ones to a quick disk at once, others in a thread.
 
-    `on_done` is called on the loop with the tickets that became durable together, but for those of which `submit` has
-    told already; `on_failed` with the error of the disk, once, after which nothing more is written (P9: a failed fsync
+    `on_done` is called on the loop with the tickets that became durable together, except those for which `submit`
+    returned True; `on_failed` with the error of the disk, once, after which nothing more is written (P9: a failed fsync
     is never retried).
     """
 

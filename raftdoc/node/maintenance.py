@@ -1,7 +1,7 @@
 """Limits restart time, log space and memory: flushes the state, then deletes the log below it.
 
 A flush runs in a thread. What was applied when it began is durable when it ends; only then may the log be
-truncated there. It is kept for members that lag, as far as the leader knows and tells the others, and for those that
+truncated there. It is kept for members that lag, as far as the leader knows and reports, and for those that
 a snapshot is on its way to. When the log is over its budget, members that lag are left to a snapshot.
 
 Source: persistence rule P8 of docs/internals/consensus.md.
@@ -30,10 +30,8 @@ log = logging.getLogger("raftdoc.node")
 T = TypeVar("T")
 
 RELOCATE_BYTES = 3 * MIB
-"""Of live entries of lagging groups that are written again at the head, per flush.
-
-They fill at most a quarter of their segments, so this frees 12 MiB. That has to exceed what the log grows by: the 8 MiB
-between two flushes, and the copies."""
+"""The live entries of lagging groups that each flush rewrites at the head of the log. They fill at most a quarter of
+their segments, so this frees 12 MiB. That must exceed the log's growth: 8 MiB between two flushes, and the copies."""
 
 COMPACTION_ROOM_BYTES = 1024 * MIB
 """With less free space, deleted bytes start no flush. The compaction after it first copies what is not deleted yet, so
@@ -66,10 +64,10 @@ class Maintenance:
         cache_bytes_max: int = LOG_CACHE_BYTES,
         phase: float = 0.0,
     ) -> None:
-        """`phase`: how much of the way to its first flush is behind it, from 0 to 1.
+        """`phase`, from 0 to 1, is the share of the first flush interval that counts as already passed.
 
-        Replicas apply the same bytes at the same rate. Where each begins elsewhere, they do not all flush and compact
-        at one time, and a quorum of them is quick.
+        Replicas apply the same bytes at the same rate. With different phases they do not all flush and compact at once,
+        so a quorum stays fast.
         """
         self._node = node
         self._log = log
@@ -97,7 +95,7 @@ class Maintenance:
         unflushed_keys = self._engine.unflushed_key_count() + (FLUSH_DELETION_WEIGHT - 1) * deletions
         frees_much = self._can_free_much()
         if frees_much or self._is_flush_due(applied_bytes, unflushed_keys):
-            # Should it fail, the next one comes after as much again.
+            # If the flush fails, the next one starts after the same amount again.
             self._flushed_bytes, self._flushed_keys = applied_bytes, unflushed_keys
             if frees_much:
                 self._freed_at_ns = self._node.clock.now_ns()

@@ -35,7 +35,7 @@ from raftdoc.node.executors import Executors
 from raftdoc.node.forwarding import Forwarding, Served
 from raftdoc.node.health import Health
 from raftdoc.node.heartbeats import hear_all, note_late, split_responses
-from raftdoc.node.loads import TOLD_SINCE, Loads
+from raftdoc.node.loads import REPORTED_SINCE, Loads
 from raftdoc.node.log_writer import Persister, Ticket, persist_record
 from raftdoc.node.metrics import NodeMetrics
 from raftdoc.node.outbox import Outbox
@@ -82,17 +82,17 @@ class Note(NamedTuple):
 
 
 class Companion(Protocol):
-    """A part that lives as long as the node, and also waits for peers."""
+    """A component that lives as long as the node, and also waits for peers."""
 
     @property
     def is_owing(self) -> bool:
         """Whether a peer waits for something that this node has begun."""
 
     def unreachable(self, peer: NodeId) -> None:
-        """Take note that the link to a peer broke: what was under way may be lost."""
+        """Record that the link to a peer broke: what was in progress may be lost."""
 
     def silent(self, peer: NodeId) -> None:
-        """Take note that a peer hangs: its links are up, so nothing is lost, but an answer may never come."""
+        """Record that a peer hangs: its links are up, so nothing is lost, but an answer may never come."""
 
     def close(self) -> None:
         """Fail everything that waits: the node takes no more turns."""
@@ -125,11 +125,11 @@ class Node:
         self.health = Health(clock, log, election_timeout_ms)
         self.is_draining = False
         self.level = LEVEL_MIN
-        """Of the cluster, as the catalog here says."""
+        """The cluster version, according to the local catalog."""
         self.access_index = Index(0)
-        """Where in the catalog's log the newest known change of access is that may have taken a right away."""
+        """The catalog index of the newest known change of access that may have revoked a right."""
         self.renamed_at: dict[GroupId, Index] = {}
-        """Where in the catalog's log the database of a group got its name, if it had another one before."""
+        """For the groups of renamed databases, the catalog index of the rename."""
         self._now_ns = clock.now_ns
         self._log = log
         self._persister: Persister | None = None
@@ -155,7 +155,7 @@ class Node:
         self._promises_ms: dict[NodeId, int] = {}
         """For how long each peer refuses votes after it has heard a leader, as it said last."""
         self._epochs: dict[NodeId, BootId | None] = {}
-        """The newest life of each peer that was heard."""
+        """The newest known epoch (boot id) of each peer."""
         self._services: dict[type, Callable[[NodeId, GroupId, Any], None]] = {Promise: self._promised}
         self._companions: list[Companion] = []
         self.snapshots: SnapshotHost | None = None
@@ -203,7 +203,7 @@ class Node:
             self.touch(replica)
 
     def answers(self, peer: NodeId) -> bool:
-        """Return whether it is of use to ask a peer: it is connected, and does not hang."""
+        """Return whether a peer is responsive: it is connected, and does not hang."""
         return self._transport.connected(peer) and peer not in self.staleness.silent()
 
     def has_lost(self, peer: NodeId) -> bool:
@@ -213,7 +213,7 @@ class Node:
         return not self.answers(peer)
 
     def has_other_leader(self, group: GroupId, peer: NodeId) -> bool:
-        """Return whether a group is known to go on under another leader than this peer."""
+        """Return whether a group is known to continue under another leader than this peer."""
         replica = self.replicas.get(group)
         if replica is not None and replica.core.leader is not None:
             return replica.core.leader != peer
@@ -248,7 +248,7 @@ class Node:
 
     @property
     def is_owing(self) -> bool:
-        """Whether somebody still waits for this node, here or elsewhere, or an answer has not been sent yet."""
+        """Whether a client or a peer still waits for this node, or a response has not been sent yet."""
         return (
             self._is_scheduled
             or any(replica.proposals.waiting_count for replica in self.replicas.values())
@@ -260,7 +260,7 @@ class Node:
     def propose(self, replica: Replica, proposal: Proposal, *, is_patient: bool = False) -> None:
         """Queue a command on the leader's replica; its waiter has the Outcome once it is applied here.
 
-        A patient one goes with the next turn that proposes anything, or with the next tick.
+        A patient proposal goes with the next turn that proposes anything, or with the next tick.
 
         Raises:
             NotLeader, OverBudget, Draining, DiskFull, UpgradeUnfinished, TooLarge: nothing was proposed.
@@ -404,10 +404,10 @@ class Node:
         self.wake()
 
     def time_ms(self) -> int:
-        """Return the wall clock's time, or if it is too far from the others' to lead, the time that they have.
+        """Return the wall clock's time, or the peers' time if the wall clock is too skewed to lead.
 
-        Log time never goes back, and keys and transactions are judged by it. So a clock that was just set wrong must
-        not tell it.
+        Log time never goes back, and it expires keys and transactions. So it must not come from a clock that was just
+        set wrong.
         """
         wall_ms = self.clock.wall_ms()
         skew_ms = self.staleness.wall_skew_ms(self._now_ns(), wall_ms)
@@ -416,7 +416,8 @@ class Node:
     def entry_time_ms(self) -> int:
         """Return the time for new entries: never a later one than the wall clock has.
 
-        Safety: if the clock jumps by which the others' are known, they seem to be ahead until they are heard again.
+        Safety: the peers' clocks are known relative to a local clock. If that jumps, they seem to be ahead until their
+        next Pong.
         """
         return self.staleness.confirmed_ms(self.clock.raw_ns(), min(self.time_ms(), self.clock.wall_ms()))
 
@@ -438,17 +439,17 @@ class Node:
         return abs(skew_ms) <= WALL_CLOCK_SKEW_MS_MAX and self.loads.free_bytes(node) != 0
 
     def tell_loads(self, peers: Iterable[NodeId]) -> None:
-        """Measure what the replicas here take, and tell the peers."""
+        """Measure the load of the local replicas, and report it to the peers."""
         replicas = [replica for replica in self.replicas.values() if replica.group != CATALOG_GROUP]
         # To others, a disk that takes no writes has no room at all.
         free_bytes = 0 if self.health.is_disk_full or self.health.is_disk_hung else self._log.free_bytes
-        told = self.loads.measure(self.node, replicas, free_bytes, self._now_ns())
-        if self.level >= TOLD_SINCE:
+        reported = self.loads.measure(self.node, replicas, free_bytes, self._now_ns())
+        if self.level >= REPORTED_SINCE:
             for peer in peers:
-                self.send(peer, CATALOG_GROUP, told)
+                self.send(peer, CATALOG_GROUP, reported)
 
     def ping(self, peers: Iterable[NodeId]) -> None:
-        """Ask the peers how new the state here is, and tell them what their leases may rest on."""
+        """Ask the peers how fresh the local state is, and send them the vote promise that their leases rely on."""
         ping = self.staleness.ping(self.replicas.values(), self._now_ns(), self.clock.wall_ms())
         self.applying.sent(ping)
         for peer in peers:
@@ -563,7 +564,7 @@ class Node:
         """Hand the groups that this node leads with a full disk to a peer that has room, and has caught up.
 
         A core hands over only once, because it does not know who has room. It may have been elected again since then.
-        If a quorum is full, this node goes on refusing writes: with the peer they would wait, and fill its log.
+        If a quorum is full, this node continues refusing writes: with the peer they would wait, and fill its log.
         A peer with a wrong clock will do: it takes writes, and hands over to a better one if there is any.
         """
         if not self.health.is_disk_full or not self.loads.free_bytes(peer):
@@ -631,7 +632,7 @@ class Node:
         """Propose what a peer forwarded."""
         served = Served(peer, request, self.send)
         if (self.staleness.applied_index(peer, CATALOG_GROUP) or 0) < self.access_index:
-            # The peer may have let somebody in who was locked out since. It asks again when it knows.
+            # The peer may have admitted a user whose access was revoked since. It retries when it has caught up.
             served.refuse_all(NoLeader(f"node {peer} does not know the newest change of access yet"))
             return
         if self._has_old_name(peer, request.group):
@@ -642,21 +643,22 @@ class Node:
             self._touched[request.group] = self.replicas[request.group]
 
     def _has_old_name(self, peer: NodeId, group: GroupId) -> bool:
-        """Return whether a peer may bring the requests for an earlier name to a group: another database may have it."""
+        """Return whether a peer may have missed the rename of a group's database. Another database may have the old
+        name."""
         index = self.renamed_at.get(group)
         return index is not None and (self.staleness.applied_index(peer, CATALOG_GROUP) or 0) < index
 
     def _meet(self, peer: NodeId) -> None:
-        """Have no lease rest on a peer that has just started, before it has said for how long it refuses votes.
+        """Stop leases from relying on a restarted peer until it has sent its vote promise.
 
-        The first release does not say it, and is taken to do so for as long as this node.
+        Release 0.1.0 sends none, and is assumed to have this node's election timeout.
         """
-        is_told = (self._transport.wire_version(peer) or 0) >= MESSAGE_VERSIONS[Promise]
-        self._promised(peer, CATALOG_GROUP, Promise(0) if is_told else self._promise)
+        sends_promises = (self._transport.wire_version(peer) or 0) >= MESSAGE_VERSIONS[Promise]
+        self._promised(peer, CATALOG_GROUP, Promise(0) if sends_promises else self._promise)
 
     def _promised(self, peer: NodeId, _group: GroupId, promise: Promise) -> None:
-        """Have no lease rest on a peer for longer than it refuses votes: operators change the election timeout on one
-        node after the other."""
+        """Limit the leases that rely on a peer to its vote promise. Operators change the election timeout one node at a
+        time."""
         if self._promises_ms.get(peer) != promise.for_ms:
             self._promises_ms[peer] = promise.for_ms
             for replica in self.replicas.values():
@@ -670,7 +672,7 @@ class Node:
             self._touched.update((note.replica.group, note.replica) for note in done.notes if self.hosts(note.replica))
 
     def _acknowledge(self, ticket: Ticket, now_ns: int) -> None:
-        """Tell everybody that a frame of the log is durable."""
+        """Report a durable frame to the log and the cores, and queue the messages that waited for it."""
         self._log.durable(ticket.pending)
         for note in ticket.notes:
             replica: Replica = note.replica
@@ -711,11 +713,11 @@ class Node:
     def _not_ahead(self, replica: Replica) -> set[NodeId]:
         """Return the voters that have applied no more than this node. Their states may hang too, as under a load that
         is too much for all, and the group would go round among them."""
-        told, own = self.staleness.applied_index, replica.machine.applied_index
-        return {node for node in replica.core.configuration.voters if (told(node, replica.group) or 0) <= own}
+        reported, own = self.staleness.applied_index, replica.machine.applied_index
+        return {node for node in replica.core.configuration.voters if (reported(node, replica.group) or 0) <= own}
 
     def _hand_out(self, touched: Iterable[Replica], now_ns: int) -> None:
-        """Send what may leave and give the log its frame; where the disk is quick, what waited for that as well."""
+        """Send the messages and submit the log frame. If the write completes at once, also send what waited for it."""
         assert self._persister is not None
         while True:
             records, notes = self._collect(touched)
@@ -754,7 +756,7 @@ class Node:
         return records, notes
 
     def _take_snapshots(self, snapshots: SnapshotHost, replica: Replica, ready: Ready) -> None:
-        """Send what is wanted; put in force what the log has switched to, before its entries that follow are taken."""
+        """Start the requested snapshots, and activate an installed one before the entries that follow it are taken."""
         if ready.snapshots:
             snapshots.wanted(replica, ready.snapshots)
         if ready.installed is not None:
@@ -800,7 +802,7 @@ class Node:
                 self.touch(replica)
             replica.look_ahead()
         if short:
-            # One request can give a long slice to each of 64 parts. A small write must not wait for all of them.
+            # One request can give a long slice to each of 64 shards. A small write must not wait for all of them.
             shortest = min(short, key=lambda each: len(each.to_apply[0].payload))
             self._apply_slices(shortest, until_ns, now_ns)
             served.append(shortest)

@@ -22,7 +22,7 @@ from raftdoc.wire.messages import (
 Item = tuple[GroupId, Any]
 
 BULKY = frozenset((Forward, Forwarded, DatabaseCall, AnswerPiece, SnapshotBegin, SnapshotChunk, SnapshotEnd))
-"""Besides appends with entries. What opens and ends a snapshot stays in line with its chunks."""
+"""The other messages of the bulk lane. Those that open and end a snapshot must stay in order with its chunks."""
 
 
 class Outbox:

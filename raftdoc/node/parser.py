@@ -1,8 +1,8 @@
-"""Parsing what clients send: at once where it is small, in a thread where it is large, so that nobody waits for it.
+"""Parses client input: on the loop if it is small, and in a thread if it is large.
 
-A document takes some 10 ms per MiB, one that was made to take long 25 times that, and may be set to have 16 MiB:
-on the loop it would cost a leader its lease, and then its office. A thread shares Python's lock with the loop, which
-has it back every 0.2 ms.
+Parsing takes about 10 ms per MiB, or 25 times that for a worst-case document, and the size limit can be 16 MiB. On the
+loop, that would cost a leader its lease and then its leadership. A thread shares the GIL with the loop, which gets it
+back every 0.2 ms.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ def is_large(text: bytes) -> bool:
 
 class Parser:
     """The parser of a server. It has one thread, created when it is first needed: two would only compete for
-    Python's lock."""
+    the GIL."""
 
     def __init__(self, now_ns: Callable[[], int]) -> None:
         self._now_ns = now_ns

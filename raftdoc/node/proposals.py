@@ -1,9 +1,9 @@
 """Commands that wait on this node: queued for the next turn, then in flight until their entry is applied.
 
-A waiter is answered once: with the Outcome of its command, or with an error that says truly what became
-of it. Stepping down answers nobody. An entry of the same term applied at the index is a result; an entry
-of another term applied there proves that the command never will be; a truncation proves nothing, because
-with five nodes the entry can still win elsewhere.
+A waiter is answered once: with the Outcome of its command, or with an error that states its true outcome. Stepping down
+answers nobody. An entry of the same term applied at the index is a result; an entry of another term applied there
+proves that the command never will be; a truncation proves nothing, because with five nodes the entry can still win
+elsewhere.
 
 Commands that take long to apply enter the log one after the other, a few at a time at most: what others write in the
 same group is then never behind many of them. The others pass them in the queue. Only the chunks of one bulk keep their
@@ -44,7 +44,7 @@ class Waiter(Protocol):
 
 
 class Deferral(NamedTuple):
-    """What the leader knows of a command that had to wait. To read hundreds again in each turn would hold the loop."""
+    """Cached facts about a queued command. Decoding hundreds again in each turn would block the loop."""
 
     effort: int
     bulk: tuple[str, str | None] | None
@@ -61,9 +61,9 @@ class Hold(NamedTuple):
     """Keeps the writes of a group out of its log for a moment: see `raftdoc.database.consistent_snapshots`."""
 
     cut: str
-    """The name of the cut that it is for."""
+    """The name of the consistent snapshot that the hold is for."""
     term: Term
-    """In which this node led the group when it began."""
+    """The term in which this node led the group when the hold began."""
 
 
 class Batch(NamedTuple):
@@ -73,15 +73,15 @@ class Batch(NamedTuple):
     index: Index  # type: ignore[assignment]  # the field's word wins over tuple.index
     proposals: list[Proposal]
     deadline_ns: int
-    """The earliest of them."""
+    """The earliest deadline of these proposals."""
     byte_count: int
     effort: int = 0
-    """To apply it, where that is long; else 0."""
+    """The estimated effort to apply the entry, or 0 if it is small."""
 
 
 @dataclass(slots=True)
 class Proposals:
-    """Of one group."""
+    """The queued and the in-flight proposals of one group."""
 
     group: GroupId
     queued: list[Proposal] = field(default_factory=list)
@@ -91,9 +91,9 @@ class Proposals:
     waiting_count: int = 0
     in_flight_bytes: int = 0
     in_flight_effort: int = 0
-    """Of commands that take long to apply."""
+    """The effort of the in-flight commands that take long to apply."""
     added_count: int = 0
-    """Since this replica came into being."""
+    """Counted since this replica was created."""
     hold: Hold | None = None
     document_holds: list[DocumentHold] = field(default_factory=list)
 

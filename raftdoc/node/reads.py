@@ -37,14 +37,14 @@ class Issued(NamedTuple):
 
 @dataclass(slots=True)
 class Reads:
-    """Of one group."""
+    """The waiting reads of one group."""
 
     asking: list[ReadWaiter] = field(default_factory=list)
     issued: dict[int, Issued] = field(default_factory=dict)
     applying: list[tuple[Index, int, ReadWaiter]] = field(default_factory=list)
     """A heap by index."""
     patience_ns: int = REISSUE_AFTER_NS
-    """Of the next question."""
+    """The delay before the next ReadIndex request is repeated."""
     sequence: int = 0
     waiting_count: int = 0
 

@@ -27,11 +27,11 @@ APPLY_US = 40
 LEAD_US = 100
 READ_US = 60
 NS_PER_BYTE = 30
-"""What every replica takes for a command, what the leader takes in addition, what a read takes, and what the bytes of a
-command do."""
+"""The estimated CPU cost of a command on every replica, of a command on the leader in addition, of a read, and of a
+command's bytes."""
 
 PREPARE_BYTES_MAX = 16 * 1024
-"""Of an entry that is worked out ahead: a larger one is not waited for by a lone write."""
+"""The largest entry that is computed ahead. A lone write does not wait for a larger one."""
 
 FULL_AND_BEHIND = "the disk of this node is full, so it lacks the newest writes: ask another node"
 
@@ -44,7 +44,7 @@ class StateMachine(Protocol):
 
     @property
     def log_time_ms(self) -> int:
-        """Of the last applied entry."""
+        """The log time of the last applied entry."""
 
     @property
     def state_format(self) -> int:
@@ -66,17 +66,17 @@ class StateMachine(Protocol):
 
         Raises:
             EngineBusy: nothing was written and nothing changed in memory; call again later.
-            TakesLong: the same; have the first entry worked out before, beside the loop.
+            TakesLong: the same; have the first entry worked out before, off the loop.
         """
 
     def work_out(self, entry: Entry) -> None:
-        """Work out what the entry after applied_index does, however long it takes, for `apply` to go on from.
+        """Compute the effect of the entry after applied_index, however long it takes, for `apply` to use.
 
         Runs in a thread. Until it returns, the machine may only be read.
         """
 
     def weight(self, command: bytes) -> int:
-        """Return what a command counts where entries are cut, in bytes; more than its own where it goes over others."""
+        """Return the weight of a command in bytes, by which entries are split. It can exceed the command's own size."""
 
     def estimate(self, command: bytes) -> int:
         """Return the effort of a command that takes long to apply, in microseconds; 0 of any other."""
@@ -128,16 +128,17 @@ class Replica:
         self.is_working_out = False
         """The next entry takes long: a thread computes it, and nothing is applied until that is done."""
         self.due_ns = 0
-        """Until when a tick does nothing: an idle group costs one comparison. What makes it sooner comes in a turn."""
+        """Before this time a tick does nothing, so an idle group costs one comparison. Only a turn can make it
+        earlier."""
         self.durable_applied_index = machine.applied_index
         self.digest_taken: tuple[Index, dict[str, str]] | None = None
-        """(index, digest) of the last sample that nobody has been told."""
+        """The (index, digest) of the last sample, until it is sent to the peers."""
         self.applied_bytes = 0
         self.applied_entries = 0
-        """Of payload, and of entries, that were applied since this node started."""
+        """The payload bytes and the entries that were applied since this node started."""
         self.applied_us = 0
         self.served_us = 0
-        """An estimate of the processor time for what was applied, and for what was done for clients, since then."""
+        """An estimate of the CPU time for what was applied, and for what was done for clients, since then."""
         self.matched_everywhere = Index(0)
         """Every member is known to hold the log durably up to here."""
 
@@ -150,7 +151,8 @@ class Replica:
         return self.core.lease_valid(now_ns) and self.machine.applied_index >= self.core.commit_index
 
     def handle(self, ready: Ready) -> None:
-        """Take up what concerns waiting callers and the state machine; messages and persistence are the node's."""
+        """Handle the parts of a Ready that concern waiters and the state machine. The node handles messages and
+        persistence."""
         if ready.truncated_from is not None:
             self.proposals.truncated(ready.truncated_from)
         if ready.entries:
@@ -167,7 +169,7 @@ class Replica:
     def propose(self, wall_ms: int, now_ns: int, level: int) -> None:
         """Pass the queued commands to the core: as one entry, or more if the limits of an entry are reached.
 
-        `level` is the cluster's, as this node knows it: its commands are done at that.
+        `level` is the cluster version as this node knows it. The commands are applied at that version.
         """
         estimate = self.machine.estimate if self.is_leader else None
         for proposals in self.proposals.take(self.machine.weight, estimate):
@@ -187,7 +189,7 @@ class Replica:
         self.core.read(context, now_ns)
 
     def confirm_reads(self, context: int, index: Index) -> bool:
-        """Take that reads may be answered when index is applied; return whether nobody waits for that any more."""
+        """Let the reads of a context proceed once index is applied. Return whether none of them waits any more."""
         self._confirm(context, index)
         self.reads.applied(self.machine.applied_index)
         return not self.reads.applying
@@ -205,7 +207,7 @@ class Replica:
         return Unavailable(FULL_AND_BEHIND, retry_after_ms=100)
 
     def tick(self, verdict: Verdict, now_ns: int, *, may_campaign: bool = True) -> None:
-        """Let time pass for the core; answer whose deadline has passed."""
+        """Tick the core, and fail the waiters whose deadline has passed."""
         core = self.core
         if verdict.is_clock_suspect:
             core.on_clock_suspect(now_ns)
@@ -219,7 +221,7 @@ class Replica:
             may_campaign = False
         elif verdict.is_wall_clock_skewed or verdict.is_state_hung:
             core.offer_leadership(verdict.unfit, now_ns)
-            # It stands in the end: it may be the only living node that has the newest entry.
+            # It campaigns eventually: it may be the only live node that has the newest entry.
             may_campaign = may_campaign and core.is_campaign_overdue(now_ns)
         core.tick(now_ns, may_campaign=may_campaign)
         self._sweep(now_ns)
@@ -301,7 +303,7 @@ class Replica:
     def apply_until(self, until_ns: int, now_ns: int, read_ns: Callable[[], int]) -> bool:
         """Apply slices, at least one, until the time is used up; return whether there is more to do now.
 
-        Where `is_working_out` is set afterwards, the next entry has to be worked out beside the loop.
+        Where `is_working_out` is set afterwards, the next entry has to be worked out off the loop.
         """
         while self.apply(now_ns):
             if read_ns() >= until_ns:

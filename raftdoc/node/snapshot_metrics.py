@@ -28,7 +28,7 @@ class SnapshotMetrics:
             "raftdoc_snapshots_dropped_total", "Snapshots that were received in part and then discarded."
         )
         self.differing = registry.counter(
-            "raftdoc_snapshots_differing_total", "Received snapshots that were not what their sender said."
+            "raftdoc_snapshots_differing_total", "Received snapshots whose digest differed from the sender's."
         )
         self.damaged = registry.counter(
             "raftdoc_snapshot_chunks_damaged_total", "Received chunks whose checksum was wrong."

@@ -1,4 +1,4 @@
-"""Takes in the state of a group: into a fresh incarnation beside the live one, then one record of the log switches.
+"""Receives the state of a group into a fresh incarnation beside the live one. One log record then switches to it.
 
     chunks      verified and written as plain batches, one per slice; refused ones (EngineBusy) again at the next tick
     the end     the digest of all that was written, and that of the machine that loads it, are those the sender declares
@@ -6,7 +6,8 @@
     install     core.install_snapshot: one synced record of the log; before it the old state counts, after it the new
     installed   the replica has the new machine; the old incarnation is removed in slices
 
-A stream that ends otherwise leaves an incarnation that nobody speaks of: removed in slices, after a crash at the start.
+A stream that ends otherwise leaves an incarnation that nothing refers to: removed in slices, after a crash at the
+start.
 """
 
 from __future__ import annotations
@@ -94,7 +95,7 @@ class Incoming:
         self.queue: deque[SnapshotChunk] = deque()
         """Received chunks that can be written, without a gap: at most the sender's window."""
         self.chunk_count = 0
-        """Written."""
+        """The number of chunks that are written."""
         self.after = b""
         self.progress: Changes = {}
         """The record with the applied index. It is among the first that come, and is written last."""
@@ -230,7 +231,7 @@ class SnapshotReceiver:
                 self._drop(stream, "the sender has been silent for too long")
 
     def installed(self, replica: Replica, meta: SnapshotMeta, now_ns: int) -> Installed:
-        """Return what is in force from now on; the log says so already, durably."""
+        """Return the newly installed state. The log record that switches to it is durable already."""
         stream = self.streams.pop(replica.group)
         assert stream.stage is Stage.INSTALLING, (stream.stage, meta)
         assert stream.meta.index == meta.index, (stream.meta, meta)

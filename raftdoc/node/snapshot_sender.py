@@ -1,7 +1,7 @@
-"""Sends the state of groups that this node leads to followers that its log does not reach back to.
+"""Sends snapshots to followers that need entries which the leader's log no longer has.
 
 One chunk per slice; what is out is bounded by a window, how fast it goes by the Pace. The pinned state is a RocksDB
-iterator of the moment of the beginning: writes go on beside it. A stream ends when its receiver has installed the
+iterator of the moment of the beginning: writes continue beside it. A stream ends when its receiver has installed the
 state, when it fails, or when this node no longer leads in the term of the stream; the core then asks again.
 """
 
@@ -44,7 +44,7 @@ log = logging.getLogger("raftdoc.node")
 Key = tuple[GroupId, NodeId]
 
 PROGRESS = " group=%d to=%s index=%d chunks=%d bytes=%d seconds=%.1f bytes_per_s=%d"
-"""Of a log line, behind what happens."""
+"""The fields that follow the event in a log line."""
 
 
 class Stage(Enum):
@@ -97,11 +97,11 @@ class Outgoing:
         self.digest = digest
         self.reader = reader
         self.state_format = replica.machine.state_format
-        """Of what is pinned."""
+        """The format of the pinned state."""
         self.stage = Stage.OFFERED
         self.is_accepted = False
         self.sequence = 0
-        """Of the next chunk."""
+        """The sequence number of the next chunk."""
         self.acked = 0
         self.marker_base = id
         """The id of a marker is this plus the number of chunks before it."""
@@ -111,7 +111,7 @@ class Outgoing:
         """Bytes of the chunks acked .. sequence - 1."""
         self.in_flight_bytes = 0
         self.raw_bytes = 0
-        """Of keys and values, sent so far; what was sent again counts again."""
+        """The bytes of keys and values sent so far, including retransmissions."""
         self.began_ns = self.heard_ns = self.said_ns = self.logged_ns = now_ns
 
     @property
@@ -311,7 +311,7 @@ class SnapshotSender:
             self._ask(stream, now_ns)
         if now_ns - stream.logged_ns > SNAPSHOT_PROGRESS_MS * NS_PER_MS:
             stream.logged_ns = now_ns
-            self._log(stream, "snapshot goes on", now_ns)
+            self._log(stream, "snapshot in progress", now_ns)
 
     def _ask(self, stream: Outgoing, now_ns: int) -> None:
         """The receiver is silent: ask for the result, whether the chunks have left the link, or for its position."""

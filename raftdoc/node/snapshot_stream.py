@@ -2,14 +2,14 @@
 
     sender                                receiver
     SnapshotBegin  ------------------->   asks the core; a fresh incarnation
-                   <-------------------   SnapshotStatus GOING, with the place to go on from
+                   <-------------------   SnapshotStatus GOING, with the position to continue from
     SnapshotChunk, a window of them  -->  verified, written
                    <-------------------   SnapshotStatus GOING, one per chunk
     SnapshotEnd    ------------------->   digest compared, flushed, installed by one record of the log
                    <-------------------   SnapshotStatus DONE
 
 Frames may be lost, repeated or come in another order: a chunk out of its order is dropped, and the sender goes back to
-the place that a status names. A side that hears nothing for long gives up; the core then asks for another stream.
+the position that a status names. A side that hears nothing for long gives up; the core then asks for another stream.
 
 Silence does not show that chunks are lost: the link may be slow. So the sender first puts a marker behind them. That is
 the end of a stream that does not exist, which every release answers with UNKNOWN and the same id.
@@ -28,7 +28,7 @@ from raftdoc.raft.snapshots import SnapshotMeta
 
 LOAD_INTERVAL_NS = 250 * NS_PER_MS
 LOAD_BYTES_MIN = 32 * 1024
-"""Applied in one interval, it makes a node one with writes to do."""
+"""A node that applies this much in one interval counts as busy with writes."""
 LOAD_HOLD_NS = 2 * NS_PER_S
 BURST_NS = 50 * NS_PER_MS
 """A sender may catch up on what it did not send within this time. A tick is half of it."""
@@ -37,15 +37,15 @@ BURST_NS = 50 * NS_PER_MS
 class StreamState(IntEnum):
     GOING = 0
     GAP = 1
-    """As GOING, but something is missing or damaged: go on from the place named."""
+    """Like GOING, but something is missing or damaged: continue from the given position."""
     BUSY = 2
     """Not now: ask again."""
     UNKNOWN = 3
-    """The receiver has no such stream, perhaps any more: begin again."""
+    """The receiver does not have this stream, or no longer has it: start again."""
     DONE = 4
     """The state is installed, or nothing of it is needed."""
     FAILED = 5
-    """Nothing comes of this stream."""
+    """The stream has failed."""
 
 
 class SnapshotHost(Protocol):

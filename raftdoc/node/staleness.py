@@ -19,9 +19,9 @@ from raftdoc.wire.messages import Ping, Pong
 
 PENDING_MAX = 64
 SILENT_NS = PEER_SILENCE_MS_MAX * NS_PER_MS
-"""A peer that is asked for this long, and does not answer, is silent."""
+"""A peer that does not answer Pings for this long is silent."""
 PING_GAP_NS_MAX = 5 * HEARTBEAT_INTERVAL_MS * NS_PER_MS
-"""Of a longer time between two Pings, the rest was a pause of this node."""
+"""If two Pings are further apart than this, the rest of the time counts as a pause of this node."""
 
 
 class Staleness:
@@ -33,9 +33,9 @@ class Staleness:
         self._wall_ahead_ms: dict[NodeId, int] = {}
         """How far each peer's wall clock is ahead of the clock of this node that is never set."""
         self._lost_ahead_ms: dict[NodeId, int] = {}
-        """The same of the peers whose link broke, in the order in which that happened."""
+        """The same for the peers whose link broke, in the order in which that happened."""
         self._raw_ahead_ms: dict[NodeId, int] = {}
-        """The same of both kinds of peers, against the clock that stands still while this machine sleeps."""
+        """The same for both kinds of peers, against the clock that stands still while this machine sleeps."""
         self._applied: dict[NodeId, dict[GroupId, Index]] = {}
         self._lacked: dict[GroupId, tuple[Index, int]] = {}
         """An index that a voter had applied before this node, and when it said so."""
@@ -109,7 +109,7 @@ class Staleness:
     def silent(self) -> set[NodeId]:
         """Return the peers that answer no more, although their links may be up: a process that hangs keeps them.
 
-        Only time in which this node has asked counts. Else it would take all peers for silent after its own pause.
+        Only time in which this node has asked counts. Otherwise it would consider all peers silent after its own pause.
         """
         since_ns = self._asked_ns - SILENT_NS
         return {peer for peer, answered_ns in self._answered_ns.items() if answered_ns < since_ns}
@@ -137,8 +137,8 @@ class Staleness:
     def lack_of_room(self, replica: Replica) -> Unavailable | None:
         """Return an error if a full disk keeps entries from the replica that its leader has applied."""
         leader = replica.core.leader
-        told = None if leader is None else self.applied_index(leader, replica.group)
-        return None if told is None else replica.refusal_to_wait(told)
+        reported = None if leader is None else self.applied_index(leader, replica.group)
+        return None if reported is None else replica.refusal_to_wait(reported)
 
     def behind_ms(self, replica: Replica, now_ns: int) -> int | None:
         """Return for how long at least the replica has lacked an entry that a voter has applied, or None.

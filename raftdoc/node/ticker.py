@@ -1,4 +1,4 @@
-"""The heartbeat of a node: ticks, pings, maintenance, and how late the loop was for them."""
+"""The periodic timer of a node: drives ticks, pings and maintenance, and measures the lag of the event loop."""
 
 from __future__ import annotations
 

@@ -1,14 +1,23 @@
-"""Puts the parts of a real node together: reads the settings, and runs the node.
+"""A real node: reads its settings, assembles its components, and runs them.
 
-    settings      the table of settings; `config` reads them from the file, the environment and the flags
-    runtime       every part of a node, put together
-    server        starts the parts, waits for a signal, drains and stops them
-    joining       a new node asks a running one to accept it
-    crash         ends a node that cannot trust its state; the exit codes
-    backups       runs a process for each scheduled backup of the databases that this node leads
+    server          the main function: starts the node, waits for a signal, drains and stops it
+    runtime         assembles the components
+    settings        declares every setting
+    setting_values  parses their values
+    config          reads them from the file, the environment and the flags
+    joining         asks a running cluster to accept this node
+    certificates    loads and reloads certificates
+    backups         runs the scheduled backups
+    crash           ends a node that cannot trust its state; the exit codes
+    memory          measures memory, and returns it to the system
+    descriptors     raises the limit of open files
+    vitals          the resource usage of the process
 
-`setting_values` checks the value of each setting. `backups` runs one process for backups, and `backups`
-gives users, roles, tokens and schedules the form in which they are backed up.
+Where it is decided:
 
-`certificates`, `memory`, `descriptors` and `vitals` look after the process itself.
+- whether a flag, a variable or the file gives a setting its value: `config.load_settings`
+- which combinations of settings are refused: `config._CONSTRAINTS`
+- what a signal does: `server._watch_signals` for SIGTERM and SIGINT, `certificates` for SIGHUP
+- what a node does before it stops: `Runtime.drain`
+- which peers a node admits: `Runtime._admit`
 """

@@ -1,7 +1,7 @@
-"""The certificate that this node shows, and the CAs that it trusts, read from the files that the settings name.
+"""Loads and reloads this node's certificates and its trusted CAs from the files that the settings name.
 
 The files of one use belong together: certificate, key and CAs. They are looked at every CERTIFICATE_LOOK_S, and at once
-on SIGHUP. If new ones cannot be used, the node says so, and goes on with those that it has.
+on SIGHUP. If new ones cannot be used, the node says so, and continues with those that it has.
 """
 
 from __future__ import annotations
@@ -39,9 +39,9 @@ class Files:
         self.paths = {setting: path for setting, path in paths.items() if path is not None}
         self._use = use
         self._contents: dict[str, bytes] = {}
-        """Of the files that are in use."""
+        """The contents of the files in use."""
         self.certificates: dict[str, tuple[Certificate, ...]] = {}
-        """In the files that are in use, by setting."""
+        """The certificates in the files in use, by setting."""
 
     def load(self, now_s: float) -> bool:
         """Use the files if they have changed; return whether they have.
@@ -69,7 +69,7 @@ class Files:
 
 class Certificates:
     def __init__(self, settings: Settings, registry: Registry, now_s: Callable[[], float] = time.time) -> None:
-        """Load all files, and have SIGHUP mean that they are new. The caller runs `run`.
+        """Load all files, and make SIGHUP reload them. The caller runs `run`.
 
         Raises:
             InvalidSettings: a file cannot be read, or is not what it must be.
@@ -92,7 +92,7 @@ class Certificates:
         )
         self._refused = registry.gauge(
             "raftdoc_certificate_files_refused",
-            "Uses of certificates whose new files cannot be used, so that the old ones stay.",
+            "Certificate sets whose new files are not usable, so that the old ones stay in use.",
         )
         try:
             for files in self._files:

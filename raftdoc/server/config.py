@@ -1,4 +1,4 @@
-"""Read the settings of one node: TOML file < RAFTDOC_* environment < flags, judged by the table of `settings`.
+"""Read the settings of one node: TOML file < RAFTDOC_* environment < flags, as `settings` declares them.
 
 `parse_settings` is pure: layers in, Settings or every fault out. `load_settings` reads what is outside the process
 (the files, the machine's name) and is called once, by the command line. No other module reads the environment.
@@ -28,15 +28,15 @@ CONFIG_VARIABLE = "RAFTDOC_CONFIG"
 URL_VARIABLE = "RAFTDOC_URL"
 TOKEN_VARIABLE = "RAFTDOC_TOKEN"
 NOT_FOR_NODES = frozenset({CONFIG_VARIABLE, URL_VARIABLE, TOKEN_VARIABLE})
-"""For the commands that ask a node, and for the command line: they are no settings of a node."""
+"""The variables that configure the command line, and are not settings of a node."""
 STORE_TIMES = {
     f"{store}_{name}": time
     for store in ("AWS", "GOOGLE", "AZURE")
     for name, time in (("READ_TIMEOUT", "2m"), ("TIMEOUT", "1h"))
 }
-"""For requests to object stores. One hangs if it does not answer, or sends nothing more, for the first time; the second
-is for a whole request. By default that has 30 seconds, and over a line of 10 Mbit/s no long file would ever arrive."""
-STORE_RIVALS = {
+"""The timeouts of requests to object stores. The first limits silence, and the second a whole request. The default for
+a whole request is 30 seconds, in which a long file never arrives at 10 Mbit/s."""
+STORE_OVERRIDES = {
     "AWS_ENDPOINT_URL": ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT"),
     "AWS_ENDPOINT": ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"),
     "AWS_ACCESS_KEY_ID": ("AWS_SESSION_TOKEN",),
@@ -45,7 +45,7 @@ STORE_RIVALS = {
 """For a variable in `backup_credentials`: those of the node that the library would prefer to it, or mix with it."""
 HEARTBEATS_PER_ELECTION_TIMEOUT_MIN = 3
 TEXT = "utf-8-sig"
-"""Editors on Windows begin a file with a mark."""
+"""Editors on Windows begin a file with a byte order mark."""
 
 
 class Layer(NamedTuple):
@@ -116,12 +116,12 @@ def environment_for_backups(file: Path | None, data: Path) -> dict[str, str]:
         if not equals or not name.isidentifier():
             raise InvalidSettings(f"backup_credentials {file}, line {number}, must be NAME=VALUE")
         given[name] = value
-    rivals = {rival for name in given for rival in STORE_RIVALS.get(name, ())}
-    return {name: value for name, value in environment.items() if name not in rivals} | given
+    overridden = {other for name in given for other in STORE_OVERRIDES.get(name, ())}
+    return {name: value for name, value in environment.items() if name not in overridden} | given
 
 
 def folder_for_commands() -> Path | None:
-    """Return the folder in which the commands keep the files of this user; None: he has no home directory."""
+    """Return the folder in which the commands keep the user's files, or None if the user has no home directory."""
     given = Path(os.environ.get("XDG_CONFIG_HOME", ""))
     try:
         return (given if given.is_absolute() else Path.home() / ".config") / "raftdoc"
@@ -242,8 +242,8 @@ def _contradictions(values: Mapping[str, Any]) -> list[str]:
     """Return the faults in the combination of settings that are each valid."""
     return [
         fault
-        for names, judge in _RULES
-        if all(name in values for name in names) and (fault := judge(*(values[name] for name in names)))
+        for names, check in _CONSTRAINTS
+        if all(name in values for name in names) and (fault := check(*(values[name] for name in names)))
     ]
 
 
@@ -279,7 +279,7 @@ def _tls_is_whole(certificate: Path | None, key: Path | None, client_ca: Path | 
     return ""
 
 
-def _audit_has_a_place(audit: frozenset[str], file: Path | None) -> str:
+def _audit_has_a_file(audit: frozenset[str], file: Path | None) -> str:
     if not audit or file is not None:
         return ""
     return "audit is set, but audit_file is not: nothing would be noted"
@@ -324,13 +324,13 @@ def _addresses_differ(peers: Mapping[str, str]) -> str:
     return f"peers has one address for two nodes: {twice}" if twice else ""
 
 
-_RULES: tuple[tuple[tuple[str, ...], Callable[..., str]], ...] = (
+_CONSTRAINTS: tuple[tuple[tuple[str, ...], Callable[..., str]], ...] = (
     (("http", "insecure", "tls_cert"), partial(_clients_are_protected, "http")),
     (("mongo", "insecure", "tls_cert"), partial(_clients_are_protected, "mongo")),
     (("peer", "insecure", "peer_tls"), _peers_are_protected),
     (("peer_tls", "peer_tls_cert", "peer_tls_key", "peer_tls_ca"), _peer_tls_is_whole),
     (("tls_cert", "tls_key", "tls_client_ca"), _tls_is_whole),
-    (("audit", "audit_file"), _audit_has_a_place),
+    (("audit", "audit_file"), _audit_has_a_file),
     (("heartbeat_interval_ms", "election_timeout_ms"), _heartbeat_fits),
     (("node", "peers"), _is_among_peers),
     (("peers",), _addresses_differ),

@@ -1,4 +1,4 @@
-"""The limit of open files and connections: as high as the system allows, and not below the minimum of a node.
+"""Raises the limit of open file descriptors as far as the system allows, and checks it against a node's minimum.
 
 Checked before the loop is made: with too few, libuv ends the process without a word.
 """

@@ -1,4 +1,4 @@
-"""A new node asks a running one to accept it, until it is accepted or refused for good."""
+"""A new node asks a running one to accept it, until it is accepted or refused permanently."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ log = logging.getLogger("raftdoc.server")
 
 ASK_AGAIN_S: Final = 0.5
 PROOF_MS: Final = 5 * 60 * 1000
-"""Longer than clocks may differ."""
+"""How long the join proof is valid: longer than clocks may differ."""
 ASKED_AGAIN: Final = frozenset({ChangePending.code, NodeUnreachable.code, NodeTooOld.code})
-"""Refusals that may end by themselves. The cluster may have raised its level since it was asked for it: the next answer
-says whether that is too high."""
+"""Refusals that may end by themselves. The cluster may have raised its version since it was asked for it: the next
+answer says whether that is too high."""
 CLUSTER_PATH: Final = "/v1/cluster"
 MEMBERS_PATH: Final = "/v1/cluster/members"
 
@@ -65,7 +65,8 @@ async def ask_to_join(settings: Settings, store_id: StoreId, tls: ssl.SSLContext
 
 
 def _check_reachable(settings: Settings) -> None:
-    """Refuse an address by which a node on another machine reaches itself, and so takes this one for reachable."""
+    """Reject an advertised address that a node on another machine would resolve to itself, and so consider
+    reachable."""
     asked = Address(urlsplit(settings.join).hostname or "", 0)
     if address(settings.peer_advertise).is_wildcard and not (asked.is_loopback or asked.is_wildcard):
         raise JoinRefused(
@@ -94,17 +95,17 @@ async def _ask(settings: Settings, store_id: StoreId, level: int, tls: ssl.SSLCo
 
 
 def _proof(settings: Settings) -> str:
-    """Return what lets a node in that knows the cluster's secret, also where the cluster is locked."""
+    """Return the proof that this node knows the cluster's secret. A locked cluster accepts it too."""
     if not settings.secret:
         return ""
     return sign(CLUSTER, Claims(settings.node, time.time_ns() // NS_PER_MS + PROOF_MS), settings.secret)
 
 
 async def _level(settings: Settings, tls: ssl.SSLContext | None) -> int:
-    """Return the cluster's level. A node of the first release does not report it."""
+    """Return the cluster version. A node of the first release does not report it."""
     answer = await ask_node("GET", settings.join + CLUSTER_PATH, secret=_proof(settings), tls=tls)
     if answer.status == HTTPStatus.UNAUTHORIZED:
-        # What it says is for users: that they have to log in.
+        # The detail of this error is meant for users: it asks them to log in.
         raise JoinRefused(
             "the cluster is locked, and this node does not prove that it knows its secret: secret_file must be that of "
             "the other nodes, and the clocks must agree within five minutes"

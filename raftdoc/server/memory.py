@@ -1,9 +1,9 @@
 """Measures the memory of the process, and returns it to the system after requests that needed much of it.
 
 A bulk of 64 MiB is in memory several times over, as lines, as documents, as frames for each peer. Two things keep that
-afterwards: the allocator, in the gaps between what lives on, and errors whose tracebacks hold the request in a circle,
-until the interpreter has made enough objects to look for circles. A leader was seen to keep some 300 MiB after three
-bulks, and 61 more for each that was refused.
+afterwards: the allocator, in the gaps between what lives on, and errors whose tracebacks hold the request in a
+reference cycle, until the interpreter has made enough objects to collect cycles. A leader was seen to keep some 300 MiB
+after three bulks, and 61 more for each that was refused.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ GROWN_BYTES: Final = 32 * MIB
 GROWN_MUCH_BYTES: Final = 8 * GROWN_BYTES
 """After growing by this much, it does so even if it is busy."""
 GROWN_BUSY_BYTES: Final = 4 * GROWN_MUCH_BYTES
-"""After growing by this much, a busy node looks for old circles, too. Everything waits for that: some 0.3 s where a
+"""After growing by this much, a busy node collects old cycles, too. Everything waits for that: some 0.3 s where a
 query holds 64 MiB of documents."""
 BUSY_SHARE: Final = 0.1
-"""Of one processor: a node that uses less has little to do."""
+"""The share of one CPU below which a node counts as idle."""
 GENERATION: Final = 1
-"""Of the collector: older objects than these are, nearly always, what the node lives on."""
+"""The oldest generation that is collected normally. Older objects are nearly always permanent."""
 OLDEST: Final = 2
 
 PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
@@ -38,7 +38,7 @@ STATM: Final = Path("/proc/self/statm")
 
 
 def resident_bytes() -> int:
-    """Return how much memory the process takes; 0 where the system does not tell."""
+    """Return how much memory the process takes; 0 where the system does not report it."""
     try:
         return int(STATM.read_bytes().split()[1]) * PAGE_BYTES
     except OSError:
@@ -104,7 +104,7 @@ class MemoryMonitor:
         """Return unused memory to the system: this takes some milliseconds for a few hundred MiB."""
         resident = self._collect(GENERATION)
         if resident - self._cleaned_bytes >= (GROWN_BUSY_BYTES if is_busy else GROWN_MUCH_BYTES):
-            # Circles of requests that took long have grown old.
+            # The reference cycles of long requests have reached the oldest generation.
             self._cleaned_bytes = resident = self._collect(OLDEST)
         self._cleaned_bytes = min(self._cleaned_bytes, resident)
         self._kept_bytes = resident

@@ -1,4 +1,4 @@
-"""Every part of a real node, put together.
+"""Assembles the components of a real node.
 
     data directory -> engine, log -> transport, node -> replicas -> router, database -> HTTP
 
@@ -39,6 +39,7 @@ from raftdoc.ids import CATALOG_GROUP, BootId, GroupId, NodeId
 from raftdoc.levels import LEVELS
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.node.clock import Clock, FileClock, SystemClock
+from raftdoc.node.gauges import watch_disk, watch_node
 from raftdoc.node.log_writer import LogWriter
 from raftdoc.node.node import Node
 from raftdoc.server.backups.scheduler import ScheduledBackups
@@ -94,11 +95,12 @@ LAST_ANSWERS_S = 1.0
 """How long a port waits for open requests if the node ends without a drain. A node that was removed cannot finish most
 of them, and their clients need the time for another node."""
 STARTS_WIRE_VERSION = 2
-"""From here on the boot id of a node is higher with each start. Nodes of 0.1.0 draw it."""
+"""From this wire version on, the boot id of a node increases with each start. Nodes of 0.1.0 choose it at random."""
 
 
 class Runtime:
-    """Call `open`, then `start`, then `drain` and `close`. After a failure, `close` alone is enough."""
+    """The components of one node. Call `open`, `start`, `drain` and `close`. After a failure, `close` alone is
+    enough."""
 
     def __init__(self, settings: Settings, data: DataDirectory, on_fatal: Callable[[BaseException], None]) -> None:
         self._settings = settings
@@ -135,15 +137,14 @@ class Runtime:
             resident_bytes=resident_bytes,
             object_count=sys.getallocatedblocks,
         )
-        # Every node begins elsewhere on the way to its first flush, so that a quorum is always fast.
+        # Every node starts at another phase of its flush interval, so that a quorum is always fast.
         # Near 1, the first few writes would be flushed, and gone from the log that `raftdoc inspect` shows.
         self._assembly = Assembly(platform, _node_settings(settings, data, flush_phase=random.uniform(0, 0.9)))
         self.node = self._assembly.node
         self.caretakers = self._assembly.caretakers
         self._directory = self._assembly.directory
-        metrics = self._assembly.metrics
-        metrics.watch_disk(self._log, self._engine, filesystem_of(data.path))
-        metrics.watch_node(self.node)
+        watch_disk(self._registry, self._log, self._engine, filesystem_of(data.path))
+        watch_node(self._registry, self.node)
         self._http = HttpServer(
             self._assembly.database, _http_settings(settings), self._registry, on_fatal, self._certificates.http
         )
@@ -154,7 +155,7 @@ class Runtime:
             self._certificates,
             diagnostics.history,
             self._registry,
-            metrics,
+            self._assembly.metrics,
             self._log,
             self._engine,
         )
@@ -173,12 +174,13 @@ class Runtime:
                 self._engine.close()
             raise
         data.mark_parts()
-        # Safety: many readers catch an error to tell it as that of one line or statement, and the node would go on.
+        # Safety: many readers catch an error to report it as that of one line or statement, and the node would
+        # continue.
         self._engine.report_to(on_fatal)
 
     @classmethod
     def open(cls, settings: Settings, *, on_fatal: Callable[[BaseException], None]) -> Runtime:
-        """Open the data directory and create every part. Called on the loop; the node does not serve yet.
+        """Open the data directory and create every component. Called on the loop; the node does not serve yet.
 
         Raises:
             Fatal: the directory is locked, damaged, too new, or of another cluster or node.
@@ -195,7 +197,7 @@ class Runtime:
         await self._certificates.run(self._transport.renew_links)
 
     async def watch_copies(self) -> None:
-        """Look whether another process runs as this node, or has started since; runs until cancelled.
+        """Check whether another process runs as this node, or has started since; runs until cancelled.
 
         Raises:
             WrongStore: a peer says so, and this directory is an old copy, or was copied. It is not used again.
@@ -203,7 +205,7 @@ class Runtime:
         me = self.node.node
         fatal = {Refusal(OLD_COPY, old_copy_of(me)), Refusal(DUPLICATE_NODE, successor_of(me))}
         waits = Refusal(DUPLICATE_NODE, predecessor_of(me))
-        # Looks, not time: after a pause of this process, what a peer said is old.
+        # Count checks instead of time: after a pause of this process, what a peer said is stale.
         looks: dict[NodeId, int] = {}
         while True:
             for peer in self._directory.addresses():
@@ -218,7 +220,7 @@ class Runtime:
             await asyncio.sleep(COPIES_INTERVAL_S)
 
     async def outlast_promises(self) -> None:
-        """Wait until the promises of earlier processes are over, and note it for later ones."""
+        """Wait until the vote promises of earlier processes have expired, and record that for later starts."""
         if self._data.earlier_timeout_ms <= self._settings.election_timeout_ms:
             return
         await asyncio.sleep(self._data.earlier_timeout_ms / 1000)
@@ -251,14 +253,14 @@ class Runtime:
         for peer in sorted(settings.peers):
             if self._has_founded_without(peer):
                 log.warning("a peer is left out node=%s reason=%s", peer, lone_founding_of(settings.node, peer))
-                # Else it would remember this data directory, and refuse the empty one that mends the mistake.
+                # Otherwise it would remember this data directory, and refuse the empty one that fixes the mistake.
                 self._directory.forget(peer)
         with _listening("peer", settings.peer):
             await self._assembly.connect()
         if CATALOG_GROUP not in self.node.replicas:
             if settings.join:
                 cluster = await ask_to_join(settings, self._data.identity.store, self._certificates.http.nodes)
-                # Before anything of that level is written here.
+                # This must happen before anything of that cluster version is written here.
                 await self._assembly.releases.get_ready(cluster.level)
                 self._directory.meet(cluster.addresses)
                 self._assembly.reconciler.dial()
@@ -295,7 +297,7 @@ class Runtime:
         await self._handed_over(deadline_ns)
 
     async def _handed_over(self, deadline_ns: int) -> None:
-        """Wait until each group led now has been let go of once. A node that drains hands over at every tick.
+        """Wait until each group led now has been handed over once. A node that drains hands over at every tick.
 
         Not until none is led: where all nodes stop at once, they hand the groups to each other.
         """
@@ -329,13 +331,9 @@ class Runtime:
             raise InvalidSettings(
                 f"mongo is set, but {error.name} is missing: in a clone of raftdoc, run pip install '.[mongo]'"
             ) from error
-        settings = GatewaySettings(
-            document_bytes_max=self._settings.document_bytes_max,
-            connections_max=self._settings.http_connections_max,
-            request_timeout_ms=self._settings.request_timeout_ms,
-            replica_set=self._settings.mongo_replica_set,
+        settings = self._settings.for_layer(
+            GatewaySettings,
             port=0 if self._settings.mongo is None else self._settings.mongo.port,
-            addresses=self._settings.mongo_advertise,
             is_exposed=self._settings.mongo is not None and _is_exposed(self._settings.mongo, self._settings),
         )
         return GatewayServer(
@@ -393,7 +391,7 @@ class Runtime:
             return None
         if founders := self._founders():
             return None if peer.founders == digest_of(founders) else other_founders_of(me, founders, peer.node)
-        # Every first node has compared its `peers` with this node's before this one went on.
+        # Every first node has compared its `peers` with this node's before this one continued.
         catalog = self.node.replicas.get(CATALOG_GROUP)
         is_member = catalog is not None and peer.node in catalog.core.configuration.members()
         return None if is_member or self._directory.store_of(peer.node) else late_founding_of(me, peer.node)
@@ -420,7 +418,7 @@ class Runtime:
 
 @contextmanager
 def _listening(setting: str, address: Address) -> Iterator[None]:
-    """Name the setting whose address cannot be had."""
+    """Name the setting whose address cannot be bound."""
     try:
         yield
     except OSError as error:
@@ -440,7 +438,7 @@ def _open_log(settings: Settings, data: DataDirectory) -> SharedLog:
         try:
             data.note_segment(sequence)
         except (OSError, StateCorrupt) as error:
-            # The log has to go on with a full disk, and without a free descriptor. The earlier number holds.
+            # The log has to continue with a full disk, and without a free descriptor. The earlier number holds.
             log.warning("the next start cannot check that a segment is there segment=%d reason=%s", sequence, error)
 
     opened = SharedLog.open(
@@ -493,26 +491,19 @@ def _local(
 
 def _node_settings(settings: Settings, data: DataDirectory, *, flush_phase: float) -> NodeSettings:
     me = NodeRecord(settings.node, data.identity.store, settings.http_advertise, settings.peer_advertise, settings.host)
-    tuning = RaftTuning(
-        heartbeat_interval_ms=settings.heartbeat_interval_ms,
-        election_timeout_ms=settings.election_timeout_ms,
+    tuning = settings.for_layer(
+        RaftTuning,
         leases_enabled=settings.reads == "lease",
         cache_bytes_max=settings.log_cache_bytes,
         earlier_timeout_ms=data.earlier_timeout_ms,
     )
-    return NodeSettings(
-        cluster_id=settings.cluster_id,
+    return settings.for_layer(
+        NodeSettings,
         me=me,
-        peers=settings.peers,
-        dial=settings.dial,
         tuning=tuning,
         flush_phase=flush_phase,
-        snapshot_bytes_per_s=settings.snapshot_bytes_per_s,
         replica_count=settings.replicas,
-        node_groups_max=settings.node_groups_max,
         memory_bytes_max=default_bytes_max() if settings.memory_bytes_max is None else settings.memory_bytes_max,
-        secret=settings.secret,
-        access_grace_ms=settings.access_grace_ms,
         limits_in_force=_limits(settings),
     )
 
@@ -533,17 +524,10 @@ def _is_exposed(address: Address, settings: Settings) -> bool:
 
 
 def _http_settings(settings: Settings) -> HttpSettings:
-    return HttpSettings(
-        document_bytes_max=settings.document_bytes_max,
-        request_timeout_ms=settings.request_timeout_ms,
+    return settings.for_layer(
+        HttpSettings,
         connections_max=settings.http_connections_max,
-        idempotency_retention_ms=settings.idempotency_retention_ms,
-        http_names=settings.http_names,
         advertised_name=host_of(urlsplit(settings.http_advertise).netloc),
         advertised_prefix=urlsplit(settings.http_advertise).path,
-        cors_origins=settings.cors_origins,
-        audit_file=settings.audit_file,
-        audit=settings.audit,
-        backup_folder=settings.backup_folder,
         is_exposed=_is_exposed(settings.http, settings),
     )

@@ -1,6 +1,6 @@
-"""The composition root of a real node: starts the parts, waits for a signal, drains and stops them.
+"""The composition root of a real node: starts the components, waits for a signal, drains and stops them.
 
-Stopping: new proposals are refused and leadership is handed over, requests under way end, then everything is
+Stopping: new proposals are refused and leadership is handed over, requests in progress end, then everything is
 closed from the top down. A second signal ends the node at once, as `kill -9` would, which is safe as well.
 """
 
@@ -99,10 +99,10 @@ async def _live(runtime: Runtime, settings: Settings) -> None:
 
 
 def _calm_collector() -> None:
-    """Leave what is there for good out of garbage collection, and collect less often: requests make no cycles."""
+    """Freeze the permanent objects, and collect garbage less often: requests create no cycles."""
     gc.collect()
     gc.freeze()
-    # The middle generation often, so that each time it is few objects: everything else waits for that.
+    # Collect the middle generation often, so that each collection is short: it blocks everything else.
     gc.set_threshold(GC_ALLOCATIONS, 2, 200)
 
 

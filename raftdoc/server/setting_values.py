@@ -1,4 +1,4 @@
-"""What a setting's value may look like: each function takes a raw value (text, or TOML's) or raises ValueError.
+"""The parsers of setting values. Each takes a string or a TOML value, and raises ValueError if it is not valid.
 
 The error's text completes the sentence "it must be ...".
 """

@@ -1,91 +1,31 @@
-"""The settings of one node, and the table that defines them.
+"""The settings of a node. To add one, declare it in `Settings`, and use it.
 
-The table decides names, flags, environment variables, the text of `raftdoc serve --help` and what the
-operations manual has to list. A setting that is not in the table does not exist.
+The declaration gives the setting its flag, its environment variable, its key in the file, its line in
+`raftdoc serve --help` and its row in the reference. A lower layer cannot import this module. It declares a field of the
+same name in its own settings class, and `Settings.for_layer` fills that field.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeVar
 
 from raftdoc import limits
 from raftdoc.ids import ClusterId, NodeId
 from raftdoc.server import setting_values as values
 from raftdoc.server.setting_values import Address
 
+if TYPE_CHECKING:
+    from _typeshed import DataclassInstance
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Settings:
-    """The settings of a node. Addresses as text are `host:port`. Every member has a row in SETTINGS."""
-
-    node: NodeId
-    cluster_id: ClusterId
-    data: Path
-    http: Address
-    mongo: Address | None
-    mongo_replica_set: str
-    """Empty: the nodes present themselves as routers."""
-    mongo_advertise: Mapping[NodeId, str]
-    peer: Address
-    peers: Mapping[NodeId, str]
-    """The initial members, this node included; read only when the cluster is first started."""
-    http_advertise: str
-    """A URL without a trailing slash."""
-    peer_advertise: str
-    host: str
-    replicas: int
-    node_groups_max: int
-    join: str
-    dial: Mapping[NodeId, str]
-    secret: bytes = field(repr=False)
-    secret_file: Path | None
-    insecure: bool
-    tls_cert: Path | None
-    """With it the node speaks HTTPS."""
-    tls_key: Path | None
-    tls_client_ca: Path | None
-    tls_ca: Path | None
-    http_names: frozenset[str]
-    cors_origins: frozenset[str]
-    access_grace_ms: int
-    audit_file: Path | None
-    audit: frozenset[str]
-    backup_folder: Path | None
-    backup_credentials: Path | None
-    backup_key_file: Path | None
-    peer_tls: Literal["off", "accept", "require"]
-    peer_tls_cert: Path | None
-    peer_tls_key: Path | None
-    peer_tls_ca: Path | None
-    reads: Literal["lease", "readindex"]
-    heartbeat_interval_ms: int
-    election_timeout_ms: int
-    request_timeout_ms: int
-    drain_timeout_ms: int
-    clock_file: Path | None
-    log_segment_bytes: int
-    log_bytes_max: int
-    log_cache_bytes: int
-    disk_reserve_bytes: int
-    spill_bytes_max: int
-    block_cache_bytes: int
-    memory_bytes_max: int | None
-    """None: it follows from the machine."""
-    snapshot_bytes_per_s: int
-    document_bytes_max: int
-    idempotency_retention_ms: int
-    http_connections_max: int
-    slow_ms: int
-    log_level: str
-    log_format: Literal["text", "json"]
+LayerSettings = TypeVar("LayerSettings", bound="DataclassInstance")
 
 
 class Mark(NamedTuple):
-    """Takes the place of a default that is not a value."""
+    """Stands for a default that is not a value."""
 
     name: str
 
@@ -95,11 +35,11 @@ DERIVED = Mark("derived")
 
 
 class Setting(NamedTuple):
-    """One row. `parse` accepts the value from a file, a variable or a flag; its ValueError completes "it must be
-    ..."."""
+    """How a setting is given and shown."""
 
     name: str
     parse: Callable[[Any], Any]
+    """Takes the value from a file, a variable or a flag. The text of its ValueError completes "it must be ..."."""
     default: Any
     """REQUIRED, DERIVED (see `default_text`), or the value itself."""
     metavar: str
@@ -145,367 +85,325 @@ MS = "MS"
 BYTES = "BYTES"
 ADDRESS = "HOST:PORT"
 
-SETTINGS: tuple[Setting, ...] = (
-    Setting("node", values.node_id, REQUIRED, "ID", "name of this node, such as n1; no two nodes may have the same"),
-    Setting(
-        "cluster_id",
-        values.label,
-        REQUIRED,
-        "NAME",
-        "name of the cluster; a node refuses peers and data of another cluster",
-    ),
-    Setting(
-        "data", values.path, REQUIRED, "DIR", "directory of this node's log and state; created if it does not exist"
-    ),
-    Setting("http", values.address, Address("127.0.0.1", 8101), ADDRESS, "address on which the node serves clients"),
-    Setting(
-        "mongo",
+
+def setting(parse: Callable[[Any], Any], default: Any, metavar: str, help: str, default_text: str = "") -> Any:
+    """Declare a field of `Settings`. The arguments are those of `Setting`; `config` applies the default."""
+    row = Setting("", parse, default, metavar, help, default_text)
+    return field(repr=not row.is_secret, metadata={"row": row})
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Settings:
+    """The settings of a node. An address that is kept as text has the form `host:port`."""
+
+    node: NodeId = setting(values.node_id, REQUIRED, "ID", "name of this node, such as n1; unique in the cluster")
+    cluster_id: ClusterId = setting(
+        values.label, REQUIRED, "NAME", "name of the cluster; a node refuses peers and data of another cluster"
+    )
+    data: Path = setting(
+        values.path, REQUIRED, "DIR", "directory of this node's log and state; created if it does not exist"
+    )
+    http: Address = setting(
+        values.address, Address("127.0.0.1", 8101), ADDRESS, "address on which the node serves clients"
+    )
+    mongo: Address | None = setting(
         values.address,
         None,
         ADDRESS,
         "address on which the node speaks MongoDB's protocol, such as 127.0.0.1:27017; needs `raftdoc[mongo]`",
-    ),
-    Setting(
-        "mongo_replica_set",
+    )
+    mongo_replica_set: str = setting(
         values.label,
         "",
         "NAME",
-        "name of the replica set as whose members the nodes present themselves to MongoDB's clients; without one they "
-        "are routers. The same on every node",
-    ),
-    Setting(
-        "mongo_advertise",
+        "name of the replica set that the nodes present to MongoDB clients; without it they present themselves as "
+        "routers. The same on every node",
+    )
+    mongo_advertise: Mapping[NodeId, str] = setting(
         values.node_addresses,
         MappingProxyType({}),
         "ID=HOST:PORT,...",
         "addresses at which MongoDB's clients reach the members of the replica set; the same on every node",
         "the host of each node's `http_advertise`, with the port of `mongo`",
-    ),
-    Setting(
-        "peer",
-        values.address,
-        Address("127.0.0.1", 7101),
-        ADDRESS,
-        "address on which the node listens for the other nodes",
-    ),
-    Setting(
-        "peers",
+    )
+    peer: Address = setting(
+        values.address, Address("127.0.0.1", 7101), ADDRESS, "address on which the node listens for the other nodes"
+    )
+    peers: Mapping[NodeId, str] = setting(
         values.node_addresses,
         DERIVED,
         "ID=HOST:PORT,...",
-        "the first members and their peer addresses, this node included; the same on every node",
+        "the initial members and their peer addresses, this node included; the same on every node",
         "this node alone",
-    ),
-    Setting(
-        "http_advertise",
+    )
+    """Read only at the first start of the cluster."""
+    http_advertise: str = setting(
         values.url,
         DERIVED,
         "URL",
         "URL at which clients reach this node, if it differs from the address it listens on",
         "http:// and the `http` setting, with the host of `peer_advertise` for 0.0.0.0; https:// with `tls_cert`",
-    ),
-    Setting(
-        "peer_advertise",
+    )
+    """Has no trailing slash."""
+    peer_advertise: str = setting(
         values.reachable_address,
         DERIVED,
         ADDRESS,
         "address at which peers reach this node, if it differs from the address it listens on",
         "its address in `peers`",
-    ),
-    Setting(
-        "host",
+    )
+    host: str = setting(
         values.label,
         DERIVED,
         "LABEL",
         "name of the machine: replicas are kept on different hosts where possible",
         "the machine's host name",
-    ),
-    Setting(
-        "replicas",
+    )
+    replicas: int = setting(
         values.count(1, limits.REPLICAS_MAX),
         limits.REPLICAS,
         "COUNT",
         "number of replicas of a new database; fewer if the cluster has fewer nodes. The same on every node",
-    ),
-    Setting(
-        "node_groups_max",
+    )
+    node_groups_max: int = setting(
         values.count(1, limits.GROUPS_MAX),
         limits.NODE_GROUPS_MAX,
         "COUNT",
-        "number of groups on one node above which no database with parts is created. The same on every node",
-    ),
-    Setting(
-        "join",
+        "number of Raft groups on one node above which no sharded database is created. The same on every node",
+    )
+    join: str = setting(
         values.url,
         "",
         "URL",
-        "URL of any node of a running cluster: this node asks it to join, unless it has joined before; leave out "
-        "`peers`",
-    ),
-    Setting(
-        "dial",
+        "URL of any node of a running cluster, which this node joins unless it has joined before; leave out `peers`",
+    )
+    dial: Mapping[NodeId, str] = setting(
         values.node_addresses,
         MappingProxyType({}),
         "ID=HOST:PORT",
         "connect to this peer at this address instead of the one it advertises; for tests that put a proxy between "
         "nodes",
-    ),
-    Setting(
-        "secret",
+    )
+    secret: bytes = setting(
         values.secret,
         b"",
         "TEXT",
-        "secret that the nodes of a cluster share, to recognise each other; prefer `secret_file`",
-    ),
-    Setting("secret_file", values.path, None, "FILE", "file with the secret on its first line"),
-    Setting(
-        "insecure",
+        "shared secret by which the nodes of a cluster authenticate each other; prefer `secret_file`",
+    )
+    secret_file: Path | None = setting(values.path, None, "FILE", "file with the secret on its first line")
+    insecure: bool = setting(
         values.switch,
         False,
         "",
         "listen beyond loopback without TLS, because something else protects the connections: anybody who can reach "
         "the port can read and change all data",
-    ),
-    Setting(
-        "tls_cert",
+    )
+    tls_cert: Path | None = setting(
         values.path,
         None,
         "FILE",
-        "certificate of this node as PEM, followed by the CAs between it and the root, if any: clients must then use "
-        "HTTPS",
-    ),
-    Setting("tls_key", values.path, None, "FILE", "private key of `tls_cert`, as PEM without a password"),
-    Setting(
-        "tls_client_ca",
-        values.path,
-        None,
-        "FILE",
-        "CAs of the certificates that clients may show; a client may also show none",
-    ),
-    Setting(
-        "tls_ca",
+        "certificate of this node as PEM, followed by any intermediate CAs: clients must then use HTTPS",
+    )
+    tls_key: Path | None = setting(values.path, None, "FILE", "private key of `tls_cert`, as PEM without a password")
+    tls_client_ca: Path | None = setting(
+        values.path, None, "FILE", "CAs of client certificates; a client may also connect without a certificate"
+    )
+    tls_ca: Path | None = setting(
         values.path,
         None,
         "FILE",
         "CAs that are trusted when this node calls others by HTTPS, as it does to join a cluster",
         "the CAs of the system",
-    ),
-    Setting(
-        "http_names",
+    )
+    http_names: frozenset[str] = setting(
         values.host_names,
         frozenset(),
         "NAME,...",
-        "host names by which clients call this node, beside its addresses; a cluster without users refuses others",
-    ),
-    Setting(
-        "cors_origins",
+        "host names by which clients reach this node, in addition to its addresses; a cluster without users refuses "
+        "other names",
+    )
+    cors_origins: frozenset[str] = setting(
         values.origins,
         frozenset(),
         "URL,...",
         "origins of web pages that may use this node from a browser, such as https://app.example.com; * means all",
-    ),
-    Setting(
-        "access_grace_ms",
+    )
+    access_grace_ms: int = setting(
         values.milliseconds(1000, 24 * 3600 * 1000),
         limits.ACCESS_GRACE_MS,
         MS,
-        "how long a node of a locked cluster admits users after it has lost the majority: it may not know who was "
-        "locked out",
-    ),
-    Setting(
-        "audit_file",
+        "how long a node of a locked cluster still admits users after it has lost the majority, and may have missed a"
+        " revocation",
+    )
+    audit_file: Path | None = setting(
         values.path,
         None,
         "FILE",
-        "file in which the node notes changes of users, schema and members, and failed logins, as JSON lines",
-    ),
-    Setting(
-        "audit",
-        values.audited,
-        frozenset(),
-        "read,write",
-        "which operations on documents are noted there as well",
-    ),
-    Setting(
-        "backup_folder",
+        "file in which the node records changes of users, schema and members, and failed logins, as JSON lines",
+    )
+    audit: frozenset[str] = setting(
+        values.audited, frozenset(), "read,write", "which operations on documents are also recorded in `audit_file`"
+    )
+    backup_folder: Path | None = setting(
         values.path,
         None,
         "DIR",
         "folder in which scheduled backups may be written, such as a mounted share; object stores need none",
-    ),
-    Setting(
-        "backup_credentials",
+    )
+    backup_credentials: Path | None = setting(
         values.path,
         None,
         "FILE",
         "file with lines such as AWS_ACCESS_KEY_ID=..., for the object stores of scheduled backups",
-    ),
-    Setting(
-        "backup_key_file",
+    )
+    backup_key_file: Path | None = setting(
         values.path,
         None,
         "FILE",
-        "key that scheduled backups are encrypted with; `raftdoc backup key` makes one. The same on every node",
-    ),
-    Setting(
-        "peer_tls",
+        "key that scheduled backups are encrypted with; `raftdoc backup key` creates one. The same on every node",
+    )
+    peer_tls: Literal["off", "accept", "require"] = setting(
         values.one_of("off", "accept", "require"),
         "off",
         "off|accept|require",
         "TLS between nodes: accept uses it with every node that accepts it too; require refuses all others",
-    ),
-    Setting(
-        "peer_tls_cert",
+    )
+    peer_tls_cert: Path | None = setting(
         values.path,
         None,
         "FILE",
-        "certificate that this node shows to the others, as PEM; one of its DNS names must be the name of the node",
-    ),
-    Setting("peer_tls_key", values.path, None, "FILE", "private key of `peer_tls_cert`, as PEM without a password"),
-    Setting("peer_tls_ca", values.path, None, "FILE", "CAs of the certificates of the nodes"),
-    Setting(
-        "reads",
+        "certificate that this node presents to its peers, as PEM; one of its DNS names must be the name of the node",
+    )
+    peer_tls_key: Path | None = setting(
+        values.path, None, "FILE", "private key of `peer_tls_cert`, as PEM without a password"
+    )
+    peer_tls_ca: Path | None = setting(values.path, None, "FILE", "CAs of the certificates of the nodes")
+    reads: Literal["lease", "readindex"] = setting(
         values.one_of("lease", "readindex"),
         "lease",
         "lease|readindex",
         "how the leader confirms linearizable reads: by its lease, or by a round of messages for every batch of reads",
-    ),
-    Setting(
-        "heartbeat_interval_ms",
+    )
+    heartbeat_interval_ms: int = setting(
         values.milliseconds(10, 10_000),
         limits.HEARTBEAT_INTERVAL_MS,
         MS,
         "how often a leader sends heartbeats; at most a third of the election timeout",
-    ),
-    Setting(
-        "election_timeout_ms",
+    )
+    election_timeout_ms: int = setting(
         values.milliseconds(50, 60_000),
         limits.ELECTION_TIMEOUT_MS,
         MS,
         "how long a leader may be silent; after one to two times this, a new one is elected. The same on every node",
-    ),
-    Setting(
-        "request_timeout_ms",
+    )
+    request_timeout_ms: int = setting(
         values.milliseconds(1, limits.REQUEST_TIMEOUT_MS_MAX),
         limits.REQUEST_TIMEOUT_MS,
         MS,
-        "deadline of a request without the header Raftdoc-Timeout",
-    ),
-    Setting(
-        "drain_timeout_ms",
+        "timeout of a request without the header Raftdoc-Timeout",
+    )
+    drain_timeout_ms: int = setting(
         values.milliseconds(0, limits.REQUEST_TIMEOUT_MS_MAX),
         limits.DRAIN_TIMEOUT_MS,
         MS,
         "how long a node that gets SIGTERM waits for open requests and for new leaders of its groups",
-    ),
-    Setting(
-        "clock_file",
+    )
+    clock_file: Path | None = setting(
         values.path,
         None,
         "FILE",
-        "for tests: file with the offset and rate of this node's clocks, read at every tick; the node warns about "
-        "it at start",
-    ),
-    Setting(
-        "log_segment_bytes",
+        "for tests: file with the offset and rate of this node's clocks, read at every tick; the node warns about it "
+        "at start",
+    )
+    log_segment_bytes: int = setting(
         values.byte_count(1 * limits.MIB, 1024 * limits.MIB),
         limits.LOG_SEGMENT_BYTES,
         BYTES,
         "size of one file of the Raft log; the file is allocated at once",
-    ),
-    Setting(
-        "log_bytes_max",
+    )
+    log_bytes_max: int = setting(
         values.byte_count(16 * limits.MIB, 1024 * 1024 * limits.MIB),
         limits.LOG_BYTES_MAX,
         BYTES,
         "size of the Raft log on disk; a follower that needs older entries gets a snapshot instead",
-    ),
-    Setting(
-        "log_cache_bytes",
+    )
+    log_cache_bytes: int = setting(
         values.byte_count(1 * limits.MIB, 16 * 1024 * limits.MIB),
         limits.LOG_CACHE_BYTES,
         BYTES,
-        "size of the newest entries of all groups that are kept in memory",
-    ),
-    Setting(
-        "disk_reserve_bytes",
+        "memory for the newest log entries of all groups",
+    )
+    disk_reserve_bytes: int = setting(
         values.byte_count(0, 1024 * 1024 * limits.MIB),
         limits.DISK_RESERVE_BYTES,
         BYTES,
         "if the disk has less free space than this, the node refuses writes (507) and hands its leaderships over",
-    ),
-    Setting(
-        "spill_bytes_max",
+    )
+    spill_bytes_max: int = setting(
         values.byte_count(0, 1024 * 1024 * limits.MIB),
         limits.SPILL_BYTES_MAX,
         BYTES,
         "disk space for the temporary files of long sorts, groups and results; above it, a query is refused",
-    ),
-    Setting(
-        "block_cache_bytes",
+    )
+    block_cache_bytes: int = setting(
         values.byte_count(1 * limits.MIB, 1024 * 1024 * limits.MIB),
         limits.BLOCK_CACHE_BYTES,
         BYTES,
-        "memory for blocks of the state that were read from disk",
-    ),
-    Setting(
-        "memory_bytes_max",
+        "memory for RocksDB's block cache",
+    )
+    memory_bytes_max: int | None = setting(
         values.byte_count(0, 1024 * 1024 * limits.MIB),
         None,
         BYTES,
-        "above this much memory, the node ends large pipelines and sorts; 0 means never",
+        "above this much memory, the node aborts large pipelines and sorts; 0 means never",
         "nine tenths of the machine's or container's memory",
-    ),
-    Setting(
-        "snapshot_bytes_per_s",
+    )
+    snapshot_bytes_per_s: int = setting(
         values.byte_count(64 * limits.KIB, 16 * 1024 * limits.MIB),
         limits.SNAPSHOT_BYTES_PER_S,
         BYTES,
-        "bytes of snapshots, before compression, that a node sends per second while it also has writes; an idle "
-        "node sends faster",
-    ),
-    Setting(
-        "document_bytes_max",
+        "bytes of snapshots, before compression, that a node sends per second while it also has writes; an idle node "
+        "sends faster",
+    )
+    document_bytes_max: int = setting(
         values.byte_count(1 * limits.KIB, limits.DOCUMENT_BYTES_CEILING),
         limits.DOCUMENT_BYTES_MAX,
         BYTES,
         "largest document; above it a write is refused (413). The same on every node",
-    ),
-    Setting(
-        "idempotency_retention_ms",
+    )
+    idempotency_retention_ms: int = setting(
         values.milliseconds(1000, 365 * 24 * 3600 * 1000),
         limits.IDEMPOTENCY_RETENTION_MS,
         MS,
         "how long the outcome of a write is kept under its idempotency key. The same on every node",
-    ),
-    Setting(
-        "http_connections_max",
+    )
+    http_connections_max: int = setting(
         values.count(1, 100_000),
         limits.HTTP_CONNECTIONS_MAX,
         "COUNT",
-        "maximum number of open HTTP connections. The port for MongoDB clients can have as many again",
-    ),
-    Setting(
-        "slow_ms",
+        "maximum number of open HTTP connections; the MongoDB port has a separate limit of the same size",
+    )
+    slow_ms: int = setting(
         values.milliseconds(0, limits.REQUEST_TIMEOUT_MS_MAX),
         limits.SLOW_MS,
         MS,
-        "requests on documents that take at least so long are remembered and logged; 0 means none",
-    ),
-    Setting(
-        "log_level",
+        "requests on documents that take at least this long go into the slow log; 0 turns it off",
+    )
+    log_level: str = setting(
         values.one_of("debug", "info", "warning", "error"),
         "info",
         "debug|info|warning|error",
         "lowest level of the lines that are written to standard error",
-    ),
-    Setting(
-        "log_format",
-        values.one_of("text", "json"),
-        "text",
-        "text|json",
-        "format of these lines: key=value, or one JSON object each",
-    ),
-)
+    )
+    log_format: Literal["text", "json"] = setting(
+        values.one_of("text", "json"), "text", "text|json", "format of log lines: key=value, or one JSON object each"
+    )
 
-BY_NAME: Mapping[str, Setting] = {setting.name: setting for setting in SETTINGS}
+    def for_layer(self, kind: type[LayerSettings], **given: object) -> LayerSettings:
+        """Build the settings of a lower layer: a field that is not given takes the setting of its name, if any."""
+        inherited = {each.name: getattr(self, each.name) for each in fields(kind) if each.name in BY_NAME}
+        return kind(**inherited | given)
+
+
+SETTINGS: tuple[Setting, ...] = tuple(each.metadata["row"]._replace(name=each.name) for each in fields(Settings))
+BY_NAME: Mapping[str, Setting] = {each.name: each for each in SETTINGS}

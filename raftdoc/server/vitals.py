@@ -1,4 +1,4 @@
-"""What the process of a node takes of its machine: as metrics, as plots, and for the health of the cluster."""
+"""The resource usage of the node's process: as metrics, as plots, and for the health of the cluster."""
 
 from __future__ import annotations
 
@@ -51,10 +51,8 @@ class Process:
         self._synced = log.fsync_count, log.fsync_ns_total
         self._started_ms = time.time_ns() // NS_PER_MS
         self._is_unoptimised = is_unoptimised()
-        registry.gauge("raftdoc_memory_bytes", "Memory that the process takes.", resident_bytes)
-        registry.counter(
-            "raftdoc_processor_seconds_total", "Processor time that the process has used.", time.process_time
-        )
+        registry.gauge("raftdoc_memory_bytes", "Resident memory of the process.", resident_bytes)
+        registry.counter("raftdoc_processor_seconds_total", "CPU time that the process has used.", time.process_time)
         registry.gauge(
             "raftdoc_disk_free_bytes", "Free space of the file system that the data is on.", lambda: self._disk()[0]
         )
@@ -65,11 +63,11 @@ class Process:
         history.add(("log_entries_per_s",), rate(lambda: metrics.applied_entries.value))
 
     async def run(self) -> None:
-        """Take the steps of the history until cancelled."""
+        """Sample the history until cancelled."""
         while True:
             now_ms = time.time_ns() // NS_PER_MS
             self._history.take(now_ms)
-            # All nodes take them at the same moments, so that their plots lie over each other.
+            # All nodes sample at the same times, so that their plots line up.
             await asyncio.sleep((STEP_MS - now_ms % STEP_MS) / MS_PER_S)
 
     def vitals(self) -> Vitals:

@@ -32,7 +32,7 @@ class HistoryInvalid(ValueError):
 
 
 class RaftPosition(NamedTuple):
-    """The place in a group's log that an answer comes from: a write's entry, or the last entry that a read saw."""
+    """The position in a group's log that an answer comes from: a write's entry, or the last entry that a read saw."""
 
     group: GroupId
     index: Index  # type: ignore[assignment]  # the field's word wins over tuple.index
@@ -188,10 +188,10 @@ def operations(events: Iterable[Event]) -> list[Operation]:
             continue
         if event.process not in pending:
             raise HistoryInvalid(f"process {event.process} completes what it did not begin: {event}")
-        invoked, place = pending.pop(event.process)
-        found[place] = _operation(invoked, event)
-    for invoked, place in pending.values():
-        found[place] = _operation(invoked, None)
+        invoked, position = pending.pop(event.process)
+        found[position] = _operation(invoked, event)
+    for invoked, position in pending.values():
+        found[position] = _operation(invoked, None)
     return [operation for operation in found if operation is not None]
 
 

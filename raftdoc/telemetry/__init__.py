@@ -1,11 +1,10 @@
 """What a running node tells its operator: metrics and log lines.
 
-    metrics     counters, gauges and histograms, and their text for Prometheus
-    log         the lines of the standard library's logging, as key=value or as JSON
-    log_output  writes these lines, and never waits for their reader
-    history     the last hour of a node in numbers
-
-`interpreter` tells whether this Python was built with optimisations.
+    metrics      counters, gauges and histograms, and their text for Prometheus
+    log          the lines of the standard library's logging, as key=value or as JSON
+    log_output   writes these lines, and never waits for their reader
+    history      the last hour of a node in numbers
+    interpreter  whether this Python was built with optimisations
 
 The caller's duties:
 

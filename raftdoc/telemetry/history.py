@@ -1,4 +1,4 @@
-"""The last hour of a node in numbers: one row for each step, in memory, so that a plot needs no other server.
+"""The last hour of a node's metrics, in memory with one row per step, so that plots need no other server.
 
 history = History()
 history.add(("requests_per_s",), rate(lambda: requests.value))
@@ -19,9 +19,9 @@ from raftdoc.telemetry.metrics import Histogram
 STEP_MS: Final = 10_000
 STEPS: Final = 360
 LASTING_STEPS: Final = 6
-"""A minute: what is shorter worries nobody."""
+"""One minute. Shorter spikes are no reason for an alarm."""
 DIGITS: Final = 4
-"""Of a number in a plot."""
+"""The digits of a number in a plot."""
 
 Source: TypeAlias = Callable[[float], Sequence[float]]
 """Called once in each step with the seconds since the last one. Returns a number for each of its series, or `nan`."""
@@ -41,7 +41,7 @@ class History:
         self._sources.append(source)
 
     def take(self, now_ms: int) -> None:
-        """Note the numbers of a step that ends now. The first one is only the beginning of what rates count from."""
+        """Record a step that ends now. The first step only sets the baseline of the rates."""
         before_ms, self._taken_ms = self._taken_ms, now_ms
         elapsed_s = STEP_MS / 1000 if before_ms is None or now_ms <= before_ms else (now_ms - before_ms) / 1000
         row = array("d", [_short(number) for source in self._sources for number in source(elapsed_s)])
@@ -57,7 +57,7 @@ class History:
         return {"times_ms": [time for time, _ in rows], "series": series}
 
     def lasting(self, name: str) -> float | None:
-        """Return what a series has not been below for a minute; None: nothing is known of some of its steps."""
+        """Return the minimum of a series in the last minute, or None if some of its steps are unknown."""
         if len(self._rows) < LASTING_STEPS:
             return None
         column = self._names.index(name)
@@ -66,7 +66,7 @@ class History:
 
 
 def rate(total: Callable[[], float]) -> Source:
-    """Return the source of how much a total grows in a second."""
+    """Return a source that gives the growth of a total per second."""
     before = total()
 
     def read(elapsed_s: float) -> tuple[float]:
@@ -79,7 +79,7 @@ def rate(total: Callable[[], float]) -> Source:
 
 
 class Window:
-    """What histograms have counted since they were last asked."""
+    """The observations of some histograms since they were last read."""
 
     def __init__(self) -> None:
         self._before: list[int] = []
@@ -92,7 +92,7 @@ class Window:
 
 
 def quantile(share: float, bounds: Sequence[float], counts: Sequence[int]) -> float:
-    """Return what this share of the observations did not exceed, as far as their buckets tell; `nan` if there are none.
+    """Return a quantile of the observations, estimated from their buckets, or `nan` if there are none.
 
     Within a bucket they count as spread evenly. Above all bounds, the last one is returned.
     """

@@ -1,4 +1,4 @@
-"""How the Python was built that runs this: without profile-guided optimisation it does 10 to 20 % less."""
+"""Detects a Python that was built without profile-guided optimisation, which is 10 to 20% slower."""
 
 from __future__ import annotations
 

@@ -74,7 +74,7 @@ class JsonFormatter(logging.Formatter):
 
 
 class RepeatGate:
-    """Lets an event through if it is new, or if it was last let through ten minutes ago.
+    """Suppresses repeated log events: an event passes if it is new, or if it last passed ten minutes ago.
 
     An event is a value under a key. Reset the key when the fault has ended. The gate remembers the last 256 events; a
     forgotten event counts as new.

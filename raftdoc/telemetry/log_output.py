@@ -1,4 +1,4 @@
-"""Writes the lines of the log. A node never waits for who reads them.
+"""Writes log lines without ever blocking on their reader.
 
 A full pipe makes its writer wait, and so does a terminal that is held. The loop writes most lines, so a collector that
 stands still would stop every node whose log it takes. Lines for which there is no room are left out, and counted.
@@ -27,7 +27,7 @@ class LogOutput(logging.StreamHandler[TextIO]):
         if count:
             super().emit(_left_out(record, count))
         if output.left_out:
-            # Nobody takes them yet.
+            # The reader does not take them yet.
             output.left_out = count + 1
         else:
             super().emit(record)
@@ -61,10 +61,10 @@ class _Output:
         self._begin = ""
 
     def flush(self) -> None:
-        """Do nothing: each piece was."""
+        """Do nothing: each piece was flushed when it was written."""
 
 
 def _left_out(record: logging.LogRecord, count: int) -> logging.LogRecord:
     """Return the line in front of a record that says how many are missing."""
-    template = "lines of the log were left out, because nobody took them count=%d"
+    template = "lines of the log were left out, because their reader was too slow count=%d"
     return logging.LogRecord(record.name, logging.WARNING, __file__, 0, template, (count,), None)

@@ -1,6 +1,6 @@
 """TLS: certificates, and what connections need of them.
 
-    authority      a small CA: makes certificates for those who have no other
+    authority      a small CA: issues certificates for operators who have no other
     store          the directory that `raftdoc cert` keeps: a CA, and what it has issued
     certificates   reads what certificates say: names, dates
     contexts       files -> ssl.SSLContext, for either end of a connection; says what is wrong with the files
@@ -10,4 +10,6 @@
 
 `contexts`, `failures` and `progress` are for the client library as well. `cryptography` is loaded only where a
 certificate is read or made.
+
+Which user a certificate names: `common_name` in `certificates`.
 """

@@ -1,4 +1,4 @@
-"""A small CA, for those who have no other: it makes certificates of nodes and of clients.
+"""A small CA for operators who have no other. It issues the certificates of nodes and clients.
 
 The keys are on the curve P-256: every library knows it, and a handshake with it takes a tenth of the time of RSA.
 """
@@ -20,7 +20,7 @@ LEAF_DAYS: Final = 365
 BACKDATED: Final = timedelta(hours=1)
 """So that a machine whose clock is behind accepts a new certificate at once."""
 NAME_CHARACTERS_MAX: Final = 64
-"""Of a common name: RFC 5280, appendix A."""
+"""The length limit of a common name: RFC 5280, appendix A."""
 _HOST_NAME: Final = re.compile(r"(\*\.)?[\w.-]+", re.ASCII)
 
 
@@ -49,7 +49,7 @@ def make_authority(name: str, *, now_s: float, days: int = AUTHORITY_DAYS) -> Pa
 
 
 class Authority:
-    """A CA whose key is at hand."""
+    """A CA with its private key, which can issue certificates."""
 
     def __init__(self, pair: Pair) -> None:
         """Raises:

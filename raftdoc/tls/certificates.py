@@ -1,4 +1,4 @@
-"""What certificates say of themselves."""
+"""Reads the names and the validity dates of certificates."""
 
 from __future__ import annotations
 

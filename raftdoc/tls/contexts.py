@@ -1,4 +1,4 @@
-"""Files of certificates and keys -> what the ends of a connection need. Every fault names its file.
+"""Builds the `ssl.SSLContext` of either end of a connection from files. Every error names its file.
 
 Both ends speak TLS 1.2 or 1.3.
 """
@@ -20,7 +20,7 @@ class UnusableFile(ValueError):
 
 
 def server_context(certificate: Path, key: Path, ca: Path | None = None, *, is_mutual: bool = False) -> ssl.SSLContext:
-    """Return what accepts connections.
+    """Return the context of a server.
 
     `certificate` begins with that of this server; the CAs between it and the root may follow. `ca`: callers may show a
     certificate of these CAs; with `is_mutual` they must.
@@ -43,7 +43,7 @@ def server_context(certificate: Path, key: Path, ca: Path | None = None, *, is_m
 def client_context(
     ca: Path | None, certificate: Path | None = None, key: Path | None = None, *, checks_host: bool = True
 ) -> ssl.SSLContext:
-    """Return what opens connections.
+    """Return the context of a client.
 
     `ca`: the only CAs that are trusted; None: those of the system. Without `checks_host` the caller has to see for
     itself whose certificate it is.
@@ -63,7 +63,7 @@ def client_context(
 
 
 def _show(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
-    """Have the context show a certificate."""
+    """Load the context's own certificate."""
     if CERTIFICATE not in read_file(certificate, "tls_cert"):
         raise UnusableFile(f"{certificate} must hold a certificate as PEM")
     if PRIVATE_KEY not in read_file(key, "tls_key"):
@@ -86,7 +86,7 @@ def _show(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
 
 
 def _trust(context: ssl.SSLContext, ca: Path) -> None:
-    """Have the context accept certificates of these CAs."""
+    """Make the context trust these CAs."""
     text = read_file(ca, "tls_ca")
     try:
         context.load_verify_locations(cadata=ascii_of(text))

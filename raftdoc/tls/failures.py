@@ -14,7 +14,7 @@ NO_ROOT: Final = 2
 NO_ISSUER: Final = frozenset({18, 19, 20, 21})
 OTHER_HOST: Final = frozenset({62, 64})
 WRONG_PURPOSE: Final = 26
-"""Of OpenSSL: X509_V_ERR_..."""
+"""OpenSSL's X509_V_ERR_... codes."""
 
 CLOSED: Final = (ssl.SSLEOFError, ssl.SSLZeroReturnError)
 """The other end has only closed the connection, as a proxy does whose node is down."""

@@ -1,4 +1,4 @@
-"""How bytes move on a connection: whether the other side takes them, how far TLS reads ahead, and how it ends."""
+"""Socket-level details of a connection: whether the other side reads, how far TLS reads ahead, and how it closes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Final
 
 BYTES_ACKED: Final = struct.Struct("120xQ")
-"""The place of `tcpi_bytes_acked` in Linux's `struct tcp_info`."""
+"""The offset of `tcpi_bytes_acked` in Linux's `struct tcp_info`."""
 ESTABLISHED: Final = b"\x01"
 """The first byte of that struct, `tcpi_state`, while both directions are open."""
 
@@ -47,7 +47,7 @@ def progress_of(transport: asyncio.Transport) -> int:
 
 
 def acknowledged_bytes(transport: asyncio.Transport) -> int:
-    """Return how many bytes the other machine has acknowledged; 0 if the system does not tell.
+    """Return how many bytes the other machine has acknowledged; 0 if the system does not report it.
 
     The size of the write buffer does not show that: TLS passes all its bytes on at once, and counts only later ones.
     """

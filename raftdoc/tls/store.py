@@ -175,7 +175,7 @@ class Store:
 
 
 def _refuse_dead_link(file: Path) -> None:
-    """Do not take a file for missing whose disk is not mounted. The key of a CA is often kept that way."""
+    """Do not treat a file as missing if its disk is not mounted. The key of a CA is often kept that way."""
     if fault := link_fault(file):
         raise Refused(f"{fault}: mount that disk, or delete the link")
 

@@ -1,20 +1,24 @@
 """Links between nodes. A message may be lost, and may overtake another. It never arrives twice.
 
-    transport   the seam: Transport, and its contract
-    handshake   proves who is at the other end of a connection, without I/O
-    acceptor    accepts connections, and finds out whether a caller speaks TLS; HTTP uses it too
-    links       connections: asyncio protocols around handshake and frames
-    sender      the sending end of one lane to one peer: queue, dialling, back-off
-    roster      knows the current life of each peer
-    tcp         Transport over TCP
-    memory      Transport inside one process, for tests and simulation: its links can be cut, and it is deterministic
-    metrics     the metrics of the TCP transport
-    settings    its limits
-    listener    the receiving end: the connections that others have dialled
-    encryption  TLS under the handshake
-    client_listener  accepts and ends the connections of clients; `descriptors` keeps some for the node's own files
-    pause_detector  notices that the process has stood still, so that the requests of clients are too old
-    tasks       tasks that can run for as long as the transport
+    transport        the interface Transport, and its contract
+    tcp              Transport over TCP
+    memory           Transport inside one process, for tests and simulation: deterministic, with links that can be cut
+    sender           the sending end of one lane to one peer: queue, dialling, back-off
+    listener         the receiving end: the connections that peers have dialled
+    links            connections: asyncio protocols around the handshake and frames
+    handshake        authenticates the other end of a connection, without I/O
+    encryption       TLS below the handshake
+    roster           the current epoch (boot id) of each peer
+    tasks            tasks that live as long as the transport
+    settings         the limits of the TCP transport
+    metrics          its metrics
+
+The ports for HTTP and MongoDB clients use these modules too:
+
+    acceptor         accepts connections, and detects whether a caller speaks TLS
+    client_listener  limits and drains the connections of clients
+    descriptors      reserves file descriptors for the node's own files
+    pause_detector   detects that the process was paused, so that waiting requests are too old
 
 The caller's duties:
 
@@ -27,4 +31,10 @@ direction between two nodes has its own connections, and a cut in one direction 
 has two, so that heartbeats do not queue behind bulk data.
 
 This package does not repeat, order or acknowledge anything. Raft does.
+
+Where it is decided:
+
+- whether a caller is a peer: `handshake`; whether it is a second process under one id: `roster`
+- whether a node accepts one more client connection: `opened` in `client_listener`
+- whether a request that waited for a paused node may still run: `notice` and `may_have_waited` in `pause_detector`
 """

@@ -1,4 +1,4 @@
-"""Accepts connections, and looks at each before anything is sent on it.
+"""Accepts connections, and peeks at the first byte of each before anything is sent.
 
 The first byte tells whether the caller speaks TLS. So one port can take both kinds, and a caller that uses the wrong
 one gets an answer. `loop.create_server` cannot do that. Its connections also hang if they arrive while the server
@@ -106,7 +106,7 @@ class Acceptor:
             try:
                 self._empty(listening)
             except OSError as error:
-                # `_accept_one` tries again before it lets anybody in.
+                # `_accept_one` tries again before it admits a connection.
                 log.error("cannot end the waiting connections address=%s reason=%s", self.address, error)
 
     async def let_in(self, make: Callable[[], asyncio.Protocol], connection: socket.socket) -> None:
@@ -140,7 +140,7 @@ class Acceptor:
     def _accept_one(self, listening: socket.socket) -> bool:
         """Take one connection, and return whether another may follow in this turn.
 
-        Without a free descriptor, wait for one: connections that exist go on.
+        Without a free descriptor, wait for one: connections that exist continue.
         """
         loop = asyncio.get_running_loop()
         try:

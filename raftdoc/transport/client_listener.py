@@ -1,6 +1,6 @@
-"""Where clients come in, and how their connections end.
+"""The listener of the client ports: accepts connections with or without TLS, limits them, and drains them.
 
-They come without TLS, or with it. A client that does the other is told so.
+A port either uses TLS or does not. A client that does the opposite gets an error that says so.
 """
 
 from __future__ import annotations
@@ -31,27 +31,28 @@ NO_USERS_YET: Final = (
 )
 BACKLOG: Final = 1024
 ACCEPTS_AT_ONCE_MAX: Final = 64
-"""In one turn of the loop. A busy node has few turns, and one connection in each would let clients starve."""
+"""How many connections are accepted per loop iteration. A busy node has few iterations, so one each would starve
+clients."""
 
 
 @dataclass(slots=True)
 class ClientTls:
-    """What new connections use. Its members are replaced while the node runs, as certificates are."""
+    """The TLS contexts for new connections. They are replaced when the certificates change."""
 
     clients: ssl.SSLContext | None = None
-    """Of clients to this node. None: they use no TLS, which cannot change later."""
+    """For connections from clients. None: they use no TLS, which cannot change later."""
     nodes: ssl.SSLContext | None = None
-    """Of this node to others. None: the CAs of the system are trusted."""
+    """For connections from this node to others. None: the CAs of the system are trusted."""
 
 
 class ClientConnection(Protocol):
-    """A connection, as its entrance sees it."""
+    """The methods of a connection that the listener needs."""
 
     def close(self) -> None:
-        """End it, after the answer that is under way."""
+        """Close the connection after the current response."""
 
     def abort(self) -> None:
-        """End it at once."""
+        """Close the connection at once."""
 
 
 G = TypeVar("G", bound=ClientConnection)
@@ -76,16 +77,16 @@ class ClientListener(Generic[G]):
         self._linger_s = linger_s
         self._failures = failures
         self._connections_max = connections_max
-        self._door = Acceptor(self._adopt, arriving_max=connections_max, at_once_max=ACCEPTS_AT_ONCE_MAX)
+        self._acceptor = Acceptor(self._adopt, arriving_max=connections_max, at_once_max=ACCEPTS_AT_ONCE_MAX)
         self.connections: set[G] = set()
-        """Those that are open. They call `opened` and `lost`."""
+        """The open connections. They call `opened` and `lost`."""
         self._emptied = asyncio.Event()
         self._gate = RepeatGate()
 
     @property
     def sockets(self) -> tuple[socket.socket, ...]:
         """Where it listens; none before `open` and after `close`."""
-        return tuple(self._door.sockets)
+        return tuple(self._acceptor.sockets)
 
     @property
     def port(self) -> int:
@@ -96,23 +97,24 @@ class ClientListener(Generic[G]):
         """Listen.
 
         Raises:
-            OSError: the address cannot be had.
+            OSError: the address cannot be bound.
         """
-        await self._door.open(host, port, backlog=BACKLOG)
+        await self._acceptor.open(host, port, backlog=BACKLOG)
         for listening in self.sockets:
             _probe_clients(listening)
 
     async def close(self, grace_s: float = 0) -> None:
-        """Accept no more connections. Those that are there go on, and those that are arriving get grace_s for that."""
-        await self._door.close(grace_s)
+        """Accept no more connections. Those that are there continue, and those that are arriving get grace_s for
+        that."""
+        await self._acceptor.close(grace_s)
 
     def turn_away(self) -> None:
         """End the connections that wait to be let in."""
         # Linux queues one more than the backlog.
-        self._door.turn_away(BACKLOG + 1)
+        self._acceptor.turn_away(BACKLOG + 1)
 
     def opened(self, connection: G) -> RaftdocError | None:
-        """Take note of a connection. Return why it is refused, if it is."""
+        """Record a connection. Return why it is refused, if it is."""
         self.connections.add(connection)
         if len(self.connections) <= self._connections_max:
             return None
@@ -124,7 +126,7 @@ class ClientListener(Generic[G]):
             self._emptied.set()
 
     async def end_connections(self, drain_s: float, give_up: Callable[[], None] | None = None) -> None:
-        """Let what is under way be answered for up to drain_s, then `give_up`, and end every connection."""
+        """Wait up to drain_s for running requests, then call `give_up`, and close every connection."""
         for connection in list(self.connections):
             connection.close()
         try:
@@ -148,17 +150,17 @@ class ClientListener(Generic[G]):
             log.warning("connection refused address=%s reason=%s", address, reason)
 
     async def _adopt(self, connection: socket.socket) -> None:
-        """Let a caller in. Where TLS is on, shake hands, and refuse a caller without it in its own protocol."""
-        # asyncio does not set this for the sockets of a door.
+        """Admit a caller. With TLS on, do the handshake, and refuse a caller without TLS in its own protocol."""
+        # asyncio does not set this for the sockets of an acceptor.
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         address = str(connection.getpeername()[0])
         if is_reserved(connection.fileno()):
             self.note(address, FEW_LEFT)
             raise OSError(EMFILE, FEW_LEFT)
         if self._tls.clients is None:
-            await self._door.let_in(lambda: self._make(None), connection)
+            await self._acceptor.let_in(lambda: self._make(None), connection)
             return
-        # A caller that says nothing, as some health checks do, is no news.
+        # A caller that sends nothing, as some health checks do, is not worth a log line.
         async with asyncio.timeout(HTTP_TLS_HANDSHAKE_S_MAX):
             has_tls = await speaks_tls(connection)
         if has_tls:
@@ -166,7 +168,7 @@ class ClientListener(Generic[G]):
             return
         refusal = self._without_tls()
         self.note(address, refusal.detail)
-        await self._door.let_in(lambda: self._make(refusal), connection)
+        await self._acceptor.let_in(lambda: self._make(refusal), connection)
 
     async def _shake_hands(self, connection: socket.socket, address: str) -> None:
         try:

@@ -1,4 +1,4 @@
-"""TLS under the handshake of the nodes: each shows a certificate that has its name.
+"""TLS below the handshake between nodes. Each node presents a certificate with its name.
 
 Nodes without it and with it can talk while a cluster is changed over, one node after the other: those that accept TLS
 dial with it first, and without where the peer does not speak it. Once every node accepts it, it can be required.

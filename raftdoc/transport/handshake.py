@@ -36,7 +36,7 @@ from raftdoc.wire.messages import FOUNDER_PROOF_SINCE, Challenge, FounderProof, 
 
 NONCE_BYTES: Final = 32
 NAMES_LENGTH_MAX: Final = 500
-"""Of a list of nodes in a refusal, which has to fit into a frame of the handshake."""
+"""The length limit of a list of nodes in a refusal, which has to fit into a handshake frame."""
 
 MALFORMED: Final = "malformed"
 WIRE_VERSION: Final = "wire_version"
@@ -213,7 +213,7 @@ class DialledHandshake:
 
 
 def digest_of(founders: Collection[NodeId]) -> bytes:
-    """Return what stands for the first nodes in a handshake, which has no room for many names; nothing for none."""
+    """Return the digest of the initial nodes, or an empty one for none. A handshake has no room for many names."""
     return hashlib.sha256(",".join(sorted(founders)).encode()).digest() if founders else b""
 
 
@@ -258,7 +258,7 @@ def old_copy_of(node: NodeId) -> str:
 
 
 def successor_of(node: NodeId) -> str:
-    """Return the detail of the refusal for a process in whose place another one has come."""
+    """Return the detail of the refusal for a process that another one has replaced."""
     return f"another process has started as node {node} since then; only one process may run under one id"
 
 

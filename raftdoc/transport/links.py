@@ -50,7 +50,7 @@ class OutboundLink(asyncio.Protocol):
         self.reason = "the other side closed the connection"
         self.refusal: Refusal | None = None
         self.tls_fault = ""
-        """Why there is no way with TLS, although the peer speaks it."""
+        """Why TLS failed, although the peer speaks it."""
         self._loop = loop
         self._handshake = handshake
         self._settings = settings
@@ -216,7 +216,7 @@ class InboundLink(asyncio.Protocol):
         self.is_complete = False
         """The other side has closed the connection after its last frame: nothing was lost."""
         self.quiet_looks = 0
-        """How often somebody has looked since the last frame."""
+        """The number of liveness checks since the last frame."""
         self.looked_at = 0.0
         self.lost: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._handshake = handshake

@@ -57,7 +57,7 @@ class Listener:
         self._metrics = metrics
         self._owner = owner
         self._receiver = receiver
-        self._door = Acceptor(self._adopt, arriving_max=settings.handshakes_max)
+        self._acceptor = Acceptor(self._adopt, arriving_max=settings.handshakes_max)
         self._links: dict[InboundLink, None] = {}
         """All connections."""
         self._strangers: dict[InboundLink, None] = {}
@@ -70,7 +70,7 @@ class Listener:
     @property
     def address(self) -> str:
         """The address `host:port`, with the port that the system has chosen."""
-        return self._door.address
+        return self._acceptor.address
 
     async def start(self, host: str, port: int) -> None:
         """Listen on all addresses of host.
@@ -78,11 +78,11 @@ class Listener:
         Raises:
             OSError: the node cannot listen on an address.
         """
-        await self._door.open(host, port, backlog=BACKLOG)
+        await self._acceptor.open(host, port, backlog=BACKLOG)
 
     async def close(self) -> None:
         """Stop listening and end all connections at once."""
-        await self._door.close()
+        await self._acceptor.close()
         lost = [link.lost for link in self._links]
         for link in list(self._links):
             link.abort("this node is stopping")
@@ -90,13 +90,13 @@ class Listener:
             await asyncio.wait(lost, timeout=self._settings.close_timeout_ms / 1000)
 
     def is_linked(self, node: NodeId) -> bool:
-        """Return whether this life of the peer has a link to this node."""
+        """Return whether this epoch of the peer has a link to this node."""
         return any((node, lane) in self._admitted for lane in Lane)
 
     def hangs(self, node: NodeId) -> bool:
-        """Look whether a linked peer still sends its heartbeats. Return True after many looks without one.
+        """Check whether a linked peer still sends its heartbeats. Return True after many checks without one.
 
-        Looks, not time: after a pause of this process, what the peer has sent is yet to be read.
+        Checks count instead of time: after a pause of this process, what the peer has sent is yet to be read.
         """
         link = self._admitted.get((node, Lane.HEARTBEAT))
         if link is None:
@@ -200,7 +200,7 @@ class Listener:
             if has_tls:
                 await self._shake_hands(connection, self._tls.accepting, seconds)
                 return
-        await self._door.let_in(self._make_link, connection)
+        await self._acceptor.let_in(self._make_link, connection)
 
     async def _shake_hands(self, connection: socket.socket, tls: ssl.SSLContext, seconds: float) -> None:
         address = str(connection.getpeername()[0])

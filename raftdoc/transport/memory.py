@@ -31,7 +31,7 @@ class MemoryHub:
         self.dropped_count = 0
 
     def transport(self, node: NodeId, boot_id: BootId, version_max: int = WIRE_VERSION_MAX) -> MemoryTransport:
-        """Return a new life of the node, which supports wire versions up to this one. Its `start` connects it."""
+        """Return a new epoch of the node, which supports wire versions up to this one. Its `start` connects it."""
         return MemoryTransport(self, node, boot_id, version_max)
 
     def cut(self, a: NodeId, b: NodeId) -> None:
@@ -53,7 +53,7 @@ class MemoryHub:
         return (sender, receiver) in self._up
 
     def join(self, transport: MemoryTransport) -> None:
-        """Connect a transport. This ends an earlier life of the same node."""
+        """Connect a transport. This ends an earlier epoch of the same node."""
         self.leave(transport.node)
         self._nodes[transport.node] = transport
         self.settle()
@@ -62,7 +62,7 @@ class MemoryHub:
                 self._call_soon(transport.unreachable, peer)
 
     def leave(self, node: NodeId) -> None:
-        """Disconnect the node, whichever life it is in."""
+        """Disconnect the node, whichever epoch it is in."""
         if self._nodes.pop(node, None) is not None:
             self.settle()
 
@@ -106,7 +106,7 @@ class MemoryHub:
 
 
 class MemoryTransport:
-    """One life of one node. See Transport for the contract. Only the form of addresses is checked."""
+    """One epoch of one node. See Transport for the contract. Only the form of addresses is checked."""
 
     def __init__(self, hub: MemoryHub, node: NodeId, boot_id: BootId, version_max: int) -> None:
         self.node = node
@@ -114,7 +114,7 @@ class MemoryTransport:
         self.version_max = version_max
         self.peers: frozenset[NodeId] = frozenset()
         self._met: dict[NodeId, tuple[BootId, int]] = {}
-        """The boot id and the wire version of the newest life of each peer."""
+        """The boot id and the wire version of the newest epoch of each peer."""
         self._hub = hub
         self._receiver: Receiver | None = None
         self._on_unreachable: Unreachable | None = None

@@ -1,7 +1,7 @@
-"""Knows the current life of each peer.
+"""Knows the current epoch of each peer.
 
-A peer that restarts has a new boot id, and replaces its earlier life. If an earlier life appears again, two processes
-run under one id. The same is true if another life appears while the first is still connected. The second one is
+A peer that restarts has a new boot id, and replaces its earlier epoch. If an earlier epoch appears again, two processes
+run under one id. The same is true if another epoch appears while the first is still connected. The second one is
 refused, and the first continues undisturbed: the second may be a copy that has forgotten what the first acknowledged.
 The links of a process that has ended break at once, and those of a machine without power after PEER_SILENCE_MS_MAX.
 If a process hangs, its machine keeps them. They are broken off after PEER_QUIET_LOOKS_MAX, if a second one waits.
@@ -24,17 +24,17 @@ class Roster:
         self._earlier: dict[NodeId, deque[BootId]] = {}
 
     def boot_id(self, node: NodeId) -> BootId | None:
-        """Return the newest known life of the peer."""
+        """Return the newest known epoch of the peer."""
         peer = self._present.get(node)
         return None if peer is None else peer.boot_id
 
     def wire_version(self, node: NodeId) -> int | None:
-        """Return the wire version agreed on with the newest known life of the peer."""
+        """Return the wire version agreed on with the newest known epoch of the peer."""
         peer = self._present.get(node)
         return None if peer is None else peer.wire_version
 
     def check(self, peer: Peer, *, is_linked: bool) -> Refusal | None:
-        """Return why peer cannot be who it claims to be. `is_linked`: the current life under its id has links."""
+        """Return why peer cannot be who it claims to be. `is_linked`: the current epoch under its id has links."""
         if peer.boot_id in self._earlier.get(peer.node, ()):
             return Refusal(DUPLICATE_NODE, successor_of(peer.node))
         present = self._present.get(peer.node)
@@ -49,7 +49,7 @@ class Roster:
         return Refusal(DUPLICATE_NODE, detail)
 
     def learn(self, peer: Peer) -> None:
-        """Make peer the current life of its node."""
+        """Make peer the current epoch of its node."""
         present = self._present.get(peer.node)
         self._present[peer.node] = peer
         if present is not None and present.boot_id != peer.boot_id:

@@ -29,7 +29,7 @@ from raftdoc.wire.frames import FrameKind, encode_frame
 
 log = logging.getLogger("raftdoc.transport")
 
-REPLACED: Final = "a new link has taken its place"
+REPLACED: Final = "a new link has replaced it"
 
 
 class FrameQueue:
@@ -126,7 +126,7 @@ class Sender:
         self._owner = owner
         self._link: OutboundLink | None = None
         self._replaced: OutboundLink | None = None
-        """A link whose place another one has taken, while its last frames leave."""
+        """A replaced link, while its last frames leave."""
         self._version = local.versions.highest
         """The wire version of the link. Before the first link, the highest version of this node."""
         self._is_down = False
@@ -194,7 +194,7 @@ class Sender:
             return False
         if self._link is not old or not old.is_open:
             # It broke in the meantime, and is dialled again without help.
-            new.abort("another link has taken the place")
+            new.abort("another link has replaced it")
             return True
         self._link, self._replaced = new, old
         self._take_version()
@@ -233,7 +233,7 @@ class Sender:
             self._use_reserve(frame, items)
 
     def _use_reserve(self, frame: bytes, items: list[Item]) -> None:
-        """Queue the messages that nobody sends again, of a frame for which the queue has no room."""
+        """When the queue has no room for a frame, queue those of its messages that are never resent."""
         kept = _only(SENT_ONCE, items, self._metrics.dropped_queue_full)
         if not kept:
             return
@@ -284,7 +284,7 @@ class Sender:
             await self._back_off()
 
     async def _lost(self) -> tuple[OutboundLink, str]:
-        """Return the link that broke, and why. One whose place another has taken does not count."""
+        """Return the link that broke, and why. A replaced link does not count."""
         while True:
             link = self._link
             assert link is not None
@@ -319,7 +319,7 @@ class Sender:
         return link.reason
 
     async def _connect(self, link: OutboundLink, addresses: list[str]) -> None:
-        """Connect with TLS, or without where there is no way with it and it is not required.
+        """Connect with TLS. Fall back to plain TCP if TLS fails and is not required.
 
         Raises:
             OSError: neither.

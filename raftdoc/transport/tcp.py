@@ -25,7 +25,7 @@ from raftdoc.wire.codec import Item
 
 log = logging.getLogger("raftdoc.transport")
 
-HANGS = "the process hangs, and a later one has taken its place"
+HANGS = "the process hangs, and a later one has replaced it"
 
 
 class TcpTransport:
@@ -157,7 +157,7 @@ class TcpTransport:
     # Called by senders and the listener ---------------------------------------------------------------
 
     def admit(self, peer: Peer) -> Refusal | None:
-        """Decide about a proven peer. If it is let in, it becomes the current life of its node."""
+        """Decide about a proven peer. If it is let in, it becomes the current epoch of its node."""
         refusal = self._roster.check(peer, is_linked=self._is_linked(peer.node))
         if refusal is not None and not self._outlasts(peer):
             return refusal
@@ -254,7 +254,7 @@ class TcpTransport:
         assert self._listener is not None
         if self._roster.check(peer, is_linked=False) is not None or not self._listener.hangs(peer.node):
             return False
-        log.warning("a process hangs, and a later one takes its place peer=%s", peer.node)
+        log.warning("a process hangs, and a later one replaces it peer=%s", peer.node)
         self._listener.drop(peer.node, HANGS)
         for sender in self._senders_to(peer.node):
             sender.abort(HANGS)

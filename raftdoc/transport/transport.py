@@ -1,4 +1,4 @@
-"""The seam between the nodes of a cluster. One test suite checks every implementation of it."""
+"""The interface of the transport between nodes. One test suite checks every implementation of it."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ from raftdoc.wire.messages import (
 
 REQUESTS: Final[frozenset[type]] = frozenset({Forward, DatabaseCall})
 ANSWERS: Final[frozenset[type]] = frozenset({Forwarded, AnswerPiece})
-"""They may reach a later life of the peer: their request ids match nothing there."""
+"""They may reach a later epoch of the peer: their request ids match nothing there."""
 SENT_ONCE: Final[frozenset[type]] = REQUESTS | ANSWERS | {AnswerTaken, CallCancelled}
-"""Nobody sends these messages again. A client waits for them until its deadline, unless the link breaks."""
+"""These messages are never resent. A client waits for them until its deadline, unless the link breaks."""
 
 
 class Lane(IntEnum):
@@ -35,7 +35,7 @@ class Lane(IntEnum):
 
 
 class Peer(NamedTuple):
-    """One life of another node, proven by the handshake."""
+    """One epoch of another node, proven by the handshake."""
 
     node: NodeId
     store_id: StoreId
@@ -62,13 +62,13 @@ Admit: TypeAlias = Callable[[Peer], Refusal | None]
 
 
 class Transport(Protocol):
-    """Sends frames to peers: unordered, lossy, at most once, and only to the current life of the peer.
+    """Sends frames to peers: unordered, lossy, at most once, and only to the current epoch of the peer.
 
     A frame arrives with all of its messages or not at all, except for messages that the link's wire version does not
     have, and those below. No method blocks or raises because of the network.
 
-    Nobody sends forwarded commands, calls and their answers again. So they have a reserve in a full queue, and where
-    that does not help, the link is ended. An answer also waits for the next dial, which may reach a later life.
+    Forwarded commands, RPCs and their responses are never resent. So they have a reserve in a full queue, and where
+    that does not help, the link is ended. An answer also waits for the next dial, which may reach a later epoch.
     Over TCP, a node that loses an answer or reports a peer also ends the link by which that peer has asked.
     """
 
@@ -105,10 +105,10 @@ class Transport(Protocol):
         """Return whether all lanes to the peer are up."""
 
     def peer_boot_id(self, peer: NodeId) -> BootId | None:
-        """Return the newest known life of the peer, or None before the first."""
+        """Return the newest known epoch of the peer, or None before the first."""
 
     def wire_version(self, peer: NodeId) -> int | None:
-        """Return the version agreed on with the newest known life of the peer, or None before the first."""
+        """Return the version agreed on with the newest known epoch of the peer, or None before the first."""
 
     def refusal(self, peer: NodeId) -> Refusal | None:
         """Return why either side refused the last dial to the peer, or None if neither did."""

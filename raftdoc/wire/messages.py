@@ -8,7 +8,8 @@ Two nodes use the highest wire version that both know, and nothing newer passes 
 1. Add a class and its number below. The fields of a released message never change: a new form is a new message.
 2. Name the wire version that it came with in MESSAGE_VERSIONS. On a link of a lower version it is dropped, as if it
    were lost.
-3. Send it only from the level that introduces it (`raftdoc.levels`). From then on, every link speaks that version.
+3. Send it only from the cluster version that introduces it (`raftdoc.levels`). From then on, every link speaks that
+   version.
 """
 
 from __future__ import annotations
@@ -156,7 +157,7 @@ class MatchedEverywhere(NamedTuple):
 
 
 class CommitsAwaited(NamedTuple):
-    """Somebody at the sender waits for what the group's leader commits: for so long, it is to be told at once."""
+    """A request at the sender waits for the group's commits. For this long, the leader reports them at once."""
 
     for_ms: int
 
@@ -175,10 +176,10 @@ class Promise(NamedTuple):
 
 
 class ReplicaLoads(NamedTuple):
-    """What the sender has on its disk, and what that takes of its processor."""
+    """The sizes and the CPU load of the sender's replicas."""
 
     free_bytes: int
-    """On the disk."""
+    """The free space on the sender's disk."""
     replicas: tuple[tuple[GroupId, int, int, int], ...]
     """(group, bytes of documents, millionths of a core to apply entries, the same to serve clients)"""
     leads: tuple[GroupId, ...] = ()
@@ -216,7 +217,8 @@ class GroupAnswer(NamedTuple):
 
 
 class DatabaseCall(NamedTuple):
-    """Ask a node that has a replica of the group for a database operation. `raftdoc.routing.rpc` encodes it."""
+    """An RPC: asks a node that has a replica of the group for a database operation. `raftdoc.routing.rpc` encodes
+    it."""
 
     request_id: int
     operation: bytes
@@ -243,7 +245,7 @@ class AnswerTaken(NamedTuple):
 
 
 class CallCancelled(NamedTuple):
-    """A DatabaseCall that writes is to end before its next step. Its answer still comes, and says how far it came."""
+    """Cancels a writing DatabaseCall before its next step. Its response still comes, and says how far it got."""
 
     request_id: int
 
@@ -303,18 +305,19 @@ class SnapshotStatus(NamedTuple):
 
 
 class LevelCall(NamedTuple):
-    """Ask a node which release it runs, and have it prepare for a level: see `raftdoc.cluster.releases`."""
+    """Ask a node which release it runs, and have it prepare for a cluster version: see `raftdoc.cluster.releases`."""
 
     request_id: int
     level: int
-    """The receiver brings its data directory to the format of this level before it answers. 0: it only answers."""
+    """The receiver brings its data directory to the format of this cluster version before it answers. 0: it only
+    answers."""
 
 
 class LevelAnswer(NamedTuple):
     request_id: int
     release: str
     level_max: int
-    """The highest level that the answering node knows."""
+    """The highest cluster version that the responding node supports."""
     disk_format: int
     """The format of its data directory, durably."""
 

@@ -94,7 +94,7 @@ def test_every_setting_is_read_by_something() -> None:
         for source in product()
         if source.name != "raftdoc/server/config.py"
         for node in source.nodes
-        if isinstance(node, ast.Attribute) and ast.unparse(node.value).endswith("settings")
+        if isinstance(node, ast.Attribute) and ast.unparse(node.value).endswith(("settings", "tuning"))
     }
     ignored = {setting.name for setting in SETTINGS} - read - JUDGED_IN_CONFIG
     assert ignored == set()

@@ -1,6 +1,6 @@
 """What compressing frames between nodes would save and cost: `python -m tests.benchmarks.measure_compression`.
 
-Frames of one append each, of writes of orders of some 400 bytes; processor time, the least of several runs.
+Frames of one append each, of writes of orders of some 400 bytes; CPU time, the least of several runs.
 """
 
 from __future__ import annotations

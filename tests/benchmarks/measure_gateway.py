@@ -2,8 +2,8 @@
 
     python -m tests.benchmarks.measure_gateway [--threads 64] [--seconds 4] [--rounds 3] [--replica-set]
 
-Starts three nodes with data in the temporary directory. All clients have a thread for each call that is under way, and
-take turns; the medians of all rounds are printed, and what a call costs the client and the nodes. `plain` is
+Starts three nodes with data in the temporary directory. All clients have a thread for each call that is in progress,
+and take turns; the medians of all rounds are printed, and what a call costs the client and the nodes. `plain` is
 `http.client`, with a connection for each thread as pymongo has it; raftdoc's own client sends together what many
 threads ask for.
 """
@@ -53,7 +53,7 @@ def rate(call: Callable[[], object], threads: int, seconds: float) -> float:
 
 
 def cpu_s(pids: list[int]) -> float:
-    """Return the processor time of processes so far."""
+    """Return the CPU time of processes so far."""
     return sum(sum(map(int, Path(f"/proc/{pid}/stat").read_text().split()[13:15])) for pid in pids) / TICKS_PER_S
 
 

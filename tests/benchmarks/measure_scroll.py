@@ -69,7 +69,7 @@ def fill(client: Client, count: int) -> None:
 
 
 def told_by(cdp: CDPSession) -> dict[str, float]:
-    """Return what the browser counts. The work is processor time: other programs do not change it."""
+    """Return what the browser counts. The work is CPU time: other programs do not change it."""
     return {each["name"]: each["value"] for each in cdp.send("Performance.getMetrics")["metrics"]}
 
 

@@ -128,7 +128,7 @@ def _labels(number: int, command: Body) -> list[str]:
 async def serve(port: int) -> None:
     async with World(3) as world:
         addresses = {id: f"127.0.0.1:{port + number}" for number, id in enumerate(world.ids)}
-        settings = GatewaySettings(replica_set="judged", addresses=addresses)
+        settings = GatewaySettings(mongo_replica_set="judged", mongo_advertise=addresses)
         points: dict[str, FailPoint] = {}
         done: set[tuple[bytes, int]] = set()
         for number, id in enumerate(world.ids):

@@ -40,7 +40,7 @@ async def test_both_create_the_same_collection(client: Any, overtake: Overtake, 
     assert (await client.shop.command(command))["ok"]
 
 
-async def test_a_collection_with_other_options_is_told_by_its_code(client: Any, overtake: Overtake) -> None:
+async def test_a_collection_with_other_options_is_reported_by_its_code(client: Any, overtake: Overtake) -> None:
     overtake("create_collection", CREATE)
     with pytest.raises(OperationFailure) as refused:
         await client.shop.command(WITH_RULES)
@@ -81,7 +81,7 @@ async def test_an_empty_out_takes_a_collection_that_is_created_meanwhile(client:
     assert "validator" in await client.shop.orders.options()
 
 
-async def test_a_write_takes_a_database_that_is_created_with_parts_meanwhile(
+async def test_a_write_takes_a_database_that_is_created_with_shards_meanwhile(
     world: World, client: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     create: Callable[..., Awaitable[object]] = world.database("n1").create_database
@@ -170,7 +170,9 @@ async def test_a_drop_by_key_spares_another_index_that_has_got_the_name(
     assert [*await orders.index_information()] == ["_id_"]
 
 
-async def test_at_level_1_a_failed_index_stays_unlisted_until_it_is_dropped(world: World, orders: Any) -> None:
+async def test_at_cluster_version_1_a_failed_index_stays_unlisted_until_it_is_dropped(
+    world: World, orders: Any
+) -> None:
     await orders.insert_many([{"n": 1}, {"n": 1}])
     world.node("n1").level = 1
     with pytest.raises(OperationFailure, match="E11000"):
@@ -180,7 +182,7 @@ async def test_at_level_1_a_failed_index_stays_unlisted_until_it_is_dropped(worl
     assert not await world.database("n1").list_indexes(world.request(), "shop", "orders")
 
 
-async def test_rules_that_were_set_are_not_denied_if_their_collection_is_renamed_before_the_answer(
+async def test_a_schema_that_was_set_is_not_denied_if_its_collection_is_renamed_before_the_answer(
     client: Any, world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def rename_and_read(*arguments: Any) -> Any:

@@ -34,7 +34,7 @@ async def take(stream: Any, count: int) -> list[Any]:
         return [await stream.next() for _ in range(count)]
 
 
-async def test_every_kind_of_change_is_told(orders: Any) -> None:
+async def test_every_kind_of_change_is_reported(orders: Any) -> None:
     async with await orders.watch() as stream:
         await orders.insert_one({"_id": 1, "qty": 1, "note": "x"})
         await orders.update_one({"_id": 1}, {"$set": {"qty": 2}, "$unset": {"note": 1}})
@@ -78,7 +78,7 @@ async def test_a_stream_that_is_resumed_does_not_bring_a_dropped_database_back(c
 
 
 async def test_a_name_that_bson_cannot_have_is_left_out(world: World, orders: Any) -> None:
-    """Else the stream ends there, and again whenever it is resumed."""
+    """Otherwise the stream ends there, and again whenever it is resumed."""
     async with await orders.watch() as stream:
         assert await stream.try_next() is None
         body = b'{"_id":1,"a\\u0000":1,"b":[{"\\u0000":1,"c":"\\u0000"}]}'
@@ -88,7 +88,7 @@ async def test_a_name_that_bson_cannot_have_is_left_out(world: World, orders: An
     assert [event["fullDocument"] for event in events] == [{"_id": 1, "b": [{"c": "\0"}]}, {"_id": 2}]
 
 
-async def test_a_stream_goes_on_behind_any_token(orders: Any) -> None:
+async def test_a_stream_continues_behind_any_token(orders: Any) -> None:
     async with await orders.watch() as stream:
         assert await stream.try_next() is None
         before = stream.resume_token
@@ -117,7 +117,7 @@ async def test_what_was_written_at_once_comes_in_batches_of_limited_size(
     assert found == [0, 1, 2]
 
 
-async def test_a_driver_goes_on_by_itself_after_a_moment_without_a_leader(
+async def test_a_driver_continues_by_itself_after_a_moment_without_a_leader(
     orders: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     follow, failures = Database.follow, [NoLeader("the group has no leader now")]
@@ -254,9 +254,7 @@ async def test_the_filter_of_a_stream_follows_its_collation(orders: Any) -> None
         assert [event["fullDocument"]["name"] for event in await take(stream, 1)] == ["Ada"]
 
 
-async def test_a_reader_sees_only_his_documents_and_no_longer_than_he_may(
-    client: Any, orders: Any, world: World
-) -> None:
+async def test_a_stream_applies_the_row_filter_and_ends_with_the_right(client: Any, orders: Any, world: World) -> None:
     await orders.insert_one({"_id": 0, "customer": "bob"})
     grants = parse_grants([{"database": "shop", "verbs": {"read": {"filter": {"customer": "$user.name"}}}}])
     await add_user(world, "ada", "root")
@@ -274,9 +272,7 @@ async def test_a_reader_sees_only_his_documents_and_no_longer_than_he_may(
             await take(stream, 1)
 
 
-async def test_a_reader_who_waits_is_told_nothing_after_his_right_has_gone(
-    client: Any, orders: Any, world: World
-) -> None:
+async def test_a_waiting_reader_gets_nothing_after_its_right_is_revoked(client: Any, orders: Any, world: World) -> None:
     await orders.insert_one({"_id": 0})
     await add_user(world, "ada", "root")
     await add_user(world, "bob", "read@shop")
@@ -344,7 +340,7 @@ def test_a_name_with_a_dot_that_has_not_changed_leaves_the_paths_as_they_are() -
 async def test_a_stream_on_a_node_that_has_lost_the_leader_is_told_to_resume(
     gateway: GatewayServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else its reader would hear nothing for ten minutes, while other nodes have changes."""
+    """Otherwise its reader would hear nothing for ten minutes, while other nodes have changes."""
 
     def lose(*_: object) -> None:
         raise NoLeader("this node has lost the leader")
@@ -423,7 +419,7 @@ async def test_no_empty_batch_follows_a_full_one_while_an_event_waits(gateway: G
 
 @pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("parts", [1, 2])
-async def test_a_batch_goes_on_behind_the_events_that_the_pipeline_leaves_out(
+async def test_a_batch_continues_behind_the_events_that_the_pipeline_leaves_out(
     gateway: GatewayServer, world: World, orders: Any, monkeypatch: pytest.MonkeyPatch, parts: int
 ) -> None:
     """A job that reads until the first empty batch would never come to its event."""

@@ -124,7 +124,7 @@ async def test_each_query_for_the_pipeline_of_a_missing_collection_is_checked(
         {"createIndexes": "people", "indexes": [{"key": {"name": 1}, "name": "name", "unique": True}]},
     ],
 )
-async def test_a_rule_that_a_transaction_asks_for_holds_though_its_collection_is_dropped_meanwhile(
+async def test_a_schema_that_a_transaction_asks_for_holds_though_its_collection_is_dropped_meanwhile(
     own: AsyncClient, client: Any, rule: dict[str, Any]
 ) -> None:
     await client.shop.command(rule)
@@ -141,7 +141,7 @@ async def test_a_rule_that_a_transaction_asks_for_holds_though_its_collection_is
 @pytest.mark.parametrize("own", [{"parts": 3}], indirect=True)
 @pytest.mark.parametrize("is_undone", [False, True])
 @pytest.mark.parametrize("number", [1, 2], ids=["before the join", "after the join"])
-async def test_a_join_over_parts_and_its_check_are_of_one_database(
+async def test_a_join_over_shards_and_its_check_are_of_one_database(
     world: World, own: AsyncClient, monkeypatch: pytest.MonkeyPatch, number: int, is_undone: bool
 ) -> None:
     ask, numbers, rename = ShardedQueries._ask, count(1), world.database("n1").rename_database

@@ -47,7 +47,7 @@ async def test_http_clients_see_the_same_document(orders: Any, world: World) -> 
     assert stored.body == b'{"_id":1,"at":{"$date":"2024-05-01T12:00:00Z"}}'
 
 
-async def test_a_name_that_bson_cannot_have_is_told(orders: Any, world: World) -> None:
+async def test_a_name_that_bson_cannot_have_is_reported(orders: Any, world: World) -> None:
     await orders.insert_one({"_id": 1})
     body = b'{"_id":2,"a\\u0000b":1}'
     await world.database("n1").create_document(world.request(), "shop", "orders", 2, body)
@@ -60,7 +60,7 @@ async def test_a_name_that_bson_cannot_have_is_told(orders: Any, world: World) -
 async def test_a_document_that_bson_cannot_have_is_named_and_ends_its_cursor(
     orders: Any, world: World, length: int
 ) -> None:
-    """A cursor that went on would leave out the batch that has the document."""
+    """A cursor that continued would leave out the batch that has the document."""
     await orders.insert_many([{"_id": 1}, {"_id": 3}])
     body = b'{"_id":2,"list":[{"a\\u0000b":"%b"}]}' % (b"x" * length)
     await world.database("n1").create_document(world.request(), "shop", "orders", 2, body)
@@ -205,7 +205,7 @@ async def test_find_and_modify_refuses_a_query_that_is_no_object(orders: Any) ->
     assert (await orders.database.command("findAndModify", "orders", query=None, remove=True))["value"] == {"_id": 1}
 
 
-async def test_a_bulk_stops_at_an_error_or_goes_on(orders: Any) -> None:
+async def test_a_bulk_stops_at_an_error_or_continues(orders: Any) -> None:
     writes = [InsertOne({"_id": 1}), InsertOne({"_id": 1}), InsertOne({"_id": 2})]
     with pytest.raises(BulkWriteError) as refused:
         await orders.bulk_write(writes)
@@ -565,7 +565,7 @@ async def test_an_option_that_is_not_there_is_refused_with_its_reason(client: An
     ],
     ids="-".join,
 )
-async def test_an_option_of_a_wrong_type_is_refused_and_the_connection_goes_on(client: Any, command: Any) -> None:
+async def test_an_option_of_a_wrong_type_is_refused_and_the_connection_continues(client: Any, command: Any) -> None:
     with pytest.raises(OperationFailure):
         await client.shop.command(command)
 

@@ -136,7 +136,7 @@ async def test_the_refusal_of_an_answer_says_that_its_write_is_done(
     assert not await orders.count_documents({})
 
 
-async def test_a_cursor_does_not_go_on_behind_a_batch_that_was_refused(
+async def test_a_cursor_does_not_continue_behind_a_batch_that_was_refused(
     orders: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await orders.insert_many([{"_id": 1}, {"_id": 2, "list": [1] * 5000}, {"_id": 3}])
@@ -197,7 +197,7 @@ class Written(asyncio.Transport):
     def write(self, data: object) -> None: ...
 
 
-def test_who_does_not_take_his_answers_gets_no_more() -> None:
+def test_a_client_that_does_not_read_its_responses_gets_no_more() -> None:
     served, ping = Served(), op_msg(section(PING))
     connection = Connection(served, 1)
     connection.connection_made(Written())
@@ -245,7 +245,7 @@ async def test_writes_without_an_answer_are_done_after_their_client_has_gone(gat
 
 @pytest.mark.parametrize("end", ["served", "aborted", "refused"])
 def test_a_connection_counts_as_long_as_its_messages_wait(end: str) -> None:
-    """Else clients could leave any number of them behind, and a node that stops would wait for ever."""
+    """Otherwise clients could leave any number of them behind, and a node that stops would wait forever."""
     served = Served()
     connection = Connection(served, 1)
     connection.connection_made(Written())
@@ -277,7 +277,7 @@ class Paused(Written):
 
 @pytest.mark.parametrize("waits", [True, False])
 async def test_a_client_that_sends_faster_than_it_is_served_has_to_wait(waits: bool) -> None:
-    """Else one program with `w=0` fills the memory of the node."""
+    """Otherwise one program with `w=0` fills the memory of the node."""
     served, transport = Served(), Paused()
     connection = Connection(served, 1)
     if not waits:

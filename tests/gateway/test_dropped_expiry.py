@@ -31,19 +31,19 @@ def indexes_left(world: World) -> int:
     return sum(len(database_machine(replica).indexes("orders")) for group, replica in replicas.items() if group)
 
 
-async def test_no_part_expires_documents_after_a_drop_of_all_indexes(world: World, orders: Any) -> None:
+async def test_no_shard_expires_documents_after_a_drop_of_all_indexes(world: World, orders: Any) -> None:
     await orders.drop_indexes()
     assert indexes_left(world) == 0
 
 
 @pytest.mark.parametrize("index", ["at_1", {"at": 1}])
-async def test_no_part_expires_documents_by_an_index_that_a_drop_misses(world: World, orders: Any, index: Any) -> None:
+async def test_no_shard_expires_documents_by_an_index_that_a_drop_misses(world: World, orders: Any, index: Any) -> None:
     with pytest.raises(OperationFailure) as missing:
         await orders.database.command("dropIndexes", "orders", index=index)
     assert (missing.value.code, indexes_left(world)) == (27, 0)
 
 
-async def test_no_part_expires_documents_by_an_index_that_is_not_listed(world: World, orders: Any) -> None:
+async def test_no_shard_expires_documents_by_an_index_that_is_not_listed(world: World, orders: Any) -> None:
     assert (list(await orders.index_information()), indexes_left(world)) == (["_id_"], 0)
 
 

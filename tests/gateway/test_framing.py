@@ -131,7 +131,7 @@ EVERYTHING = {
         (b"\x02old\0\2\0\0\0\x06\0", None),
     ],
 )
-def test_a_type_that_the_codec_would_change_is_told(element: bytes, name: str | None) -> None:
+def test_a_type_that_the_codec_would_change_is_reported(element: bytes, name: str | None) -> None:
     inner = struct.pack("<i", len(element) + 5) + element + b"\0"
     outer = bson.encode(EVERYTHING)[4:-1] + b"\x03z\0" + inner + b"\0"
     document = struct.pack("<i", len(outer) + 4) + outer
@@ -161,7 +161,7 @@ def test_usual_documents_are_not_searched_for_losses() -> None:
         (nested(element(b"7", 1) + element(b"7", 2), kind=4), None),
     ],
 )
-def test_a_name_that_an_object_has_twice_is_told(document: bytes, name: str | None, is_beside: bool) -> None:
+def test_a_name_that_an_object_has_twice_is_reported(document: bytes, name: str | None, is_beside: bool) -> None:
     """One of the two would be gone: from a document, or from the filter of a deletion."""
     whole = struct.pack("<i", len(document) + 5) + document + b"\0"
     beside = b"\1" + struct.pack("<i", len(whole) + 6) + b"d\0" + whole
@@ -170,7 +170,7 @@ def test_a_name_that_an_object_has_twice_is_told(document: bytes, name: str | No
 
 
 @pytest.mark.parametrize("text", [b"M\xfcller", b"\xed\xa0\x80"])
-def test_a_text_that_is_not_utf_8_is_told(text: bytes) -> None:
+def test_a_text_that_is_not_utf_8_is_reported(text: bytes) -> None:
     content = b"\x02a\0" + struct.pack("<i", len(text) + 1) + text + b"\0"
     message = parse_message(op_msg(b"\0" + struct.pack("<i", len(content) + 5) + content + b"\0"))
     assert "utf-8" in str(message.fault)
@@ -194,7 +194,7 @@ def test_levels_without_end_are_refused() -> None:
 
 
 @pytest.mark.parametrize(("options", "unknown"), [(b"g", "g"), (b"mI", "I"), (b"smi", None), (b"", None)])
-def test_an_option_of_a_pattern_that_the_codec_would_drop_is_told(options: bytes, unknown: str | None) -> None:
+def test_an_option_of_a_pattern_that_the_codec_would_drop_is_reported(options: bytes, unknown: str | None) -> None:
     """A deletion with `$not` and a mistyped `i` would delete what it was meant to spare."""
     content = b"\x0ba\0^x\0" + options + b"\0"
     message = parse_message(op_msg(b"\0" + struct.pack("<i", len(content) + 5) + content + b"\0"))

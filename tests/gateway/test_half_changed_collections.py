@@ -46,14 +46,14 @@ async def drop_at_home(world: World) -> None:
             await world.database("n1").drop_collection(world.request(), "shop", "orders")
 
 
-async def test_every_part_enforces_the_schema_that_is_listed(world: World, orders: Any) -> None:
+async def test_every_shard_enforces_the_schema_that_is_listed(world: World, orders: Any) -> None:
     await set_schema_at_home(world)
     assert (await orders.options())["validator"] == {"$jsonSchema": SCHEMA}
     with pytest.raises(WriteError):
         await orders.insert_one({"_id": 2})
 
 
-async def test_no_part_has_documents_of_a_collection_that_is_not_listed(world: World, orders: Any) -> None:
+async def test_no_shard_has_documents_of_a_collection_that_is_not_listed(world: World, orders: Any) -> None:
     await drop_at_home(world)
     assert await orders.database.list_collection_names() == []
     assert await orders.find_one({"_id": 1}) is None
@@ -91,7 +91,7 @@ async def test_collections_are_listed_in_time_if_no_write_commits(
     assert [info.name for info in await world.database("n1").collections(request, "shop")] == ["orders"]
 
 
-async def test_a_bulk_reaches_a_near_collection_that_the_parts_still_lack(world: World, client: Any) -> None:
+async def test_a_bulk_reaches_a_near_collection_that_the_shards_still_lack(world: World, client: Any) -> None:
     command, home = commands.create_collection("lines", {"near": "/"}), world.database("n1").primary_of("shop")
     await world.router("n1").write(home, command, world.request().deadline_ns, has_key=True)
     lines = [{"_id": f"a/{number}"} for number in range(9)]

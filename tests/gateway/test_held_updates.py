@@ -203,7 +203,7 @@ async def buy_in_one_run(shop: AsyncDatabase, filter: dict[str, Any]) -> None:
 
 
 @pytest.mark.usual_cases(1)
-async def test_the_commit_checks_only_the_parts_that_a_query_has_asked(shop: AsyncDatabase) -> None:
+async def test_the_commit_checks_only_the_shards_that_a_query_has_asked(shop: AsyncDatabase) -> None:
     for condition in (
         {"$in": ["ink"], "$regex": "I", "$options": "i"},
         {"$eq": "ink", "$not": {"$regex": "x"}},
@@ -221,7 +221,7 @@ async def test_the_commit_checks_only_the_parts_that_a_query_has_asked(shop: Asy
 
 @pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("row_filter", [{"_id": {"$in": ["ink", *OTHERS]}}, {"name": None} | dict.fromkeys("stuvwxyz")])
-async def test_a_grant_does_not_lead_the_checks_to_other_parts(
+async def test_a_grant_does_not_lead_the_checks_to_other_shards(
     shop: AsyncDatabase, world: World, row_filter: Any
 ) -> None:
     await add_user(world, "ada", "root")

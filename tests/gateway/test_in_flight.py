@@ -85,7 +85,7 @@ async def test_an_update_ends_before_its_next_step(world: World, filled: Any, mo
     assert await filled.count_documents({"done": True}) == 0
 
 
-async def test_what_is_done_as_a_whole_goes_on(world: World, filled: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_what_is_done_as_a_whole_continues(world: World, filled: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     gate = Gate(monkeypatch, "create_index")
     making = asyncio.ensure_future(filled.create_index("city"))
     shown = await doing(world)
@@ -153,7 +153,7 @@ async def test_a_slow_query_has_its_sort_as_http_takes_it(world: World, filled: 
     assert [each["query"] for each in told.answers["n1"]] == [{"filter": {}, "sort": {"_id": -1}}] * 2
 
 
-async def test_who_waits_for_changes_is_not_slow(world: World, filled: Any) -> None:
+async def test_a_wait_for_changes_is_not_slow(world: World, filled: Any) -> None:
     slow = world.database("n1").diagnostics.slow
     async with await filled.watch(max_await_time_ms=20) as stream:
         slow.after_ns = 0
@@ -183,9 +183,7 @@ async def test_current_op_lists_the_requests_that_match_and_kill_op_ends_one(
         await client.admin.command("killOp", op=7)
 
 
-async def test_who_asks_for_the_requests_under_way_needs_the_right_to_see_and_to_end_them(
-    world: World, gateway: Any
-) -> None:
+async def test_seeing_and_ending_running_requests_needs_the_right(world: World, gateway: Any) -> None:
     await add_user(world, "ada", "root")
     await add_user(world, "eve", "read@admin")
     await add_user(world, "bob", "monitor")

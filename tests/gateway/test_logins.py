@@ -47,7 +47,7 @@ async def connect(gateway: GatewayServer) -> AsyncIterator[Connect]:
         await client.close()
 
 
-async def test_a_user_logs_in_with_his_password(world: World, connect: Connect) -> None:
+async def test_a_user_logs_in_with_a_password(world: World, connect: Connect) -> None:
     await add_user(world, "ada", "root")
     client = await connect("ada")
     await client.shop.orders.insert_one({"_id": 1})
@@ -57,7 +57,7 @@ async def test_a_user_logs_in_with_his_password(world: World, connect: Connect) 
 
 
 @pytest.mark.parametrize("leases", [False])
-async def test_a_connection_goes_on_after_the_time_of_grace_where_leaders_have_no_leases(
+async def test_a_connection_continues_after_the_time_of_grace_where_leaders_have_no_leases(
     world: World, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await add_user(world, "ada", "root")
@@ -102,7 +102,7 @@ async def test_logins_that_began_together_are_slowed_as_well(world: World) -> No
         guess()
 
 
-async def test_a_user_may_do_here_what_he_may_do_elsewhere(world: World, connect: Connect) -> None:
+async def test_a_user_has_the_same_rights_as_over_http(world: World, connect: Connect) -> None:
     await add_user(world, "ada", "root")
     await (await connect("ada")).shop.orders.insert_one({"_id": 1})
     await add_user(world, "bob", "read@shop")
@@ -124,7 +124,7 @@ async def test_a_user_may_do_here_what_he_may_do_elsewhere(world: World, connect
         assert refused.value.code == 13
 
 
-async def test_the_right_to_a_collection_is_none_to_its_database(world: World, connect: Connect) -> None:
+async def test_a_right_to_a_collection_does_not_cover_its_database(world: World, connect: Connect) -> None:
     await add_user(world, "ada", "root")
     await (await connect("ada")).shop.orders.insert_one({"_id": 1})
     await add_user(world, "bob", grants=(Grant("shop", "drafts", {Verb.SCHEMA: None}),))
@@ -158,7 +158,7 @@ async def test_nobody_gets_to_read_a_collection_by_another_name_for_it(world: Wo
     assert await ada.shop.own.find_one({}) == {"_id": 1}
 
 
-async def test_who_may_read_a_collection_may_have_its_queries_explained(world: World, connect: Connect) -> None:
+async def test_a_user_who_may_read_a_collection_may_have_its_queries_explained(world: World, connect: Connect) -> None:
     await add_user(world, "ada", "root")
     for name in ("orders", "notes"):
         await (await connect("ada")).shop[name].insert_many([{"_id": 1, "a": 1}, {"_id": 2, "a": 2}])
@@ -188,7 +188,7 @@ async def test_rights_that_are_taken_away_end_at_once(world: World, connect: Con
         await bob.shop.orders.find_one({})
 
 
-async def test_who_may_not_read_any_more_gets_no_rest_of_an_answer(world: World, connect: Connect) -> None:
+async def test_a_user_who_may_not_read_any_more_gets_no_rest_of_an_answer(world: World, connect: Connect) -> None:
     await add_user(world, "ada", "root")
     await (await connect("ada")).shop.orders.insert_many([{"_id": number} for number in range(4)])
     await add_user(world, "bob", "read@shop")

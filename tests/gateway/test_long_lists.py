@@ -111,7 +111,7 @@ async def test_a_transaction_with_a_long_update_overwrites_no_other_write(orders
 
 @pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("count", [FILTER_VALUES_MAX, FILTER_VALUES_MAX + 1])
-async def test_a_transaction_can_check_a_list_of_ids_that_are_all_in_one_part(
+async def test_a_transaction_can_check_a_list_of_ids_that_are_all_in_one_shard(
     world: World, client: Any, count: int
 ) -> None:
     await world.database("n1").create_database(world.request(), "shop", {"parts": 3})

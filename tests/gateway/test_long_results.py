@@ -172,7 +172,7 @@ async def test_the_python_client_has_a_find_sorted_once_and_reads_a_pipeline_in_
         assert [document for page in pages for document in page] == SORTED
 
 
-async def test_without_its_node_a_find_goes_on_from_its_last_key_and_a_pipeline_fails(shop: Shop) -> None:
+async def test_without_its_node_a_find_continues_from_its_last_key_and_a_pipeline_fails(shop: Shop) -> None:
     find, pipeline = BY_K | {"limit": 10}, {"pipeline": PIPELINE, "limit": 10}
     node = shop.host()
     found = await shop.post(node, "query", find, Prefer="read-ahead=all")
@@ -246,7 +246,7 @@ async def test_a_page_does_not_fail_for_later_pages_that_nobody_has_asked_for(sh
     assert (await shop.post("n4", "query", BY_K | {"limit": 5}, Prefer="read-ahead=all"))["code"] == "query_over_budget"
 
 
-async def test_a_find_goes_on_by_its_keys_where_a_node_keeps_no_more_results(
+async def test_a_find_continues_by_its_keys_where_a_node_keeps_no_more_results(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftdoc.database.reads.results.RESULTS_MAX", 0)

@@ -12,7 +12,7 @@ from bson import ObjectId
 from pymongo import DeleteMany
 from pymongo.errors import OperationFailure
 
-from raftdoc.database.transactions import cross_shard as over_groups
+from raftdoc.database.transactions import cross_shard
 from raftdoc.gateway.change_streams import streams as change_streams
 from raftdoc.gateway.codec import converter, documents
 from raftdoc.gateway.codec.documents import CONVERTED_AT_ONCE_BYTES_MAX
@@ -30,7 +30,7 @@ from .test_change_streams import take
 LARGE = {"_id": 1, "text": "x" * CONVERTED_AT_ONCE_BYTES_MAX}
 
 
-def places_of(monkeypatch: pytest.MonkeyPatch, name: str, *owners: object) -> set[str]:
+def namespaces_of(monkeypatch: pytest.MonkeyPatch, name: str, *owners: object) -> set[str]:
     """Return a set that tells from now on where a function has run."""
     places: set[str] = set()
     loop_thread, function = threading.get_ident(), getattr(owners[0], name)
@@ -57,7 +57,7 @@ def places_of(monkeypatch: pytest.MonkeyPatch, name: str, *owners: object) -> se
 async def test_the_loop_converts_only_a_few_small_events(
     client: Any, orders: Any, monkeypatch: pytest.MonkeyPatch, written: list[Any], pipeline: list[Any], place: str
 ) -> None:
-    places = places_of(monkeypatch, "bson_of", change_streams)
+    places = namespaces_of(monkeypatch, "bson_of", change_streams)
     async with await orders.watch(pipeline) as stream, client.start_session() as session:
         async with await session.start_transaction():
             await orders.insert_many(written, session=session)
@@ -79,7 +79,7 @@ async def test_the_loop_converts_only_a_small_document(
     orders: Any, monkeypatch: pytest.MonkeyPatch, method: str, document: Any, place: str
 ) -> None:
     await orders.insert_one(document)
-    places = places_of(monkeypatch, "encode_documents", documents, converter)
+    places = namespaces_of(monkeypatch, "encode_documents", documents, converter)
     assert await getattr(orders, method)({"_id": 1}) == document
     assert places == {place}
 
@@ -90,7 +90,7 @@ async def test_the_loop_converts_only_a_short_filter(
 ) -> None:
     ids = [ObjectId() for _ in range(count)]
     await orders.insert_one({"_id": ids[-1]})
-    places = places_of(monkeypatch, "json_of", command)
+    places = namespaces_of(monkeypatch, "json_of", command)
     assert await orders.find({"_id": {"$in": ids}}).to_list() == [{"_id": ids[-1]}]
     with pytest.raises(OperationFailure, match=f"nan cannot be stored.*/n/\\$in/{count * 2}"):
         await orders.find_one({"n": {"$in": [0.5] * count * 2 + [float("nan")]}})
@@ -100,7 +100,7 @@ async def test_the_loop_converts_only_a_short_filter(
 async def test_a_long_pipeline_without_collections_runs_in_a_thread(
     client: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    places = places_of(monkeypatch, "draw", Context)
+    places = namespaces_of(monkeypatch, "draw", Context)
     cursor = await client.empty.aggregate(
         [{"$documents": [{"n": 2}]}, {"$match": {"$expr": {"$lt": [{"$rand": {}}, "$n"]}}}]
     )
@@ -114,7 +114,7 @@ async def test_the_loop_converts_only_a_few_distinct_values(
 ) -> None:
     values = [{"n": number, "_id": ObjectId()} for number in range(count)]
     await orders.insert_one({"values": values})
-    places = places_of(monkeypatch, "different", Collation)
+    places = namespaces_of(monkeypatch, "different", Collation)
     # The order of the members counts too.
     assert repr(await orders.distinct("values")) == repr(values)
     assert places == {place}
@@ -122,12 +122,12 @@ async def test_the_loop_converts_only_a_few_distinct_values(
 
 @pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(("read_count", "place"), [(2, "loop"), (20, "thread")])
-async def test_the_loop_finds_the_parts_of_only_a_few_checks(
+async def test_the_loop_finds_the_shards_of_only_a_few_checks(
     world: World, client: Any, orders: Any, monkeypatch: pytest.MonkeyPatch, read_count: int, place: str
 ) -> None:
     await world.database("n1").create_database(world.request(), "shop", {"parts": 3})
     await orders.insert_one({"_id": 1})
-    places = places_of(monkeypatch, "parse_filter", over_groups)
+    places = namespaces_of(monkeypatch, "parse_filter", cross_shard)
     async with client.start_session() as session, await session.start_transaction():
         for start in range(read_count):
             await orders.find_one({"_id": {"$in": [*range(start, 300)]}}, session=session)

@@ -183,7 +183,7 @@ async def test_a_collection_is_not_made_with_an_action_that_it_would_forget(clie
     await client.shop.command({"create": "people", "validationAction": "error"})
 
 
-async def test_a_collection_that_exists_has_other_rules_or_the_same(client: Any) -> None:
+async def test_a_collection_that_exists_has_another_schema_or_the_same(client: Any) -> None:
     rules = {"validator": {"$jsonSchema": {"required": ["name"]}}}
     for command in ({"create": "people", **rules}, {"create": "people", **rules}, {"create": "any"}, {"create": "any"}):
         await client.shop.command(command)
@@ -191,7 +191,7 @@ async def test_a_collection_that_exists_has_other_rules_or_the_same(client: Any)
         assert await refusal(client.shop, command) == 48
 
 
-async def test_the_order_of_keywords_makes_no_other_rules(client: Any) -> None:
+async def test_the_order_of_keywords_does_not_change_a_schema(client: Any) -> None:
     for schema in (PERSON, PERSON, dict(reversed(PERSON.items()))):
         await client.shop.command("create", "people", validator={"$jsonSchema": schema})
 
@@ -268,7 +268,7 @@ async def test_a_change_stream_is_not_opened_with_a_word_that_means_nothing(
     assert await refusal(client.shop, {"aggregate": "orders", "pipeline": pipeline, "cursor": {}}) == 2
 
 
-async def test_nobody_reads_the_present_who_asks_for_the_past(client: Any, orders: Any) -> None:
+async def test_a_read_of_the_past_never_returns_the_present(client: Any, orders: Any) -> None:
     await orders.insert_one({})
     answer = await client.shop.command("ping")
     concern = {"readConcern": {"atClusterTime": answer["operationTime"]}}

@@ -17,7 +17,7 @@ from tests.database.world import World
 from .test_change_streams import take
 
 
-async def test_a_collection_is_renamed_with_its_indexes_and_rules(client: Any, orders: Any) -> None:
+async def test_a_collection_is_renamed_with_its_indexes_and_schema(client: Any, orders: Any) -> None:
     await orders.insert_one({"_id": 1, "qty": 2})
     await orders.create_index("qty", unique=True)
     await client.shop.command("collMod", "orders", validator={"$jsonSchema": {"required": ["qty"]}})
@@ -60,7 +60,7 @@ async def test_a_rename_that_cannot_be_is_refused_with_its_reason(
     assert await orders.find({}).to_list() == [{"_id": 1}]
 
 
-async def test_streams_of_both_names_are_told_and_end_and_that_of_the_database_goes_on(
+async def test_streams_of_both_names_are_told_and_end_and_that_of_the_database_continues(
     client: Any, orders: Any
 ) -> None:
     await orders.insert_one({"_id": 1})
@@ -81,7 +81,7 @@ async def test_streams_of_both_names_are_told_and_end_and_that_of_the_database_g
         assert [event["documentKey"]["_id"] for event in await take(stream, 1)] == [2]
 
 
-async def test_before_the_end_of_an_upgrade_the_reason_is_told() -> None:
+async def test_before_the_end_of_an_upgrade_the_reason_is_reported() -> None:
     async with World(1, old=["n1"]) as world:
         await world.create()
         fatal = world.members[world.ids[0]].fatal.append

@@ -43,7 +43,7 @@ class Members:
     async def open(self) -> None:
         for id in self.world.ids:
             # The nodes learn of the addresses as the servers come to listen.
-            settings = GatewaySettings(replica_set=NAME, addresses=self.addresses)
+            settings = GatewaySettings(mongo_replica_set=NAME, mongo_advertise=self.addresses)
             server = GatewayServer(self.world.database(id), settings, Registry(), Random(id), self._fail)
             await server.start("127.0.0.1", 0)
             self.servers[id], self.addresses[id] = server, f"127.0.0.1:{server.port}"
@@ -234,7 +234,7 @@ class NewNode:
 
 def test_a_node_that_is_no_member_yet_is_not_used() -> None:
     database: Any = NewNode()
-    role = ReplicaSet(database, GatewaySettings(replica_set=NAME)).role()
+    role = ReplicaSet(database, GatewaySettings(mongo_replica_set=NAME)).role()
     assert role == (False, {"isreplicaset": True})
 
 

@@ -1,4 +1,4 @@
-"""What a program asks for is done alike outside and inside of a transaction, and in a database with parts.
+"""What a program asks for is done alike outside and inside of a transaction, and in a sharded database.
 
 Sequences of random commands over few documents, and often over none: in each place they have the same answers, and
 leave the same documents.

@@ -73,7 +73,7 @@ async def test_documents_are_changed_in_their_order(spread: Any) -> None:
     assert await spread.count_documents({"n": 1}) == COUNT - 2
 
 
-async def test_a_collection_of_several_parts_keeps_its_name_and_the_reason_is_told(spread: Any) -> None:
+async def test_a_collection_of_several_shards_keeps_its_name_and_the_reason_is_reported(spread: Any) -> None:
     await spread.insert_one({"_id": 1})
     with pytest.raises(OperationFailure, match="several parts cannot be renamed: copy its documents") as refused:
         await spread.rename("old")
@@ -99,7 +99,7 @@ async def test_only_a_unique_index_creates_its_collection_as_whole(spread: Any) 
         await spread.create_index("number", unique=True)
 
 
-async def test_databases_are_listed_though_one_has_a_part_without_a_leader() -> None:
+async def test_databases_are_listed_though_one_has_a_shard_without_a_leader() -> None:
     async with World(5) as world:
         await world.database("n1").create_database(world.request(), "spread", {"parts": 6})
         server = GatewayServer(
@@ -134,7 +134,7 @@ async def test_a_full_node_lists_no_old_sizes() -> None:
         await server.close(drain_s=5)
 
 
-async def test_a_change_stream_tells_every_change_and_goes_on_behind_any(spread: Any) -> None:
+async def test_a_change_stream_tells_every_change_and_continues_behind_any(spread: Any) -> None:
     async with await spread.watch() as stream:
         await spread.insert_many([{"_id": number} for number in range(COUNT)])
         events = []
@@ -148,7 +148,7 @@ async def test_a_change_stream_tells_every_change_and_goes_on_behind_any(spread:
     assert not any(event["documentKey"] in known for event in later)
 
 
-async def test_transactions_read_and_write_in_all_parts(client: Any, spread: Any) -> None:
+async def test_transactions_read_and_write_in_all_shards(client: Any, spread: Any) -> None:
     await spread.insert_many([{"_id": number, "n": number % 3} for number in range(COUNT)])
     carts = spread.database.carts
     async with client.start_session() as session, await session.start_transaction():
@@ -166,7 +166,7 @@ async def test_transactions_read_and_write_in_all_parts(client: Any, spread: Any
     assert await carts.count_documents({}) == 9
 
 
-async def test_a_duplicate_in_any_part_is_told_by_its_own_command(client: Any, spread: Any) -> None:
+async def test_a_duplicate_in_any_shard_is_reported_by_its_own_command(client: Any, spread: Any) -> None:
     await spread.insert_many([{"_id": number} for number in range(COUNT)])
     for taken in range(5):
         async with client.start_session() as session:
@@ -179,7 +179,7 @@ async def test_a_duplicate_in_any_part_is_told_by_its_own_command(client: Any, s
 
 
 @pytest.mark.parametrize("filter", [{"_id": 1}, {"_id": 1, "name": {"$regex": "a"}}, {"n": {"$gte": 9}}], ids=str)
-async def test_who_has_read_what_was_changed_meanwhile_begins_again(client: Any, spread: Any, filter: Any) -> None:
+async def test_a_transaction_whose_reads_have_changed_is_retried(client: Any, spread: Any, filter: Any) -> None:
     await spread.insert_many([{"_id": number, "name": "a", "n": 0} for number in range(COUNT)])
     runs = []
 
@@ -333,7 +333,7 @@ async def test_spread_chunks_can_have_ids_with_many_members(with_spread_chunks: 
 
 
 @pytest.mark.parametrize("level", [1, 2])
-async def test_a_plain_index_of_chunks_refuses_a_second_file_without_parts(
+async def test_a_plain_index_of_chunks_refuses_a_second_file_without_shards(
     world: World, client: Any, level: int
 ) -> None:
     """A restore of spread chunks into one group keeps their index."""
@@ -401,7 +401,7 @@ async def test_other_requests_run_between_the_checks_of_spread_chunks(
     assert events == ["check", "other"] * 3
 
 
-async def test_a_transaction_with_many_writes_needs_only_the_parts_of_its_documents() -> None:
+async def test_a_transaction_with_many_writes_needs_only_the_shards_of_its_documents() -> None:
     async with World(5) as world:
         database = world.database("n1")
         await database.create_database(world.request(), "spread", {"parts": 6})

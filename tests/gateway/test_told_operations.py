@@ -91,7 +91,7 @@ async def test_an_upsert_that_finds_nothing_is_told_as_insert(stock: Any, do: An
     assert (event["operationType"], event["fullDocument"]["name"]) == ("insert", "pen")
 
 
-async def test_every_write_of_a_document_in_a_transaction_is_told(stock: Any) -> None:
+async def test_every_write_of_a_document_in_a_transaction_is_reported(stock: Any) -> None:
     async def send(outbox: Any, **more: Any) -> None:
         await outbox.insert_one({"_id": 1, "n": 1}, **more)
         await outbox.update_one({"_id": 1}, INC, **more)

@@ -197,7 +197,7 @@ async def test_a_transaction_changes_only_what_its_user_may_write(client: Any, s
 
 
 @pytest.mark.parametrize("parts", [1, 3])
-async def test_a_user_with_a_filter_needs_no_right_to_write_what_his_transaction_only_reads(
+async def test_a_user_with_a_filter_needs_no_right_to_write_what_the_transaction_only_reads(
     client: Any, shop: Any, world: World, parts: int
 ) -> None:
     await renew(world, client, parts)
@@ -260,7 +260,7 @@ async def test_an_aborted_transaction_leaves_nothing(client: Any, shop: Any) -> 
     assert await shop.orders.count_documents({}) == 0
 
 
-async def test_who_comes_second_is_told_to_begin_again(client: Any, shop: Any) -> None:
+async def test_the_second_writer_must_retry(client: Any, shop: Any) -> None:
     async with client.start_session() as session:
         await session.start_transaction()
         ink = await shop.stock.find_one({"_id": "ink"}, session=session)
@@ -318,7 +318,7 @@ async def test_what_a_transaction_is_asked_for_at_once_is_done_one_after_the_oth
 
 
 @pytest.mark.parametrize("then", ["read", "insert", "update"])
-async def test_who_cannot_do_any_more_what_he_could_begins_again(client: Any, shop: Any, then: str) -> None:
+async def test_a_transaction_whose_write_has_become_invalid_is_retried(client: Any, shop: Any, then: str) -> None:
     run_count = 0
 
     async def function(session: Any) -> None:
@@ -682,7 +682,7 @@ async def test_a_transaction_that_begins_with_an_out_is_not_tried_again(client: 
     assert not ended.value.has_error_label(TRANSIENT)
 
 
-async def test_a_transaction_goes_on_when_its_session_closes_a_cursor_of_another_database(
+async def test_a_transaction_continues_when_its_session_closes_a_cursor_of_another_database(
     client: Any, shop: Any
 ) -> None:
     await client.bank.accounts.insert_many([{}, {}, {}])

@@ -237,7 +237,7 @@ async def test_a_transaction_that_ends_during_its_write_is_in_nobodys_way(
         one.server._dispatcher.transactions.end(command)
 
     with monkeypatch.context() as patch:
-        patch.setattr(held_writes, "check_rivals", end)
+        patch.setattr(held_writes, "take_intents", end)
         assert await one.begin(update("ink")) != DONE
     assert await other.begin(update("ink")) == await other.commit() == DONE
 
@@ -248,7 +248,7 @@ async def test_a_session_pauses_longer_with_each_conflict_in_a_row(
 ) -> None:
     one, other = programs
     bounds: list[float] = []
-    monkeypatch.setattr(write_conflicts, "COMMANDS_PER_RIVAL", 0)
+    monkeypatch.setattr(write_conflicts, "COMMANDS_PER_COMPETITOR", 0)
     monkeypatch.setattr(other.server._dispatcher._random, "uniform", lambda _, most: bounds.append(most) or 0)
     assert await one.begin(update("ink")) == DONE
     for _ in range(9):
@@ -330,7 +330,7 @@ async def test_a_session_pauses_if_an_error_turns_out_to_be_a_conflict(
 ) -> None:
     one, other = programs
     bounds: list[float] = []
-    monkeypatch.setattr(write_conflicts, "COMMANDS_PER_RIVAL", 0)
+    monkeypatch.setattr(write_conflicts, "COMMANDS_PER_COMPETITOR", 0)
     monkeypatch.setattr(one.server._dispatcher._random, "uniform", lambda _, most: bounds.append(most) or 0)
     for failing in (insert("pen"), {"find": "stock", "filter": {"$expr": {"$divide": ["$qty", 0]}}}):
         assert await one.begin({"find": "stock"}) == DONE

@@ -62,10 +62,10 @@ class Run:
         return [f"{one.checker}: {detail}" for one in reports for detail in one.details]
 
 
-@pytest.mark.parametrize("part_count", [1, 4, 7])
-def test_readers_go_on_until_every_part_has_told_its_last_write(part_count: int) -> None:
-    parts = [shard_of(hash_of(id_key(id)), part_count) for id in last_ids("red", part_count)]
-    assert sorted(parts) == [*range(part_count)]
+@pytest.mark.parametrize("shard_count", [1, 4, 7])
+def test_readers_continue_until_every_shard_has_told_its_last_write(shard_count: int) -> None:
+    parts = [shard_of(hash_of(id_key(id)), shard_count) for id in last_ids("red", shard_count)]
+    assert sorted(parts) == [*range(shard_count)]
 
 
 def test_a_run_in_which_everything_was_told_is_ok() -> None:
@@ -163,7 +163,7 @@ def test_a_planted_fault_is_found(plant: Callable[[Run], None], words: str) -> N
         pytest.param([0, 2, 1, 3], id="another order"),
     ],
 )
-def test_every_write_of_a_document_in_one_transaction_is_told(kept: list[int], has_shards: bool) -> None:
+def test_every_write_of_a_document_in_one_transaction_is_reported(kept: list[int], has_shards: bool) -> None:
     run = Run()
     steps = [
         ["put", "orders", "m", "red"],

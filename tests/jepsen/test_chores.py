@@ -137,7 +137,7 @@ async def test_a_second_attempt_does_not_excuse_a_wrong_first_one(
 
 
 @pytest.mark.parametrize(("mark", "finding"), [(1, None), (9, "brought back"), (None, "mark cannot be read")])
-async def test_a_restore_whose_mark_cannot_be_read_is_judged_on_the_healed_cluster(
+async def test_a_restore_whose_mark_cannot_be_read_is_checked_on_the_healed_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mark: int | None, finding: str | None
 ) -> None:
     happened = script(monkeypatch, WORKS, (1, "raftdoc: there is a database copy0: choose another name"))

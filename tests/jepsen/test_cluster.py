@@ -45,7 +45,7 @@ async def test_two_runs_do_not_share_a_port_while_its_node_is_down(
 
 
 async def test_a_timeout_does_not_swallow_a_cancellation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The fault that asks would go on, and the run would never end."""
+    """The fault that asks would continue, and the run would never end."""
     monkeypatch.setattr("jepsen_lite.cluster.ASK_TIMEOUT_S", 60)
     cluster = Cluster(tmp_path, 0, Links(Random(0)), {})
     await cluster.open()

@@ -1,4 +1,4 @@
-"""The named grid covers everything there is, and goes on where it was broken off."""
+"""The named grid covers everything there is, and continues where it was broken off."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_every_workload_and_every_fault_is_in_the_grid_twice() -> None:
     assert set(faults) <= set(FAULTS)
 
 
-def test_a_grid_that_was_broken_off_goes_on_with_the_next_cell(tmp_path: Path) -> None:
+def test_a_grid_that_was_broken_off_continues_with_the_next_cell(tmp_path: Path) -> None:
     ran: list[str] = []
 
     def execute(plan: Options, directory: Path) -> Judgement:

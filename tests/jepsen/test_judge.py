@@ -58,7 +58,7 @@ def test_an_update_that_meant_no_document_is_no_effect_of_a_refused_cas(tmp_path
     assert judgement.verdict is Verdict.OK, judgement
 
 
-def test_each_of_several_workloads_is_judged_by_what_its_own_clients_did(tmp_path: Path) -> None:
+def test_each_of_several_workloads_is_checked_by_what_its_own_clients_did(tmp_path: Path) -> None:
     run = healthy()
     for element in ("e1", "e2"):
         run.complete(run.invoke(7, "add", element), "ok", element)
@@ -192,7 +192,7 @@ def test_the_report_shows_the_key_that_is_not_linearizable(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize(("value", "verdict"), [(1019, "ok"), (3, "illegal")])
-def test_the_witness_judges_a_register_in_a_database_with_parts(tmp_path: Path, value: int, verdict: str) -> None:
+def test_the_witness_judges_a_register_in_a_database_with_shards(tmp_path: Path, value: int, verdict: str) -> None:
     run = healthy()
     run.complete(run.invoke(3, "get", None), "ok", value)
     for record in run.requests.values():

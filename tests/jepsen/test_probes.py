@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from jepsen_lite.clock import Clock
-from jepsen_lite.exchange import Answer, Request
+from jepsen_lite.exchange import Reply, Request
 from jepsen_lite.judge import WAITS, judge
 from jepsen_lite.probes import Prober, probes_of
 
@@ -55,11 +55,11 @@ class Scene(Clock):
         if self.now_s > END_S:
             raise Over
 
-    async def send(self, request: Request, node: str) -> Answer:
+    async def send(self, request: Request, node: str) -> Reply:
         self.sent_count += 1
         if self.fails(request):
-            return Answer(504, {}, None, "info", "deadline_exceeded", node)
-        return Answer(200, {}, None, "ok", None, node)
+            return Reply(504, {}, None, "info", "deadline_exceeded", node)
+        return Reply(200, {}, None, "ok", None, node)
 
     def load(self, directory: Path) -> Report:
         with suppress(Over):
@@ -70,7 +70,7 @@ class Scene(Clock):
 
 
 @pytest.mark.parametrize("failing", [PROBES, PROBES[4:5], PROBES[7:]], ids=["all", "a write", "a read"])
-def test_a_healthy_node_that_does_not_serve_a_part_is_illegal(tmp_path: Path, failing: list[Request]) -> None:
+def test_a_healthy_node_that_does_not_serve_a_shard_is_illegal(tmp_path: Path, failing: list[Request]) -> None:
     scene = Scene()
     scene.fails = failing.__contains__
     report = scene.load(tmp_path)

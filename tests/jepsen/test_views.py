@@ -25,7 +25,7 @@ def test_the_timeline_tells_the_place_and_the_term_of_a_write(tmp_path: Path) ->
     assert "key lost\ngroup 1, index 2, term 1" in text
 
 
-def test_an_operation_of_a_verdict_leads_to_its_place_in_the_timeline(tmp_path: Path) -> None:
+def test_an_operation_of_a_verdict_leads_to_its_position_in_the_timeline(tmp_path: Path) -> None:
     run = healthy()
     wrong = run.invoke(3, "get", None)
     run.complete(wrong, "ok", 3)

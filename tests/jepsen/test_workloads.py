@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from jepsen_lite.clients import Client, Shared
 from jepsen_lite.clock import Clock
-from jepsen_lite.exchange import Answer, Request
+from jepsen_lite.exchange import Reply, Request
 from jepsen_lite.workloads.duplicates import DuplicatesWorkload
 from jepsen_lite.workloads.register import RegisterWorkload
 from jepsen_lite.workloads.service import AvailabilityWorkload
@@ -20,19 +20,19 @@ from jepsen_lite.workloads.workload import Evidence, Workload
 from raftdoc.limits import NS_PER_S
 from raftdoc.simulation.history import Recorder, operations
 
-ABSENT = Answer(404, {}, None, "fail", "document_not_found", "n1")
-REFUSED = Answer(503, {}, None, "fail", "no_leader", "n1")
+ABSENT = Reply(404, {}, None, "fail", "document_not_found", "n1")
+REFUSED = Reply(503, {}, None, "fail", "no_leader", "n1")
 right_and_wrong = pytest.mark.parametrize("verdict", ["ok", "illegal"])
 
 
 class Served(Client):
     """A client whose requests a function answers."""
 
-    def __init__(self, serve: Callable[[Request], Answer]) -> None:
+    def __init__(self, serve: Callable[[Request], Reply]) -> None:
         super().__init__(0, {"n1": 0}, Shared(Recorder(), Clock(), 1, {}), Random(1))
         self._serve = serve
 
-    async def send(self, request: Request, node: str | None = None, *, listen_s: float | None = None) -> Answer:
+    async def send(self, request: Request, node: str | None = None, *, listen_s: float | None = None) -> Reply:
         return self._serve(request)
 
     async def work(self, workload: Workload, step_count: int) -> None:
@@ -48,15 +48,15 @@ def verdicts(workload: Workload, run: Recorder, final: Any) -> dict[str, str]:
     return {one.checker: one.verdict.value for one in workload.check(evidence)}
 
 
-def ok(body: Any = None) -> Answer:
-    return Answer(200, {"ETag": '"1"'}, body, "ok", None, "n1")
+def ok(body: Any = None) -> Reply:
+    return Reply(200, {"ETag": '"1"'}, body, "ok", None, "n1")
 
 
 @right_and_wrong
 async def test_a_list_that_nobody_uses_any_more_must_stay(verdict: str) -> None:
     lists: dict[str, list[int]] = {}
 
-    def serve(request: Request) -> Answer:
+    def serve(request: Request) -> Reply:
         if request.is_read:
             key = request.path.rpartition("/")[2]
             return ok({"values": [*lists[key]]}) if key in lists else ABSENT
@@ -75,9 +75,9 @@ async def test_a_list_that_nobody_uses_any_more_must_stay(verdict: str) -> None:
 @pytest.mark.parametrize("refusal_count", [0, 1])
 async def test_a_register_that_nobody_uses_any_more_must_stay(verdict: str, refusal_count: int) -> None:
     registers: dict[str, Any] = {}
-    refusals: list[Answer] = []
+    refusals: list[Reply] = []
 
-    def serve(request: Request) -> Answer:
+    def serve(request: Request) -> Reply:
         if refusals:
             return refusals.pop()
         key = request.path.rpartition("/")[2]
@@ -101,7 +101,7 @@ async def test_only_a_stale_read_may_see_no_account(level: str | None, verdict: 
     accounts = [{"_id": f"a{number}", "money": MONEY} for number in range(ACCOUNTS)]
     empty_levels = {level}
 
-    def serve(request: Request) -> Answer:
+    def serve(request: Request) -> Reply:
         is_empty = request.headers.get("Raftdoc-Consistency") in empty_levels
         return ok({"documents": [] if is_empty else accounts}) if request.is_read else REFUSED
 
@@ -113,7 +113,7 @@ async def test_only_a_stale_read_may_see_no_account(level: str | None, verdict: 
 
 @right_and_wrong
 async def test_a_late_duplicate_must_get_the_first_answer(verdict: str) -> None:
-    def serve(request: Request) -> Answer:
+    def serve(request: Request) -> Reply:
         return ok({"n": int(verdict == "illegal" and client.shared.recorder.events[-1].f == "resend")})
 
     client, workload = Served(serve), DuplicatesWorkload()

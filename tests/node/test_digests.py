@@ -19,7 +19,7 @@ def told(digest: dict[str, str], index: Index = AT) -> StateDigest:
     return StateDigest(index, tuple(sorted(digest.items())))
 
 
-def test_equal_replicas_go_on() -> None:
+def test_equal_replicas_continue() -> None:
     digests = Digests(N1)
     message = digests.took(GROUP, AT, GOOD, VOTERS)
     assert message == told(GOOD)

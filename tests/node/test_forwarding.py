@@ -145,7 +145,7 @@ def test_a_broken_link_makes_what_was_sent_unknown_at_once() -> None:
     assert isinstance(waiter.answer, OutcomeUnknown)
 
 
-def test_an_answer_to_another_life_matches_nothing() -> None:
+def test_an_answer_to_another_epoch_matches_nothing() -> None:
     forwarding, message, (waiter,) = asking()
     forwarding.answered(Forwarded(message.request_id + 1, ((0, tuple(Outcome("ok"))),)))
     assert waiter.answer is None

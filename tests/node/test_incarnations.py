@@ -84,7 +84,7 @@ async def test_large_incarnation_goes_in_slices_and_waits_where_the_engine_is_bu
     assert is_stored(engine, keys(A, 2))
 
 
-async def test_closed_in_the_middle_the_next_life_goes_on() -> None:
+async def test_closed_in_the_middle_the_next_epoch_continues() -> None:
     engine = MemoryEngine()
     fill(engine, keys(A, 1), 1800)
     incarnations = Incarnations(engine)

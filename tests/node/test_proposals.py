@@ -254,7 +254,7 @@ def test_a_command_that_takes_longer_than_any_allowance_is_taken_when_it_is_alon
 
 
 def test_a_hold_lets_transactions_end_but_not_begin_and_keeps_other_writes_waiting() -> None:
-    """Else it would wait for the locks of those who wait for it."""
+    """Otherwise it would wait for the locks of those who wait for it."""
     id, key = commands.transaction_id(1, b"x" * 7), Idempotency("k", bytes(16))
     part = ParticipantShare([], [("a", update_steps.insert("1", b'{"_id":"1"}'))], numbers=([], [0]))
     ends = [

@@ -10,7 +10,11 @@ from typing import Any
 
 import pytest
 
+from raftdoc.api.settings import HttpSettings
+from raftdoc.cluster.factory import RaftTuning
+from raftdoc.database.dependencies import NodeSettings
 from raftdoc.errors import InvalidSettings
+from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.server.config import (
     STORE_TIMES,
     Layer,
@@ -38,8 +42,21 @@ def faults_of(**values: Any) -> tuple[str, ...]:
     return caught.value.faults
 
 
-def test_table_and_value_have_the_same_members() -> None:
-    assert [setting.name for setting in SETTINGS] == [field.name for field in fields(Settings)]
+def test_a_layer_gets_the_settings_that_it_names_unless_a_value_is_given() -> None:
+    settings = settings_of(document_bytes_max=2048, request_timeout_ms=7)
+    layer = settings.for_layer(GatewaySettings, request_timeout_ms=9, port=1)
+    assert layer == GatewaySettings(document_bytes_max=2048, request_timeout_ms=9, port=1)
+
+
+@pytest.mark.parametrize("layer", [GatewaySettings, HttpSettings, NodeSettings, RaftTuning])
+def test_a_field_that_is_named_like_a_setting_has_its_type(layer: type) -> None:
+    # mypy cannot check `for_layer`. The runtime gives memory_bytes_max itself, because None needs the machine's size.
+    types = {field.name: field.type for field in fields(Settings) if field.name != "memory_bytes_max"}
+    assert [field.name for field in fields(layer) if types.get(field.name, field.type) != field.type] == []
+
+
+def test_the_repr_of_the_settings_hides_the_secret() -> None:
+    assert "z" * 40 not in repr(settings_of(secret="z" * 40))
 
 
 def test_defaults_are_what_the_rules_allow() -> None:
@@ -206,7 +223,7 @@ def test_loopback_needs_no_permission(address: str) -> None:
 
 
 @pytest.mark.parametrize("address", ["", "9000", ":9000", "h:", "h:0", "h:65536", "h:x", "::1:9000", 9000, None])
-def test_address_that_is_none_is_refused(address: Any) -> None:
+def test_address_that_is_not_valid_is_refused(address: Any) -> None:
     assert "http, given by the test, must be host:port" in faults_of(http=address)[0]
 
 
@@ -225,7 +242,7 @@ def test_durations_are_a_number_or_a_number_with_a_unit(raw: Any, number: int) -
 
 
 @pytest.mark.parametrize("raw", [True, 1.5, -1, "", "MiB", "12kb", "1e6", None])
-def test_a_size_that_is_none_is_refused(raw: Any) -> None:
+def test_a_size_that_is_not_valid_is_refused(raw: Any) -> None:
     assert "log_cache_bytes, given by the test, must be bytes" in faults_of(log_cache_bytes=raw)[0]
 
 

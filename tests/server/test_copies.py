@@ -1,4 +1,4 @@
-"""When a node takes its own data directory for a copy, and stops for good."""
+"""When a node takes its own data directory for a copy, and stops permanently."""
 
 from __future__ import annotations
 

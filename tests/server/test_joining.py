@@ -59,7 +59,7 @@ async def test_node_that_is_too_old_for_the_cluster_is_told_so(monkeypatch: pyte
 
 
 async def test_node_that_would_send_other_machines_to_themselves_does_not_ask(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The cluster would reach its own port there, and wait for the node for ever."""
+    """The cluster would reach its own port there, and wait for the node forever."""
     monkeypatch.setattr(joining, "ask_node", Cluster(LEVEL_MAX).ask)
     settings = replace(SETTINGS, peer_advertise="0.0.0.0:7101")
     with pytest.raises(JoinRefused, match="set peer_advertise"):

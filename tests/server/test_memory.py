@@ -89,7 +89,7 @@ def test_the_default_limit_follows_the_tightest_cgroup_or_the_machine(
 @pytest.mark.extended
 @pytest.mark.processes
 @pytest.mark.skipif(not resident_bytes(), reason="this system does not tell how much memory a process takes")
-def test_a_node_ends_a_pipeline_that_passes_its_memory_and_goes_on() -> None:
+def test_a_node_ends_a_pipeline_that_passes_its_memory_and_continues() -> None:
     with LocalCluster(1, settings={"memory-bytes-max": "1MiB"}) as cluster, Client(cluster.urls) as client:
         shop = client.create_database("shop")
         shop["orders"].insert_many([{"_id": id, "lines": [{}] * 1000} for id in range(2000)])

@@ -36,7 +36,7 @@ def test_a_node_does_not_start_without_a_segment_that_it_began_since_its_last_st
         data.begin_start(3)
 
 
-def test_the_log_goes_on_if_a_segment_cannot_be_noted(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_the_log_continues_if_a_segment_cannot_be_noted(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     with closing(DataDirectory.open(tmp_path, cluster=ClusterId("c"), node=NodeId("n1"))) as data:
         data.begin_start(1)
         (tmp_path / "start.new").mkdir()

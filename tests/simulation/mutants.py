@@ -113,8 +113,8 @@ ELSEWHERE = (
 """Faults of the other packages. The host of the simulator stands for the node around the core, and has some of them."""
 
 
-OVER_PARTS = "simulation/test_nodes.py::test_databases_with_parts_keep_every_promise"
-"""Few of the drawn plans have a database with parts."""
+OVER_SHARDS = "simulation/test_nodes.py::test_databases_with_shards_keep_every_promise"
+"""Few of the drawn plans have a sharded database."""
 
 NODES = (
     Fault(
@@ -265,7 +265,7 @@ NODES = (
         "raftdoc.statemachine.database_machine",
         "            self._check_own(self._service, found, id_key)\n",
         "            pass\n",
-        test=OVER_PARTS,
+        test=OVER_SHARDS,
     ),
     Fault(
         "a part that is made like an earlier home",
@@ -286,7 +286,7 @@ NODES = (
         "raftdoc.database.writes.writes",
         "                await self._primary.settle(record, request.deadline_ns)\n",
         "                pass\n",
-        test=OVER_PARTS,
+        test=OVER_SHARDS,
     ),
     Fault(
         "changes lost in snapshots",

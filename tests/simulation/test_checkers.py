@@ -88,7 +88,7 @@ def test_resolution_finds(one: Operation, effects: dict[str, list[RaftPosition]]
     assert resolve([one], effects).report.verdict is Verdict.ILLEGAL
 
 
-def test_unknown_write_was_done_before_an_answer_from_behind_its_place_in_the_log() -> None:
+def test_unknown_write_was_done_before_an_answer_from_behind_its_position_in_the_log() -> None:
     history = [
         operation("put", 1, 0, None, type="info", id="a"),
         operation("put", 2, 1, None, type="info", id="b"),
@@ -163,7 +163,7 @@ def test_sessions_find_a_client_that_goes_back() -> None:
     assert check_sessions(history, lambda one: one.start).verdict is Verdict.OK
 
 
-def test_sessions_leave_alone_what_was_under_way_at_once() -> None:
+def test_sessions_leave_alone_what_was_in_progress_at_once() -> None:
     history = [operation("put", 1, 0, 3, at=5), operation("get", None, 1, 2, result=None, at=4)]
     assert check_sessions(history, lambda one: 1).verdict is Verdict.OK
 

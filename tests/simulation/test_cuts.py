@@ -1,4 +1,4 @@
-"""Lists in several groups, read as of one moment beside transactions; and the rules that a cut needs for it."""
+"""Lists in several groups, read in a consistent snapshot beside transactions; and the rules that a cut needs for it."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def verdicts(first_seed: int) -> Iterator[str]:
 
 @pytest.mark.extended
 @pytest.mark.parametrize("seed", sampled(range(4), every=4))
-def test_what_is_read_as_of_one_moment_fits_one_order_with_all_transactions(seed: int) -> None:
+def test_what_is_read_in_one_snapshot_fits_one_order_with_all_transactions(seed: int) -> None:
     result = run(PLANS[seed % 2], seed)
     assert result.is_ok, result.verdict
     assert result.counters["snapshots_read"] > 0

@@ -87,7 +87,7 @@ def test_what_the_dead_have_scheduled_never_runs() -> None:
     assert run(work) == ["alive"]
 
 
-def test_what_a_paused_process_misses_runs_when_it_goes_on() -> None:
+def test_what_a_paused_process_misses_runs_when_it_continues() -> None:
     async def work(loop: VirtualLoop) -> list[int]:
         owner, seen = Owner(), list[int]()
         context = copy_context()
@@ -105,7 +105,7 @@ def test_what_a_paused_process_misses_runs_when_it_goes_on() -> None:
     assert run(work) == [5_000_000_000]
 
 
-def test_work_for_a_thread_takes_time_and_its_error_is_told() -> None:
+def test_work_for_a_thread_takes_time_and_its_error_is_reported() -> None:
     def fail() -> None:
         raise OSError("the disk failed")
 
@@ -118,7 +118,7 @@ def test_work_for_a_thread_takes_time_and_its_error_is_told() -> None:
     assert run(work) > 0
 
 
-def test_waiting_for_what_never_comes_is_told() -> None:
+def test_waiting_for_what_never_comes_is_reported() -> None:
     async def work(loop: VirtualLoop) -> None:
         await loop.create_future()
 

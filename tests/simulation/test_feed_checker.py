@@ -48,7 +48,7 @@ def test_any_piece_of_all_changes_is_right() -> None:
         assert faults(CHANGES[start:], is_through=True, least=start, most=start) == []
 
 
-def test_of_one_collection_only_its_changes_are_told() -> None:
+def test_of_one_collection_only_its_changes_are_reported() -> None:
     assert faults([one for one in CHANGES if one.collection == "c"], collection="c", is_through=True) == []
     (fault,) = faults(CHANGES, collection="c")
     assert fault.startswith("r: was told insert d/a {'color': 'red'} after delete c/a, where update c/c")
@@ -246,7 +246,7 @@ def test_an_event_that_is_missing_doubled_or_moved_is_found_in_random_feeds() ->
         if not is_needless(events, at):
             ways.append([*events[:at], *events[at + 1 :]])
         for way in ways:
-            assert check_feeds(changes, [reading._replace(told=way)]).details != (), (changes, way)
+            assert check_feeds(changes, [reading._replace(received=way)]).details != (), (changes, way)
 
 
 def is_needless(events: Sequence[FeedEvent], at: int) -> bool:

@@ -95,7 +95,7 @@ def test_verdicts_are_those_of_trying_everything() -> None:
     assert 100 < sum(verdicts) < 500
 
 
-def test_keys_are_judged_apart() -> None:
+def test_keys_are_checked_apart() -> None:
     history = [
         operation("put", 1, 0, 1, key="a"),
         operation("get", None, 2, 3, result=None, key="b"),

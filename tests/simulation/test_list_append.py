@@ -29,7 +29,7 @@ def txn(steps: str, start: int, stop: int | None, type: str = "ok") -> Operation
 
 
 def at_once(*steps: str) -> list[Operation]:
-    """Return transactions that all were under way at the same time."""
+    """Return transactions that all were in progress at the same time."""
     return [txn(one, number, 100 + number) for number, one in enumerate(steps)]
 
 
@@ -96,7 +96,7 @@ def test_real_time_a_read_that_misses_what_was_over_before_it_began() -> None:
     )
 
 
-def test_real_time_is_judged_over_several_transactions() -> None:
+def test_real_time_is_checked_over_several_transactions() -> None:
     history = [txn("x+1", 0, 1), txn("y+2", 4, 20), txn("y=2 x=", 2, 21), txn("x=1", 22, 23)]
     assert len(found(*history)) == 1
     between = [txn("x+1 z=", 0, 1), txn("z+3 y=", 0, 20), txn("x+4 x+5 y+2", 2, 3), txn("x=145", 30, 31)]
@@ -115,7 +115,7 @@ def test_an_acknowledged_append_that_is_in_no_later_list_is_found() -> None:
     )
 
 
-def test_lost_update_two_who_went_on_from_one_list() -> None:
+def test_lost_update_two_who_continued_from_one_list() -> None:
     told = found(*at_once("x=1 x+2", "x=1 x+3", "x+1", "x=123"))
     assert told[0] == ("lost update: p0[0-100] and p1[1-101] both read x [1], and the one appended 2, the other 3")
     assert any(one.startswith("lost update") for one in found(*at_once("x= x+2", "x= x+3")))

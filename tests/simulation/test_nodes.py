@@ -188,7 +188,7 @@ def test_trace_draws_a_column_per_node() -> None:
 
 
 @pytest.mark.parametrize("seed", sampled(range(6), every=6))
-def test_databases_with_parts_keep_every_promise(seed: int) -> None:
+def test_databases_with_shards_keep_every_promise(seed: int) -> None:
     result = run_seed(seed, plan=WITH_PARTS)
     assert result.is_ok, result.verdict
     assert result.counters["ok_put"] > 0

@@ -25,7 +25,7 @@ def test_sweep_in_processes_finds_what_one_process_finds() -> None:
     assert found[0].done_count == found[1].done_count == 2
 
 
-def test_sweep_goes_on_from_its_file(tmp_path: Path) -> None:
+def test_sweep_continues_from_its_file(tmp_path: Path) -> None:
     path = tmp_path / "sweep.jsonl"
     # Results nobody could have computed: they prove that these seeds are not run again. The last line is torn.
     path.write_bytes(encode_result(result(0)) + b"\n" + encode_result(result(1, "I1: broken")) + b'\n{"seed":')

@@ -98,7 +98,7 @@ def test_a_traceback_is_kept(stream: io.StringIO, log_format: Format) -> None:
         assert "ValueError: the cause" in json.loads(written)["trace"]
 
 
-def test_configuring_again_takes_the_place_of_the_first(stream: io.StringIO) -> None:
+def test_configuring_again_replaces_the_first(stream: io.StringIO) -> None:
     first = io.StringIO()
     configure(first, level="debug")
     configure(stream, level="warning")
@@ -151,7 +151,7 @@ def taken(stream: io.StringIO) -> Iterator[Callable[[], list[str]]]:
         yield lambda: (reader.read(1 << 20) or b"").decode().splitlines()
 
 
-def test_nobody_waits_for_who_does_not_take_the_log(taken: Callable[[], list[str]]) -> None:
+def test_a_stalled_reader_of_the_log_blocks_nothing(taken: Callable[[], list[str]]) -> None:
     log = logging.getLogger("raftdoc.raft")
     for number in range(5000):
         log.info("role changed number=%d", number)

@@ -14,7 +14,7 @@ import uvloop
 from raftdoc.errors import OverBudget
 from raftdoc.limits import CLIENT_PROBE_IDLE_S
 from raftdoc.telemetry.metrics import Counter
-from raftdoc.transport import acceptor as door
+from raftdoc.transport import acceptor
 from raftdoc.transport.client_listener import ClientConnection, ClientListener, ClientTls
 
 from .conftest import PeerCertificates
@@ -127,7 +127,7 @@ def test_a_burst_beyond_the_limit_gets_in_to_hear_its_refusal() -> None:
 
 
 def test_a_burst_takes_the_last_descriptors_one_by_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(door, "is_reserved", lambda _: True)
+    monkeypatch.setattr(acceptor, "is_reserved", lambda _: True)
     assert len(set(uvloop.run(arrivals(20, ClientTls())))) == 20
 
 
@@ -141,7 +141,7 @@ async def test_a_client_that_is_turned_away_does_not_get_in_when_a_descriptor_be
     def exhausted(_: socket.socket) -> None:
         raise OSError(EMFILE, "too many open files")
 
-    loop, gate = asyncio.get_running_loop(), door.Acceptor(greet, arriving_max=4)
+    loop, gate = asyncio.get_running_loop(), acceptor.Acceptor(greet, arriving_max=4)
     await gate.open("127.0.0.1", 0, backlog=4)
     address = gate.sockets[0].getsockname()
     with socket.create_connection(address) as old:
@@ -184,5 +184,5 @@ def test_a_link_local_address_keeps_its_interface(monkeypatch: pytest.MonkeyPatc
 
     monkeypatch.setattr(socket, "create_server", refusing)
     with pytest.raises(OSError, match="not bound"):
-        uvloop.run(door.Acceptor(lambda _: asyncio.sleep(0), arriving_max=1).open(f"fe80::1%{name}", 0, backlog=1))
+        uvloop.run(acceptor.Acceptor(lambda _: asyncio.sleep(0), arriving_max=1).open(f"fe80::1%{name}", 0, backlog=1))
     assert addresses == [("fe80::1", 0, 0, number)]

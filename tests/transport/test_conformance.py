@@ -169,7 +169,7 @@ async def test_a_peer_that_is_taken_off_the_list_is_left_alone(world: World) -> 
 
 
 @pytest.mark.parametrize("address", ["", "n2", "n2:", ":80", "n2:http", "n2:70000", "::1:80", "n2:-1"])
-async def test_an_address_that_is_none_is_refused_and_nothing_changes(world: World, address: str) -> None:
+async def test_an_address_that_is_not_valid_is_refused_and_nothing_changes(world: World, address: str) -> None:
     a, b = await world.start(N1), await world.start(N2)
     await connect([a, b])
     with pytest.raises(InvalidSettings, match="host:port"):
@@ -198,7 +198,7 @@ async def test_nodes_of_two_versions_speak_the_older_one_and_nothing_newer_passe
     assert (a.frames, b.frames) == ([(N2, [ping(3)])], [(N1, [ping(1), ping(2)])])
 
 
-async def test_an_upgraded_node_speaks_the_newer_version_from_its_next_life_on(world: World) -> None:
+async def test_an_upgraded_node_speaks_the_newer_version_from_its_next_epoch_on(world: World) -> None:
     a, b = await world.start(N1, versions=Versions(1, 1)), await world.start(N2)
     assert b.transport.wire_version(NodeId("n9")) is None
     await connect([a, b])

@@ -95,7 +95,7 @@ def test_the_secret_never_shows() -> None:
         (local("n1"), local("n3"), "n2", "other_node", "this is node n3; the caller expected n2"),
     ],
 )
-def test_who_does_not_belong_is_refused_with_the_reason(
+def test_a_foreign_node_is_refused_with_the_reason(
     caller: Local, called: Local, expected: str, code: str, words: str
 ) -> None:
     refusal = refusal_of(dialler(caller, expected=expected), DialledHandshake(called, NONCE_B))

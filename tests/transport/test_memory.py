@@ -76,7 +76,7 @@ async def test_the_same_schedule_gives_the_same_deliveries() -> None:
     assert sorted(await play(2)) == list(range(20))
 
 
-async def test_a_cut_loses_what_is_under_way_and_counts_it() -> None:
+async def test_a_cut_loses_what_is_in_progress_and_counts_it() -> None:
     schedule = Schedule()
     hub, (a, b, c) = await three(schedule)
     a.send(N2, 1)
@@ -90,7 +90,7 @@ async def test_a_cut_loses_what_is_under_way_and_counts_it() -> None:
     assert (a.reports, b.reports, c.reports) == ([N2], [N1], [])
 
 
-async def test_heal_mends_all_cuts() -> None:
+async def test_heal_repairs_all_cuts() -> None:
     schedule = Schedule()
     hub, (a, b, c) = await three(schedule)
     hub.cut(N1, N2)
@@ -104,7 +104,7 @@ async def test_heal_mends_all_cuts() -> None:
     assert a.numbers(N2) == [1]
 
 
-async def test_a_frame_to_an_earlier_life_does_not_reach_the_next() -> None:
+async def test_a_frame_to_an_earlier_epoch_does_not_reach_the_next() -> None:
     schedule = Schedule()
     hub, (a, b, _) = await three(schedule)
     a.send(N2, 1)
@@ -120,7 +120,7 @@ async def test_a_frame_to_an_earlier_life_does_not_reach_the_next() -> None:
     assert again.numbers(N1) == [2]
 
 
-async def test_a_frame_from_an_earlier_life_is_lost_with_it() -> None:
+async def test_a_frame_from_an_earlier_epoch_is_lost_with_it() -> None:
     schedule = Schedule()
     hub, (a, b, _) = await three(schedule)
     a.send(N2, 1)

@@ -174,7 +174,7 @@ async def test_another_wire_version_is_told_so(world: TcpWorld) -> None:
     await assert_unharmed(a, b)
 
 
-async def test_who_says_nothing_is_refused_in_time(world: TcpWorld) -> None:
+async def test_a_silent_caller_is_refused_in_time(world: TcpWorld) -> None:
     world = TcpWorld(TcpSettings(handshake_timeout_ms=20))
     try:
         await world.start(N1)
@@ -243,7 +243,7 @@ async def test_a_link_that_ends_with_a_refusal_is_logged_with_it(
 # Lives of one node ------------------------------------------------------------------------------------
 
 
-async def test_a_later_life_follows_when_the_links_of_the_earlier_one_are_gone(world: TcpWorld) -> None:
+async def test_a_later_epoch_follows_when_the_links_of_the_earlier_one_are_gone(world: TcpWorld) -> None:
     a, b = await pair(world)
     first = await Stranger.join(world.address(N1), N3, N1, boot=1)
     with pytest.raises(ConnectionRefusedError, match="another process runs as node n3, and is connected"):

@@ -1,4 +1,4 @@
-"""One life of a node at a time."""
+"""One epoch of a node at a time."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ def test_a_node_is_unknown_until_it_shows_itself() -> None:
     assert roster.boot_id(N2) == 1
 
 
-def test_both_lanes_of_one_life_are_let_in() -> None:
+def test_both_lanes_of_one_epoch_are_let_in() -> None:
     roster = Roster()
     roster.learn(epoch(1))
     assert roster.check(epoch(1), is_linked=True) is None
 
 
-def test_a_node_that_starts_again_takes_the_place_of_its_earlier_life() -> None:
+def test_a_node_that_starts_again_replaces_its_earlier_epoch() -> None:
     roster = Roster()
     roster.learn(epoch(1))
     assert roster.check(epoch(2), is_linked=False) is None
@@ -45,7 +45,7 @@ def test_a_copy_of_a_data_directory_is_refused_while_the_first_is_linked() -> No
     assert roster.check(epoch(1), is_linked=True) is None
 
 
-def test_an_earlier_life_that_comes_back_is_refused() -> None:
+def test_an_earlier_epoch_that_comes_back_is_refused() -> None:
     roster = Roster()
     roster.learn(epoch(1))
     roster.learn(epoch(2))
@@ -66,7 +66,7 @@ def test_another_data_directory_is_refused_while_the_first_is_linked() -> None:
     assert roster.check(epoch(2, "second"), is_linked=False) is None
 
 
-def test_the_memory_of_earlier_lives_is_bounded() -> None:
+def test_the_memory_of_earlier_epochs_is_bounded() -> None:
     roster = Roster()
     for boot in range(EARLIER_EPOCHS_MAX + 2):
         roster.learn(epoch(boot))

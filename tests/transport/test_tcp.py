@@ -636,7 +636,7 @@ async def dial_for_ever(address: str, held: list[Stranger]) -> None:
         held.append(await Stranger.dial(address))
 
 
-async def test_links_go_on_while_no_descriptor_is_free(world: TcpWorld, caplog: pytest.LogCaptureFixture) -> None:
+async def test_links_continue_while_no_descriptor_is_free(world: TcpWorld, caplog: pytest.LogCaptureFixture) -> None:
     a, b = await world.start(N1), await world.start(N2)
     await connect([a, b])
     with descriptors_left(0):

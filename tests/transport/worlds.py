@@ -42,7 +42,7 @@ def big(number: int, group_count: int) -> list[Item]:
 
 
 class Endpoint:
-    """One life of one node: its transport, what came, and who was reported."""
+    """One epoch of one node: its transport, what came, and who was reported."""
 
     def __init__(self, node: NodeId, transport: Transport) -> None:
         self.node = node

@@ -428,7 +428,7 @@ def lose_an_answer_and_refuse_the_retry(page: Page) -> None:
         route.abort()
 
     refusal = {"code": "access_denied", "outcome": "not_applied", "detail": "Not any more."}
-    # The newest route comes first. One stays: without any, Playwright lets go of a request that is under way.
+    # The newest route comes first. One stays: without any, Playwright lets go of a request that is in progress.
     page.route("**/goods/docs", lambda route: route.continue_())
     page.route("**/goods/docs", lambda route: route.fulfill(status=403, json=refusal), times=1)
     page.route("**/goods/docs", lose, times=1)
@@ -503,7 +503,7 @@ def test_an_import_says_if_stray_quotes_may_have_joined_rows(look: Look, raftdoc
 
 
 @pytest.mark.extended
-def test_an_import_that_is_under_way_cannot_be_started_again(look: Look, raftdoc_database: Any, goods: Any) -> None:
+def test_an_import_that_is_in_progress_cannot_be_started_again(look: Look, raftdoc_database: Any, goods: Any) -> None:
     page = look.at(f"data/{raftdoc_database.name}/goods")
     held = hold_first(page, "**/goods/docs")
     with page.expect_file_chooser() as chooser:
@@ -664,15 +664,15 @@ def test_a_document_that_may_be_there_is_not_created_twice(look: Look, raftdoc_d
 
 
 @pytest.mark.extended
-def test_rules_are_suggested_and_older_documents_checked(look: Look, raftdoc_database: Any, goods: Any) -> None:
+def test_a_schema_is_suggested_and_older_documents_checked(look: Look, raftdoc_database: Any, goods: Any) -> None:
     page = look.at(f"data/{raftdoc_database.name}/goods?tab=rules")
-    page.get_by_role("button", name="Suggest rules").click()
-    rules = page.get_by_label("Rules as JSON Schema")
+    page.get_by_role("button", name="Suggest a schema").click()
+    rules = page.get_by_label("JSON Schema")
     expect(rules).to_have_value(SUGGESTED)
     rules.fill('{"properties": {"stock": {"minimum": 100}}}')
-    page.get_by_role("button", name="Save the rules").click()
+    page.get_by_role("button", name="Save the schema").click()
     page.get_by_role("button", name="Check the documents").click()
-    expect(page.get_by_text("1 of 2 documents violate the rules")).to_be_visible()
+    expect(page.get_by_text("1 of 2 documents violate the schema")).to_be_visible()
     page.get_by_role("link", name="pen").click()
     text = text_of(page)
     expect(text).to_have_value('{\n  "_id": "pen",\n  "name": "Pen",\n  "stock": 7,\n  "barcode": 12\n}')
@@ -683,16 +683,16 @@ def test_rules_are_suggested_and_older_documents_checked(look: Look, raftdoc_dat
 
 
 @pytest.mark.extended
-def test_rules_end_when_their_field_is_emptied(look: Look, raftdoc_database: Any, goods: Any) -> None:
+def test_a_schema_is_removed_when_its_field_is_emptied(look: Look, raftdoc_database: Any, goods: Any) -> None:
     page = look.at(f"data/{raftdoc_database.name}/goods?tab=rules")
-    rules = page.get_by_label("Rules as JSON Schema")
-    save = page.get_by_role("button", name="Save the rules")
+    rules = page.get_by_label("JSON Schema")
+    save = page.get_by_role("button", name="Save the schema")
     rules.fill('{"required": ["price"]}')
     save.click()
-    expect(page.get_by_text("The rules hold for all writes")).to_be_visible()
+    expect(page.get_by_text("The schema applies to all writes")).to_be_visible()
     rules.fill("")
     save.click()
-    expect(page.get_by_text("The collection has no rules any more")).to_be_visible()
+    expect(page.get_by_text("The collection has no schema any more")).to_be_visible()
     goods.put("cap", {"name": "Cap"})
 
 
@@ -739,7 +739,7 @@ def test_a_long_collection_scrolls_by_cursor_with_few_elements(look: Look, raftd
     area.evaluate("area => { area.scrollTop = 190 * 30 }")
     expect(page.get_by_role("button", name="200", exact=True)).to_have_count(1)
     assert page.get_by_role("button", name="199", exact=True).count() == 1
-    # The heads are drawn anew with the documents: who clicks earlier may press one and release another.
+    # The heads are drawn again with the documents: who clicks earlier may press one and release another.
     for order in ("ascending", "descending"):
         page.get_by_role("button", name="square").click()
         expect(page.get_by_role("columnheader", name="square")).to_have_attribute("aria-sort", order)

@@ -553,7 +553,7 @@ def test_a_query_can_be_copied_as_program_and_command(run: Any) -> None:
 
 
 def test_a_stream_that_breaks_off_has_not_ended(run: Any) -> None:
-    """The live page goes on behind what has come, and does not take the break for a fault of its own."""
+    """The live page continues behind what has come, and does not take the break for a fault of its own."""
     read = """async (m) => {
         const pieces = ['{"n":1}\\n{"n"', null];
         const body = new ReadableStream({pull(stream) {
@@ -656,7 +656,7 @@ def delete_shop(run: Any, answer: Any) -> Any:
     return act(run, "pages/data/databases.js", script, answers)
 
 
-def test_a_refused_deletion_of_a_database_is_told(run: Any) -> None:
+def test_a_refused_deletion_of_a_database_is_reported(run: Any) -> None:
     assert delete_shop(run, REFUSED) == "You may not."
 
 
@@ -729,7 +729,7 @@ def test_an_index_that_does_more_than_serve_queries_is_not_called_unused(
 
 
 def test_the_command_that_restores_names_no_moment_that_the_backups_may_lack(run: Any) -> None:
-    """While nothing changes, `until_ms` goes on, and no backup is written."""
+    """While nothing changes, `until_ms` continues, and no backup is written."""
     backup = {"database": "shop", "to": "/ada's backups", "keep": "30d", "until_ms": 1_500}
     script = 'await m.open(view, signal); press("Restore"); return find("textarea").value;'
     command = act(run, "pages/operations/backups.js", script, {"GET /v1/backups": {"backups": [backup]}})
@@ -763,11 +763,11 @@ def test_the_form_for_backups_spares_a_schedule_that_was_set_while_it_was_open(
 
 def test_the_schema_that_refuses_everything_is_a_rule(run: Any) -> None:
     orders = {"name": "orders", "created_ms": 1, "options": {"schema": False, "on_violation": "refuse"}} | SIZE
-    script = """await m.openRules(view, signal, {database: "shop", name: "orders"});
-        press("Save the rules");
+    script = """await m.openSchema(view, signal, {database: "shop", name: "orders"});
+        press("Save the schema");
         return [find("textarea").value, await noted()];"""
-    told = act(run, "pages/data/rules.js", script, {f"GET {ORDERS}": orders, f"PATCH {ORDERS}": orders})
-    assert told == ["false", "The rules hold for all writes from now on."]
+    told = act(run, "pages/data/schema.js", script, {f"GET {ORDERS}": orders, f"PATCH {ORDERS}": orders})
+    assert told == ["false", "The schema applies to all writes from now on."]
     script = 'await m.openDatabase(view, signal, "shop"); return find("tbody").innerText;'
     answers = {f"GET {SHOP}/collections": {"collections": [orders]}}
     assert "refuse" in act(run, "pages/data/databases.js", script, answers)
@@ -862,19 +862,19 @@ def test_a_node_that_stays_silent_is_told_as_not_answering(run: Any) -> None:
     assert act(run, "core/api.js", script, {}) == [True, False, True]
 
 
-def test_rules_that_were_changed_meanwhile_are_replaced_only_after_a_warning(run: Any) -> None:
-    script = f"""await m.openRules(view, signal, {{database: "shop", name: "orders"}});
+def test_a_schema_that_was_changed_meanwhile_is_replaced_only_after_a_warning(run: Any) -> None:
+    script = f"""await m.openSchema(view, signal, {{database: "shop", name: "orders"}});
         const saves = () => asked.filter(({{request}}) => request.startsWith("PATCH")).length;
         answers["GET {ORDERS}"] = {{options: {{schema: {{required: ["a"]}}}}}};
-        press("Save the rules");
+        press("Save the schema");
         const first = [(await until(() => find(".problem")))?.textContent, saves()];
-        press("Save the rules");
+        press("Save the schema");
         await noted();
         return [...first, saves()];"""
     answers = {f"GET {ORDERS}": {"options": {}}, f"PATCH {ORDERS}": {"options": {}}}
-    told, *saves = act(run, "pages/data/rules.js", script, answers)
+    told, *saves = act(run, "pages/data/schema.js", script, answers)
     assert saves == [0, 1]
-    assert told.endswith('They are now: {"required":["a"]}')
+    assert told.endswith('It is now: {"required":["a"]}')
 
 
 BOB = {"name": "bob", "roles": ["root"], "grants": []}
@@ -1001,7 +1001,7 @@ def test_live_says_that_its_database_has_no_leader(run: Any) -> None:
           return find(".warn:not([hidden])")?.textContent;
         });
         store.set({cluster});
-        await until(() => view.textContent.includes("go on where"));
+        await until(() => view.textContent.includes("continue where"));
         return [...told, view.textContent.includes("no quorum")];"""
     late = "Some changes come later: group 7 has no leader."
     assert act(run, "pages/live.js", script, FOLLOWED) == [late, None, True]
@@ -1039,7 +1039,7 @@ def test_after_the_warning_a_user_can_get_back_the_rights_that_the_form_began_wi
     assert act(run, "pages/operations/users.js", script, ACCESS) == '{"grants":[]}'
 
 
-def test_rows_with_the_same_key_all_stay_when_the_page_is_drawn_anew(run: Any) -> None:
+def test_rows_with_the_same_key_all_stay_when_the_page_is_drawn_again(run: Any) -> None:
     """Several parts of one database can have the same finding."""
     drawn = """(m, rounds) => {
         const list = m.h("ul");

@@ -50,7 +50,7 @@ def test_a_slow_query_is_not_run_again_without_its_collation(look: Look) -> None
     expect(slow.get_by_role("button")).to_have_count(0)
 
 
-def test_a_request_under_way_is_cancelled(look: Look, raftdoc_cluster: LocalCluster, raftdoc_database: Any) -> None:
+def test_a_request_in_progress_is_cancelled(look: Look, raftdoc_cluster: LocalCluster, raftdoc_database: Any) -> None:
     upload = HTTPConnection(raftdoc_cluster.urls[1].removeprefix("http://"), timeout=60)
     upload.putrequest("PUT", f"/v1/dbs/{raftdoc_database.name}/files/film")
     upload.putheader("Content-Length", "10")

@@ -29,7 +29,7 @@ PAGES = {
     "data/{}/goods": "2 found",
     "data/{}/goods?view=json": "2 found",
     'data/{}/goods?id="ink"': "Changed",
-    "data/{}/goods?tab=rules": "Suggest rules",
+    "data/{}/goods?tab=rules": "Suggest a schema",
     "data/{}/goods?tab=indexes": "No index yet",
     "query/{}/goods": "documents read for",
     "query/{}/goods?pipeline=[]": "documents read for",

@@ -66,7 +66,7 @@ def test_leaving_before_the_answer_tells_that_the_change_may_be_done(
         press(page, "New document")
         page.get_by_label("Document as JSON").fill("{n: 1}")
     request = press_and_hold(page, button, method, "**/docs" if button == "Create" else "**/docs/pen")
-    page.get_by_role("link", name="Rules").click()
+    page.get_by_role("link", name="Schema").click()
     expect(page.get_by_role("dialog")).to_contain_text("may be done")
     press(page, "Cancel")
     request.continue_()
@@ -119,22 +119,22 @@ def test_undo_on_another_page_leaves_its_address(look: Look, raftdoc_database: A
     assert page.evaluate("location.hash") == "#/members"
 
 
-def test_typed_rules_are_not_dropped_without_a_question(look: Look, raftdoc_database: Any) -> None:
+def test_a_typed_schema_is_not_dropped_without_a_question(look: Look, raftdoc_database: Any) -> None:
     page = look.at(f"data/{raftdoc_database.name}/goods?tab=rules")
-    page.get_by_label("Rules as JSON Schema").fill("{}")
+    page.get_by_label("JSON Schema").fill("{}")
     page.get_by_role("link", name="Documents").click()
     expect(page.get_by_role("dialog")).to_contain_text("is not saved")
     press(page, "Leave")
     expect(page.get_by_text("2 found")).to_be_visible()
 
 
-def test_rules_that_are_under_way_cannot_be_saved_again(look: Look, raftdoc_database: Any) -> None:
+def test_a_schema_that_is_being_saved_cannot_be_saved_again(look: Look, raftdoc_database: Any) -> None:
     page = look.at(f"data/{raftdoc_database.name}/goods?tab=rules")
-    page.get_by_label("Rules as JSON Schema").fill("{}")
-    request = press_and_hold(page, "Save the rules", "PATCH", "**/goods")
-    expect(page.get_by_role("button", name="Save the rules")).to_be_disabled()
+    page.get_by_label("JSON Schema").fill("{}")
+    request = press_and_hold(page, "Save the schema", "PATCH", "**/goods")
+    expect(page.get_by_role("button", name="Save the schema")).to_be_disabled()
     request.continue_()
-    expect(page.get_by_role("button", name="Save the rules")).to_be_enabled()
+    expect(page.get_by_role("button", name="Save the schema")).to_be_enabled()
 
 
 def test_leaving_a_conflict_tells_that_the_change_is_not_saved(look: Look, raftdoc_database: Any, goods: Any) -> None:

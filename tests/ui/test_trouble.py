@@ -413,7 +413,7 @@ def test_an_earlier_state_of_the_nodes_is_not_shown_as_the_present_one(look: Loo
     expect(heading).to_be_visible()
 
 
-def test_the_size_of_some_parts_is_not_shown_as_that_of_their_database(look: Look) -> None:
+def test_the_size_of_some_shards_is_not_shown_as_that_of_their_database(look: Look) -> None:
     cluster = look.page.request.get(f"{look.url}/v1/cluster").json()
     catalog = cluster["groups"][0]
     cluster["groups"][1:] = [
@@ -421,11 +421,11 @@ def test_the_size_of_some_parts_is_not_shown_as_that_of_their_database(look: Loo
         for id, part, size in ((1, None, 0), (2, 1, 500), (3, 2, None))
     ]
     look.page.route("**/v1/cluster", lambda route: route.fulfill(headers=OF_A_NODE, json=cluster))
-    expect(look.at("cluster").locator(".map-data th").filter(has_text="500")).to_have_text([re.compile("part 1")])
+    expect(look.at("cluster").locator(".map-data th").filter(has_text="500")).to_have_text([re.compile("shard 1")])
     look.page.unroute("**/v1/cluster")
 
 
-def test_the_copies_of_a_database_include_those_of_its_parts(look: Look) -> None:
+def test_the_copies_of_a_database_include_those_of_its_shards(look: Look) -> None:
     parts = [{"replicas": ["n3", "n1"]}, {"replicas": ["n2", "n4"]}]
     databases = [{"name": "wide", "created_ms": 0, "replicas": ["n1", "n2"], "parts": parts}]
     look.page.route("**/v1/dbs", lambda route: route.fulfill(headers=OF_A_NODE, json={"databases": databases}))

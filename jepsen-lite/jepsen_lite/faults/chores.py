@@ -1,4 +1,4 @@
-"""The day of an operator: indexes, backups, rules, databases with parts and moves, while clients write."""
+"""An operator's routine tasks while clients write: indexes, backups, schemas, sharded databases and moves."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ NAME = DATABASE.rpartition("/")[2]
 REST_S = 0.5
 COMMAND_TIMEOUT_S = 30.0
 LAST_TIMEOUT_S = 600.0
-"""For a command on the healed cluster."""
+"""The timeout of a command on the healed cluster."""
 NEVER_PRINTED = ("Traceback", "does not hold what it has to")
 """No fault of a node excuses a crash of a command, or a copy with other checksums."""
 FIELDS = {"value": 1, "n": -1}
 MARK = f"{DATABASE}/collections/marks/docs/last"
 MARKS = 6
 MARK_TRIES = 5
-MOMENT_TRIES = 40
-"""How often a moment is looked for, before the chore is given up."""
+RESTORE_POINT_TRIES = 40
+"""How often a restore point is looked for before the task is given up."""
 RULE = {"schema": {"type": "object", "properties": {"_id": {"type": "string"}}}}
 
 
@@ -50,7 +50,7 @@ class Job(NamedTuple):
 
 @dataclass(slots=True)
 class BackgroundTasks(Plain):
-    """One chore after the other. Noticed: how many were done."""
+    """Runs one operator task after another. Noticed: how many were done."""
 
     task: asyncio.Task[None] | None = None
     done: Counter[str] = field(default_factory=Counter)
@@ -73,7 +73,7 @@ class BackgroundTasks(Plain):
         return "one after the other"
 
     async def stop(self, world: World) -> Any:
-        """Finish the chore that is under way."""
+        """Finish the running task."""
         self.is_over = True
         if self.task is not None:
             await self.task
@@ -117,7 +117,7 @@ class BackgroundTasks(Plain):
         return await self._do(world, self._into_copy("copy", NAME))
 
     async def _go_back(self, world: World) -> bool:
-        """Restore the database as it was at a moment between two marks, from what the cluster itself backs up.
+        """Restore the database to a point in time between two marks, from the cluster's scheduled backups.
 
         No clock is asked, because they may be wrong.
         """
@@ -135,7 +135,7 @@ class BackgroundTasks(Plain):
             if not is_marked or moment is None:
                 return False
             moments.append(moment)
-        # The second backup may have been under way before the first mark was there. The third one was begun after it,
+        # The second backup may have been in progress before the first mark was there. The third one was begun after it,
         # and ended before the fourth mark was written.
         at = datetime.fromtimestamp(moments[3] / 1000, UTC).isoformat(timespec="milliseconds")
         job = self._into_copy("backup", "restore", NAME, str(place), "--at", at, "--as")
@@ -155,7 +155,7 @@ class BackgroundTasks(Plain):
 
     async def _attempt(self, world: World, job: Job, timeout_s: float) -> bool:
         code, self.last_output = await _command(world.cluster, job.arguments, timeout_s)
-        # A second attempt may mend these, but the first one was wrong all the same.
+        # A second attempt may fix these, but the first one was wrong all the same.
         if any(words in self.last_output for words in NEVER_PRINTED) or (code == 1 and "verify" in job.arguments):
             world.findings.append(f"{job} printed: {self.last_output}")
         # An attempt that ended early may have given the database its name.
@@ -177,7 +177,7 @@ class BackgroundTasks(Plain):
 
 
 async def _judge_mark(world: World, job: Job) -> bool:
-    """Note a finding if a restored database is of the wrong moment. Return whether its mark could be read."""
+    """Record a finding if a database was restored to the wrong point in time. Return whether its mark could be read."""
     for _ in range(MARK_TRIES):
         status, text = await _ask(world, "GET", MARK.replace(DATABASE, f"/v1/dbs/{job.copy}"))
         if status in {200, 404}:
@@ -203,7 +203,7 @@ def _last_moment(place: Path) -> int:
 
 
 async def _next_moment(place: Path, after_ms: int) -> int | None:
-    for _ in range(MOMENT_TRIES):
+    for _ in range(RESTORE_POINT_TRIES):
         moment_ms = _last_moment(place)
         if moment_ms > after_ms:
             return moment_ms
@@ -222,7 +222,7 @@ async def _index(world: World) -> bool:
 
 
 async def _parts(world: World) -> bool:
-    """Create a database with parts, and drop it."""
+    """Create a sharded database, and drop it."""
     await _ask(world, "PUT", "/v1/dbs/spread", {"parts": 3})
     status, _ = await _ask(world, "PUT", "/v1/dbs/spread/collections/c/docs/d", {})
     await _ask(world, "DELETE", "/v1/dbs/spread")
@@ -230,7 +230,7 @@ async def _parts(world: World) -> bool:
 
 
 async def _rule(world: World) -> bool:
-    """Give a collection a rule that all its documents keep, and take it back."""
+    """Give a collection a schema that all its documents satisfy, and remove it again."""
     path = await _collection(world)
     status, _ = await _ask(world, "PATCH", path, RULE)
     await _ask(world, "PATCH", path, {"schema": None})

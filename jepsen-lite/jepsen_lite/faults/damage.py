@@ -17,7 +17,7 @@ REFUSED = {65, 78}
 """The exit codes for corruption, and for a name that belongs to another directory."""
 REFUSAL_TIMEOUT_S = 8.0
 OPENING_TIMEOUT_S = 60.0
-"""For a node on a busy machine to come so far that it has read its files."""
+"""How long a node on a busy machine may take to read its files."""
 POLL_S = 0.05
 
 
@@ -36,7 +36,7 @@ class Damage(Plain):
     """One node is killed, its files are damaged, it is started. Noticed: it ends by itself, with the code for that.
 
     Then it gets back the files that it had when it was killed, as from a disk that was only unplugged. If a node starts
-    in spite of the damage, it has not read that place yet. It continues with its new data, and only the damage is
+    in spite of the damage, it has not read that part yet. It continues with its new data, and only the damage is
     repaired. If it has used damaged data in the meantime, its digests show that.
     """
 
@@ -95,7 +95,7 @@ class Damage(Plain):
         return self.refused_count
 
     async def _refuses(self, world: World, node: str) -> bool:
-        """Return whether the node ended by itself, or never came to serve: then it has done nothing for anybody."""
+        """Return whether the node exited by itself or never served. Then it has not affected any client."""
         for count in range(int(OPENING_TIMEOUT_S / POLL_S)):
             if not world.cluster.is_running(node):
                 return True

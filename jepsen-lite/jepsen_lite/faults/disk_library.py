@@ -103,7 +103,7 @@ class Disk:
         return value
 
     def forget(self) -> None:
-        """Delete the record, because a new life begins. The node must not be running."""
+        """Delete the record, because a new process starts. The node must not be running."""
         self._undo.unlink(missing_ok=True)
 
     def lose_power(self, random: Random, *, is_torn: bool) -> int:

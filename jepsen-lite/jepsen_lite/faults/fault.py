@@ -32,7 +32,7 @@ class World:
     hurt: set[str] = field(default_factory=set)
     """Nodes whose files a fault is changing. No other fault may start or damage them."""
     findings: list[str] = field(default_factory=list)
-    """What a fault saw the product do wrong. The run goes on, so that the other judges have their say."""
+    """The product's errors that a fault has seen. The run continues, so that the other checkers can report too."""
 
     def pick(self, kinds: Sequence[str]) -> list[str]:
         """Return the nodes of a random kind of target."""

@@ -1,4 +1,4 @@
-"""Actions of operators at bad moments: members join and leave, leaders change, logs are cut, descriptors run out."""
+"""Actions of operators at bad times: members join and leave, leaders change, logs are cut, descriptors run out."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ SILENCE_S = 1.0
 
 @dataclass(slots=True)
 class MembershipChurn(Plain):
-    """A node joins, takes part and is removed for good. Noticed: a member is known as removed."""
+    """A node joins, takes part and is removed permanently. Noticed: a member is known as removed."""
 
     newcomer: str | None = None
     is_joining: bool = False

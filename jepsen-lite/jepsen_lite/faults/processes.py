@@ -138,7 +138,7 @@ class RollingRestart(Plain):
 
 
 def _restarts(cluster: Cluster) -> int:
-    """Return the number of lives in the logs, without the first life of each node."""
+    """Return the number of restarts in the logs of the nodes."""
     return sum(max(cluster.log(node).count(SERVES) - 1, 0) for node in cluster.nodes)
 
 

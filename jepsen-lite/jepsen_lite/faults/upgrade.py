@@ -1,4 +1,4 @@
-"""Nodes change their release while clients work: one after the other, now and then one back, and then for good."""
+"""Nodes change their release while clients work: one after the other, now and then one back, and then permanently."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ NEWER_SETTINGS: Final = ("mongo", "backup-folder")
 
 @dataclass(slots=True)
 class Upgrade(Plain):
-    """All nodes begin with an older release. Noticed: nodes with this one say at which level the cluster is."""
+    """All nodes begin with an older release. Noticed: nodes with this one report the cluster version."""
 
     commit: str = LAST_RELEASE
     upgraded: set[str] = field(default_factory=set)

@@ -38,7 +38,7 @@ BAND_OPACITY = 0.16
 LABELLED = 0.98
 """The part of the time axis that has labels. A label further to the right would be cut off."""
 SPAN = re.compile(r"\[(\d+)-(\d*)\]")
-"""The way in which an operation names its place in the history."""
+"""The way in which an operation names its position in the history."""
 
 
 class Band(NamedTuple):
@@ -86,7 +86,7 @@ def legend(colours: Iterable[tuple[str, str]]) -> str:
 
 
 def linked(words: str, page_of: Callable[[int], str]) -> str:
-    """Return text of a checker, with a link from each operation to its place in the timeline."""
+    """Return text of a checker, with a link from each operation to its position in the timeline."""
     return SPAN.sub(lambda match: f'<a href="{page_of(int(match[1]))}#e{match[1]}">{match[0]}</a>', escape(words))
 
 

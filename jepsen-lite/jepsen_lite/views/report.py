@@ -25,7 +25,7 @@ REPORT = "report.html"
 INDEX = "index.html"
 LINKED = ("timeline.html", "test.json", "history.jsonl", "results.json", "run.json", "roles.json", "nodes")
 OUTCOMES = ("ok", "fail", "info")
-ROLES_TOLD = ("leader", "follower", "pre_candidate", "candidate")
+ROLES_SHOWN = ("leader", "follower", "pre_candidate", "candidate")
 
 
 def write_report(directory: Path) -> Path:
@@ -80,7 +80,7 @@ def _plots(directory: Path, events: Sequence[Event]) -> list[str]:
     bands, scale = bands_of(events), Scale(min(times, default=0), max(times, default=1))
     changes = json.loads((directory / "roles.json").read_text())
     outcomes = legend((WORDS[name], colour) for name, colour in COLOURS.items())
-    roles = legend((name, ROLE_COLOURS[name]) for name in ROLES_TOLD)
+    roles = legend((name, ROLE_COLOURS[name]) for name in ROLES_SHOWN)
     broken = [section("What was broken", faults(bands, scale))] if bands else []
     return [
         *broken,

@@ -30,7 +30,7 @@ class Run(NamedTuple):
     """The time of each event, in nanoseconds. The first one is second 0."""
     clients: int
     effects: Mapping[str, Sequence[RaftPosition]]
-    """The places in the log where writes took effect, by idempotency key."""
+    """The positions in the log where writes took effect, by idempotency key."""
     logs: Mapping[str, Mapping[str, GroupLog]]
 
     @property

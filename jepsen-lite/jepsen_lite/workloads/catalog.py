@@ -1,4 +1,4 @@
-"""Databases and collections are created and dropped. Dropped data is gone on every node, also if a name returns."""
+"""Databases and collections are created and dropped. Dropped data is continued every node, also if a name returns."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any, ClassVar
 
 from jepsen_lite.clients import Client
-from jepsen_lite.exchange import Answer, Request
+from jepsen_lite.exchange import Reply, Request
 from jepsen_lite.workloads.workload import Evidence, keyed, nothing
 from raftdoc.simulation.checkers.verdict import Report, report
 
@@ -69,9 +69,9 @@ class CreateDropWorkload:
         return [report("create and drop", illegal)]
 
 
-def _absent(answer: Answer) -> Answer:
+def _absent(answer: Reply) -> Reply:
     return nothing(answer, *ABSENT)
 
 
-def _value(answer: Answer) -> int | None:
+def _value(answer: Reply) -> int | None:
     return answer.body["v"] if isinstance(answer.body, dict) and "v" in answer.body else None

@@ -15,9 +15,9 @@ from jepsen_lite.workloads.feed_reader import (
     Feed,
     FeedReader,
     drawn_feed,
-    parts_of,
     problems,
     readings,
+    shards_of,
 )
 from jepsen_lite.workloads.feed_writes import Step, Writes, groups
 from jepsen_lite.workloads.workload import (
@@ -26,8 +26,8 @@ from jepsen_lite.workloads.workload import (
     Evidence,
     NotSettled,
     command,
-    count_parts,
-    ids_in_all_parts,
+    count_shards,
+    ids_in_all_shards,
     insist,
     keyed,
     path_of,
@@ -42,9 +42,9 @@ COLORS = "red", "blue"
 READERS = 2, 5
 """Of 5 clients, 2 read; the others write."""
 ALL = "all-"
-"""Readers whose names begin so are told everything, from the beginning to the end, each by one node."""
+"""The prefix of the readers that read the whole feed, each from one node."""
 LEAVE_SHARE = 0.04
-"""Share of readers who leave for good, so that others begin in the middle."""
+"""The share of readers that leave permanently, so that others start in the middle."""
 CUT_SHARE = 0.3
 LAST = "last"
 REWRITES = ("put", "put"), ("put", "set", "set"), ("put", "delete"), ("put", "delete", "put")
@@ -52,7 +52,7 @@ REWRITES = ("put", "put"), ("put", "set", "set"), ("put", "delete"), ("put", "de
 
 
 class ChangeFeedWorkload:
-    """Readers follow feeds over all nodes by their tokens: each is told every change once, in order, without a gap."""
+    """Readers follow feeds over all nodes by their tokens: each receives every change once, in order, without a gap."""
 
     ok_min: ClassVar[Mapping[str, int]] = {"put": 2, "set": 1, "transaction": 2, "follow": 5}
     is_resolved: ClassVar[bool] = True
@@ -61,14 +61,14 @@ class ChangeFeedWorkload:
         self._beginning = ""
         self._readers: dict[int, FeedReader] = {}
         self._reader_count = 0
-        self._part_count = 1
+        self._shard_count = 1
 
     async def prepare(self, client: Client) -> None:
         for collection in COLLECTIONS:
             await insist(client, Request("PUT", command(collection, "").rstrip("/"), {}))
         await insist(client, Request("PATCH", DATABASE, {"changes": {"old": True}}))
-        self._part_count = await count_parts(client)
-        # The deadline comes first with its header; with nothing to tell, the answer is a token.
+        self._shard_count = await count_shards(client)
+        # The deadline is sent as a header. Without changes, the response is only a token.
         soon = {"Accept": JSON, "Raftdoc-Timeout": "600ms"}
         self._beginning = (await insist(client, Request("GET", f"{DATABASE}/changes", None, soon))).body["token"]
 
@@ -85,7 +85,7 @@ class ChangeFeedWorkload:
             ["put", collection, id, color]
             for collection in COLLECTIONS
             for color in COLORS
-            for id in last_ids(color, self._part_count)
+            for id in last_ids(color, self._shard_count)
         ]
         await insist(client, _transaction(writes, {"Idempotency-Key": LAST}))
         for reader in self._readers.values():
@@ -99,11 +99,11 @@ class ChangeFeedWorkload:
         return {"documents": documents, "last": writes}
 
     async def _drain(self, client: Client, reader: FeedReader, node: str | None) -> None:
-        """Read on to the last write, in every part: each tells it by itself."""
+        """Read up to the last write in every shard, because each shard delivers it separately."""
         clock = client.shared.clock
         deadline_s = clock.given_s() + SETTLE_TIMEOUT_S
         told: list[FeedEvent] = []
-        last_count = _last_count(reader.feed) * self._part_count
+        last_count = _last_count(reader.feed) * self._shard_count
         while reader.awaits_ready or len({(one.collection, one.id) for one in told if _is_last(one)}) < last_count:
             told += await reader.read(client, JSON, node, is_cut=False)
             if clock.given_s() > deadline_s:
@@ -124,10 +124,10 @@ class ChangeFeedWorkload:
         places = [(collection, f"d{number}") for collection in COLLECTIONS for number in range(IDS)]
         kind = random.random()
         if kind < 0.5:
-            # What is deleted cannot say who did it: a document that is written with it does.
+            # A deleted document cannot name its writer, so a document that is written with it does.
             chosen = random.sample(places, random.randint(2, 4))
             writes: list[Step] = [["put", *place, random.choice(COLORS)] for place in chosen]
-            if random.random() < 0.5 and self._part_count == 1:
+            if random.random() < 0.5 and self._shard_count == 1:
                 writes[-1] = ["delete", *chosen[-1], None]
             headers = keyed(client)
             if random.random() < 0.5:
@@ -149,9 +149,9 @@ class ChangeFeedWorkload:
         if evidence.final is None:
             return [report("changes", [], ["the changes were not read at the end"])]
         told = list(readings(evidence.operations))
-        changes = next(reading.told for reading, _ in told if reading.name.startswith(ALL))
-        parts = parts_of(evidence.operations)
-        names = sorted({part for found in parts.values() for part in found})
+        changes = next(reading.received for reading, _ in told if reading.name.startswith(ALL))
+        shards = shards_of(evidence.operations)
+        names = sorted({shard for found in shards.values() for shard in found})
         if len(names) > 1:
             known = {(one.collection, one.id) for one in changes}
             missing = [
@@ -160,7 +160,7 @@ class ChangeFeedWorkload:
                 for one in documents
                 if (collection, f'"{one["_id"]}"') not in known
             ]
-            # No part is asked for a document that none has told.
+            # No shard is asked for a document that no feed has delivered.
             missing += [
                 f"{collection}/{id} was written, and never told: {one}"
                 for one in evidence.operations
@@ -168,24 +168,24 @@ class ChangeFeedWorkload:
                 for collection, id in dict.fromkeys((step[1], step[2]) for step in one.value)
                 if (collection, f'"{id}"') not in known
             ]
-            of_parts = [one for part in names for one in _check_part(evidence, told, parts, part)]
-            return [report("changes", missing), *of_parts]
+            of_shards = [one for shard in names for one in _check_shard(evidence, told, shards, shard)]
+            return [report("changes", missing), *of_shards]
         writes = Writes(evidence.operations, evidence.effects, (LAST, evidence.final["last"]))
         spans = [writes.span(by) for by, together in groups(changes) for _ in together]
         illegal = [*writes.judge(changes, evidence.final["documents"]), *problems(evidence.operations)]
         return [report("changes", illegal), check_feeds(changes, [_bounded(*one, spans) for one in told])]
 
 
-def _check_part(
-    evidence: Evidence, told: Sequence[tuple[Reading, Operation]], parts: Mapping[str, Sequence[str]], part: str
+def _check_shard(
+    evidence: Evidence, told: Sequence[tuple[Reading, Operation]], shards: Mapping[str, Sequence[str]], shard: str
 ) -> list[Report]:
-    """Check what one part of the database has told: it is a list of its own."""
+    """Check the events of one shard, which form a list of their own."""
     own = []
     for reading, first in told:
-        pairs = zip(reading.told, parts[reading.name], strict=True)
-        events = [event for event, its_part in pairs if its_part == part or event.operation == "ready"]
-        own.append((reading._replace(told=events, ends=()), first))
-    changes = next(reading.told for reading, _ in own if reading.name.startswith(ALL))
+        pairs = zip(reading.received, shards[reading.name], strict=True)
+        events = [event for event, its_shard in pairs if its_shard == shard or event.operation == "ready"]
+        own.append((reading._replace(received=events, ends=()), first))
+    changes = next(reading.received for reading, _ in own if reading.name.startswith(ALL))
     there = {(one.collection, one.id) for one in changes}
     final = {
         collection: [one for one in documents if (collection, f'"{one["_id"]}"') in there]
@@ -200,7 +200,7 @@ def _check_part(
 def _with_rewrites(random: Random, writes: Sequence[Step], key: str) -> list[Step]:
     """Return a transaction that writes its first document several times, or a new one that it deletes again."""
     (_, collection, id, _), *others = writes
-    # A write that changes nothing is not told.
+    # A write that changes nothing produces no event.
     colors = cycle(random.sample(COLORS, len(COLORS)))
     if random.random() < 0.5:
         first, *later = ([f, collection, id, next(colors)] for f in random.choice(REWRITES))
@@ -223,9 +223,10 @@ def _transaction(writes: Sequence[Step], headers: Mapping[str, str]) -> Request:
     return Request("POST", f"{DATABASE}/txn", {"writes": lines}, headers)
 
 
-def last_ids(color: str, part_count: int) -> list[str]:
-    """Return ids for the last write: one in each part, as the changes of a part may come behind those of the others."""
-    return ids_in_all_parts(f"{LAST}-{color}", part_count)
+def last_ids(color: str, shard_count: int) -> list[str]:
+    """Return ids for the last write: one in each shard, because one shard's changes may arrive after those of the
+    others."""
+    return ids_in_all_shards(f"{LAST}-{color}", shard_count)
 
 
 def _is_last(one: FeedEvent) -> bool:
@@ -233,7 +234,7 @@ def _is_last(one: FeedEvent) -> bool:
 
 
 def _last_count(feed: Feed) -> int:
-    """Return how many documents of the last write a reader is told of by each part."""
+    """Return how many documents of the last write a reader receives from each shard."""
     return (len(COLLECTIONS) if feed.collection is None else 1) * (len(COLORS) if feed.wanted is None else 1)
 
 
@@ -243,7 +244,7 @@ def _is_through(told: Sequence[FeedEvent]) -> bool:
 
 def _bounded(reading: Reading, first: Operation, spans: Sequence[tuple[int, int | None]]) -> Reading:
     """Return a reading with what is known of its beginning; `spans` say when each change began and was done."""
-    is_through = _is_through(reading.told)
+    is_through = _is_through(reading.received)
     if reading.name.startswith(ALL):
         return reading._replace(is_through=is_through, most=0)
     assert first.stop is not None

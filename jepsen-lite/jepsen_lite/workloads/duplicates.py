@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any, ClassVar
 
 from jepsen_lite.clients import Client
-from jepsen_lite.exchange import Answer, Request
+from jepsen_lite.exchange import Reply, Request
 from jepsen_lite.workloads.workload import UPDATE_PATCH, Evidence, insist, keyed, path_of
 from raftdoc.client.call import new_key
 from raftdoc.simulation.checkers.sets import check_counter
@@ -73,7 +73,7 @@ class DuplicatesWorkload:
         if answer.outcome != "fail":
             self._sent = [*self._sent, (amount, request)][-REMEMBERED_MAX:]
 
-    async def _again(self, client: Client, f: str, amount: int, request: Request, times: int) -> Answer:
+    async def _again(self, client: Client, f: str, amount: int, request: Request, times: int) -> Reply:
         """Send a request several times as one operation: at once, or one after another, each to another node.
 
         The value of a repeated request is its key. The operation that is checked is the one that was recorded first.
@@ -95,14 +95,14 @@ class DuplicatesWorkload:
             client.die()
         return best
 
-    async def _send_all(self, client: Client, request: Request, times: int) -> list[Answer]:
+    async def _send_all(self, client: Client, request: Request, times: int) -> list[Reply]:
         nodes = [client.random.choice(client.nodes) for _ in range(times)]
         if client.random.random() < 0.5:
             return list(await asyncio.gather(*(client.send(request, node) for node in nodes)))
         return [await client.send(request, node) for node in nodes]
 
 
-def _best(answers: list[Answer]) -> Answer:
+def _best(answers: list[Reply]) -> Reply:
     """Return the result of several equal requests: ok if one was, else unknown if one is, else failed."""
     for outcome in ("ok", "info"):
         for answer in answers:
@@ -111,7 +111,7 @@ def _best(answers: list[Answer]) -> Answer:
     return answers[0]
 
 
-def _told(answer: Answer) -> str:
+def _told(answer: Reply) -> str:
     return f"{answer.status} {answer.headers.get('ETag')} {answer.body}"
 
 

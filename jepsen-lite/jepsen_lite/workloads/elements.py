@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any, ClassVar
 
 from jepsen_lite.clients import Client
-from jepsen_lite.exchange import Answer, Request
+from jepsen_lite.exchange import Reply, Request
 from jepsen_lite.workloads.workload import UPDATE_PATCH, Evidence, insist, keyed, path_of, read_all
 from raftdoc.simulation.checkers.sets import check_counter, check_set
 from raftdoc.simulation.checkers.verdict import Report, report
@@ -40,9 +40,9 @@ class SetWorkload:
     async def finish(self, client: Client) -> Any:
         """Read everything."""
 
-        async def act() -> Answer:
+        async def act() -> Reply:
             ids = [one["_id"] for one in await read_all(client, SET) if one["_id"] != "first"]
-            return Answer(200, {}, ids, "ok", None, "")
+            return Reply(200, {}, ids, "ok", None, "")
 
         await client.perform_all("read", None, None, act)
 

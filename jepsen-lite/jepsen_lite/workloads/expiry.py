@@ -1,4 +1,4 @@
-"""Documents that are deleted when their time has come, unless somebody gives them more of it before."""
+"""Documents that expire, unless a client extends their lifetime first."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from math import inf
 from typing import Any, ClassVar
 
 from jepsen_lite.clients import Client
-from jepsen_lite.exchange import Answer, Request
+from jepsen_lite.exchange import Reply, Request
 from jepsen_lite.workloads.workload import (
     RETRY_S,
     SETTLE_TIMEOUT_S,
@@ -67,7 +67,7 @@ class ExpiryWorkload:
         await client.perform("add", None, [element, stays, until_ms], request)
 
     async def finish(self, client: Client) -> Any:
-        """Wait until only those are there that stay, and return all: by id, whether they do."""
+        """Wait until only the documents that must stay are left. Return by id whether each must stay."""
         clock = client.shared.clock
         deadline_s = clock.given_s() + SETTLE_TIMEOUT_S
         while True:
@@ -95,7 +95,7 @@ async def _look(client: Client, element: str) -> None:
     """Record a read. If the document is absent, its result is the time after the answer: a busy machine only makes
     that later."""
 
-    def read(answer: Answer) -> int | None:
+    def read(answer: Reply) -> int | None:
         return None if answer.body else _wall_ms()
 
     request = Request("GET", path_of(COLLECTION, element))

@@ -1,4 +1,4 @@
-"""One who follows a feed from node to node, and goes on with the token of what he has dealt with."""
+"""A reader that follows a feed from node to node, and resumes with the token of what it has processed."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from urllib.parse import quote
 
 from jepsen_lite.clients import Client
-from jepsen_lite.exchange import DATABASE, EVENTS, NDJSON, Answer, Request, revision_of
+from jepsen_lite.exchange import DATABASE, EVENTS, NDJSON, Reply, Request, revision_of
 from jepsen_lite.workloads.workload import command
 from raftdoc.simulation.checkers.feeds import FeedEvent, Reading
 from raftdoc.simulation.history import Operation
@@ -20,7 +20,7 @@ FOLLOW = "follow"
 JSON = "application/json"
 LISTEN_MAX_S = 1.5
 PASSING = (503, 504)
-"""Statuses of problems with which a stream may end: it goes on elsewhere."""
+"""The error statuses with which a stream may end. It then continues on another node."""
 
 
 class Feed(NamedTuple):
@@ -49,16 +49,17 @@ class FeedReader:
     async def read(
         self, client: Client, media: str, node: str | None = None, *, is_cut: bool = False
     ) -> list[FeedEvent]:
-        """Read on, recorded, and return what was dealt with: not all, if the reader dies in the midst (`is_cut`)."""
+        """Read and record the next events. Return those that were processed: not all, if the reader dies in the
+        middle."""
         random = client.random
 
-        async def act() -> Answer:
+        async def act() -> Reply:
             answer = await client.send(self._request(media), node, listen_s=random.uniform(0.1, LISTEN_MAX_S))
             if answer.outcome != "ok":
                 return answer
             lines, is_whole = _lines(answer.body, media)
             if is_cut and lines:
-                # What was not dealt with comes again.
+                # Unprocessed events are delivered again.
                 lines, is_whole = lines[: random.randint(1, len(lines))], False
             problem = next((line["$error"] for line in lines if "$error" in line), None)
             lines = [line for line in lines if "$error" not in line]
@@ -116,7 +117,7 @@ def _told(line: Mapping[str, Any]) -> list[Any]:
 
 
 def readings(operations: Sequence[Operation]) -> Iterator[tuple[Reading, Operation]]:
-    """Yield what each reader was told, and its first operation that was answered."""
+    """Yield what each reader received, and its first operation that was answered."""
     by_name: dict[str | None, list[Operation]] = {}
     for one in operations:
         if one.f == FOLLOW and one.type == "ok":
@@ -133,13 +134,13 @@ def readings(operations: Sequence[Operation]) -> Iterator[tuple[Reading, Operati
         yield Reading(feed.name, told, feed.collection, means, feed.has_documents, ends), found[0]
 
 
-def parts_of(operations: Sequence[Operation]) -> dict[str, list[str]]:
-    """Return the part of each event that a reader was told."""
-    parts: dict[str, list[str]] = {}
+def shards_of(operations: Sequence[Operation]) -> dict[str, list[str]]:
+    """Return the shard of each event that a reader received."""
+    shards: dict[str, list[str]] = {}
     for one in operations:
         if one.f == FOLLOW and one.type == "ok":
-            parts.setdefault(str(one.key), []).extend(one.result.get("parts", ["0"] * len(one.result["events"])))
-    return parts
+            shards.setdefault(str(one.key), []).extend(one.result.get("parts", ["0"] * len(one.result["events"])))
+    return shards
 
 
 def _has(wanted: Mapping[str, Any], document: Mapping[str, Any]) -> bool:

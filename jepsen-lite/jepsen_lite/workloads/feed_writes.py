@@ -1,4 +1,4 @@
-"""Whether all changes, as a healed cluster tells them, are what clients wrote: each write once, whole, in order.
+"""Checks that the changes which a healed cluster reports are what clients wrote: each write once, whole and in order.
 
 Each document says which write it is of (`by`). A deletion cannot: it is always done together with a document that does.
 """
@@ -16,7 +16,7 @@ Step: TypeAlias = Sequence[Any]
 
 
 def groups(changes: Sequence[FeedEvent]) -> Iterator[tuple[str | None, list[FeedEvent]]]:
-    """Yield (whose, the changes that became visible together)."""
+    """Yield (the write, its changes that became visible together)."""
     at = 0
     while at < len(changes):
         together = list(changes[at : at + changes[at].together])
@@ -25,28 +25,28 @@ def groups(changes: Sequence[FeedEvent]) -> Iterator[tuple[str | None, list[Feed
 
 
 class Writes:
-    """What clients wrote, and what became of it."""
+    """The writes of the clients, and their outcomes."""
 
     def __init__(
         self,
         operations: Sequence[Operation],
         effects: Mapping[str, Any],
         last: tuple[str, Sequence[Step]],
-        part: Collection[Key] | None = None,
+        shard: Collection[Key] | None = None,
     ) -> None:
         """`last` is a write that is in no operation: it was repeated until it was done.
 
-        `part`: the documents of one part of a database, if it has several. A transaction over several is visible there
-        after its answer, and after later writes: so only the order of each document is that of the writes.
+        `shard`: the documents of one shard of a database, if it has several. A transaction over several is visible
+        there after its answer, and after later writes: so only the order of each document is that of the writes.
         """
-        self._part = part
+        self._shard = shard
         self._operations: dict[str | None, Operation] = {one.id: one for one in operations if one.id}
         self._effects = effects
         self._steps = {id: one.value for id, one in self._operations.items()}
         self._steps[last[0]] = last[1]
-        if part is not None:
+        if shard is not None:
             there = {
-                id: [step for step in steps if (step[1], f'"{step[2]}"') in part] for id, steps in self._steps.items()
+                id: [step for step in steps if (step[1], f'"{step[2]}"') in shard] for id, steps in self._steps.items()
             }
             self._steps = {id: steps for id, steps in there.items() if steps}
         self._documents: dict[Key, dict[str, Any]] = {}
@@ -67,11 +67,11 @@ class Writes:
                 yield from self._judge_write(by, together)
             done[by] = together
             start, stop = self.span(by)
-            if stop is not None and stop < begun and self._part is None:
+            if stop is not None and stop < begun and self._shard is None:
                 yield f"{together[0]} comes after what began when it was done"
             begun = max(begun, start)
             for one in together:
-                if one.revision is not None and one.revision <= revision and self._part is None:
+                if one.revision is not None and one.revision <= revision and self._shard is None:
                     yield f"the revision of {one} is not higher than that of a change before it"
                 revision = one.revision or revision
         for id, operation in self._operations.items():
@@ -94,7 +94,7 @@ class Writes:
             yield f"told with another revision: {operation}"
 
     def _told(self, by: str | None, step: Step, together: int) -> FeedEvent:
-        """Do a step of a write; return how it has to be told."""
+        """Do a step of a write, and return the event that it must produce."""
         f, collection, id, color = step
         key = collection, f'"{id}"'
         old = self._documents.pop(key, None)

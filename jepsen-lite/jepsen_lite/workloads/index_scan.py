@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any, ClassVar
 
 from jepsen_lite.clients import Client
-from jepsen_lite.exchange import Answer, Request
+from jepsen_lite.exchange import Reply, Request
 from jepsen_lite.workloads.workload import Evidence, NotSettled, command, insist, keyed, path_of
 from raftdoc.simulation.checkers.verdict import Report, report
 
@@ -78,7 +78,7 @@ class IndexScanWorkload:
         return [report("walks", illegal), report("index against scan", differing)]
 
 
-async def _walk(client: Client, group: int, hint: str) -> Answer:
+async def _walk(client: Client, group: int, hint: str) -> Reply:
     """Return the ids of a group, page by page, each page from any node."""
     ids: list[str] = []
     body: dict[str, Any] = {"filter": {"g": group}, "sort": {"n": 1}, "limit": PAGE, "hint": hint}

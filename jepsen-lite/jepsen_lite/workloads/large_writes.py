@@ -11,9 +11,9 @@ from random import Random
 from typing import Any, ClassVar
 
 from jepsen_lite.clients import Client
-from jepsen_lite.exchange import DATABASE, NDJSON, Answer, Request
+from jepsen_lite.exchange import DATABASE, NDJSON, Reply, Request
 from jepsen_lite.workloads.transactions import SNAPSHOT
-from jepsen_lite.workloads.workload import Evidence, command, count_parts, insist, keyed
+from jepsen_lite.workloads.workload import Evidence, command, count_shards, insist, keyed
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, KIB, MIB
 from raftdoc.simulation.checkers.list_append import check_list_append
 from raftdoc.simulation.checkers.verdict import Report, report
@@ -23,7 +23,7 @@ COLLECTION = "large"
 SHELVES = ("a", "b", "c")
 SHELF_DOCUMENTS = 10
 FILLING_BYTES_MAX = ATOMIC_BATCH_BYTES_MAX - 4 * KIB
-"""Of all documents of one write. The rest is for their ids and operators."""
+"""The filling of all documents of one write together. The rest is for their ids and operators."""
 LAST_WRITES = 3
 LAST_BYTES = 5 * MIB
 WRITE_SHARE = 0.4
@@ -53,7 +53,7 @@ class LargeWritesWorkload:
 
     async def prepare(self, client: Client) -> None:
         await insist(client, Request("PUT", command(COLLECTION, "").rstrip("/"), {}))
-        if await count_parts(client) > 1:
+        if await count_shards(client) > 1:
             self._one_moment = SNAPSHOT
 
     async def step(self, client: Client) -> None:
@@ -105,8 +105,8 @@ class LargeWritesWorkload:
         headers = self._one_moment if len(ids) > 1 else {}
         return Request("POST", command(COLLECTION, "get-many"), {"ids": ids}, headers, READ_TIMEOUT_S)
 
-    async def _look_last(self, client: Client, shelf: str) -> Answer:
-        async def act() -> Answer:
+    async def _look_last(self, client: Client, shelf: str) -> Reply:
+        async def act() -> Reply:
             answer = await insist(client, self._read(_ids(shelf)))
             if answer.outcome != "ok":
                 return answer

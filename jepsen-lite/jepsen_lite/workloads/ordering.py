@@ -7,7 +7,7 @@ from itertools import combinations
 from typing import Any, ClassVar
 
 from jepsen_lite.clients import Client
-from jepsen_lite.exchange import Answer, Request
+from jepsen_lite.exchange import Reply, Request
 from jepsen_lite.workloads.workload import Evidence, command, insist, keyed, path_of
 from raftdoc.simulation.checkers.verdict import Report, report
 
@@ -114,15 +114,15 @@ def _reversed(seen: set[int], adds: list[tuple[int, int, int | None]], key: str 
     return [f"{key}: a reader saw {max(seen)} and missed {missed}, acknowledged before"] if missed else []
 
 
-def _ids(answer: Answer) -> list[str]:
+def _ids(answer: Reply) -> list[str]:
     return sorted(one["_id"] for one in answer.body["documents"]) if answer.body else []
 
 
-def _numbers(answer: Answer) -> list[int]:
+def _numbers(answer: Reply) -> list[int]:
     return sorted(one["n"] for one in answer.body["documents"]) if answer.body else []
 
 
-def _no_collection(answer: Answer) -> Answer:
+def _no_collection(answer: Reply) -> Reply:
     """Treat a missing collection as empty, because nothing was written yet."""
     if answer.error == "collection_not_found":
         return answer._replace(outcome="ok", body=None, error=None)

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, ClassVar
 
 from jepsen_lite.clients import Client
-from jepsen_lite.exchange import Answer, Request
+from jepsen_lite.exchange import Reply, Request
 from jepsen_lite.workloads.transactions import SNAPSHOT
 from jepsen_lite.workloads.workload import Evidence, command, insist, keyed, nothing, path_of
 from raftdoc.simulation.checkers.outputs import (
@@ -92,7 +92,7 @@ class OutWorkload:
             await asyncio.sleep(RETRY_S)
         self._begun_count, self._ended_count, self._rest_until_s = 0, 0, time.monotonic() + REST_S
 
-    async def _out(self, client: Client, collection: str, first: int, last: int) -> Answer:
+    async def _out(self, client: Client, collection: str, first: int, last: int) -> Reply:
         self._generation += 1
         pipeline = [
             {"$project": {"number": {"$range": [first, last + 1]}}},
@@ -107,7 +107,7 @@ class OutWorkload:
         return await client.perform_all(OUT, collection, result, partial(_send, client, request), id=request.id)
 
 
-async def _send(client: Client, request: Request) -> Answer:
+async def _send(client: Client, request: Request) -> Reply:
     """Send a request, and repeat one with a key after a fault."""
     unknown_count = 0
     for _ in range(ATTEMPTS_MAX if request.id else 1):
@@ -123,10 +123,10 @@ async def _send(client: Client, request: Request) -> Answer:
     return answer._replace(outcome="info" if unknown_count else "fail")
 
 
-async def _survey(client: Client, collection: str, send: Callable[[Request], Awaitable[Answer]]) -> Answer:
+async def _survey(client: Client, collection: str, send: Callable[[Request], Awaitable[Reply]]) -> Reply:
     request = Request("POST", command(collection, "aggregate"), {"pipeline": [SURVEY_STAGE]}, SNAPSHOT)
 
-    async def act() -> Answer:
+    async def act() -> Reply:
         answer = nothing(await send(request), "collection_not_found")
         if answer.outcome != "ok":
             # This pipeline only reads.

@@ -10,7 +10,7 @@ from math import inf
 from typing import Any, ClassVar
 
 from jepsen_lite.clients import Client
-from jepsen_lite.exchange import Answer, Request
+from jepsen_lite.exchange import Reply, Request
 from jepsen_lite.workloads.workload import Evidence, command, insist, keyed, path_of, read_all
 from raftdoc.simulation.checkers.verdict import Report, report
 from raftdoc.simulation.history import Operation
@@ -63,7 +63,7 @@ class QueueWorkload:
         return [report("queue", _judge(evidence, {one["_id"]: one for one in evidence.final}))]
 
 
-def _taken(answer: Answer) -> str | None:
+def _taken(answer: Reply) -> str | None:
     """Return the id of the element, or None if there was none."""
     document = answer.body.get("document")
     return document["_id"] if document else None

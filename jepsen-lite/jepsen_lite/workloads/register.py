@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, ClassVar
 
 from jepsen_lite.clients import Client
-from jepsen_lite.exchange import Answer, Request
+from jepsen_lite.exchange import Reply, Request
 from jepsen_lite.workloads.workload import (
     RETRY_S,
     SETTLE_TIMEOUT_S,
@@ -90,7 +90,7 @@ class RegisterWorkload:
         self._value += 1
         return self._value
 
-    def _learn(self, key: str, value: int | None, answer: Answer) -> None:
+    def _learn(self, key: str, value: int | None, answer: Reply) -> None:
         etag = answer.headers.get("ETag")
         if answer.outcome == "ok" and etag is not None and value is not None:
             self._known[key] = value, etag
@@ -104,7 +104,7 @@ class RegisterWorkload:
                 raise NotSettled(f"the register {key} cannot be read: {answer}")
             await asyncio.sleep(RETRY_S)
 
-    async def _get(self, client: Client, key: str, node: str | None = None) -> Answer:
+    async def _get(self, client: Client, key: str, node: str | None = None) -> Reply:
         answer = await client.perform(
             "get",
             key,
@@ -157,11 +157,11 @@ def _is_open(place: RaftPosition | None) -> bool:
     return place is not None and place.index < 0
 
 
-def _value(answer: Answer) -> int | None:
+def _value(answer: Reply) -> int | None:
     return answer.body["v"] if isinstance(answer.body, dict) and "v" in answer.body else None
 
 
-def _revise_update(answer: Answer) -> Answer:
+def _revise_update(answer: Reply) -> Reply:
     """Treat an update that found nothing to change as a refusal."""
     if answer.outcome == "ok" and isinstance(answer.body, dict) and answer.body.get("matched") == 0:
         return answer._replace(outcome="fail", error=REFUSED_UPDATE)
@@ -169,17 +169,17 @@ def _revise_update(answer: Answer) -> Answer:
 
 
 def _witness(evidence: Evidence) -> Report:
-    """Check by the places in the log: those of writes come from the lookup of their keys, those of reads from their
+    """Check by the positions in the log: those of writes come from the lookup of their keys, those of reads from their
     answers.
 
-    Refusals and deletions have no known place, so the search checks them, and with them documents that are created and
-    deleted.
+    Refusals and deletions have no known position, so the search checks them, and with them documents that are created
+    and deleted.
     """
     if not evidence.is_looked_up:
         return report("witness", [], ["the cluster was not asked about its keys: it did not heal"])
     placed = {id_: found[0] for id_, found in evidence.effects.items() if found}
     operations = [one for one in evidence.operations if one.type != "fail" and not _comes_and_goes(one.key or "")]
-    # With parts, a lookup names all groups. Only a read names the one that has the register.
+    # With shards, a lookup names all groups. Only a read names the one that has the register.
     groups = {one.key: one.raft.group for one in operations if one.f == "get" and one.raft is not None}
     for one in operations:
         if one.id is not None and one.id in placed and one.key in groups:

@@ -7,7 +7,7 @@ from itertools import pairwise
 from typing import Any, ClassVar
 
 from jepsen_lite.clients import Client
-from jepsen_lite.exchange import Answer, Request
+from jepsen_lite.exchange import Reply, Request
 from jepsen_lite.workloads.elements import SetWorkload
 from jepsen_lite.workloads.workload import Evidence, insist, keyed, path_of
 from raftdoc.simulation.checkers.verdict import Report, report
@@ -86,7 +86,7 @@ class MembershipWorkload(SetWorkload):
         return [*SetWorkload.check(evidence), report("members", illegal)]
 
 
-def _states(answer: Answer) -> dict[str, str]:
+def _states(answer: Reply) -> dict[str, str]:
     members = answer.body["members"] if isinstance(answer.body, dict) else answer.body
     return {one["id"]: one["state"] for one in members}
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any, ClassVar
 
 from jepsen_lite.clients import Client
-from jepsen_lite.exchange import Answer, Request
+from jepsen_lite.exchange import Reply, Request
 from jepsen_lite.workloads.workload import Evidence, insist, keyed, nothing, path_of
 from raftdoc.simulation.checkers.verdict import Report, report
 
@@ -58,16 +58,16 @@ class SessionsWorkload:
             floors[one.key] = max(floor, revision)
         return [report("sessions", illegal)]
 
-    def _learn(self, number: int, answer: Answer) -> None:
+    def _learn(self, number: int, answer: Reply) -> None:
         token = answer.token
         if answer.outcome == "ok" and token is not None:
             known = self._tokens.get(number, "0:0")
             self._tokens[number] = max(known, token, key=lambda one: int(one.split(":")[1]))
 
 
-def _value(answer: Answer) -> int | None:
+def _value(answer: Reply) -> int | None:
     return answer.body["v"] if isinstance(answer.body, dict) else None
 
 
-def _absent(answer: Answer) -> Answer:
+def _absent(answer: Reply) -> Reply:
     return nothing(answer, "document_not_found", "collection_not_found", "database_not_found")

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from jepsen_lite.clients import Client
-from jepsen_lite.exchange import DATABASE, Answer, Request
+from jepsen_lite.exchange import DATABASE, Reply, Request
 from jepsen_lite.workloads.workload import Evidence, insist, path_of, read_all
 from raftdoc.simulation.checkers.verdict import Report, report
 
@@ -19,7 +19,7 @@ ROLLS = "rolls"
 TICKETS = "tickets"
 ROLL_COUNT = 3
 TIMEOUT_S = 4.0
-"""For all attempts that the driver makes for one ticket."""
+"""The timeout of all attempts that the driver makes for one ticket."""
 
 
 class TicketsWorkload:
@@ -37,7 +37,7 @@ class TicketsWorkload:
         await insist(client, Request("PUT", path_of(TICKETS, "first"), {}))
 
     async def step(self, client: Client) -> None:
-        # Only who draws tickets needs the driver.
+        # Only this workload needs the driver.
         import pymongo
         from pymongo.errors import PyMongoError
 
@@ -58,7 +58,7 @@ class TicketsWorkload:
             is_at_commit = True
             return number
 
-        async def act() -> Answer:
+        async def act() -> Reply:
             assert self._driver is not None
             try:
                 with pymongo.timeout(TIMEOUT_S):
@@ -67,8 +67,8 @@ class TicketsWorkload:
             except PyMongoError as error:
                 name = "timeout" if error.timeout else f"{type(error).__name__}: {error}"
                 # An attempt whose function did not end was not committed, and the driver knew the end of those before.
-                return Answer(0, {}, None, "info" if is_at_commit else "fail", name, "")
-            return Answer(200, {}, number, "ok", None, "")
+                return Reply(0, {}, None, "info" if is_at_commit else "fail", name, "")
+            return Reply(200, {}, number, "ok", None, "")
 
         await client.perform_all("draw", roll, mark, act)
 

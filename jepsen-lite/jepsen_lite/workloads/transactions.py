@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from typing import Any, ClassVar
 
 from jepsen_lite.clients import Client
-from jepsen_lite.exchange import DATABASE, Answer, Request
-from jepsen_lite.workloads.workload import Evidence, NotSettled, command, count_parts, insist, keyed, nothing, path_of
+from jepsen_lite.exchange import DATABASE, Reply, Request
+from jepsen_lite.workloads.workload import Evidence, NotSettled, command, count_shards, insist, keyed, nothing, path_of
 from raftdoc.simulation.checkers.list_append import check_list_append
 from raftdoc.simulation.checkers.verdict import Report, report
 
@@ -20,7 +20,7 @@ SNAPSHOT = {"Raftdoc-Consistency": "snapshot"}
 BANK = "accounts"
 ACCOUNTS = 6
 MONEY = 100
-"""Of each account at first."""
+"""The initial balance of each account."""
 
 
 class ListAppendWorkload:
@@ -40,11 +40,11 @@ class ListAppendWorkload:
         steps = [self._draw(client) for _ in range(client.random.randint(1, STEPS_MAX))]
         headers = keyed(client)
 
-        async def act() -> Answer:
+        async def act() -> Reply:
             lists: dict[str, list[int]] = {}
             checks = []
             for key in dict.fromkeys(key for f, key, _ in steps if f == "r"):
-                # What is checked may be read anywhere: who read an old state meets a conflict.
+                # The checked values may be read on any node: a client that read an old state gets a conflict.
                 asked = Request("GET", path_of(LISTS, key), None, client.random.choice((STALE, {})))
                 answer = nothing(await client.send(asked), "document_not_found", "collection_not_found")
                 if answer.outcome != "ok":
@@ -78,20 +78,20 @@ class ListAppendWorkload:
 
 
 class BankWorkload:
-    """Money moves between accounts: every reader sees all of it, on any node, and nobody owes."""
+    """Money moves between accounts: every reader sees all of it, on any node, and no balance is negative."""
 
     ok_min: ClassVar[Mapping[str, int]] = {"transfer": 5, "read": 8}
     is_resolved: ClassVar[bool] = True
 
     def __init__(self) -> None:
         self._levels: tuple[dict[str, str], ...] = ({}, STALE, SNAPSHOT)
-        """The headers with which an answer has the accounts of one moment."""
+        """The headers with which a read returns a consistent snapshot of the accounts."""
 
     async def prepare(self, client: Client) -> None:
         documents = [{"_id": f"a{number}", "money": MONEY} for number in range(ACCOUNTS)]
         body = {"writes": [{"collection": BANK, "insert": document} for document in documents]}
         await insist(client, Request("POST", f"{DATABASE}/txn", body, {"Idempotency-Key": "opening"}))
-        if await count_parts(client) > 1:
+        if await count_shards(client) > 1:
             self._levels = (SNAPSHOT,)
 
     async def step(self, client: Client) -> None:
@@ -142,7 +142,7 @@ class BankWorkload:
 async def _read_last(client: Client, key: str) -> None:
     """Record a transaction that reads one list. It has a name of its own, so that it does not count as load."""
 
-    async def act() -> Answer:
+    async def act() -> Reply:
         asked = Request("GET", path_of(LISTS, key))
         answer = nothing(await insist(client, asked), "document_not_found", "collection_not_found")
         if answer.outcome != "ok":
@@ -171,5 +171,5 @@ def _move(account: int, amount: int) -> dict[str, Any]:
     return {"collection": BANK, "update": {"_id": f"a{account}", "update": {"$inc": {"money": amount}}}}
 
 
-def _accounts(answer: Answer) -> dict[str, int]:
+def _accounts(answer: Reply) -> dict[str, int]:
     return {one["_id"]: one["money"] for one in answer.body["documents"]} if answer.body else {}

@@ -9,7 +9,7 @@ from typing import Any, ClassVar, NamedTuple, Protocol
 from urllib.parse import quote
 
 from jepsen_lite.clients import Client
-from jepsen_lite.exchange import DATABASE, Answer, Request
+from jepsen_lite.exchange import DATABASE, Reply, Request
 from raftdoc.document import id_key
 from raftdoc.document.shard_hash import hash_of, shard_of
 from raftdoc.simulation.checkers.verdict import Report
@@ -26,7 +26,7 @@ class Evidence(NamedTuple):
     events: Sequence[Event]
     operations: Sequence[Operation]
     effects: Mapping[str, Sequence[RaftPosition]]
-    """The place of each write that took effect, by idempotency key, in the workload's group."""
+    """The log position of each write that took effect, by idempotency key, in the workload's group."""
     final: Any
     """The final observation of the workload, after everything was healed."""
     is_looked_up: bool = True
@@ -79,7 +79,7 @@ def keyed(client: Client, **headers: str) -> dict[str, str]:
     return {"Idempotency-Key": client.new_id(), **headers}
 
 
-async def insist(client: Client, request: Request) -> Answer:
+async def insist(client: Client, request: Request) -> Reply:
     """Send a request, unrecorded, until it succeeds, or is refused for certain with another status than 503.
 
     Raises:
@@ -96,18 +96,18 @@ async def insist(client: Client, request: Request) -> Answer:
         await asyncio.sleep(RETRY_S)
 
 
-async def count_parts(client: Client) -> int:
-    """Return how many parts the tested database has."""
+async def count_shards(client: Client) -> int:
+    """Return how many shards the tested database has."""
     return len((await insist(client, Request("GET", DATABASE))).body.get("parts", [None]))
 
 
-def ids_in_all_parts(prefix: str, part_count: int) -> list[str]:
-    """Return one id for each part of a database."""
+def ids_in_all_shards(prefix: str, shard_count: int) -> list[str]:
+    """Return one id for each shard of a database."""
     found: dict[int, str] = {}
     numbers = count()
-    while len(found) < part_count:
+    while len(found) < shard_count:
         id = f"{prefix}-{next(numbers)}"
-        found.setdefault(shard_of(hash_of(id_key(id)), part_count), id)
+        found.setdefault(shard_of(hash_of(id_key(id)), shard_count), id)
     return list(found.values())
 
 
@@ -130,7 +130,7 @@ async def read_all(client: Client, collection: str, limit: int = 500) -> list[di
             return found
 
 
-def nothing(answer: Answer, *codes: str) -> Answer:
+def nothing(answer: Reply, *codes: str) -> Reply:
     """Return an answer in which a refusal for one of these reasons becomes an ok without a body."""
     if answer.outcome == "fail" and answer.error in codes:
         return answer._replace(outcome="ok", body=None, error=None)

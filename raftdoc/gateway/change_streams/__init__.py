@@ -2,4 +2,6 @@
 
 streams      the $changeStream stage, its events and its resume tokens
 differences  the `updateDescription` of an update event
+
+What a resume token holds: `_token_of` in `streams`.
 """

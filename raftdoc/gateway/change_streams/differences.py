@@ -1,4 +1,4 @@
-"""What an update has changed in a document, as change streams tell it."""
+"""Computes what an update changed in a document, for the `updateDescription` of a change event."""
 
 from __future__ import annotations
 
@@ -16,21 +16,21 @@ class Difference(NamedTuple):
 
 
 def difference(before: dict[str, Any], after: dict[str, Any], path: str = "") -> Difference:
-    """Return how one document becomes another. An array that has changed is told as a whole."""
+    """Return the difference between two documents. A changed array is reported as a whole."""
     found = Difference({}, [])
     for name, value in after.items():
-        place = path + name
+        member_path = path + name
         if name not in before:
-            found.updated[place] = value
+            found.updated[member_path] = value
             continue
         old = before[name]
         if is_object(old) and is_object(value) and _can_paths_tell(old, value):
-            below = difference(old, value, f"{place}.")
+            below = difference(old, value, f"{member_path}.")
             found.updated.update(below.updated)
             found.removed.extend(below.removed)
         elif encode_json(old) != encode_json(value):
             # For Python, [1] equals [true].
-            found.updated[place] = value
+            found.updated[member_path] = value
     found.removed.extend([path + name for name in before if name not in after])
     return found
 

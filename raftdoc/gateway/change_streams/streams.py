@@ -1,7 +1,7 @@
 """Change streams: feeds of the database (`database.changes`), as MongoDB's clients read them.
 
 A stream is a position in the change log. Its resume token is that of the HTTP feeds, so a stream continues after it on
-any node, and any token that was ever given is taken back.
+any node, and accepts every token that was ever issued.
 """
 
 from __future__ import annotations
@@ -49,13 +49,13 @@ from raftdoc.statemachine.documents.guards import check_size_with_grants
 STAGE: Final = "$changeStream"
 TOKEN_DATA: Final = "_data"
 AWAIT_MS: Final = 1000
-"""How long a client waits for the next change, if it does not say."""
+"""How long a getMore waits for the next change by default."""
 CATCH_UP_MS_MAX: Final = 20_000
-"""How long a getMore passes over changes that are already there. Drivers do not tell their `socketTimeoutMS`."""
+"""How long a getMore may skip existing changes. Drivers do not send their `socketTimeoutMS`."""
 FIRST_CATCH_UP_MS_MAX: Final = 400
 """The same for the first command. A driver that gave up on a getMore resumes with it, and must then get further."""
 LEADER_PAUSE_MS: Final = 200
-"""Before the first command of a stream looks for a leader again."""
+"""The pause before the first command of a stream looks for a leader again."""
 OPTIONS: Final = frozenset(
     {
         "fullDocument",
@@ -68,56 +68,56 @@ OPTIONS: Final = frozenset(
 STAGES: Final = frozenset(
     {"$match", "$project", "$addFields", "$set", "$unset", "$replaceRoot", "$replaceWith", "$redact"}
 )
-"""What may follow in the pipeline: each makes of one event one or none."""
+"""The stages that may follow $changeStream. Each turns an event into one event or none."""
 OPERATIONS: Final = frozenset({"insert", "update", "replace", "delete", "drop", "rename"})
 ENDING: Final = frozenset({"drop", "rename"})
-"""After these, the name of a collection stands for another one, or for none: a stream of it is over."""
+"""After these events, the collection's name refers to another collection or to none, so its stream ends."""
 SEEN_AS: Final = {"enter": "insert", "leave": "delete"}
-"""What an update is for somebody who may read the document only after it, or only before."""
+"""How an update appears to a reader whose row filter matches the document only after it, or only before it."""
 LATE_IMAGES: Final = frozenset({"updateLookup", "whenAvailable", "required"})
 EARLY_IMAGES: Final = frozenset({"whenAvailable", "required"})
 WITH_OLD: Final = frozenset({"update", "replace", "delete"})
-"""The operations that have a document before them."""
+"""The operations that have a pre-image."""
 IMAGES: Final = {"fullDocument": ["default", *LATE_IMAGES], "fullDocumentBeforeChange": ["off", *EARLY_IMAGES]}
-"""All that these options can be."""
+"""The valid values of these options."""
 SHOWN_BYTES: Final = 1024
-"""What an event that waits for its client takes beside its documents, about."""
+"""The estimated memory of a queued event, without its documents."""
 TICKS: Final = 1 << 31
-"""Of a second, in the second number of a timestamp, which some drivers read with a sign."""
+"""The fractions of a second in a timestamp's increment, which some drivers read as a signed number."""
 
 
 class _Shown(NamedTuple):
     document: Any
-    """As BSON has it; None: the pipeline has left the event out."""
+    """The event with BSON values. None: the pipeline dropped it."""
     token: dict[str, str]
     byte_count: int = 0
-    """Of the document that the event is about, after the change and before it."""
+    """The size of the changed document, after the change and before it."""
 
 
 @dataclass(frozen=True, slots=True)
 class StreamOptions:
     since: Since
     with_late: bool
-    """Whether an update is told with the whole document."""
+    """Whether an update event includes the whole document."""
     with_early: bool
-    """Whether a change is told with the document before it."""
+    """Whether an event includes the pre-image."""
     needs_old: frozenset[str]
-    """The operations that cannot be told without that document."""
+    """The operations whose events require the pre-image."""
     pipeline: Pipeline
     is_brief: bool
     """Whether the pipeline is quick for small events."""
 
 
 class ChangeStream:
-    """The batches of one stream."""
+    """Produces the batches of one change stream."""
 
     def __init__(
         self, database: Database, parser: Parser, command: Command, collection: str | None, pipeline: list[Any]
     ) -> None:
-        """`collection`: None is for all of the database.
+        """Open a stream of a collection, or of the whole database if `collection` is None.
 
         Raises:
-            CommandRefused: the stream cannot be so.
+            CommandRefused: the options are not valid.
         """
         self._database = database
         self._parser = parser
@@ -132,12 +132,12 @@ class ChangeStream:
         self._scope = Scope(Subject(collection, row_filter, with_old=True))
         self._left: deque[_Shown] = deque()
         self._token: dict[str, str] = {}
-        """How far the stream is."""
+        """The position of the stream."""
         self._is_over = False
         self._seeds = Context(seed=command.started_ns)
         """Draws a seed of `$rand` for each event."""
         self._patience_ns = (command.request.deadline_ns - command.started_ns) // 3
-        """Only the first command tells the driver's `timeoutMS`, which may have to cover it and a getMore."""
+        """Only the first command carries the driver's `timeoutMS`, which may have to cover it and a getMore."""
 
     async def fetch(self, command: Command, size: int | None) -> Batch:
         """Return the next events. If there are none, wait for them.
@@ -172,18 +172,18 @@ class ChangeStream:
         batch = self._take(size)
         while not batch.documents and not batch.is_last:
             since = self._since
-            told = await self._follow(command, wait_ms)
-            # Only the first answer counts: in a busy database, the ends move on for ever.
-            ends = ends or told.ends
+            changes = await self._follow(command, wait_ms)
+            # Only the first answer counts: in a busy database, the ends move on forever.
+            ends = ends or changes.ends
             # A long run of left-out events must not hold up other requests.
             await asyncio.sleep(0)
-            # His rights may have changed while he waited.
+            # The reader's privileges may have changed during the wait.
             command.request.caller = self._database.access.renewed(command.request.caller)
             self._check_row_filter(command)
             batch = self._take(size)
-            # A group has lost its leader, or a `drop` waits for a part.
+            # A group has lost its leader, or a `drop` waits for a shard.
             is_stuck = not wait_ms and self._since == since
-            has_backlog = told.is_before(ends) and not is_stuck and now_ns() < read_until_ns
+            has_backlog = changes.is_before(ends) and not is_stuck and now_ns() < read_until_ns
             wait_ms = 0 if self._since == since else max(0, (wait_until_ns - now_ns()) // NS_PER_MS)
             if not (wait_ms or has_backlog) or self._database.is_stopping:
                 break
@@ -193,7 +193,7 @@ class ChangeStream:
         """Return a batch of the events that wait."""
         documents: list[Any] = []
         byte_count = 0
-        # What was written at once can be more than one answer may have.
+        # One write can produce more events than fit into a response.
         while self._left and (size is None or len(documents) < size) and byte_count < BATCH_BYTES:
             document, self._token, its_bytes = self._left.popleft()
             if document is not None:
@@ -227,38 +227,38 @@ class ChangeStream:
                 detail = error.detail.replace("with snapshot=true", "without a token, and then use find")
                 raise CommandRefused(detail, HISTORY_LOST) from None
             except ELSEWHERE:
-                # A feed over parts does not wait by itself.
+                # A feed over several shards does not wait by itself.
                 if not is_first or self._database.now_ns() + LEADER_PAUSE_MS * NS_PER_MS >= request.deadline_ns:
                     raise
             await asyncio.sleep(LEADER_PAUSE_MS / 1000)
 
     async def _follow(self, command: Command, wait_ms: int) -> FeedBatch:
-        told = await self._ask(command, wait_ms)
+        changes = await self._ask(command, wait_ms)
         # Safety: the stream moves only after the last wait. After an error, the driver may ask for the same batch.
-        events = self._tellable(told)
-        self._left += await self._converted(told, events)
+        events = self._reportable(changes)
+        self._left += await self._converted(changes, events)
         if events and self._ends_with(events[-1]):
             self._is_over = True
-            return told
-        reached = told.batch.reached if len(events) == len(told.batch.events) else events[-1].reached
-        self._since = encode_token(told.epoch, self._scope.name, reached)
+            return changes
+        reached = changes.batch.reached if len(events) == len(changes.batch.events) else events[-1].reached
+        self._since = encode_token(changes.epoch, self._scope.name, reached)
         if self._left:
-            # What comes behind the last event was looked at as well.
-            self._left.append(_Shown(None, self._token_of(told, reached)))
+            # The changes after the last event were scanned as well.
+            self._left.append(_Shown(None, self._token_of(changes, reached)))
         else:
-            self._token = self._token_of(told, reached)
-        return told
+            self._token = self._token_of(changes, reached)
+        return changes
 
-    def _tellable(self, told: FeedBatch) -> list[Event]:
-        """Return the events up to the end of the stream, or before the first one that cannot be told.
+    def _reportable(self, changes: FeedBatch) -> list[Event]:
+        """Return the events up to the end of the stream, or up to the first one that cannot be reported.
 
         Raises:
-            CommandRefused: the next one cannot be told.
+            CommandRefused: the next event cannot be reported.
         """
         events: list[Event] = []
-        for event in map(_as_seen, told.batch.events):
+        for event in map(_as_seen, changes.batch.events):
             if event.old is None and event.operation in self._options.needs_old:
-                # Safety: an update would be told as if it had removed no field.
+                # Safety: an update would be reported as if it had removed no field.
                 if not events:
                     detail = "the document before the next change was not kept, because `old` of the change log was off"
                     raise CommandRefused(f"{detail}: begin again, without a token", HISTORY_LOST)
@@ -272,16 +272,16 @@ class ChangeStream:
     def _ends_with(self, event: Event) -> bool:
         return event.operation in ENDING and self._collection is not None
 
-    async def _converted(self, told: FeedBatch, events: list[Event]) -> list[_Shown]:
+    async def _converted(self, changes: FeedBatch, events: list[Event]) -> list[_Shown]:
         """Return events as the client gets them.
 
         One transaction can bring thousands, and to all streams at the same moment. So the loop converts only a few.
         """
         is_quick = self._options.is_brief and sum(map(_cost_of, events)) <= PARSED_AT_ONCE_BYTES_MAX
         shown: list[_Shown] = []
-        # Other clients have the thread between two pieces.
+        # Other clients can use the thread between two slices.
         for piece in divide_events(events, PARSED_AT_ONCE_BYTES_MAX, event_bytes=EVENT_BYTES):
-            work = partial(self._convert, piece, [self._token_of(told, event.reached) for event in piece])
+            work = partial(self._convert, piece, [self._token_of(changes, event.reached) for event in piece])
             shown += work() if is_quick else await self._parser.run_in_turn(work)
         return shown
 
@@ -296,7 +296,7 @@ class ChangeStream:
         return shown
 
     def _shown(self, event: Event, token: dict[str, str]) -> Any:
-        """Return an event as the pipeline leaves it; None: it leaves it out."""
+        """Return an event after the pipeline, or None if the pipeline drops it."""
         shown = _head(event, token, event.operation)
         shown["ns"] = {"db": self._name, "coll": event.collection}
         document = None if event.document is None else _read(event.document)
@@ -333,10 +333,10 @@ class ChangeStream:
     # Where it begins ------------------------------------------------------------------------------
 
     def _find_row_filter(self, command: Command) -> JsonValue:
-        """Return the filter of the documents that there are for the reader; None: all.
+        """Return the reader's row filter, or None if the reader may see all documents.
 
         Raises:
-            AccessDenied: he may not follow this, or not any more.
+            AccessDenied: the reader may not watch this namespace, or has lost that right.
         """
         caller = command.request.caller
         if caller is not None and self._collection is None:
@@ -344,9 +344,12 @@ class ChangeStream:
         return filter_of(command.request, Verb.READ, self._name, self._collection or "")
 
     def _check_row_filter(self, command: Command) -> None:
-        """Raises: AccessDenied: the reader may not see what he could see when the stream began, or more."""
+        """Check that the reader's row filter is the one with which the stream began.
+
+        Raises AccessDenied if it is not.
+        """
         if Holder.of(self._name, self._find_row_filter(command)) != self._holder:
-            raise AccessDenied("what you may read has changed: begin the change stream anew")
+            raise AccessDenied("what you may read has changed: open a new change stream")
 
     def _read(self, pipeline: list[Any]) -> StreamOptions:
         first, *stages = pipeline
@@ -364,7 +367,7 @@ class ChangeStream:
         for stage in stages:
             if not isinstance(stage, dict) or not stage.keys() <= STAGES:
                 raise CommandRefused(f"a change stream can only be followed by {', '.join(sorted(STAGES))}", BAD_VALUE)
-        # An empty token is a wrong one: to begin now instead would leave out changes.
+        # An empty token is not valid: starting at the current time would skip changes.
         token = next((asked[name] for name in ("resumeAfter", "startAfter") if asked.get(name) is not None), None)
         check_spec_size(stages, "/pipeline", SHORT)
         return StreamOptions(
@@ -385,8 +388,8 @@ class ChangeStream:
         except InvalidCursor as error:
             raise CommandRefused(error.detail, INVALID_TOKEN) from None
 
-    def _token_of(self, told: FeedBatch, reached: Reached | Joint) -> dict[str, str]:
-        token = encode_token(told.epoch, self._scope.name, reached)
+    def _token_of(self, changes: FeedBatch, reached: Reached | Joint) -> dict[str, str]:
+        token = encode_token(changes.epoch, self._scope.name, reached)
         return {TOKEN_DATA: self._holder.seal(self._database.cursor_key(), token)}
 
 
@@ -407,9 +410,9 @@ def _cost_of(event: Event) -> int:
 
 
 def _encoded(shown: Any) -> Any:
-    """Return an event so that the loop only has to copy its bytes."""
+    """Encode an event, so that the loop only has to copy its bytes."""
     if shown is not None:
-        # If a pipeline makes what BSON cannot have, the server refuses the answer that has it.
+        # If a pipeline produces a value that BSON cannot hold, the server rejects that response.
         with suppress(BSONError, OverflowError):
             return RawBSONDocument(bson.encode(shown))
     return shown
@@ -426,9 +429,9 @@ def _head(event: Event, token: dict[str, str], operation: str) -> dict[str, Any]
 
 
 def _read(text: bytes) -> Any:
-    """Return a stored value as a stream can tell it: without the members whose names BSON cannot have.
+    """Return a stored value for an event: without the members whose names BSON cannot have.
 
-    Only HTTP clients write these. A stream that refused such a document could never go on behind it.
+    Only HTTP clients write these. A stream that refused such a document could never continue behind it.
     """
     value = orjson.loads(text)
     return _without_nul(value) if NUL in text else value
@@ -445,7 +448,7 @@ def _as_seen(event: Event) -> Event:
 
 
 def cluster_time(event: Event) -> Timestamp:
-    """Return when a change was done, as programs order changes by it: it never goes back.
+    """Return the cluster time of a change. It never decreases, because programs order changes by it.
 
     Writes of one millisecond differ by their index in the log, which adds half a second in a billion. Those that came
     into the log together have the same time.

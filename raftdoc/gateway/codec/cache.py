@@ -1,4 +1,4 @@
-"""Documents that drivers read again and again, kept as BSON.
+"""An LRU cache of the BSON of frequently read documents.
 
 The key is the JSON text itself. So an entry is never stale, whatever wrote the text: a replica, a transaction's pending
 write, a projection, another node. A changed document has another key, and its old entry ages out.
@@ -14,13 +14,13 @@ from raftdoc.limits import KIB, MIB
 
 CACHE_BYTES_MAX: Final = 32 * MIB
 DOCUMENT_BYTES_MAX: Final = 64 * KIB
-"""Of a text that is kept. A few larger ones would take the room of all others."""
+"""The size limit of a cached text. A few larger ones would evict all others."""
 ENTRY_BYTES: Final = 512
-"""What an entry counts beside its bytes. It needs half; the rest keeps the table small enough to grow quickly."""
+"""The overhead charged for an entry. It needs half of this; the rest keeps the table small enough to grow quickly."""
 
 
 class BsonCache:
-    """The entry that was used least recently goes first. Only the loop may call it.
+    """Maps JSON texts to their BSON, and evicts the least recently used. Only the loop may call it.
 
     A doorkeeper keeps scans out: a document is admitted when it is offered again, before half as many others as the
     cache has room for. Until then only its hash is noted.

@@ -1,4 +1,4 @@
-"""Makes the batch of an answer from JSON documents: out of the cache, on the loop, or in a thread."""
+"""Converts JSON documents to a response batch: from the cache, on the loop, or in a thread."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ from raftdoc.node.parser import Parser
 
 LOOKED_UP_MAX: Final = 2000
 LOOKED_UP_BYTES_MAX: Final = 1 * MIB
-"""Of a batch that the loop looks up in the cache: some 2 ms. A larger one is part of a scan, and passes the cache."""
+"""The largest batch that the loop looks up in the cache, in about 2 ms. A larger one is a scan, and bypasses the
+cache."""
 
 
 class Converter:
@@ -46,17 +47,17 @@ class Converter:
             return await self._parser.run(partial(_encode_array, texts), byte_count, deadline_ns, at_once_bytes=0)
         documents = self._cache.get_each(texts)
         if not all(documents):
-            places = [place for place, document in enumerate(documents) if not document]
-            missing = [texts[place] for place in places]
+            positions = [position for position, document in enumerate(documents) if not document]
+            missing = [texts[position] for position in positions]
             encoded = await self._parser.run(
                 partial(encode_documents, missing),
                 sum(map(len, missing)),
                 deadline_ns,
                 at_once_bytes=CONVERTED_AT_ONCE_BYTES_MAX,
             )
-            for place, document in zip(places, encoded, strict=True):
-                documents[place] = document
-                self._cache.offer(texts[place], document)
+            for position, document in zip(positions, encoded, strict=True):
+                documents[position] = document
+                self._cache.offer(texts[position], document)
         return array_of(documents)
 
 

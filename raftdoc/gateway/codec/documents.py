@@ -1,4 +1,4 @@
-"""Documents between BSON and the form in which they are stored."""
+"""Converts documents between BSON and their stored form."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ from raftdoc.limits import DOCUMENT_DEPTH_MAX, KIB
 from raftdoc.query.values.regex import PATTERN
 
 CONVERTED_AT_ONCE_BYTES_MAX: Final = 64 * KIB
-"""Of answers that the loop itself turns into BSON: some 2 ms."""
+"""The largest response that the loop itself converts to BSON, in about 2 ms."""
 _TAG_LEVELS_MAX: Final = 2
-"""The levels of a tagged scalar, which count in JSON."""
+"""The nesting depth of a tagged scalar, which counts in JSON."""
 _SURELY_FLAT_BYTES: Final = 2 * DOCUMENT_DEPTH_MAX
 """A level takes two brackets."""
 _ONLY_MEMBER: Final = slice(6, -1)
-"""The value in the BSON of `{"": value}`."""
+"""The position of the value in the BSON of `{"": value}`."""
 
 
 def stored_document(
@@ -52,7 +52,7 @@ def stored_document(
 
 
 def parsed_document(document: dict[str, Any], bytes_max: int) -> ParsedDocument:
-    """Return the normal bytes of any document, by way of its JSON value. Raises as `stored_document` does."""
+    """Return the canonical bytes of any document, by way of its JSON value. Raises as `stored_document` does."""
     try:
         return document_of(json_of(document), bytes_max=bytes_max)
     except InvalidName as error:
@@ -63,9 +63,10 @@ def parsed_document(document: dict[str, Any], bytes_max: int) -> ParsedDocument:
 
 
 def _write_directly(document: dict[str, Any]) -> bytes | None:
-    """Return the normal bytes of an ordinary document, without a copy of it; None: it may have something to refuse."""
+    """Return the canonical bytes of an ordinary document without copying it, or None if it needs the full
+    validation."""
     if encode_json is not orjson.dumps:
-        # This version of the library writes another form than the normal one.
+        # This version of the library does not write the canonical form.
         return None
     tagged_count = 0
 
@@ -109,22 +110,22 @@ def _is_finite(document: dict[str, Any]) -> bool:
 
 
 def encode_values(values: list[Any]) -> list[Any]:
-    """Turn JSON values into those of BSON, and return the same list. The loop has only to copy the objects then.
+    """Convert JSON values to BSON values in place, and return the list. The loop then only copies the objects.
 
-    Each value is encoded and freed on its own, because both hold Python's lock.
+    Each value is encoded and freed on its own, because both hold the GIL.
     """
-    for place, value in enumerate(values):
-        values[place] = converted = bson_of(value)
+    for position, value in enumerate(values):
+        values[position] = converted = bson_of(value)
         if type(converted) is dict:
             # The server refuses such a value when it writes the answer.
             with suppress(BSONError, OverflowError):
                 # At the top level, the library would move an `_id` to the front.
-                values[place] = RawBSONDocument(bson.encode({"": converted})[_ONLY_MEMBER])
+                values[position] = RawBSONDocument(bson.encode({"": converted})[_ONLY_MEMBER])
     return values
 
 
 def changed_document(text: bytes, *, is_held: bool) -> Any:
-    """Return a document that a command has changed or deleted, as BSON has it; None: there was none before it.
+    """Return the BSON of a document that a command changed or deleted, or None if there was no document.
 
     `is_held`: a transaction holds the change, and an error ends that transaction.
 

@@ -1,4 +1,4 @@
-"""JSON documents as the bytes of BSON, many at once. Pure.
+"""Encodes many JSON documents as BSON at once. Pure.
 
 The result is what `bson.encode` makes of `values.bson_document`, which stays the reference. But the libraries are
 called once for many documents, and Python code looks at a document only until it has found its tagged scalars.
@@ -25,13 +25,13 @@ from raftdoc.limits import KIB
 from raftdoc.tags import DATE_TAG
 
 PIECE_BYTES: Final = 32 * KIB
-"""Of documents that one call of a library gets. It holds Python's lock for a third of a millisecond."""
+"""The bytes of documents per library call. Such a call holds the GIL for about 0.3 ms."""
 
 _TAG_START: Final = b'{"$'
 _INT32: Final = struct.Struct("<i")
 _FIRST_ELEMENT: Final = 10
 """Where the elements begin in the BSON of `{"": [...]}`."""
-_ELEMENT_HEADS: Final = tuple([b"\x03%d\0" % place for place in range(10_000)])
+_ELEMENT_HEADS: Final = tuple([b"\x03%d\0" % position for position in range(10_000)])
 """The type and the name of each document in an array."""
 
 
@@ -100,7 +100,7 @@ def _encode_piece(texts: Sequence[bytes]) -> list[bytes]:
 
 
 def _replace_tagged(document: dict[str, Any], count_max: int) -> None:
-    """Put values of BSON in the places of the tagged scalars, level by level, because most are at the top."""
+    """Replace tagged scalars with BSON values, breadth first, because most are at the top level."""
     holders: list[Any] = [document]
     for holder in holders:
         for step, member in holder.items() if type(holder) is dict else enumerate(holder):
@@ -119,7 +119,7 @@ def _scalar_of(value: dict[str, Any]) -> Any:
     ((name, content),) = value.items()
     if name == DATE_TAG and type(content) is str and UTC_TIME.fullmatch(content):
         try:
-            # The library takes a time without a zone for UTC.
+            # The library treats a time without a zone as UTC.
             return datetime.fromisoformat(content[:-1])
         except ValueError:
             return READERS[name](value)

@@ -1,4 +1,4 @@
-"""What the codec of BSON loses without saying so, and what is therefore refused.
+"""Detects what the BSON decoder would silently lose, so that the gateway can reject it.
 
 - **Names that an object has twice.** Only the last would be left. BSON allows them, and some languages can write them.
   So a filter in Go may have two members for one field, and would find, or delete, more than it says.
@@ -6,8 +6,8 @@
   them.
 - **Unknown options of a regular expression.** A filter with a mistyped one would find other documents than it means.
 
-Usually the codec would write the documents again as they came, so nothing is lost. Else they are gone through. Only
-lengths and options are read here; the values are for the codec.
+Usually the codec would write the documents again as they came, so nothing is lost. Otherwise this module scans them.
+Only lengths and options are read here; the values are for the codec.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ _BEFORE: Final = 6
 _FIXED: Final[Mapping[int, int]] = MappingProxyType(
     {0x01: 8, 0x06: 0, 0x07: 12, 0x08: 1, 0x09: 8, 0x0A: 0, 0x10: 4, 0x11: 8, 0x12: 8, 0x13: 16, 0x7F: 0, 0xFF: 0}
 )
-"""Sizes of values by their types."""
+"""The sizes of fixed-size values, by type."""
 _ARRAY: Final = 0x04
 _NESTED: Final = frozenset({0x03, _ARRAY})
 _TEXT: Final = frozenset({0x02, 0x0D, 0x0E})
 _WITH_SIZE: Final = frozenset({0x03, 0x04, 0x0F})
-"""Their size counts itself."""
+"""The types whose length prefix includes itself."""
 _BINARY: Final = 0x05
 _REGEX: Final = 0x0B
 _KEPT_OPTIONS: Final = b"ilmsux"
@@ -50,7 +50,7 @@ def is_as_sent(documents: bytes, decoded: Sequence[Mapping[str, Any]]) -> bool:
 
 
 def find_loss(documents: bytes, decoded: Sequence[Mapping[str, Any]]) -> str | None:
-    """Return what the codec has lost of documents that lie one behind the other; None: nothing.
+    """Return what the decoder lost from consecutive documents, or None.
 
     Raises:
         ValueError: their lengths do not fit together.
@@ -59,7 +59,7 @@ def find_loss(documents: bytes, decoded: Sequence[Mapping[str, Any]]) -> str | N
         return None
     ends: list[int] = []
     names: list[set[bytes] | None] = []
-    """Those of each object that is open; None for an array, whose elements the codec numbers."""
+    """The names seen in each open object; None for an array, whose elements the codec numbers."""
     at = 0
     while at < len(documents):
         if not ends or documents[at] == 0:

@@ -89,8 +89,8 @@ def _json_of(value: Any, levels_left: int) -> Any:
         if len(value) > _SHORT_LIST_MAX and (made_at_once := _list_of_one_type(value)) is not None:
             return made_at_once
         return [
-            element if type(element) in _ALIKE else _member_of(place, element, levels_left)
-            for place, element in enumerate(value)
+            element if type(element) in _ALIKE else _member_of(position, element, levels_left)
+            for position, element in enumerate(value)
         ]
     write = WRITERS.get(kind)
     if write is None:

@@ -1,1 +1,20 @@
-"""The commands, one module for each kind, and the table of all."""
+"""The command handlers. Each module's `rows` declares its commands, and `gateway.dispatcher` joins them into one table.
+
+    greetings    hello and the other commands that describe the server
+    logins       authentication
+    reads        find, aggregate, count, distinct, getMore
+    batches      the cursor batches of these reads
+    explains     explain
+    writes       insert, update, delete, findAndModify
+    bulk_writes  bulkWrite
+    commits      commitTransaction, abortTransaction
+    catalog      databases and collections
+    indexes      indexes
+    operations   currentOp, killOp
+
+Where it is decided:
+
+- whether a batch is read ahead, and then used: `_may_read_ahead` and `_take_ahead` in `batches`
+- whether a new index conflicts with an existing one: `indexes._check_conflicts`
+- in which database a transaction commits, and the result of a repeated commit: `commits`
+"""

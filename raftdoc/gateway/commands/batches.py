@@ -1,4 +1,4 @@
-"""The batches of the cursors of finds and pipelines. If a `fetch` fails, the next one returns the same batch.
+"""Produces the cursor batches of finds and pipelines. If a `fetch` fails, the next one returns the same batch.
 
 A driver needs about as long to decode a large batch as the node does to make it. So the node reads ahead meanwhile. It
 uses that batch only if it would still make the same one: a batch sees the writes before its `getMore`.
@@ -33,7 +33,7 @@ from raftdoc.routing.requests import Request
 READ_AHEAD_BYTES: Final = range(64 * KIB, 2 * BATCH_BYTES)
 """The sizes of a batch after which the next one is read ahead."""
 AHEAD_HELD_BYTES: Final = 4 * BATCH_BYTES
-"""About what such a batch takes, as JSON and as BSON."""
+"""The estimated memory of such a batch, as JSON and as BSON."""
 
 RunFind = Callable[[Command, ReadRequest[FindQuery], Paging | None], Awaitable[FindAnswer | None]]
 """Returns a page; None: there is no such collection."""
@@ -59,7 +59,7 @@ class _Ahead(NamedTuple):
 
 
 class Found:
-    """The batches of a find: each is a page that begins behind the one before, or a page of its kept result."""
+    """The batches of a find. Each is a page that continues the previous one, or a page of a stored result."""
 
     def __init__(
         self,
@@ -71,7 +71,7 @@ class Found:
         *,
         is_single: bool,
     ) -> None:
-        """`names`: of the database and the collection."""
+        """`names` are the database and the collection."""
         self._database, self._converter, self._cursors = sources
         self._run = run
         self._names = names
@@ -79,10 +79,10 @@ class Found:
         self.held_bytes = len(request.pending or b"")
         """Each cursor of a transaction has its own copy of the writes that it shows."""
         self._left = limit or NO_LIMIT
-        """How many documents there may still be."""
+        """How many documents the limit still allows."""
         self._is_single = is_single
         self._now_ms: int | None = None
-        """The `$$NOW` of the first batch. A later one would let a filter by it lose documents between batches."""
+        """The `$$NOW` of the first batch. A later one would make a filter on it lose documents between batches."""
         self._bookmark: Bookmark | None = None
         self._ahead: _Ahead | None = None
         self._reads_ahead = True
@@ -143,7 +143,7 @@ class Found:
     def _may_read_ahead(self, command: Command, page: FindAnswer) -> bool:
         if not self._reads_ahead or command.is_in_transaction or sum(map(len, page.documents)) not in READ_AHEAD_BYTES:
             return False
-        # Over parts, no single read tells whether one of them has changed.
+        # With several shards, no single read shows whether one of them has changed.
         record = self._database.record_of(self._names[0])
         return self._bookmark is not None or (record is not None and not record.parts)
 
@@ -151,7 +151,7 @@ class Found:
         try:
             return await self._prepare(command, wanted)
         except RaftdocError:
-            # The `getMore` tries again, and tells the error if it lasts.
+            # The `getMore` tries again, and reports the error if it persists.
             return None
 
     async def _take_ahead(self, ahead: _Ahead, request: Request, wanted: int) -> _Prepared | None:
@@ -213,10 +213,10 @@ class Found:
 
 
 class Made:
-    """The batches of a pipeline: its first page, which the cursor holds, and then pages of its kept result."""
+    """The batches of a pipeline: its first page, which the cursor holds, and then pages of its stored result."""
 
     def __init__(self, sources: Sources, first: FindAnswer, reader: Caller | None) -> None:
-        """`reader`: who asked, with the rights that he had."""
+        """`reader` is the caller that opened the cursor, with its privileges at that time."""
         self._database, self._converter, _ = sources
         self._reader = reader
         self._first = first

@@ -13,7 +13,7 @@ from raftdoc.database.updates.results import Changed
 from raftdoc.errors import OverBudget, RaftdocError
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
 from raftdoc.gateway.codec.values import bson_of
-from raftdoc.gateway.commands.writes import check_members, wanted_deletion, wanted_update
+from raftdoc.gateway.commands.writes import check_members, deletion_spec, update_spec
 from raftdoc.gateway.protocol.failures import UNAUTHORIZED, CommandRefused
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.reads.cursors import Batch, Cursors
@@ -21,7 +21,7 @@ from raftdoc.gateway.request.command import Command, Row, flag_of, integer_of, p
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions.open_transactions import Transactions
 from raftdoc.gateway.writes.inserts import Inserts
-from raftdoc.gateway.writes.statements import Result, Statements, describe_failure, error_in, told_of_each
+from raftdoc.gateway.writes.statements import Result, Statements, as_error_of_each, describe_failure, error_in
 from raftdoc.limits import PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.node.parser import Parser
 from raftdoc.routing.pacing import paced
@@ -34,7 +34,7 @@ MEMBERS: Final[Mapping[str, Mapping[str, str]]] = {
     | {name: name for name in ("multi", "upsert", "arrayFilters", "hint", "collation", "sort")},
     "delete": {"filter": "q", "multi": "limit", "hint": "hint", "collation": "collation"},
 }
-"""Members of an operation, and what the statement of an update or a deletion calls them."""
+"""The members of an operation, and their names in an update or delete statement."""
 NEEDED: Final = {"insert": ("document",), "update": ("filter", "updateMods"), "delete": ("filter",)}
 
 
@@ -71,10 +71,10 @@ class BulkWrites:
         operations, is_ordered = await _operations(command), command.is_ordered
         # Safety: a wrong option has to be refused before the first write.
         size, errors_only = integer_of(command.cursor_options(), "batchSize", 0), command.flag("errorsOnly")
-        for place in {(each.database, each.collection) for each in operations}:
+        for names in {(each.database, each.collection) for each in operations}:
             if command.request.caller is not None:
-                command.request.caller.rights.require(Verb.WRITE, *place)
-            await self._database.refuse_unfinished(command.request, place[0])
+                command.request.caller.rights.require(Verb.WRITE, *names)
+            await self._database.refuse_unfinished(command.request, names[0])
         made = {each.database for each in operations if each.kind == "insert" or each.asked.get("upsert")}
         results: list[tuple[Operation, Result]] = []
         for _, group in groupby(operations, lambda each: (each.kind, each.database, each.collection)):
@@ -85,7 +85,7 @@ class BulkWrites:
                 within.size = _share(command.size, len(together), len(operations))
                 done = await self._run(within, together, is_ordered=is_ordered)
             except RaftdocError as error:
-                done = told_of_each(command, error, len(together), has_others=bool(results))
+                done = as_error_of_each(command, error, len(together), has_others=bool(results))
             results += zip(together, done, strict=False)
             if is_ordered and error_in(results[-1][1]) is not None:
                 break
@@ -100,9 +100,9 @@ class BulkWrites:
             )
             return [error or Changed(modified=1) for error in errors]
         variables = command.variables(self._database.wall_ms())
-        want = partial(wanted_deletion, variables)
+        want = partial(deletion_spec, variables)
         if first.kind == "update":
-            want = partial(wanted_update, command, self._bytes_max, variables)
+            want = partial(update_spec, command, self._bytes_max, variables)
         return await self._statements.run(
             command, first.collection, given, want, is_ordered=is_ordered, first=first.position
         )
@@ -148,11 +148,11 @@ def _share(size: int, count: int, total: int) -> int:
 
 
 def _line(operation: Operation, result: Result) -> Body:
-    """Return what is told of one operation."""
-    told = describe_failure(result, operation.position, f"{operation.database}.{operation.collection}")
-    if told is not None:
+    """Return the result of one operation as the client sees it."""
+    entry = describe_failure(result, operation.position, f"{operation.database}.{operation.collection}")
+    if entry is not None:
         counts = {"n": result.matched, "nModified": result.modified} if isinstance(result, Changed) else {"n": 0}
-        return {"ok": 0.0, "idx": told.pop("index"), **counts, **told}
+        return {"ok": 0.0, "idx": entry.pop("index"), **counts, **entry}
     assert isinstance(result, Changed)
     line: Body = {"ok": 1.0, "idx": operation.position, "n": result.modified}
     if operation.kind == "update":
@@ -166,18 +166,20 @@ async def _operations(command: Command) -> list[Operation]:
     """Return what a command asks for.
 
     Raises:
-        CommandRefused: an operation is none, or names no collection.
+        CommandRefused: an operation is not valid, or names no collection.
     """
-    places = places_of(command)
-    return [_operation(given, position, places) async for position, given in paced(enumerate(command.writes_of("ops")))]
+    namespaces = namespaces_of(command)
+    return [
+        _operation(given, position, namespaces) async for position, given in paced(enumerate(command.writes_of("ops")))
+    ]
 
 
-def places_of(command: Command) -> list[tuple[str, str]]:
+def namespaces_of(command: Command) -> list[tuple[str, str]]:
     """Return the databases and collections that a command names."""
-    return [_place(info) for info in command.list_of("nsInfo")]
+    return [_namespace(info) for info in command.list_of("nsInfo")]
 
 
-def _place(info: Any) -> tuple[str, str]:
+def _namespace(info: Any) -> tuple[str, str]:
     name = info.get("ns") if isinstance(info, dict) else None
     if not isinstance(name, str):
         raise CommandRefused("nsInfo must have objects with an ns", TYPE_MISMATCH)
@@ -185,18 +187,18 @@ def _place(info: Any) -> tuple[str, str]:
     return parse_namespace(name)
 
 
-def _operation(given: Any, position: int, places: list[tuple[str, str]]) -> Operation:
+def _operation(given: Any, position: int, namespaces: list[tuple[str, str]]) -> Operation:
     kind = next(iter(given), "") if isinstance(given, dict) else ""
     if kind not in COUNTS:
         raise CommandRefused(f"ops must have objects that begin with {', '.join(COUNTS)}", BAD_VALUE)
     number = given[kind]
-    if isinstance(number, bool) or not isinstance(number, int) or not 0 <= number < len(places):
+    if isinstance(number, bool) or not isinstance(number, int) or not 0 <= number < len(namespaces):
         raise CommandRefused(f"{kind} must be a position in nsInfo, not {shown_bson(number)}", BAD_VALUE)
     members = {name: value for name, value in given.items() if name != kind}
     check_members("bulkWrite.ops", members, MEMBERS[kind], NEEDED[kind])
     if kind == "insert":
-        return Operation(position, kind, *places[number], members["document"])
+        return Operation(position, kind, *namespaces[number], members["document"])
     asked = {MEMBERS[kind][name]: value for name, value in members.items()}
     if kind == "delete":
         asked["limit"] = 0 if flag_of(members, "multi") else 1
-    return Operation(position, kind, *places[number], asked)
+    return Operation(position, kind, *namespaces[number], asked)

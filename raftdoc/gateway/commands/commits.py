@@ -1,4 +1,4 @@
-"""commitTransaction and abortTransaction, and what has to be there before a transaction begins."""
+"""commitTransaction and abortTransaction, and the preparation of a database for a new transaction."""
 
 from __future__ import annotations
 
@@ -48,19 +48,19 @@ from raftdoc.statemachine.transactions import checks
 from raftdoc.statemachine.transactions.transaction_limits import LARGE, limits_at
 
 FOLLOWED_MS: Final = 3600 * 1000
-"""A node trusts for this long that a database keeps its changes."""
+"""How long a node assumes that a database still records its changes."""
 COMMIT: Final = b"commit"
 BURN: Final = b"burn"
-"""What is done under the key of a commit: the commit itself, and what takes its place when it is lost."""
+"""The contents under a commit's idempotency key: the commit, and the empty transaction that fences a lost commit."""
 NOBODY: Final = "nobody"
 """The owner of a transaction that no node may begin."""
 CLAIMED_MS: Final = 2 * LIFE_S_MAX * 1000 + (LARGE.write_count + LARGE.check_count) * STEP_LIFE_MS
 """Longer than a node keeps a transaction."""
 STEPS_PER_MS: Final = 2
-"""A commit has a millisecond more for this many checks and writes."""
+"""The timeout of a commit grows by a millisecond for this many checks and writes."""
 TOKEN: Final = "recoveryToken"
 ASKED_AT_ONCE: Final = 64
-"""Databases that are asked for a commit at the same time."""
+"""How many databases are asked about a commit concurrently."""
 
 
 class Commits:
@@ -69,7 +69,7 @@ class Commits:
         self._settings = settings
         self._transactions = transactions
         self._followed: dict[str, tuple[GroupId | None, int]] = {}
-        """By name: the home group of a database, and until when that database is known to keep its changes."""
+        """By name: the primary shard of a database, and until when that database is known to record its changes."""
 
     def rows(self) -> Mapping[str, Row]:
         fields = frozenset({TOKEN})
@@ -89,7 +89,8 @@ class Commits:
         if self._database.level >= 2 and await self._database.early_checks.has_all_here(request, database):
             # The reads of the command share the barrier that has confirmed the name.
             command.request.barriers = request.barriers
-            # The change log makes every write of the database dearer, and documents that are read by id do without it.
+            # The change log makes every write of the database more expensive, and documents that are read by id do
+            # without it.
             transaction.before_query = partial(self._keep_changes_if_there, database)
         elif not self._keeps_changes(database):
             await in_database(
@@ -102,8 +103,8 @@ class Commits:
         await self._claim(command, transaction)
 
     def _keeps_changes(self, database: str) -> bool:
-        home, (followed, until_ns) = self._database.primary_of(database), self._followed.get(database, (None, 0))
-        return home is not None and home == followed and until_ns > self._database.now_ns()
+        primary, (followed, until_ns) = self._database.primary_of(database), self._followed.get(database, (None, 0))
+        return primary is not None and primary == followed and until_ns > self._database.now_ns()
 
     async def _keep_changes_if_there(self, database: str, command: Command, collection: str) -> None:
         if not self._keeps_changes(database):
@@ -115,7 +116,7 @@ class Commits:
                 command.request.barriers.clear()
 
     async def _follow(self, command: Command, database: str, collection: str) -> None:
-        """Have a database keep its changes: by these the commit tells whether queries still hold.
+        """Enable the change log of a database. The commit uses it to validate the transaction's queries.
 
         It would begin by itself with the first check, but refuse that one.
         """
@@ -129,7 +130,7 @@ class Commits:
         """Make this node the only one that has a transaction, if its driver may begin it on another one too.
 
         Safety: each node would acknowledge its share of the writes, and the commit would do only one share. Nothing in
-        the commit tells of the other node. A claim costs an entry of the log, so other drivers do without it.
+        the commit reveals the other node. A claim costs an entry of the log, so other drivers do without it.
 
         Raises:
             CommandRefused: another node has it. Now neither can commit it. Or see `_bar_next`.
@@ -171,7 +172,7 @@ class Commits:
         except DeadlineExceeded as error:
             if "maxTimeMS" in command.body:
                 raise
-            # The client has set no time. By this error its driver asks again what became of the commit.
+            # The client has set no timeout. This error makes its driver ask again for the outcome of the commit.
             raise OutcomeUnknown(error.detail) from None
 
     async def _commit_or_recover(self, command: Command) -> Body:
@@ -199,12 +200,12 @@ class Commits:
             return
 
         async def bar(name: str) -> None:
-            # Without the database, or if the session has gone on already, there is no run to bar.
+            # Without the database, or if the session has continued already, there is no run to bar.
             with suppress(NotFound, KeyReused):
                 await self._take_claim(self._short_step(command), name, key, NOBODY)
 
         # The next run goes to the database that has the name then.
-        (name, group), caller = _place_in(token), command.request.caller
+        (name, group), caller = _database_in(token), command.request.caller
         if group is None:
             names = [record.name for record in await self._databases_of(command, None)]
         else:
@@ -213,7 +214,7 @@ class Commits:
             await fan_out(map(bar, names[start : start + ASKED_AT_ONCE]))
 
     async def _commit_own(self, command: Command, transaction: Transaction) -> Body:
-        """Commit a transaction that this node has."""
+        """Commit a transaction that is open on this node."""
         transaction.check_not_failed()
         is_retry, transaction.is_sealed = transaction.is_sealed, True
         await self._make(command, transaction)
@@ -232,7 +233,7 @@ class Commits:
             self._transactions.end(command)
             raise gone(transaction.key) from None
         except (TooLarge, LimitReached):
-            # It would be so the next time as well.
+            # A retry would fail in the same way.
             self._transactions.end(command)
             raise
         except (Conflict, InvalidRequest, NotFound) as error:
@@ -242,20 +243,20 @@ class Commits:
             if is_in_doubt and await self._was_done(command, transaction.recovery_token, transaction.key):
                 return {"ok": 1.0}
             if isinstance(error, InvalidQuery) and (error.pointer or "").startswith(("/checks/", "/filter")):
-                # A check can be larger than the filter of its query. It would be so the next time as well.
+                # A check can be larger than the filter of its query. A retry would fail in the same way.
                 detail = f"the commit cannot check a filter of the transaction: {error.detail}"
                 raise InvalidQuery(detail, pointer="", mongo_code=error.mongo_code) from None
-            # Every write could be done when it was held: somebody else was quicker.
+            # Every write was valid when it was buffered, so this is a conflict with another client.
             self._followed.pop(transaction.database, None)
             raise overtaken(error) from None
         self._transactions.note_commit(transaction)
         return {"ok": 1.0}
 
     async def fail(self, command: Command, transaction: Transaction, failure: str) -> None:
-        """End a transaction by an error, which would come again if what the transaction has read is still so.
+        """End a transaction with an error that a retry would repeat, provided that its reads are still valid.
 
         Raises:
-            CommandRefused: it is not: the driver begins again.
+            CommandRefused: the reads are not valid any more, so the driver retries.
         """
         if transaction.reads:
             try:
@@ -264,7 +265,7 @@ class Commits:
                 self._transactions.end(command)
                 raise overtaken(error) from None
             except RaftdocError:
-                # Nobody can say, so the error stands.
+                # The reads cannot be validated, so the error stands.
                 pass
         self._transactions.fail(command, failure)
 
@@ -303,7 +304,7 @@ class Commits:
             del made[0]
 
     async def abort(self, command: Command) -> Body:
-        """Make sure that a transaction is never done, also if a commit of it is still on its way.
+        """Make sure that a transaction never commits, even if a commit of it is still in flight.
 
         Raises:
             CommandRefused: it was committed, or this node does not know it.
@@ -326,7 +327,7 @@ class Commits:
         Raises:
             AccessDenied: the user has lost the database since the commit. `gone` would say that it was not done.
         """
-        (name, group), caller = _place_in(token), command.request.caller
+        (name, group), caller = _database_in(token), command.request.caller
         named = self._database.record_of(name)
         if named is not None and named.group == group:
             records = [named]
@@ -342,7 +343,7 @@ class Commits:
         return seen
 
     async def _recover(self, command: Command, token: object) -> Body:
-        """Tell what became of a commit that this node cannot do itself."""
+        """Report the outcome of a commit whose transaction this node does not have."""
         key = key_of(command)
         if key is None or not await self._was_done(command, token, key):
             raise gone(key or "")
@@ -371,7 +372,7 @@ class Commits:
         return False
 
     async def _was_done_in(self, command: Command, record: DatabaseRecord, key: str) -> bool:
-        """Return whether a database has done a commit. If it has not, it never will.
+        """Return whether a database has applied a commit. If it has not, it never will.
 
         The key is used for a transaction that does nothing. Either it was used before, and the commit is decided; or
         the commit can never be done any more.
@@ -398,7 +399,7 @@ class Commits:
         return False
 
     def _short_step(self, command: Command, bound_to: DatabaseRecord | None = None, *, more_ms: int = 0) -> Request:
-        """Return a request with the time of a single write, so that the driver has time left to ask another node."""
+        """Return a request with the timeout of a single write, so that the driver has time left to ask another node."""
         request = command.step()
         request.bound_to = bound_to
         end_ns = self._database.now_ns() + (self._settings.request_timeout_ms + more_ms) * NS_PER_MS
@@ -406,8 +407,8 @@ class Commits:
         return request
 
 
-def _place_in(token: object) -> tuple[str, int | None]:
-    """Return the name and the home group in a `Transaction.recovery_token`. Any other value has no group."""
+def _database_in(token: object) -> tuple[str, int | None]:
+    """Return the name and the primary shard in a `Transaction.recovery_token`. Any other value has no group."""
     match token:
         case {"database": str(name), "group": int(group)}:
             return name, group

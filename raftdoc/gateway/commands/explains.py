@@ -1,4 +1,4 @@
-"""explain: the plan of a query in the words of MongoDB's clients, beside the product's own description."""
+"""explain: the plan of a query in MongoDB's format, together with raftdoc's own description."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import Query, ReadRequest
 
 STAGES: Final[Mapping[str, str]] = MappingProxyType({"scan": "COLLSCAN", "ids": "IDHACK", "index": "IXSCAN"})
-"""By the `access` of a plan."""
+"""MongoDB's stage names, by the `access` of a plan."""
 FIND_MEMBERS: Final = ("filter", "sort", "projection", "skip")
 
 
@@ -42,8 +42,8 @@ class Explains:
     async def explain(self, command: Command) -> Body:
         # A long query must not run to its end if the client asks only for the plan.
         has_costs = command.body.get("verbosity") != "queryPlanner"
-        told = await self._explain(command, is_whole=has_costs)
-        return {name: value for name, value in told.items() if has_costs or name != "executionStats"}
+        explained = await self._explain(command, is_whole=has_costs)
+        return {name: value for name, value in explained.items() if has_costs or name != "executionStats"}
 
     async def _explain(self, command: Command, *, is_whole: bool) -> Body:
         asked = command.body[command.name]
@@ -53,7 +53,7 @@ class Explains:
         if not inner.collation().is_simple:
             raise CommandRefused("a query with a collation cannot be explained", NOT_SUPPORTED)
         collection = inner.collection()
-        # The command names its collection further inside than others, whose rights are checked before.
+        # The collection is in the nested command, so the dispatcher has not checked the privileges for it.
         is_hidden = filter_of(command.request, Verb.READ, command.database, collection) is not None
         body = {**_query(inner), **await self._hint(inner, collection)}
         if inner.name == "find" and "sort" not in body and (order := await self._hints.sort(inner, collection)):
@@ -69,7 +69,7 @@ class Explains:
         except NotFound:
             return _explained(inner.namespace(collection), {"stage": "EOF"}, [], 0, 0, 0)
         if is_hidden:
-            # The plan and the costs would tell of documents that the caller must not see.
+            # The plan and the costs would reveal documents that the caller must not see.
             stats = {"executionSuccess": True, "nReturned": returned}
             planner = {"namespace": inner.namespace(collection), "winningPlan": {}, "rejectedPlans": []}
             return {"queryPlanner": planner, "executionStats": stats, "ok": 1.0}
@@ -144,7 +144,7 @@ def _explained(namespace: str, plan: Body, rejected: list[Body], returned: int, 
 
 
 def _query(command: Command) -> Body:
-    """Return the query of a command that reads, as the product has it.
+    """Return the query of a command that reads, in raftdoc's form.
 
     Raises:
         CommandRefused: it is another command.

@@ -1,7 +1,7 @@
-"""What clients ask before they work: who the server is, what it can do, how it is.
+"""hello, buildInfo, serverStatus and the other commands that describe the server.
 
 The node introduces itself as a router of a sharded cluster (`mongos`), which is what it is: any node answers any
-request, and drivers spread their load over the nodes that they are told of. Or, if the operator wants it, as a member
+request, and drivers spread their load over the nodes that they know. Or, if the operator wants it, as a member
 of a replica set (`replica_set`).
 """
 
@@ -30,16 +30,16 @@ from raftdoc.gateway.topology.replica_set import ROUTER, ReplicaSet, Role
 from raftdoc.limits import MONGO_DOCUMENT_BYTES_MAX, MONGO_MESSAGE_BYTES_MAX
 
 WIRE_VERSION_MAX: Final = 25
-"""That of MongoDB 8.0: drivers tell by it which commands there are."""
+"""The wire version of MongoDB 8.0. Drivers derive the available commands from it."""
 DIALECT: Final = (8, 0, 0, 0)
-"""The version whose commands these are. Tools read it, and refuse what is too old."""
+"""The MongoDB version that the gateway reports. Tools refuse a server that is too old."""
 VERSION: Final = ".".join(map(str, DIALECT[:3]))
 SESSION_MINUTES: Final = 30
 INFORMING_MS: Final = 2000
 """How long the hello of a member of a replica set waits for a majority. Drivers give up after 10 seconds or more."""
 PARAMETERS: Final = frozenset({"featureCompatibilityVersion", "authenticationMechanisms", "enableTestCommands"})
 STATUS_SECTIONS: Final = frozenset({"repl", "metrics", "locks", "recordStats", "tcmalloc", "wiredTiger"})
-"""Parts of the status that clients ask for or do without; there are none of them."""
+"""The sections of serverStatus that clients may request or exclude. The gateway has none of them."""
 
 HELLO_FIELDS: Final = frozenset(
     {
@@ -61,7 +61,7 @@ HELLO_FIELDS: Final = frozenset(
 
 class Greetings:
     def __init__(self, database: Database, settings: GatewaySettings, logins: Logins) -> None:
-        self._set = ReplicaSet(database, settings) if settings.replica_set else None
+        self._set = ReplicaSet(database, settings) if settings.mongo_replica_set else None
         self._monitors = Monitors(database, self._set)
         self._database = database
         self._logins = logins
@@ -91,7 +91,7 @@ class Greetings:
         }
 
     def nothing(self, command: Command) -> Body:
-        """Answer a command after which nothing has to be done."""
+        """Answer a command that needs no work."""
         return {"ok": 1.0}
 
     def redirect(self, command: Body, failure: Body) -> Body:
@@ -99,10 +99,10 @@ class Greetings:
         return failure if self._set is None else self._set.redirect(command, failure, self._monitors.version())
 
     async def _role(self, command: Command) -> Role:
-        """Return what this node presents itself as.
+        """Return the role that this node presents.
 
-        A node that can let nobody in must not seem well: drivers would choose it again and again, and they do not send
-        a write to another node after a login has failed.
+        A node that cannot authenticate clients must not seem healthy: drivers would choose it again and again, and they
+        do not send a write to another node after a login has failed.
 
         Raises:
             NoLeader: it is a router, and may not know the newest state of access.
@@ -133,9 +133,9 @@ class Greetings:
         if is_monitor:
             await self._monitors.wait(command)
         role = await self._role(command)
-        command.session.told_version = self._monitors.version()
+        command.session.sent_version = self._monitors.version()
         answer: Body = {
-            # Clients believe either name: only one is given.
+            # Clients accept either name, so only one is sent.
             "isWritablePrimary" if command.name == "hello" else "ismaster": role.is_writable,
             **role.shown,
             "maxBsonObjectSize": MONGO_DOCUMENT_BYTES_MAX,
@@ -151,7 +151,7 @@ class Greetings:
         }
         command.session.hears_of_stop = self._monitors.is_offered(command.session)
         if command.session.hears_of_stop:
-            answer["topologyVersion"] = command.session.told_version
+            answer["topologyVersion"] = command.session.sent_version
         if command.body.get("helloOk"):
             answer["helloOk"] = True
         offered = command.body.get("compression")

@@ -1,7 +1,6 @@
-"""Who the client is: by a password that it proves (SCRAM-SHA-256), by a token or a password that it sends (PLAIN), or
-by the certificate of its connection (MONGODB-X509).
+"""Authentication: SCRAM-SHA-256, PLAIN with a password or a token, and MONGODB-X509.
 
-The users, their rights and the slowing of failed attempts are those of HTTP.
+The users, their rights and the throttling of failed attempts are those of HTTP.
 """
 
 from __future__ import annotations
@@ -48,7 +47,8 @@ class Logins:
         return await self._attempt(command, command.body)
 
     async def speculate(self, command: Command, asked: object) -> Body | None:
-        """Begin a login that comes with a hello; None: it has to begin again, and is told then what is wrong."""
+        """Begin the speculative login of a hello. On None, the client starts a normal login, which reports the
+        error."""
         if not isinstance(asked, dict):
             return None
         try:
@@ -57,7 +57,7 @@ class Logins:
             return None
 
     async def _attempt(self, command: Command, asked: Body) -> Body:
-        """Begin a login, or do it where nothing has to go back and forth.
+        """Begin a login, or complete it if the mechanism needs no further round.
 
         Raises:
             CommandRefused: it failed.
@@ -78,7 +78,7 @@ class Logins:
             raise self._failed(command, error, user) from None
 
     async def _begin(self, command: Command, payload: bytes, options: object) -> Body:
-        """Send what the client needs to prove its password."""
+        """Send the SCRAM challenge."""
         if self._gate.is_open:
             raise LoginRequired("the cluster has no users: leave the user out of the URI")
         await self._gate.inform(command.request.deadline_ns)
@@ -90,7 +90,7 @@ class Logins:
         return _answer(exchange.answer, is_done=False)
 
     async def go_on(self, command: Command) -> Body:
-        """Judge the proof; a client may want an empty round after it."""
+        """Verify the client's proof. A client may want an empty round after it."""
         session = command.session
         login = session.login
         if login is None or command.body.get("conversationId") != CONVERSATION:
@@ -111,7 +111,7 @@ class Logins:
         return _answer(answer, is_done=login.skips_end)
 
     async def _admit(self, command: Command, user: str, password: str) -> Body:
-        """Let in who sends a password, or a token in its place."""
+        """Authenticate a client by a password, or by a token in its place."""
         credential = Credential(secret=password) if password.startswith(TOKEN) else Credential(user, password)
         caller = await self._let_in(command, credential)
         if caller is not None and user != caller.name:
@@ -120,7 +120,7 @@ class Logins:
         return _answer(b"", is_done=True)
 
     async def _let_in(self, command: Command, credential: Credential) -> Caller | None:
-        """Return who has a credential; None: the cluster is open."""
+        """Return the owner of a credential, or None if the cluster is open."""
         admitted = self._gate.admit(credential, command.session.address, command.request.deadline_ns)
         return admitted if admitted is None or isinstance(admitted, Caller) else await admitted
 
@@ -128,7 +128,8 @@ class Logins:
         return await self._by_certificate(command, command.body.get("user"))
 
     async def _by_certificate(self, command: Command, user: object) -> Body:
-        """Let in the user that the certificate of the connection names, unless the client asks for another one."""
+        """Authenticate the user that the certificate of the connection names, unless the client asks for another
+        one."""
         session = command.session
         if not session.certificate:
             raise self._failed(command, LoginRequired("the connection has no certificate that names a user"))

@@ -1,6 +1,6 @@
 """currentOp and killOp: the requests that the nodes are working on, as MongoDB's clients know them.
 
-They are those of `GET /v1/diagnostics/requests`, whatever they came by. An `opid` is the id of a request.
+They are those of `GET /v1/diagnostics/requests`, from HTTP and from drivers alike. An `opid` is the id of a request.
 """
 
 from __future__ import annotations
@@ -65,16 +65,16 @@ class Operations:
 
 
 def lists_operations(body: Body) -> bool:
-    """Return whether an aggregation is about the requests under way, and not about documents."""
+    """Return whether an aggregation is about the requests in progress, and not about documents."""
     pipeline = body.get("pipeline")
     first = pipeline[0] if isinstance(pipeline, list) and pipeline else None
     return body.get("aggregate") == 1 and isinstance(first, dict) and STAGE in first
 
 
 async def source_of(database: Database, command: Command, *, is_own: bool) -> dict[str, Any]:
-    """Return a stage that gives the requests under way, the oldest first; `is_own`: only those of who asks."""
-    told = await database.diagnostics.activity.requests(command.step(), only=None)
-    requests = sorted((each for answer in told.answers.values() for each in answer), key=itemgetter("started_ms"))
+    """Return a stage that yields the in-flight requests, oldest first. With `is_own`, only those of the caller."""
+    reported = await database.diagnostics.activity.requests(command.step(), only=None)
+    requests = sorted((each for answer in reported.answers.values() for each in answer), key=itemgetter("started_ms"))
     caller = command.request.caller
     name = None if caller is None else caller.name
     # Nothing in them is an expression.
@@ -82,10 +82,10 @@ async def source_of(database: Database, command: Command, *, is_own: bool) -> di
 
 
 def of_stage(stage: dict[str, Any]) -> bool:
-    """Return whether a stage asks only for requests of who sends it, as it does by default.
+    """Return whether a stage asks only for requests of the caller, as it does by default.
 
     Raises:
-        CommandRefused: its options are no object.
+        CommandRefused: its options are not an object.
     """
     options = stage[STAGE]
     if not isinstance(options, dict):
@@ -93,20 +93,20 @@ def of_stage(stage: dict[str, Any]) -> bool:
     return not flag_of(options, "allUsers")
 
 
-def _shown(told: dict[str, Any]) -> dict[str, Any]:
-    database, collection, operation = told["database"] or "", told["collection"], told["operation"]
+def _shown(reported: dict[str, Any]) -> dict[str, Any]:
+    database, collection, operation = reported["database"] or "", reported["collection"], reported["operation"]
     return {
         "type": "op",
-        "host": told["node"],
-        "client": told["address"],
+        "host": reported["node"],
+        "client": reported["address"],
         "active": True,
-        "opid": told["id"],
-        "effectiveUsers": [] if told["user"] is None else [{"user": told["user"], "db": "admin"}],
-        "secs_running": told["age_ms"] // 1000,
-        "microsecs_running": told["age_ms"] * 1000,
+        "opid": reported["id"],
+        "effectiveUsers": [] if reported["user"] is None else [{"user": reported["user"], "db": "admin"}],
+        "secs_running": reported["age_ms"] // 1000,
+        "microsecs_running": reported["age_ms"] * 1000,
         "op": KINDS.get(operation, "command"),
         "ns": f"{database}.{collection}" if collection else database,
         "command": {operation: collection or 1, "$db": database},
-        "docsExamined": told["docs_examined"],
-        "keysExamined": told["keys_examined"],
+        "docsExamined": reported["docs_examined"],
+        "keysExamined": reported["keys_examined"],
     }

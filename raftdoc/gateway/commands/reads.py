@@ -55,7 +55,7 @@ SESSIONS: Final = "$listLocalSessions"
 NEEDS_PLAN: Final = frozenset({"sort", "projection", "skip", "hint", "batchSize"})
 """Options of a find that are more than a filter, unless they are empty."""
 COUNT_GROUP: Final = {"_id": 1, "n": {"$sum": 1}}
-"""What drivers count documents with."""
+"""The stage with which drivers count documents."""
 
 
 class Reads:
@@ -166,7 +166,7 @@ class Reads:
         return self.run(command, database, collection, request, answers.find_work, paging)
 
     def _find_by_id(self, command: Command, collection: str, id: DocumentId) -> CommandResult:
-        """Answer the most frequent of all queries: without a plan, and at once where this node leads."""
+        """Answer a find by id, the most frequent query: without a plan, and synchronously if this node leads."""
         namespace = command.namespace(collection)
         try:
             found = self._database.get_document(command.request, command.database, collection, id)
@@ -177,7 +177,7 @@ class Reads:
         return self._find_by_id_later(command, namespace, found)
 
     def _find_by_unique(self, command: Command, collection: str, filter_: dict[str, JsonValue]) -> CommandResult | None:
-        """Answer a find by the values of a unique index as one by an id; None: it needs a plan."""
+        """Answer a find by a unique index like a find by id. Return None if it needs a plan."""
         found = self._database.get_by_unique(command.request, command.database, collection, filter_)
         if found is None:
             return None
@@ -334,7 +334,7 @@ class Reads:
         return await self.run(command, command.database, collection, request, answers.aggregate_work, FIRST_PAGE)
 
     async def _watch(self, command: Command, collection: str | None, pipeline: list[Any]) -> Body:
-        """Open a change stream. A new one creates its database; one that is resumed has lost it."""
+        """Open a change stream. A new stream creates its database; a resumed stream does not."""
         checked_namespace(command.database)
         stream = ChangeStream(self._database, self._parser, command, collection, pipeline)
         namespace = command.namespace(collection or "$cmd.aggregate")
@@ -386,7 +386,7 @@ def _one_batch(namespace: str, documents: list[Any] | DocumentArray) -> Body:
 
 
 def _size(body: Body) -> int | None:
-    """Return how many documents a batch is to have; None: the client does not mind."""
+    """Return the requested batch size, or None if the client gave none."""
     return integer_of(body, "batchSize", 0) if "batchSize" in body else None
 
 
@@ -399,7 +399,7 @@ def _is_only_filter(body: Body) -> bool:
 
 
 def _with_source(command: Command, pipeline: list[Any]) -> list[Any]:
-    """Return a pipeline of no collection, which has to begin with documents.
+    """Return a pipeline without a collection. Its first stage must produce documents.
 
     Raises:
         CommandRefused: it does not.
@@ -414,7 +414,7 @@ def _with_source(command: Command, pipeline: list[Any]) -> list[Any]:
 
 def _in_order(pipeline: list[Any], order: JsonValue) -> list[Any]:
     """Return a pipeline over the documents in the order that a hint asks for."""
-    first = next((place for place, stage in enumerate(pipeline) if "$match" not in stage), len(pipeline))
+    first = next((position for position, stage in enumerate(pipeline) if "$match" not in stage), len(pipeline))
     if order is None or any("$sort" in stage or "$count" in stage for stage in pipeline[first : first + 1]):
         return pipeline
     return [*pipeline[:first], {"$sort": order}, *pipeline[first:]]
@@ -422,7 +422,7 @@ def _in_order(pipeline: list[Any], order: JsonValue) -> list[Any]:
 
 def _counted(pipeline: list[Any]) -> JsonValue:
     """Return the filter, if a pipeline only counts the documents that match one."""
-    # Not as Python compares them: a group by true is not one by 1.
+    # Python's equality is too loose: grouping by true is not grouping by 1.
     if len(pipeline) != 2 or encode_json(pipeline[1]) != encode_json({"$group": COUNT_GROUP}):
         return None
     match = pipeline[0]

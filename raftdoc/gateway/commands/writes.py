@@ -1,7 +1,7 @@
 """insert, update, delete, findAndModify.
 
 Safety: the refusal of a write of one document is final (`UpdateSpec.is_refusal_final`). A driver reports the refusal of
-its retry, though its first attempt may still be under way.
+its retry, though its first attempt may still be in progress.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ UPDATE_FIELDS: Final = frozenset({"q", "u", "multi", "upsert", "arrayFilters", "
 DELETE_FIELDS: Final = frozenset({"q", "limit", "hint", "collation"})
 NEEDED_OF_UPDATE: Final = ("q", "u")
 NEEDED_OF_DELETE: Final = ("q", "limit")
-"""Without them a statement would be about all documents."""
+"""The required members. Without them a statement would match all documents."""
 MODIFY_FIELDS: Final = frozenset(
     {"query", "update", "remove", "new", "upsert", "sort", "fields", "arrayFilters", "hint", "let"}
 )
@@ -78,7 +78,7 @@ class Writes:
     # update and delete ----------------------------------------------------------------------------
 
     async def update(self, command: Command) -> Body:
-        want = partial(wanted_update, command, self._bytes_max, command.variables(self._database.wall_ms()))
+        want = partial(update_spec, command, self._bytes_max, command.variables(self._database.wall_ms()))
         results = await self._run(command, "updates", want)
         done = {position: result for position, result in enumerate(results) if isinstance(result, Changed)}
         upserted = [
@@ -93,7 +93,7 @@ class Writes:
         return _written({**totals, "upserted": upserted} if upserted else totals, await _errors_of(command, results))
 
     async def delete(self, command: Command) -> Body:
-        want = partial(wanted_deletion, command.variables(self._database.wall_ms()))
+        want = partial(deletion_spec, command.variables(self._database.wall_ms()))
         results = await self._run(command, "deletes", want)
         count = sum(result.modified for result in results if isinstance(result, Changed))
         return _written({"n": count}, await _errors_of(command, results))
@@ -107,7 +107,7 @@ class Writes:
 
     async def find_and_modify(self, command: Command) -> Body:
         collection = command.collection()
-        read = partial(self._wanted_modification, command, self._database.wall_ms())
+        read = partial(self._modification_spec, command, self._database.wall_ms())
         at_once = QUERY_PARSED_AT_ONCE_BYTES_MAX
         asked, wanted = await self._parser.run(read, command.size, command.request.deadline_ns, at_once_bytes=at_once)
         request = keyed_request(command, asked)
@@ -122,7 +122,7 @@ class Writes:
         value = convert() if len(text) <= CONVERTED_AT_ONCE_BYTES_MAX else await self._parser.run_in_turn(convert)
         return {"lastErrorObject": state, "value": value, "ok": 1.0}
 
-    def _wanted_modification(self, command: Command, now_ms: int) -> tuple[Body, UpdateSpec]:
+    def _modification_spec(self, command: Command, now_ms: int) -> tuple[Body, UpdateSpec]:
         """Return a findAndModify as JSON, and what it asks for."""
         is_delete = command.flag("remove")
         if is_delete == ("update" in command.body):
@@ -159,7 +159,7 @@ def _check_upsert(wanted: UpdateSpec) -> None:
 
 
 def _with_values(wanted: UpdateSpec, variables: Variables) -> UpdateSpec:
-    """Return what is wanted with the values of the variables of its command in their places."""
+    """Return the update spec with the command's variables substituted."""
     if variables is NO_VARIABLES:
         return wanted
     return replace(
@@ -171,7 +171,7 @@ def _with_values(wanted: UpdateSpec, variables: Variables) -> UpdateSpec:
 
 
 def _collated(wanted: UpdateSpec, collation: Collation) -> UpdateSpec:
-    """Return what is wanted where texts are compared so."""
+    """Return the update spec with the collation applied."""
     if collation.is_simple:
         return wanted
     collation.check_update(wanted.update, wanted.array_filters, upsert=wanted.upsert)
@@ -180,7 +180,7 @@ def _collated(wanted: UpdateSpec, collation: Collation) -> UpdateSpec:
     return replace(wanted, filter=collation.filter(wanted.filter), sort=sort)
 
 
-def wanted_update(command: Command, bytes_max: int, variables: Variables, asked: Body, position: int) -> UpdateSpec:
+def update_spec(command: Command, bytes_max: int, variables: Variables, asked: Body, position: int) -> UpdateSpec:
     """Return what a statement of an update asks for.
 
     Raises:
@@ -205,7 +205,7 @@ def wanted_update(command: Command, bytes_max: int, variables: Variables, asked:
     return _collated(_with_values(wanted, variables), Collation(asked.get("collation")))
 
 
-def wanted_deletion(variables: Variables, asked: Body, _: int) -> UpdateSpec:
+def deletion_spec(variables: Variables, asked: Body, _: int) -> UpdateSpec:
     """Return what a statement of a deletion asks for.
 
     Raises:
@@ -220,7 +220,7 @@ def wanted_deletion(variables: Variables, asked: Body, _: int) -> UpdateSpec:
     return _collated(_with_values(wanted, variables), Collation(asked.get("collation")))
 
 
-def check_members(place: str, asked: Body, known: Collection[str], needed: Sequence[str]) -> None:
+def check_members(parent: str, asked: Body, known: Collection[str], needed: Sequence[str]) -> None:
     """Refuse a statement with a member that nothing reads, or without one that it needs.
 
     Raises:
@@ -228,10 +228,10 @@ def check_members(place: str, asked: Body, known: Collection[str], needed: Seque
     """
     for name in asked:
         if name not in known:
-            raise CommandRefused(f"BSON field '{place}.{name}' is an unknown field", UNKNOWN_FIELD)
+            raise CommandRefused(f"BSON field '{parent}.{name}' is an unknown field", UNKNOWN_FIELD)
     for name in needed:
         if asked.get(name) is None:
-            raise CommandRefused(f"BSON field '{place}.{name}' is missing but a required field", MISSING_FIELD)
+            raise CommandRefused(f"BSON field '{parent}.{name}' is missing but a required field", MISSING_FIELD)
 
 
 async def _errors_of(command: Command, results: Sequence[Result | None]) -> list[Body]:
@@ -241,8 +241,8 @@ async def _errors_of(command: Command, results: Sequence[Result | None]) -> list
     ]
     if not found:
         return []
-    told = [describe_failure(each, position, namespace) async for position, each in paced(found)]
-    return [each for each in told if each is not None]
+    errors = [describe_failure(each, position, namespace) async for position, each in paced(found)]
+    return [each for each in errors if each is not None]
 
 
 def _written(totals: Body, errors: list[Body]) -> Body:

@@ -1,8 +1,8 @@
-"""Collations: texts that differ only in letter case are the same, where a command asks for that.
+"""Collations: case-insensitive equality of strings.
 
     {"find": "users", "filter": {"email": "Ada@x.org"}, "collation": {"locale": "en", "strength": 2}}
 
-Texts are only compared for equality so: in a filter, each one becomes a pattern without letter case. What would need an
+Each string in a filter becomes a case-insensitive pattern. What would need an
 order of texts, or is compared elsewhere than in a filter, is refused.
 """
 
@@ -40,7 +40,7 @@ _LOGIC: Final = frozenset({"$and", "$or", "$nor"})
 _LISTS: Final = frozenset({"$in", "$nin", "$all"})
 _ORDER: Final = frozenset({"$gt", "$gte", "$lt", "$lte"})
 _STAGES: Final = frozenset({"$match", "$limit", "$skip", "$count"})
-"""Of a pipeline: those that compare no texts, but for filters."""
+"""The pipeline stages that compare strings only in filters, or not at all."""
 _COMPARING: Final = frozenset({"$pull", "$pullAll", "$addToSet"})
 
 
@@ -66,7 +66,7 @@ class Collation:
     # Filters --------------------------------------------------------------------------------------
 
     def filter(self, filter: JsonValue) -> JsonValue:
-        """Return a filter that finds what the collation takes for equal.
+        """Return a filter that also matches the strings that are equal under the collation.
 
         Raises:
             CommandRefused: it needs more than equality.
@@ -171,13 +171,13 @@ class Collation:
         if not self._ignores_case:
             return values
         first: dict[object, Any] = {}
-        for place, value in enumerate(values):
-            first.setdefault(identity_key(_folded(value)) if _has_text(value) else place, value)
+        for position, value in enumerate(values):
+            first.setdefault(identity_key(_folded(value)) if _has_text(value) else position, value)
         return [*first.values()]
 
 
 AS_STORED: Final = Collation(None)
-"""By code point, as all else is compared."""
+"""Compare by code point, like everything else."""
 
 
 def _compares(update: dict[str, JsonValue]) -> bool:

@@ -1,4 +1,4 @@
-"""The habits of drivers that could lose or fail writes. A driver names itself in its first hello."""
+"""Driver behaviours that could lose or fail writes. A driver names itself in its first hello."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ class Driver(NamedTuple):
     begins_several_times: bool = False
     """It sends `startTransaction` with every command until it has an answer."""
     forgets_saves: bool = False
-    """After a refused commit, it takes its documents for saved until the function of the transaction meets an error."""
+    """After a refused commit, it treats its documents as saved until the transaction's callback meets an error."""
     needs_notice: bool = False
-    """It fails a write if it cannot connect to a node that it takes for well."""
+    """It fails a write if it cannot connect to a node that it considers healthy."""
 
 
 def driver_of(names: str, versions: object) -> Driver:
-    """Return the habits of a driver. What is built on a driver appends its own name and version, after a `|`."""
+    """Return the behaviours of a driver. A library on top of a driver appends its own name and version after a `|`."""
     driver, *libraries = names.split("|")
     if driver != "nodejs":
         return Driver()

@@ -1,4 +1,4 @@
-"""Options that clients send, and that change nothing here. The manual shows this table.
+"""Options that the gateway accepts and ignores. The manual shows this table.
 
 Any other option that nothing reads is refused, because it could change the meaning of its command.
 """
@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 class Harmless(NamedTuple):
     commands: tuple[str, ...]
-    """Those that can have the option; empty: all."""
+    """The commands that accept the option. Empty: all."""
     reason: str
 
 
@@ -27,7 +27,7 @@ HARMLESS: Final[Mapping[str, Harmless]] = MappingProxyType(
         "apiVersion": Harmless((), "likewise"),
         "authorizedCollections": Harmless(("listCollections",), "you see what you may read"),
         "authorizedDatabases": Harmless(("listDatabases",), "likewise"),
-        "bypassDocumentValidation": Harmless((), "the rules of a collection hold for every write"),
+        "bypassDocumentValidation": Harmless((), "the schema of a collection applies to every write"),
         "bypassEmptyTsReplacement": Harmless(
             ("insert", "update", "findAndModify", "bulkWrite"), "no document can have a Timestamp"
         ),
@@ -40,7 +40,7 @@ HARMLESS: Final[Mapping[str, Harmless]] = MappingProxyType(
         "idIndex": Harmless(("create",), "every collection is in the order of its `_id`"),
         "ignoreUnknownIndexOptions": Harmless(("createIndexes",), "they are refused all the same"),
         "indexOptionDefaults": Harmless(("create",), "everything is stored in one way"),
-        "noCursorTimeout": Harmless(("find",), "a cursor ends if nobody asks for 10 minutes"),
+        "noCursorTimeout": Harmless(("find",), "a cursor closes after 10 idle minutes"),
         "serializationContext": Harmless((), "it is for routers of MongoDB"),
         "showPrivileges": Harmless(("connectionStatus",), "rights are shown by `raftdoc user`"),
         "storageEngine": Harmless(("create",), "everything is stored in one way"),
@@ -51,5 +51,5 @@ FOR_ALL: Final = frozenset(name for name, option in HARMLESS.items() if not opti
 
 
 def harmless_for(command: str) -> frozenset[str]:
-    """Return the options that change nothing of a command."""
+    """Return the options that a command ignores."""
     return FOR_ALL | {name for name, option in HARMLESS.items() if command in option.commands}

@@ -1,4 +1,4 @@
-"""Options and commands of MongoDB that are not there: a client that sends one is told why, and what to use instead.
+"""Unsupported options and commands of MongoDB. The error gives the reason and an alternative.
 
 An option with an empty value, such as `capped: false`, asks for nothing, and is accepted. The manual shows this table.
 """
@@ -34,7 +34,7 @@ ABSENT: Final = (
     Absent("create", ("encryptedFields",), "there are no queries over encrypted fields"),
     Absent("collMod", ("index",), "an index cannot be changed: drop it, and create it again"),
     Absent("find", ("min", "max"), "the filter says what is read of an index: have the bounds there"),
-    Absent("find", ("returnKey", "showRecordId"), "nothing is told of how documents and indexes are stored"),
+    Absent("find", ("returnKey", "showRecordId"), "storage details of documents and indexes are not reported"),
     Absent(
         "find",
         ("tailable", "awaitData", "oplogReplay"),
@@ -53,12 +53,12 @@ INSTEAD: Final[Mapping[str, str]] = MappingProxyType(
         "createUser": "users are made with raftdoc user",
         "updateUser": "users are changed with raftdoc user",
         "dropUser": "users are removed with raftdoc user",
-        "shardCollection": "a database is spread when it is created, with parts",
+        "shardCollection": "a database is sharded when it is created, with the option parts",
     }
 )
-"""What to use instead of commands that are not there."""
+"""The alternatives to unsupported commands."""
 
 
 def reason_for(command: str, option: str) -> str | None:
-    """Return why a command cannot have an option; None: it is unknown here as well."""
+    """Return why an option is not supported, or None if this table does not list it."""
     return _REASONS.get((command, option))

@@ -30,22 +30,22 @@ _LOGIC: Final = frozenset({"$and", "$or", "$nor"})
 
 class Variables:
     def __init__(self, let: Any, context: Context) -> None:
-        """Work out the values.
+        """Evaluate the variables.
 
         Raises:
-            InvalidQuery, CommandRefused: they are no constants, or have names that cannot be.
+            InvalidQuery, CommandRefused: they are not constants, or their names are not valid.
         """
         if not isinstance(let, dict):
             raise CommandRefused("let must be an object", TYPE_MISMATCH)
         self._values: dict[str, Any] = {}
         for name, spec in let.items():
-            place = f"/let/{escaped(name)}"
+            pointer = f"/let/{escaped(name)}"
             scope = new_scope()
-            expression = compile_in(scope, spec, place)
+            expression = compile_in(scope, spec, pointer)
             if scope.size.reads_root:
                 detail = f"the variable {name} of let cannot read a field: put a text that begins with $ into $literal"
                 raise CommandRefused(detail, READS_FIELD)
-            self._values[check_outer(name, place)] = evaluate(expression, {}, context)
+            self._values[check_outer(name, pointer)] = evaluate(expression, {}, context)
 
     def in_filter(self, filter: Any) -> Any:
         """Return a filter without references to the variables."""
@@ -119,7 +119,7 @@ def _in_expression(spec: Any, values: Mapping[str, Any]) -> Any:
 
 
 def _in_operator(name: str, argument: Any, values: Mapping[str, Any]) -> Any:
-    """Return the argument of an operator; what it binds is its own."""
+    """Substitute within the argument of an operator. Names that the operator binds take precedence."""
     if name in ("$literal", "$const", "$elemMatch", PATTERN):
         return argument
     if not isinstance(argument, dict):

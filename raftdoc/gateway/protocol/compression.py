@@ -1,4 +1,4 @@
-"""Compressed content of messages, as clients send it whose URI has `compressors=`. Pure.
+"""Message compression, for clients whose URI has `compressors=`. Pure.
 
     opcode of the content (4) | its size (4) | number of the compressor (1) | compressed content      little-endian
 
@@ -36,7 +36,7 @@ _DAMAGED: Final = (zlib.error, zstandard.ZstdError, *(() if _CRAMJAM is None els
 
 class Compressor(NamedTuple):
     number: int
-    """In messages."""
+    """The compressor's id on the wire."""
     pack: Callable[[bytes], bytes]
     unpack: Callable[[bytes, int], bytes]
     """Takes the size that the content should have."""
@@ -73,13 +73,13 @@ def unpack(packed: bytes) -> Content:
 
 
 def pack(content: Content) -> bytes:
-    """Return content as messages have it."""
+    """Return content in the compressed wire format."""
     opcode, data, compressor = content
     return _HEAD.pack(opcode, len(data), compressor.number) + compressor.pack(data)
 
 
 def _unpack_snappy(data: bytes, size: int) -> bytes:
-    # The size that the data names is allocated unseen.
+    # The library allocates the declared size without checking it.
     if _CRAMJAM.snappy.decompress_raw_len(data) != size:
         raise ValueError(f"it names another size than {size}")
     return bytes(_CRAMJAM.snappy.decompress_raw(data))
@@ -95,7 +95,7 @@ def _unpack_zlib(data: bytes, size: int) -> bytes:
 
 
 def _unpack_zstd(data: bytes, size: int) -> bytes:
-    # Here as well.
+    # This library also allocates the declared size.
     if zstandard.frame_content_size(data) not in (-1, size):
         raise ValueError(f"it names another size than {size}")
     return zstandard.ZstdDecompressor().decompress(data, max_output_size=size)
@@ -112,4 +112,4 @@ def _known() -> dict[str, Compressor]:
 
 
 COMPRESSORS: Final[Mapping[str, Compressor]] = MappingProxyType(_known())
-"""By the names that clients know them by."""
+"""The compressors, by the names that clients use."""

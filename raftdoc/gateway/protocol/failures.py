@@ -1,8 +1,9 @@
-"""Errors as clients of MongoDB know them: a number, its name, and labels that say what a driver may do about it.
+"""Maps errors to MongoDB's error codes, code names and labels.
 
 Drivers act on the numbers and the labels. `RetryableWriteError` is given only where the same command is safe to be sent
-again, because its outcome is remembered under its number in the session. By `RetryableError` they send even those again
-that have no number, such as an update of many documents: it is given only where nothing of the command was done.
+again, because its outcome is remembered under its number in the session. With `RetryableError`, drivers also retry
+commands that have no number, such as an update of many documents: it is given only where nothing of the command was
+done.
 """
 
 from __future__ import annotations
@@ -180,11 +181,11 @@ _MISSING: Final[Mapping[str, int]] = MappingProxyType({"index": INDEX_NOT_FOUND,
 
 
 TRANSIENT: Final = "TransientTransactionError"
-"""The label by which a driver runs the whole function of a transaction again."""
+"""The label that makes a driver rerun the whole transaction."""
 RESUMABLE: Final = "ResumableChangeStreamError"
-"""The label by which a driver opens a change stream again, behind what it has read."""
+"""The label that makes a driver resume a change stream."""
 WRITES: Final = ("documents", "updates", "deletes", "ops", "index")
-"""Fields of commands with the writes that they do one after the other."""
+"""The fields that hold the list of writes of a command."""
 OF_CATALOG: Final = frozenset(
     {"create", "collMod", "drop", "renameCollection", "createIndexes", "dropIndexes", "deleteIndexes", "dropDatabase"}
 )
@@ -198,7 +199,7 @@ OUTCOMES: Final[Mapping[str, str]] = MappingProxyType(
 
 
 class CommandRefused(RaftdocError):
-    """What a command asks for is not there, or not so; `mongo_code` is the number that clients know it by."""
+    """A command is not valid or not supported. `mongo_code` is MongoDB's error code for the case."""
 
     code: ClassVar[str] = "command_refused"
     title: ClassVar[str] = "The command cannot be done"
@@ -239,7 +240,7 @@ def describe(error: RaftdocError, command: Body, *, is_feed: bool = False) -> Bo
 
 
 def describe_write(error: RaftdocError, position: int, namespace: str) -> Body:
-    """Return what is told of one of several writes."""
+    """Return the entry of `writeErrors` for one write."""
     # Safety: only the numbers of timeouts tell that the write may be done. Any error can end a later attempt at it.
     is_in_doubt = error.outcome == "unknown" and not isinstance(error, DeadlineExceeded)
     number = NETWORK_TIMEOUT if is_in_doubt else number_of(error)
@@ -256,7 +257,7 @@ def is_for_all(error: RaftdocError) -> bool:
 
 
 def is_transient(error: RaftdocError) -> bool:
-    """Return whether a transaction that met this error before its commit may well get through when it begins again."""
+    """Return whether a transaction that met this error before its commit may succeed when it is retried."""
     return error.retryable or TRANSIENT in getattr(error, "labels", ())
 
 
@@ -297,8 +298,8 @@ def _duplicate_message(error: DuplicateKey, namespace: str) -> str:
     key = _key_of(error)
     # `$merge` knows only the fields.
     index = error.index or ("_id_" if key.keys() <= {"_id"} else None)
-    place = (f" collection: {namespace}" if namespace else "") + (f" index: {index}" if index else "")
-    message = f"E11000 duplicate key error{place} dup key: {_shell_text(key) if key else error.detail}"
+    where = (f" collection: {namespace}" if namespace else "") + (f" index: {index}" if index else "")
+    message = f"E11000 duplicate key error{where} dup key: {_shell_text(key) if key else error.detail}"
     # Only the detail tells what has gone wrong in a pipeline or a commit.
     return f"{message}; {error.detail}" if key and not namespace else message
 
@@ -332,7 +333,7 @@ def _details(error: RaftdocError) -> Body:
 
 
 def _key_of(error: DuplicateKey) -> dict[str, Any]:
-    """Return the values that there are already, by their paths; nothing where that is not known.
+    """Return the duplicate values by path, or nothing if they are not known.
 
     What is kept of one of many writes has them in its text only, which may be cut, and may name the write first.
     """
@@ -346,7 +347,7 @@ def _key_of(error: DuplicateKey) -> dict[str, Any]:
 
 def _labels(error: RaftdocError, command: Body) -> list[str]:
     labels = [*getattr(error, "labels", ())]
-    # What a transaction has done before its commit is nothing; all else is remembered under its number.
+    # A transaction has no effect before its commit. Every other write is remembered under its number.
     is_held = command.get("autocommit") is False and "commitTransaction" not in command
     is_nothing_done = error.outcome == "not_applied" and not _has_several_writes(command)
     if error.retryable and "txnNumber" in command:

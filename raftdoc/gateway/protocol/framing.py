@@ -1,9 +1,9 @@
-"""Messages as MongoDB's wire protocol frames them: bytes in, commands out; answers in, bytes out. Pure.
+"""The framing of MongoDB's wire protocol: decodes commands and encodes responses. Pure.
 
     length (4) | id (4) | id of the request, in an answer (4) | opcode (4) | content         little-endian
 
 Clients send OP_MSG; most say their first hello as OP_QUERY, and get an OP_REPLY. An OP_MSG has a command, and may have
-sequences of documents beside it, which belong into the command. Either can be compressed, and the answer is so then.
+sequences of documents beside it, which belong into the command. Either can be compressed, and the response then is too.
 Source: the specification of OP_MSG.
 """
 
@@ -42,7 +42,7 @@ EXHAUST_ALLOWED: Final = 1 << 16
 """The client takes several answers."""
 HELLOS: Final = ("hello", "isMaster", "ismaster")
 STREAMED_BYTES_MAX: Final = 1024
-"""Of a hello that gets several answers, because it is parsed again for each. Drivers send about 200."""
+"""The size limit of a streaming hello, which is parsed again for each response. Drivers send about 200 bytes."""
 _FLAGS_THAT_MUST_BE_KNOWN: Final = 0xFFFF
 CHECKSUM_BYTES: Final = 4
 DOCUMENT_BYTES_MIN: Final = 5
@@ -61,7 +61,7 @@ _COMPRESSED_BYTES_MIN: Final = HEADER.size + compression.HEAD_BYTES
 
 
 class BadFrame(RaftdocError):
-    """What came is no message: nothing that follows on the connection can be understood either."""
+    """The bytes are not a valid message, so the rest of the connection cannot be parsed either."""
 
     code = "malformed_message"
     title = "This is not a message of the protocol"
@@ -76,13 +76,13 @@ class Message:
     is_old: bool = False
     """An OP_QUERY."""
     fault: str | None = None
-    """What the command cannot have, though it could be read."""
+    """Why the command must be rejected, although it could be decoded."""
     compressor: Compressor | None = None
     """What the answer is to be compressed with."""
     is_streamed: bool = False
-    """A hello that gets one answer after the other, until one is an error."""
+    """A streaming hello: it gets one response after another, until one is an error."""
     converted: Converted | None = None
-    """Of a large message: see `command.convert_ahead`."""
+    """The JSON of a large message, converted in advance: see `command.convert_ahead`."""
 
 
 def parse_header(data: bytes | bytearray) -> tuple[int, int, int]:
@@ -191,9 +191,9 @@ def _parse_msg(id: int, data: bytes) -> Message:
 
 
 def _decoded(content: bytes) -> tuple[list[Body], str | None]:
-    """Return documents that lie one behind the other, and what is wrong with them.
+    """Decode consecutive documents. Return them, and their fault if they have one.
 
-    What cannot be read, such as a text in Latin-1, does not prevent that the next messages are. So the client is told.
+    An undecodable value, such as a string in Latin-1, does not affect the next messages. So the client gets an error.
     """
     try:
         documents = bson.decode_all(content, AS_SENT)
@@ -264,7 +264,7 @@ def promises_more(answer: bytes) -> bool:
 
 
 def compress_answer(answer: bytes, compressor: Compressor) -> bytes:
-    """Return an answer as a client gets it that compresses its messages."""
+    """Compress a response with the client's compressor."""
     _, id, request, opcode = HEADER.unpack_from(answer)
     packed = compression.pack(Content(opcode, answer[HEADER.size :], compressor))
     return HEADER.pack(HEADER.size + len(packed), id, request, OP_COMPRESSED) + packed

@@ -1,4 +1,4 @@
-"""Open cursors: answers that clients fetch in several batches.
+"""Open cursors: results that clients fetch in several batches.
 
 They belong to the node that opened them, not to a connection: a driver has many of these. A cursor over a query holds
 a position, and the writes of its transaction that it shows; one over a pipeline holds a page of documents. Both may
@@ -29,22 +29,22 @@ T = TypeVar("T")
 IDLE_S_MAX: Final = 600
 CURSORS_MAX: Final = 10_000
 HELD_BYTES_MAX: Final = 256 * MIB
-"""Of documents and commands that cursors hold, about."""
+"""The approximate limit of the documents and commands that all cursors hold."""
 BATCH_BYTES: Final = 3 * MIB // 2
-"""Of the documents of a batch as JSON, without the last. As BSON, numbers take up to six times that, and MongoDB ends a
-batch at 16 MiB: some drivers take no longer answer."""
+"""The JSON size of a batch, without its last document. As BSON, numbers take up to six times that. MongoDB ends a batch
+at 16 MiB, and some drivers reject a longer response."""
 FIRST_BATCH: Final = 101
-"""Documents of the first batch, if the client asks for no number."""
+"""The default number of documents in the first batch."""
 FIRST_PAGE: Final = Paging(LIST_LIMIT_MAX, BATCH_BYTES)
-"""Of a pipeline. Most results are no longer, and no node has to keep them."""
+"""The first page of a pipeline. Most results fit into it, so no node has to store them."""
 
 
 class Batch(NamedTuple):
     documents: list[Any] | DocumentArray
-    """As BSON has them."""
+    """The documents, as BSON."""
     is_last: bool
     held_bytes: int = 0
-    """Of documents that the cursor holds for the next batches."""
+    """The size of the documents that the cursor holds for later batches."""
     more: dict[str, Any] | None = None
     """Other members of the answer's cursor."""
     let_go: Callable[[], None] | None = None
@@ -60,13 +60,14 @@ class Cursor:
     id: int
     namespace: str
     user: str
-    """Who opened it, and may go on; empty in an open cluster."""
+    """The user that opened the cursor, and may continue it. Empty in an open cluster."""
     fetch: Fetch
     idle_since_ns: int
     command_bytes: int
-    """Of the command that opened it: its filter is needed for every batch."""
+    """The size of the command that opened the cursor. Its filter is needed for every batch."""
     transaction: Transaction | None
-    """The one in which it was opened. It ends with that: what it shows may never be committed."""
+    """The transaction in which the cursor was opened. The cursor ends with it, because it may show uncommitted
+    writes."""
     held_bytes: int = 0
     close: Callable[[], None] | None = None
     """Frees what `fetch` has."""
@@ -105,7 +106,7 @@ class Cursors:
         self._transactions = transactions
         self._open: dict[int, Cursor] = {}
         self._held_bytes = 0
-        """Of all that are open."""
+        """The bytes that all open cursors hold."""
         self._tasks: set[asyncio.Future[Any]] = set()
 
     @property
@@ -160,7 +161,7 @@ class Cursors:
         try:
             batch = await cursor.next_batch(command, size or None)
         except BaseException as error:
-            # What will pass is no reason to begin anew: a driver may ask for the same batch again.
+            # A transient error keeps the cursor: a driver may ask for the same batch again.
             if not isinstance(error, RaftdocError) or not error.retryable:
                 self._close(id)
             raise
@@ -178,7 +179,7 @@ class Cursors:
         return _answer("nextBatch", batch, 0 if batch.is_last else id, namespace)
 
     def kill(self, command: Command, ids: Collection[int]) -> tuple[list[int], list[int]]:
-        """Forget cursors; return the ids that there were, and the others."""
+        """Close cursors. Return the ids that were found, and those that were not."""
         killed = [id for id in ids if self._find(command, id) is not None]
         for id in killed:
             self._close(id)
@@ -205,7 +206,7 @@ class Cursors:
             await asyncio.wait(self._tasks)
 
     def close_idle(self) -> None:
-        """Forget the cursors that nobody has asked for a batch for long, and those of ended transactions."""
+        """Close idle cursors, and those of ended transactions."""
         oldest_ns = self._now_ns() - IDLE_S_MAX * NS_PER_S
         for cursor in list(self._open.values()):
             if not cursor.is_busy and (cursor.idle_since_ns < oldest_ns or cursor.is_orphan):

@@ -1,4 +1,4 @@
-"""How large a collection is, in the form of the stage $collStats, by which older drivers and shells ask for it."""
+"""The size of a collection in the format of $collStats, which older drivers and shells use."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from raftdoc.query.indexes.definition import IndexDefinition
 
 
 def listed(found: Iterable[IndexStatus]) -> list[IndexDefinition]:
-    """Return the indexes that clients are told of, besides that of the ids."""
-    # One that has failed stays if nobody waited for its build. A program would rely on it, as if it were unique.
+    """Return the indexes that clients see, without the `_id` index."""
+    # A failed index stays if no client waited for its build. If listed, a program would rely on its uniqueness.
     return [status.info.definition for status in found if status.info.definition.state != "failed"]
 
 

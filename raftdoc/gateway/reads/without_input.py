@@ -1,4 +1,4 @@
-"""Pipelines that begin with no documents of a collection: there is none of the name, or they bring their own.
+"""Pipelines without input documents: their collection does not exist, or their first stage produces the documents.
 
 They may still join other collections. So they run over one that is there, of which they take nothing.
 """
@@ -85,7 +85,7 @@ async def _any_collection(database: Database, command: Command, gone: set[str]) 
 
 
 class _NoCollections:
-    """What a pipeline finds that joins collections where there are none."""
+    """The join source for collections that do not exist."""
 
     def documents(self, collection: str) -> Iterator[Any]:
         return iter(())

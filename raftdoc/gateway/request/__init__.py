@@ -5,5 +5,5 @@
     retries    derives the idempotency key of a retryable write
     databases  creates a database on its first write
 
-Whether a retried write is applied once: `retries`.
+Whether a retried write is applied once: `retries`. When a command times out: `command`.
 """

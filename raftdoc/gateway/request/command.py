@@ -1,7 +1,7 @@
-"""One command: what it says, who sends it, and readers for its options.
+"""A command with its session, and typed readers for its options.
 
 A command is refused if it has a field that nothing here reads, because the field could change its meaning; but those
-that are known to be harmless are in one table (`harmless`).
+that are known to be harmless are in one table (`gateway.options.ignored`).
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from raftdoc.query.expressions.calendar import tagged_date
 from raftdoc.routing.requests import Request
 
 WRITES_MAX: Final = 10_000
-"""In one command. Drivers split longer lists."""
+"""The limit of writes in one command. Drivers split longer lists."""
 INVALID_LENGTH: Final = 16
 NO_VARIABLES: Final = Variables({}, Context(now=EPOCH))
 
@@ -53,7 +53,7 @@ EVERYWHERE: Final = frozenset(
 
 
 LONG_MEMBERS: Final = ("filter", "query", "pipeline", "update", "arrayFilters", "projection", "fields", "let")
-"""Those that commands read by `Command.json`."""
+"""The fields that handlers read with `Command.json`."""
 
 WITH_COLLATION: Final = frozenset({"find", "aggregate", "count", "distinct", "findAndModify", "findandmodify"})
 """Commands that can compare texts without letter case; updates and deletions say it in each statement."""
@@ -61,7 +61,7 @@ WITH_COLLATION: Final = frozenset({"find", "aggregate", "count", "distinct", "fi
 
 @dataclass(frozen=True, slots=True)
 class Login:
-    """A login under way."""
+    """A login in progress."""
 
     exchange: Exchange
     skips_end: bool = False
@@ -84,12 +84,12 @@ class Session:
     """The user whom the verified certificate of the connection names; empty without a certificate."""
     driver: Driver = field(default_factory=Driver)
     caller: Caller | None = None
-    """None: nobody has logged in."""
+    """None: the client has not logged in."""
     login: Login | None = None
     lockout: str | None = None
     """Why the login is no longer valid. The connection ends then, because drivers log in only on a new one."""
     command: Command | None = None
-    """What it waits for."""
+    """The command that the connection waits for."""
     is_gone: bool = False
     """The connection has ended."""
     may_wait: bool = True
@@ -99,8 +99,8 @@ class Session:
     hears_of_stop: bool = False
     """Its driver learns at once that this node stops: see `monitors`."""
     is_streaming: bool = False
-    """The last answer has promised another one."""
-    told_version: Body | None = None
+    """The last response had `moreToCome`."""
+    sent_version: Body | None = None
     """The `topologyVersion` that the last hello gave."""
 
 
@@ -136,29 +136,29 @@ class Command:
         self.converted: Converted | None = None
         """See `convert_ahead`."""
         self.nodes_wanted = 0
-        """How many are to acknowledge its writes."""
+        """How many nodes must acknowledge the writes."""
         self.started_ns = now_ns
         self.limit_ns: int | None = None
-        """When its `maxTimeMS` is over; None: it has none."""
+        """When `maxTimeMS` expires, or None without it."""
         self.is_feed = False
-        """It waits for changes, and takes as long as it is told to."""
+        """The command waits for changes, so a long duration is normal."""
         self.has_denied_write = False
-        """The caller was not allowed one of the writes of a `bulkWrite`, whose answer may tell it in a later batch."""
+        """One write of a `bulkWrite` was denied. The response may report that only in a later batch."""
         self.to = ""
         """For the audit: what a pipeline or a rename writes to, such as `shop.orders`."""
         self.makes_database = False
-        """One of its statements makes documents. So the first one makes the database, where it is remembered what that
-        one found: a retry does not find what a later one has made."""
+        """One of the statements can create documents. So the first statement creates the database, which records its
+        result: a retry must not find what a later statement created."""
         database = body.get("$db")
         if Code in map(type, body.values()):
-            # It passes for a text, as the name of a collection for one, but cannot be looked up.
+            # JavaScript code is a subclass of `str`, so it passes for a name, but it cannot be looked up.
             raise CommandRefused("JavaScript code cannot be a field of a command", TYPE_MISMATCH)
         if not isinstance(database, str):
             raise CommandRefused("a command must have a $db", UNKNOWN_FIELD)
         self.database = database
 
     def check_fields(self, known: frozenset[str]) -> None:
-        """Refuse what nothing reads, and what cannot be had.
+        """Reject unknown fields and unsupported options.
 
         Raises:
             CommandRefused: names the field.
@@ -181,7 +181,7 @@ class Command:
             self.request.deadline_ns = min(self.request.deadline_ns, self.limit_ns)
 
     def _check_others(self, known: frozenset[str]) -> None:
-        """Refuse the first field that asks for something that is not there."""
+        """Reject the first field that asks for an unsupported feature."""
         for name, value in self.body.items():
             if name in known:
                 continue
@@ -192,11 +192,11 @@ class Command:
                 raise CommandRefused(f"{self.name} cannot have {name}: {reason.replace('`', '')}", INVALID_OPTIONS)
 
     def end_ns(self, limit_ms: int) -> int:
-        """Return when the command has to be done that may take so long."""
+        """Return the deadline for a timeout that counts from the start of the command."""
         return self.started_ns + limit_ms * NS_PER_MS
 
     def prolong(self, now_ns: int) -> None:
-        """Let the time of the command begin again, as far as `maxTimeMS` allows, unless its client is gone."""
+        """Restart the command's timeout, as far as `maxTimeMS` allows, unless the client has disconnected."""
         if not self.session.is_gone:
             end_ns = now_ns + REQUEST_TIMEOUT_MS_MAX * NS_PER_MS
             self.request.deadline_ns = end_ns if self.limit_ns is None else min(end_ns, self.limit_ns)
@@ -208,7 +208,7 @@ class Command:
         return other
 
     def about(self, body: Body) -> Command:
-        """Return the command that this one has in it, with the same caller and deadline."""
+        """Return the nested command, with the same caller and deadline."""
         other = copy(self)
         other.body, other.name = body, next(iter(body), "")
         return other
@@ -219,7 +219,7 @@ class Command:
 
     @property
     def is_ordered(self) -> bool:
-        """Whether its writes end with the first that is refused. Those of a transaction do: the refusal ends that."""
+        """Whether the writes stop at the first error. In a transaction they always do, because an error aborts it."""
         return self.flag("ordered", default=True) or self.is_in_transaction
 
     def step(self) -> Request:
@@ -230,7 +230,7 @@ class Command:
         """Return the name of the collection that the command, or one of its fields, names.
 
         Raises:
-            CommandRefused: there can be none of this name.
+            CommandRefused: the name is not valid.
         """
         value = self.body.get(name or self.name)
         if type(value) is not str:
@@ -282,7 +282,7 @@ class Command:
         """Return what the command asks of the cursor over its answer.
 
         Raises:
-            CommandRefused: that is no object.
+            CommandRefused: that is not an object.
         """
         value = self.body.get("cursor")
         if value is not None and not isinstance(value, dict):
@@ -307,7 +307,7 @@ class Command:
 def convert_ahead(body: Body) -> Converted:
     """Return what `Command.json` makes of the members that can be long.
 
-    The thread that parses a large message does this: 100,000 ObjectIds would hold the loop for a tenth of a second.
+    The thread that parses a large message does this: 100,000 ObjectIds would block the loop for a tenth of a second.
     """
     explained = body.get("explain")
     converted: Converted = {}
@@ -351,7 +351,7 @@ def nodes_of(concern: object) -> int:
     """Return how many nodes are to acknowledge a write; each write is acknowledged by a majority.
 
     Raises:
-        CommandRefused: nodes that an operator of MongoDB has given a name.
+        CommandRefused: the write concern names a tag set.
     """
     mode = concern.get("w") if isinstance(concern, dict) else None
     if mode is None or mode == "majority":
@@ -362,23 +362,23 @@ def nodes_of(concern: object) -> int:
 
 
 def check_read_concern(body: Body) -> None:
-    """Refuse reads of the past. All other levels are less than what every read has."""
+    """Reject reads at a past time. Every other read concern is weaker than what each read gets."""
     concern = body["readConcern"]
     if not isinstance(concern, dict):
         return
     if "atClusterTime" in concern or (concern.get("level") == "snapshot" and not body.get("startTransaction")):
         detail = (
-            "there are no snapshot sessions, as no earlier state is kept: read in a transaction, whose commit tells "
-            "whether all of it was so at one moment"
+            "there are no snapshot sessions, as no earlier state is kept: read in a transaction, whose commit checks "
+            "that the reads were consistent"
         )
         raise CommandRefused(detail, INVALID_OPTIONS)
 
 
 def checked_namespace(database: str, collection: str | None = None) -> str:
-    """Return the name of the collection, if both can exist; None: the command names none.
+    """Validate both names, and return that of the collection, or None if the command names none.
 
     Raises:
-        CommandRefused: one cannot.
+        CommandRefused: a name is not valid.
     """
     try:
         parse_name(database)
@@ -393,7 +393,7 @@ def parse_namespace(value: str) -> tuple[str, str]:
     """Return the database and the collection that a text such as `shop.orders` names.
 
     Raises:
-        CommandRefused: there can be none of this name.
+        CommandRefused: a name is not valid.
     """
     database, _, collection = value.partition(".")
     if not collection:
@@ -402,7 +402,7 @@ def parse_namespace(value: str) -> tuple[str, str]:
 
 
 CommandResult: TypeAlias = "Body | Awaitable[Body]"
-"""Of a command that needs no wait, or of one that does."""
+"""The result of a handler: the response, or an awaitable if the command has to wait."""
 
 
 async def settled(answer: CommandResult) -> Body:
@@ -414,17 +414,17 @@ Handler: TypeAlias = "Callable[[Command], CommandResult]"
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """A command that there is."""
+    """The declaration of a command: its handler, its fields and the privileges that it needs."""
 
     handle: Handler
     fields: frozenset[str] = frozenset()
-    """Those that it reads, beside the ones of every command, and its name."""
+    """The fields that the handler reads, besides the command's name and the common fields."""
     needs: tuple[Verb, ...] = ()
-    """Of a caller in a locked cluster: in the database, and in the collection where the command names one."""
+    """The privileges that a caller in a locked cluster needs in the database, or in the command's collection."""
     does: tuple[Verb, ...] = ()
-    """What it does in other places than that."""
+    """What the command does in other namespaces."""
     is_for_anybody: bool = False
-    """Whether somebody may send it who has not logged in."""
+    """Whether a client may send the command before it logs in."""
     has_filter: bool = False
     """Whether its other fields are a filter."""
     is_of_database: bool = False

@@ -1,4 +1,4 @@
-"""Databases come into being with the first write to them, as clients of MongoDB expect."""
+"""Creates a database on its first write, as MongoDB clients expect."""
 
 from __future__ import annotations
 
@@ -42,7 +42,8 @@ async def in_database(database: Database, command: Command, write: Callable[[], 
 
 
 async def _after_conflict(conflict: Conflict, write: Callable[[], Awaitable[T]]) -> T:
-    """Do a write if another client has created its database with parts. Otherwise the database is being dropped."""
+    """Do a write if another client has created its database as a sharded one. Otherwise the database is being
+    dropped."""
     try:
         return await write()
     except NotFound as error:

@@ -1,4 +1,4 @@
-"""Hints: the name of an index, or its fields."""
+"""Resolves a hint, which is the name or the key of an index."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ NATURAL = "$natural"
 
 
 class UnusableIndex(CommandRefused):
-    """A hint is refused for the indexes that the collection has at the moment."""
+    """The hint does not fit the current indexes of the collection."""
 
 
 def in_order(sort: JsonValue, hint: object = None) -> JsonValue:
-    """Return a sort in the product's words: the natural order of documents is that of their ids.
+    """Return a sort in raftdoc's terms: the natural order of documents is that of their ids.
 
-    Where there is no sort, a hint can turn that round.
+    Where there is no sort, a hint can reverse that order.
     """
     if isinstance(sort, dict) and sort.keys() == {NATURAL}:
         return {"_id": sort[NATURAL]}
@@ -37,7 +37,7 @@ def in_order(sort: JsonValue, hint: object = None) -> JsonValue:
 
 
 def order_of(index: IndexDefinition | None) -> JsonValue:
-    """Return the sort for the order of an index. A field with arrays has no place in it. None: that of the ids."""
+    """Return the sort that equals the order of an index, without its multikey fields. None means `_id` order."""
     fields = () if index is None else zip(index.fields, index.multikey_paths, strict=True)
     return {path: direction for (path, direction), is_multikey in fields if not is_multikey} or None
 

@@ -1,4 +1,4 @@
-"""Retried writes: a driver sends a command again under the same number of its session, perhaps to another node.
+"""Retryable writes: a driver resends a command with the same session and transaction number, perhaps to another node.
 
 Session and number are the idempotency key, so that no write is done twice. A command with several statements has a key
 for each.
@@ -44,7 +44,7 @@ def next_key(command: Command) -> str | None:
 
 
 def check_key(command: Command) -> None:
-    """Refuse a command that may be sent again, if its retry could not be told from a new one.
+    """Reject a retryable command whose retry could not be distinguished from a new command.
 
     Raises:
         CommandRefused: it has a number, but no key.
@@ -54,9 +54,9 @@ def check_key(command: Command) -> None:
 
 
 def ends_command(command: Command, error: RaftdocError, count: int) -> bool:
-    """Return whether an error that met `count` writes together is told as that of the whole command, without counts."""
+    """Return whether an error that hit `count` writes together fails the whole command, without counts."""
     if isinstance(error, Cancelled):
-        # Else the driver would go on with the other commands of an unordered bulk.
+        # Otherwise the driver would continue with the other commands of an unordered bulk.
         return True
     if key_of(command) is not None:
         # The driver sends all of it again, and what was done is not done again.
@@ -66,7 +66,8 @@ def ends_command(command: Command, error: RaftdocError, count: int) -> bool:
 
 
 def keyed_request(command: Command, content: object, position: int = 0) -> Request:
-    """Return the request of a statement, with its key if it has one. `content` is JSON that tells it from others."""
+    """Return the request of a statement, with its key if it has one. `content` is JSON that distinguishes it from
+    others."""
     request = command.step()
     key = key_of(command, position)
     if key is not None:

@@ -1,4 +1,4 @@
-"""The hello that waits: by it, an idle driver learns at once that a node stops or has another role.
+"""The awaitable hello. With it, an idle driver learns at once that a node stops or changes its role.
 
 A hello gives a `topologyVersion`. The monitor of a driver sends it back with `maxAwaitTimeMS`, and gets its answer
 when the version has changed or the time has passed. If the monitor allows several answers, `framing` marks each with
@@ -23,10 +23,10 @@ from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.request.command import Command, Session
 from raftdoc.gateway.topology.replica_set import ReplicaSet
 
-LOOK_INTERVAL_S: Final = 0.05
-"""No one event tells of all changes. So one timer looks for them, as long as a hello waits."""
+POLL_INTERVAL_S: Final = 0.05
+"""No single event reports all changes, so one timer polls for them while a hello waits."""
 WAIT_MS_MIN: Final = 500
-"""The shortest heartbeat of drivers. Without it, one message of a stranger could keep the node busy."""
+"""The shortest heartbeat of drivers. Without it, one message of an unauthenticated client could keep the node busy."""
 WAIT_MS_MAX: Final = 60_000
 """If a client has sent much ahead, only an answer finds out that it has gone."""
 
@@ -72,7 +72,7 @@ class Monitors:
             raise CommandRefused("a hello with maxAwaitTimeMS must have the topologyVersion of an earlier answer")
         if not session.may_wait:
             raise Draining("this connection ends")
-        if self.version() != (session.told_version if session.is_streaming else known):
+        if self.version() != (session.sent_version if session.is_streaming else known):
             return
         changed = asyncio.Event()
         self._waiting.add(changed)
@@ -94,7 +94,7 @@ class Monitors:
         command.prolong(command.started_ns)
 
     def _look(self) -> None:
-        self._timer = asyncio.get_running_loop().call_later(LOOK_INTERVAL_S, self._look)
+        self._timer = asyncio.get_running_loop().call_later(POLL_INTERVAL_S, self._look)
         self.version()
 
     def _is_informed(self) -> bool:

@@ -19,11 +19,11 @@ from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.ids import NodeId, Term
 
 ABOVE_OTHERS: Final = b"\x7f\xff\xff\xff"
-"""The first bytes of the id of an election, as a client may have it from another server at these addresses."""
+"""The first bytes of an `electionId`. A client may remember one from another server at these addresses."""
 
 
 class Role(NamedTuple):
-    """What a node presents itself as."""
+    """The role that a node presents to drivers."""
 
     is_writable: bool
     """Whether clients may send it writes."""
@@ -37,12 +37,12 @@ ROUTER: Final = Role(is_writable=True, shown={"msg": "isdbgrid"})
 class ReplicaSet:
     def __init__(self, database: Database, settings: GatewaySettings) -> None:
         self._database = database
-        self._name = settings.replica_set
+        self._name = settings.mongo_replica_set
         self._port = settings.port
-        self._addresses = settings.addresses
+        self._addresses = settings.mongo_advertise
 
     def role(self, *, is_well: bool = True) -> Role:
-        """Return what this node is in the set now. One that is not well is neither primary nor secondary."""
+        """Return what this node is in the set now. An unhealthy node is neither primary nor secondary."""
         hosts = self._hosts()
         me = hosts.get(self._database.node)
         if me is None:
@@ -62,7 +62,7 @@ class ReplicaSet:
         if leader in hosts:
             shown["primary"] = hosts[leader]
         if is_primary:
-            # Of two nodes that both take themselves for the leader, clients believe the later one.
+            # If two nodes both claim to be the primary, clients believe the one with the later election.
             shown["electionId"] = _election_id(term)
         return Role(is_primary, shown)
 

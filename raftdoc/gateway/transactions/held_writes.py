@@ -1,6 +1,6 @@
-"""The writes of a transaction before its commit: worked out here, and tried at once over a state that nobody else sees.
+"""Evaluates the writes of a transaction before its commit, and tries them on a private copy of the state.
 
-So a duplicate key or a broken rule is told by the command that has it, as clients expect.
+So the command that causes a duplicate key or a schema violation reports it, as clients expect.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions.open_transactions import Transaction, Transactions, Unchecked, overtaken, seeing
 from raftdoc.gateway.transactions.pending import Pending
 from raftdoc.gateway.transactions.unique_values import NO_MOVE, Move, UniqueValues, unique_values
-from raftdoc.gateway.transactions.write_conflicts import check_conflicts, check_rivals, watch_driver
+from raftdoc.gateway.transactions.write_conflicts import check_conflicts, take_intents, watch_driver
 from raftdoc.gateway.transactions.write_set import HeldWrite, WriteSet
 from raftdoc.limits import KIB, LIST_LIMIT_MAX, MIB
 from raftdoc.node.parser import Parser
@@ -123,7 +123,7 @@ class HeldWrites:
     async def _found_by_id(
         self, transaction: Transaction, request: Request, collection: str, plan: Plan
     ) -> list[bytes] | None:
-        """Return the document that is meant, if the filter names its id. None: it takes a query."""
+        """Return the target document if the filter names its id, or None if a query is needed."""
         filter_ = plan.spec.filter
         id = named_id(filter_)
         got = None if id is None or not plan.is_brief else await self._pending.get(transaction, request, collection, id)
@@ -143,7 +143,7 @@ class HeldWrites:
     async def _found(
         self, transaction: Transaction, command: Command, request: Request, collection: str, wanted: UpdateSpec
     ) -> list[bytes]:
-        """Return the documents that are meant, as the transaction sees them.
+        """Return the target documents, as the transaction sees them.
 
         Raises:
             TooLarge: no transaction can change that many.
@@ -224,7 +224,7 @@ class HeldWrites:
         return refused
 
     def _needs_no_trial(self, transaction: Transaction, command: Command, collection: str, write: HeldWrite) -> bool:
-        """Return whether a write updates only fields about which no schema, index or grant has a say."""
+        """Return whether a write updates only fields that no schema, index or grant refers to."""
         caller, (item, before, after) = command.request.caller, write
         if before is None or after is None or write.byte_count > LARGE_DOCUMENT_BYTES:
             return False
@@ -253,7 +253,7 @@ class HeldWrites:
         keys += [value for move in moves for value in move.taken][:VALUES_MAX]
         if unchecked.statement_count == 1 or len(keys) >= CHUNK_WRITES:
             # This comes before the trial, which then sees what an earlier owner of the documents has committed.
-            await check_rivals(self._database, transaction, command)
+            await take_intents(self._database, transaction, command)
 
     async def _moves(self, command: Command, unique: UniqueValues, writes: Sequence[HeldWrite]) -> list[Move]:
         def moves() -> list[Move]:
@@ -270,14 +270,14 @@ class HeldWrites:
         writes: Sequence[HeldWrite],
         moves: Sequence[Move],
     ) -> _Refused | None:
-        """Do new writes over a state that nobody else sees. Return which of them cannot be done."""
+        """Try new writes on a private copy of the state. Return the ones that fail."""
         collection, earlier = written.collection, written.writes_before(writes, moves)
         pending = await self._pending.encoded(earlier + [TransactionWrite(collection, each.item) for each in writes])
         request, ids = command.step(), [write.item.id for write in writes]
         try:
             with seeing(len(earlier)):
                 if not await self._database.early_checks.try_here(request, command.database, collection, ids, pending):
-                    # In a database with parts, only those are asked that have some of these documents.
+                    # In a sharded database, only the shards of these documents are asked.
                     read = replace(requests.parse_get_many({"ids": ids, "projection": {"_id": 1}}), pending=pending)
                     asked = PreparedRead.of(read, answers.get_many_work)
                     await self._database.run_query(request, command.database, collection, asked, max_time_ms=None)
@@ -296,7 +296,7 @@ class HeldWrites:
 
 class _Refused(NamedTuple):
     position: int
-    """Among the newest writes."""
+    """The position among the newest writes."""
     error: RaftdocError
 
 
@@ -335,7 +335,7 @@ def _plan(wanted: UpdateSpec, now_ms: int, *, seed: int) -> Plan:
 def _changed(
     plan: Plan, found: list[bytes], transaction: Transaction
 ) -> answers.Steps[tuple[Changed, list[HeldWrite]]]:
-    """Work out what becomes of documents, and the writes that do it.
+    """Compute the new documents, and the writes that produce them.
 
     Raises:
         TooLarge: no transaction can hold the new documents.

@@ -1,11 +1,12 @@
-"""Transactions that are open: what each has read, and what it is to write.
+"""The open transactions of a node, each with its reads and its buffered writes.
 
-Nothing is written before the commit. Writes are held back here, and every later read of the transaction answers as if
-they were done. What was read becomes checks: the commit is one command of the database, which does all writes if
-nothing that was read has changed since, and else nothing. Most conflicts show earlier: see `write_conflicts`.
+Transactions are optimistic: nothing is written before the commit. Writes are held back here, and every later read of
+the transaction answers as if they were done. What was read becomes checks: the commit is one command of the database,
+which does all writes if nothing that was read has changed since, and else nothing. Most conflicts show earlier: see
+`write_conflicts`.
 
-A driver sends all commands of a transaction to one node. If that node is lost, another one tells by the idempotency key
-of the commit what became of it (`commands.commits`).
+A driver sends all commands of a transaction to one node. If that node is lost, another node finds the outcome by the
+commit's idempotency key (`commands.commits`).
 """
 
 from __future__ import annotations
@@ -47,14 +48,14 @@ STEP_LIFE_MS: Final = 2
 TRANSACTIONS_MAX: Final = 10_000
 OF_TRANSACTIONS: Final = frozenset({"lsid", "txnNumber", "autocommit", "startTransaction"})
 HELD_BYTES_MAX: Final = 256 * MIB
-"""Of the writes, the documents before them, the filters and the waiting commands of all open transactions."""
+"""The memory limit for the writes, pre-images, filters and queued commands of all open transactions."""
 VALUE_BYTES: Final = 100
-"""What it takes to follow a unique value, besides its key."""
+"""The memory charged for a unique value, besides its key."""
 
 
 @dataclass(slots=True)
 class Unchecked:
-    """What the command under way has done since it last looked for conflicts: see `write_conflicts`."""
+    """What the command in progress has done since it last looked for conflicts: see `write_conflicts`."""
 
     keys: dict[str, list[bytes]] = field(default_factory=dict)
     """By collection, the ids and unique values that have no intent yet."""
@@ -69,13 +70,13 @@ class Transaction:
     key: str
     """The idempotency key of its commit."""
     number: int
-    """In its session: each one has a higher number than those before it."""
+    """The transaction number, which increases within a session."""
     database: str
     started_ns: int
     record: DatabaseRecord | None = None
     """The database that had the name at the first command. Safety: no other knows the key of an earlier attempt."""
     limits: TransactionLimits = SMALL
-    """Those of the cluster's level, from the first command on."""
+    """The limits of the cluster version, from the first command on."""
     before_query: Callable[[Command, str], Awaitable[None]] | None = None
     """Prepares the database for the check of a query in a collection. None: it is prepared."""
     reads: list[TransactionRead] = field(default_factory=list)
@@ -84,11 +85,11 @@ class Transaction:
     revisions: dict[tuple[str, bytes], TransactionRead] = field(default_factory=dict)
     """By collection and id key, the first read of a document by its id."""
     checks_bytes: int = 0
-    """Of the filters of the checks."""
+    """The size of the filters of the checks."""
     passed: dict[GroupId, Index] = field(default_factory=dict)
     """How far its writes have looked for changes of what it has read. The commit does not rely on this."""
     moment_count: int = 0
-    """Of how many moments the reads are: two need not be of the same, nor need the parts of a database."""
+    """How many points in time the reads come from. Two reads can differ, and so can the shards of one read."""
     writes: list[TransactionWrite] = field(default_factory=list)
     has_driver: Callable[[], bool] | None = None
     """Tells whether its driver may still come back. None before its first write, and after its end was asked for."""
@@ -98,27 +99,27 @@ class Transaction:
     written: dict[str, WriteSet] = field(default_factory=dict)
     """By collection."""
     written_bytes: int = 0
-    """Of the documents and unique values in these, as far as they are not in the writes."""
+    """The size of the documents and unique values in the write sets that the writes do not count already."""
     unchecked: Unchecked | None = None
     """None: no command is writing."""
     made: list[tuple[Handler, Body]] = field(default_factory=list)
-    """Commands that make collections and indexes, and what does them in front of the writes."""
+    """The commands that create collections and indexes, with their handlers. They run before the writes."""
     made_bytes: int = 0
     is_claimed: bool = False
-    """The database knows that it is on this node."""
+    """The database has recorded that this node owns the transaction."""
     is_sealed: bool = False
     """Its commit has begun, and may be done. A later write would be left out, and a later error would deny it."""
     is_committed: bool = False
     failure: str = ""
-    """The error that has ended it; empty: none has, or one after which it may be begun again."""
+    """The error that ended the transaction. Empty if there was none, or if it allows a retry."""
     byte_count: int = 0
-    """Of the documents and changes in its writes."""
+    """The size of the documents and updates in the writes."""
     is_over: bool = False
     """It was aborted, it took too long, or its session has begun another one."""
     turn: asyncio.Lock = field(default_factory=asyncio.Lock)
-    """Its commands are done one after the other: each works out its writes from what the ones before have left."""
+    """Serializes the commands, because each computes its writes from the results of the earlier ones."""
     waiting_count: int = 0
-    """Of the commands that wait for their turn."""
+    """The number of commands that wait for their turn."""
 
     @property
     def session(self) -> str:
@@ -171,10 +172,10 @@ class Transaction:
             raise CommandRefused(f"an error has ended the transaction: {self.failure}", NO_SUCH_TRANSACTION)
 
     def check_database(self, name: str) -> None:
-        """Refuse what is in another database.
+        """Reject a command for another database.
 
         Raises:
-            CommandRefused: it is.
+            CommandRefused: the transaction belongs to another database.
         """
         if name != self.database:
             detail = f"a transaction is of one database: this one began in {self.database}"
@@ -182,7 +183,7 @@ class Transaction:
 
 
 class Transactions:
-    """The open ones of this node, and those that have ended just now: one for each session."""
+    """The open and the recently ended transactions of this node, one for each session."""
 
     def __init__(self, now_ns: Callable[[], int]) -> None:
         self._now_ns = now_ns
@@ -197,7 +198,7 @@ class Transactions:
         """Return the transaction that a command belongs to; the first one begins it, in `database`.
 
         Safety: a number is begun only once. Several commands may say that they are the first, if a driver sends them at
-        once. To begin anew would lose the writes of the others, which the client takes for done.
+        once. To begin again would lose the writes of the others, which the client considers done.
 
         Raises:
             CommandRefused: there is no such transaction any more.
@@ -216,10 +217,10 @@ class Transactions:
         return found
 
     def around(self, command: Command) -> Transaction | None:
-        """Return the transaction of a command that is under way; None: the command is of no transaction.
+        """Return the transaction of a command that is in progress; None: the command is of no transaction.
 
         Raises:
-            CommandRefused: it has ended meanwhile. The command must not go on as if it had come by itself.
+            CommandRefused: it has ended meanwhile. The command must not continue as if it had come by itself.
         """
         if not command.is_in_transaction:
             return None
@@ -236,7 +237,7 @@ class Transactions:
         return found if found is not None and found.key == key_of(command) and not found.is_over else None
 
     def hold(self, transaction: Transaction, collection: str, writes: Sequence[HeldWrite]) -> None:
-        """Have a transaction do more writes at its end.
+        """Buffer writes for the commit.
 
         Raises:
             TooLarge: it would be larger than a command can be.
@@ -277,7 +278,7 @@ class Transactions:
         text = encode_json(filter)
         first = transaction.queries.get((collection, text, False))
         key = collection, text, first is not None and _is_elsewhere(first, read)
-        # One that is over has no commit, and nothing would give its bytes back.
+        # An ended transaction has no commit, so nothing would release its bytes.
         if transaction.is_over:
             return
         if key not in transaction.queries:
@@ -313,7 +314,7 @@ class Transactions:
         return read
 
     def make_later(self, transaction: Transaction, handle: Handler, command: Command) -> None:
-        """Have a command done by the commit, as if it came then by itself.
+        """Defer a command to the commit, which runs it outside the transaction.
 
         Raises:
             OverBudget: all open transactions together would hold more than a node has memory for.
@@ -326,7 +327,7 @@ class Transactions:
         transaction.made_bytes += command.size
 
     def note_commit(self, transaction: Transaction) -> None:
-        """Keep no more of a transaction than that it was committed."""
+        """Drop everything but the fact that the transaction committed."""
         self._let_go(transaction)
         transaction.is_committed = True
 
@@ -340,7 +341,7 @@ class Transactions:
     def drop_intents(self, command: Command) -> None:
         """Let others write the documents of a transaction whose commit or abort may have failed.
 
-        Its driver takes it for ended, or asks another node.
+        Its driver considers it ended, or asks another node.
         """
         found = self.find(command)
         if found is not None:
@@ -354,7 +355,7 @@ class Transactions:
             found.failure = failure
 
     def close_old(self) -> None:
-        """Forget those that have taken too long."""
+        """Forget expired transactions."""
         oldest_ns = self._now_ns() - LIFE_S_MAX * NS_PER_S
         for session, transaction in list(self._known.items()):
             if transaction.started_ns + transaction.step_count * STEP_LIFE_MS * NS_PER_MS < oldest_ns:
@@ -402,7 +403,7 @@ def gone(key: str) -> CommandRefused:
 
 
 def overtaken(error: RaftdocError) -> CommandRefused:
-    """Return what tells a driver to begin a transaction again, because another client was quicker."""
+    """Return the error that makes a driver retry a transaction after a write conflict."""
     return CommandRefused(f"WriteConflict: {error.detail}", WRITE_CONFLICT, labels=(TRANSIENT,))
 
 
@@ -437,6 +438,6 @@ def _is_elsewhere(first: TransactionRead, read: Request) -> bool:
 
 
 def _session(command: Command) -> tuple[str, str]:
-    """Return the name of a session: of its client, and of its user."""
+    """Return the key of a session, which includes its user."""
     key, caller = key_of(command) or "", command.session.caller
     return key.rpartition(":")[0], "" if caller is None else caller.name

@@ -27,11 +27,12 @@ from raftdoc.read_sets.equalities import required_keys
 from raftdoc.routing.requests import Request
 
 FEW: Final = 4
-"""A query is sent with this many held documents without a look at them."""
+"""Up to this many held documents are sent with a query without being filtered first."""
 ON_LOOP_MAX: Final = 64
-"""The writes of more documents are encoded in a thread."""
+"""Above this many documents, the writes are encoded in a thread."""
 TESTS_MAX: Final = 500_000
-"""Of one filter in the arrays of held documents. The query sees the rest untested, because it may have an index."""
+"""The work limit of one filter in the arrays of held documents. The query gets the rest untested: it may have an
+index."""
 
 
 class Got(NamedTuple):

@@ -1,7 +1,10 @@
-"""The documents that an open transaction has written, each as it is stored and as it is to be.
+"""The documents that an open transaction has written, each before and after its writes.
 
-A read is sent with the difference between the two, and only for the documents that it can find. So it takes no longer
-after many writes than after a few. The commit does the writes themselves, and checks that what is stored is still so.
+A read carries the difference between the two, and only for the documents that it can match. So it takes no longer after
+many writes than after a few. The commit does the writes themselves, and validates the stored documents.
+
+`client.held_writes` has the same purpose, but knows only the paths of an update, and not its result. What the two have
+in common is in `read_sets.equalities`.
 """
 
 from __future__ import annotations
@@ -20,9 +23,9 @@ from raftdoc.read_sets.equalities import keys_at
 from raftdoc.statemachine.documents import update_steps
 
 PATHS_MAX: Final = 8
-"""The paths of one collection by which held documents are looked up."""
+"""How many paths of one collection get a lookup index."""
 BYTES_PER_KEY: Final = 64
-"""A document with more values at a path than its size allows by this is a candidate for every value."""
+"""A document with more than one value at a path per this many bytes is not indexed, and matches every value."""
 
 
 class HeldWrite(NamedTuple):
@@ -46,9 +49,9 @@ class HeldWrite(NamedTuple):
 class HeldDocument:
     id: DocumentId
     stored: bytes | None
-    """As it was before its first write."""
+    """The document before its first write."""
     text: bytes | None
-    """As it is after its last write."""
+    """The document after its last write."""
     taken: tuple[bytes, ...] = ()
     """The unique values that it has, and has got from a write."""
 
@@ -65,7 +68,7 @@ class _PathIndex:
 
 
 class WriteSet:
-    """Of one collection. A thread may use it while the command of its transaction waits."""
+    """The written documents of one collection. A thread may use it while the command of its transaction waits."""
 
     def __init__(self, collection: str) -> None:
         self.collection = collection
@@ -94,7 +97,7 @@ class WriteSet:
             self._move(key, document, move)
 
     def follow(self, unique: UniqueValues) -> None:
-        """Go by other unique indexes from now on."""
+        """Switch to another set of unique indexes."""
         self.unique, self._takers, self._givers = unique, {}, {}
         for key, document in self.documents.items():
             document.taken = ()

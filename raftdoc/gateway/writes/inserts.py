@@ -1,4 +1,4 @@
-"""New documents: one by itself, or many together."""
+"""Inserts documents, one at a time or in bulk."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class Inserts:
     async def run(
         self, command: Command, collection: str, documents: Sequence[Any], *, is_ordered: bool, first: int = 0
     ) -> list[RaftdocError | None]:
-        """Return the error of each document, or None; of fewer where an ordered command ended with an error.
+        """Return the error of each document, or None. The list is shorter if an ordered command stopped at an error.
 
         `first`: the position of the first one in the command.
 
@@ -75,8 +75,8 @@ class Inserts:
         else:
             request = keyed_request(command, b"".join([item.step[2] for item in items.values()]), first)
             create = self._create_one if len(items) == 1 else partial(self._create_many, command, is_ordered=is_ordered)
-            place = _Place(request, command.database, collection)
-            refused = await in_database(self._database, command, partial(create, place, items))
+            target = _Target(request, command.database, collection)
+            refused = await in_database(self._database, command, partial(create, target, items))
         if not refused:
             return refused
         async for position, error in paced(refused.items()):
@@ -84,10 +84,10 @@ class Inserts:
                 error.key = encode_json({"_id": items[position].id}).decode()
         return refused
 
-    async def _create_one(self, place: _Place, items: Mapping[int, BulkItem]) -> dict[int, RaftdocError]:
+    async def _create_one(self, target: _Target, items: Mapping[int, BulkItem]) -> dict[int, RaftdocError]:
         ((position, item),) = items.items()
         try:
-            await self._database.create_document(*place, item.id, item.step[2])
+            await self._database.create_document(*target, item.id, item.step[2])
         except RaftdocError as error:
             if is_for_all(error) or isinstance(error, NotFound):
                 raise
@@ -95,22 +95,22 @@ class Inserts:
         return {}
 
     async def _create_many(
-        self, command: Command, place: _Place, items: Mapping[int, BulkItem], *, is_ordered: bool
+        self, command: Command, target: _Target, items: Mapping[int, BulkItem], *, is_ordered: bool
     ) -> dict[int, RaftdocError]:
         mode = Mode.ORDERED if is_ordered else Mode.UNORDERED
-        bulk = await self._database.write_bulk(*place, [*items.values()], mode=mode, bytes_max=self._bytes_max)
+        bulk = await self._database.write_bulk(*target, [*items.values()], mode=mode, bytes_max=self._bytes_max)
         refused = {}
         async for (position, item), result in paced(zip(items.items(), bulk.results, strict=False)):
             if result.code != "ok":
-                names = {"collection": place.collection, "document": id_text(item.id)}
+                names = {"collection": target.collection, "document": id_text(item.id)}
                 refused[position] = error = error_of(result.code, names, result.reason)
                 if ends_command(command, error, len(items)):
                     raise error
         return refused
 
 
-class _Place(NamedTuple):
-    """Where documents are created, and for whom."""
+class _Target(NamedTuple):
+    """The target collection of an insert, and its caller."""
 
     request: Request
     database: str

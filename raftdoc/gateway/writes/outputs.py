@@ -24,10 +24,10 @@ class Outputs:
     async def split(
         self, command: Command, collection: str | None, pipeline: list[Any]
     ) -> tuple[list[Any], Output | None]:
-        """Return a pipeline without its last stage, and what that says; if it does not write: all of it, and None.
+        """Split off the writing last stage of a pipeline. If there is none, return the whole pipeline and None.
 
         Raises:
-            InvalidQuery: the stage cannot be so.
+            InvalidQuery: the stage is not valid.
             CommandRefused: the command asks for what only reads can have.
             AccessDenied: the caller may not write there.
         """

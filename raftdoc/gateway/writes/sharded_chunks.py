@@ -1,9 +1,9 @@
-"""A check in the place of the unique index of GridFS, which chunks cannot have if they are spread over parts.
+"""A check that replaces the unique index of GridFS chunks, which a sharded collection cannot have.
 
 A driver stores the chunks of a file before its document. So only the chunks can refuse the id of an existing file in
 time. The check is a read before the write: two uploads at the same moment can both pass it.
 
-A database without parts needs the check too: a restore into one group keeps the plain index of spread chunks.
+An unsharded database needs the check too: a restore into one group keeps the plain index of sharded chunks.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ async def _of_first_attempt(database: Database, request: Request, name: str, tak
         with not_applied():
             done = await database.commit_transaction(request, name, [], [], bytes_max=0, answer=orjson.dumps(taken))
     except UpgradeUnfinished:
-        # Level 1 has no transactions, and uploads must work there too.
+        # Cluster version 1 has no transactions, and uploads must work there too.
         return taken
     request_status = await status_of_request(database, request, name, key.key) if done.replayed else None
     return taken if request_status is None else list(orjson.loads(request_status.outcome.data["answer"]))

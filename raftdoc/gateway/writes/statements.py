@@ -1,4 +1,4 @@
-"""The statements of an update or a delete command: one after the other, or many at once where each names its document.
+"""Runs the statements of an update or delete command: one by one, or in bulk if each names its document's id.
 
 There may be thousands. Those that apply can do by itself, with the id in the filter, go through the log together. The
 others of one document are offered to the database in batches (`database.updates.statement_batch`).
@@ -52,24 +52,24 @@ def error_in(result: Result) -> RaftdocError | None:
 
 
 def describe_failure(result: Result, position: int, namespace: str) -> Body | None:
-    """Return what is told of a statement that failed; None: it did not."""
+    """Return the entry of `writeErrors` for a failed statement, or None."""
     error = error_in(result)
     if error is None:
         return None
-    told = describe_write(error, position, namespace)
+    entry = describe_write(error, position, namespace)
     if isinstance(result, Changed):
         # For `update_many`, drivers show the error without the counts.
-        told["errmsg"] += f"; {result.refused} documents did not take the update, {result.modified} were changed"
-    return told
+        entry["errmsg"] += f"; {result.refused} documents did not take the update, {result.modified} were changed"
+    return entry
 
 
 class Statement(NamedTuple):
     position: int
     asked: Body
-    """As JSON: a retry asks the same."""
+    """The statement as JSON, which is the same in a retry."""
     wanted: UpdateSpec
     item: BulkItem | None
-    """What does all of it at apply; None: it needs a search, or goes by itself."""
+    """The step that does the whole statement at apply. None: it needs a search, or runs alone."""
 
 
 class NoDatabase(Changed):
@@ -101,7 +101,7 @@ class Statements:
         is_ordered: bool,
         first: int = 0,
     ) -> list[Result]:
-        """Return what became of each statement; of fewer where an ordered command ended with an error.
+        """Return the result of each statement. The list is shorter if an ordered command stopped at an error.
 
         `first`: the position of the first one in the command.
 
@@ -123,7 +123,7 @@ class Statements:
                 try:
                     results += await self._run_together(command, collection, together, is_ordered=is_ordered)
                 except RaftdocError as error:
-                    results += told_of_each(command, error, len(together), has_others=bool(results))
+                    results += as_error_of_each(command, error, len(together), has_others=bool(results))
             else:
                 results += await self._run_in_turn(command, collection, some, is_ordered=is_ordered)
             if is_ordered and results and error_in(results[-1]) is not None:
@@ -211,7 +211,7 @@ class Statements:
                 raise
             if offered and error.outcome == "unknown":
                 # Safety: those behind it may be done as well.
-                return told_of_each(command, error, 1 + len(offered), has_others=True)
+                return as_error_of_each(command, error, 1 + len(offered), has_others=True)
             return [error]
         return [changed, *changed.following]
 
@@ -346,8 +346,8 @@ def _name_taken_id(error: RaftdocError | None, wanted: UpdateSpec) -> None:
                 return
 
 
-def told_of_each(command: Command, error: RaftdocError, count: int, *, has_others: bool) -> list[Result]:
-    """Return an error that came between as that of each of some writes, if others of the command are done.
+def as_error_of_each(command: Command, error: RaftdocError, count: int, *, has_others: bool) -> list[Result]:
+    """Return an interrupting error as the result of each of some writes, if other writes of the command are done.
 
     Raises:
         RaftdocError: `error`: there are no others, or it `ends_command`.

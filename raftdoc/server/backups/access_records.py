@@ -1,4 +1,4 @@
-"""Users, roles, tokens and schedules in the form in which they are backed up: as the API takes them again."""
+"""Users, roles, tokens and schedules in their backup format, which the API accepts for a restore."""
 
 from __future__ import annotations
 

@@ -16,9 +16,9 @@ from raftdoc.program import own_command
 from raftdoc.threads import finished
 
 END_S: Final = 5.0
-"""How long it may tidy up."""
+"""How long the process may take to clean up."""
 NICE: Final = 10
-"""The node comes first where there are not enough processors."""
+"""The node has priority when CPU is short."""
 
 
 async def write_backups(
@@ -65,7 +65,7 @@ def _write(stream: asyncio.StreamWriter, line: bytes) -> None:
 
 async def _feed(stream: asyncio.StreamWriter, news: AsyncIterator[bytes]) -> None:
     """Write all news. A process that does not read them has ended."""
-    # If the news fail, the process has to end: else its backups would keep the users and tokens that it was told last.
+    # If the news fail, the process has to end: else its backups would keep the users and tokens that it received last.
     with closing(stream), suppress(ConnectionError):
         async for line in news:
             _write(stream, line)

@@ -1,6 +1,6 @@
-"""Has the scheduled backups written of the databases that this node leads, each by a process of its own.
+"""Runs the scheduled backups of the databases that this node leads, each in its own process.
 
-When another node becomes the leader, it goes on from the last backup that it finds. For a moment both may write: see
+When another node becomes the leader, it continues from the last backup that it finds. For a moment both may write: see
 `tools.backup.chains`.
 """
 
@@ -32,12 +32,13 @@ log = logging.getLogger("raftdoc.server")
 
 LOOK_S: Final = 0.5
 PAUSE_S: Final = 5.0
-"""Before a process that has ended is started again."""
+"""The pause before an ended process is restarted."""
 START_GAP_S: Final = 0.25
-"""Between the starts of two processes. Each start holds the loop. Many in a row would cost the node its leaderships,
-and then the next leader, which starts the same processes."""
+"""The pause between the starts of two processes. Each start blocks the loop. Many in a row would cost the node its
+leaderships, and then the next leader, which starts the same processes."""
 PROOF_MS: Final = 365 * 24 * 3600 * 1000
-"""How long a process gets in. Nobody else has the proof. After half of this time, a new process gets a new one."""
+"""How long the credential of a process is valid. Only that process has it. After half this time, a new process gets a
+new one."""
 NOTE_TIMEOUT_MS: Final = 5000
 NOTE_EVERY_MS: Final = 30_000
 """How often the other nodes learn how far the backups have come, if that is the only news."""
@@ -63,12 +64,12 @@ class ScheduledBackups:
         self._start_turn = asyncio.Lock()
         self._until = registry.gauge_family(
             "raftdoc_backup_until_seconds",
-            "The last moment that the scheduled backups of a database have, in seconds since 1970.",
+            "The latest restore point in the scheduled backups of a database, in seconds since 1970.",
             ("database",),
         )
         self._verified_until = registry.gauge_family(
             "raftdoc_backup_verified_until_seconds",
-            "The last moment of those that were read and compared. Before the first: when the schedule began.",
+            "The latest restore point that was verified. Before the first: when the schedule began.",
             ("database",),
         )
         self._measured: set[str] = set()
@@ -103,7 +104,7 @@ class ScheduledBackups:
         return replica is not None and replica.is_leader
 
     def _writer(self, schedule: BackupSchedule) -> asyncio.Task[None]:
-        """Return the task that has the backups written; one that has failed by a fault of its own begins anew."""
+        """Return the backup task of a database. Restart it if it has failed with an error of its own."""
         task = self._writers.get(schedule)
         if task is not None and not task.done():
             return task
@@ -141,7 +142,7 @@ class ScheduledBackups:
     # One database -----------------------------------------------------------------------------------
 
     async def _write(self, schedule: BackupSchedule) -> None:
-        """Have a process write the backups of a database, again and again if it ends."""
+        """Run the backup process of a database, and restart it whenever it ends."""
         notes = _Notes(self._database, schedule, self._settings.node)
         while True:
             async with self._start_turn:
@@ -155,20 +156,21 @@ class ScheduledBackups:
         try:
             check_destination(schedule.place, settings.backup_folder)
             if settings.backup_key_file is None and self._known(schedule).is_encrypted:
-                # Safety: the files do not tell this to a node that has a folder of its own, or finds the place empty.
+                # Safety: the files do not tell this to a node that has a folder of its own, or finds the destination
+                # empty.
                 raise InvalidRequest(
                     "the backups are encrypted, and this node has no key: set backup_key_file. For backups without "
-                    "encryption, schedule them to another place"
+                    "encryption, schedule them to another destination"
                 )
-            code, told = await self._attend(schedule, notes)
+            code, reported = await self._attend(schedule, notes)
             log.warning("the process that writes backups has ended database=%s code=%s", schedule.database, code)
             if code == 0:
-                # The process has told why it gives up.
+                # The process has reported why it gives up.
                 return
             cause = f"signal {-code}" if code < 0 else f"exit code {code}"
             fault = f"the process that writes the backups has ended with {cause}, and is started again"
-            if told is not None:
-                fault += f". Its last fault: {told}"
+            if reported is not None:
+                fault += f". Its last fault: {reported}"
         except (InvalidRequest, InvalidSettings) as error:
             fault = error.detail
         except OSError as error:
@@ -237,7 +239,7 @@ class ScheduledBackups:
 
 
 class _Notes:
-    """Lets all nodes know how far the backups of a database have come."""
+    """Publishes the backup status of a database to all nodes."""
 
     def __init__(self, database: Database, schedule: BackupSchedule, node: str) -> None:
         self._database = database
@@ -284,5 +286,5 @@ def _own_url(settings: Settings) -> str:
 
 
 def _status_of(schedule: BackupSchedule) -> Status:
-    told = orjson.loads(schedule.status_json)
-    return Status(**{name: told.get(name) for name in Status._fields})
+    reported = orjson.loads(schedule.status_json)
+    return Status(**{name: reported.get(name) for name in Status._fields})

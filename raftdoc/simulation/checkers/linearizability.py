@@ -78,8 +78,8 @@ def _rank(operation: Operation, *, is_pure: bool) -> tuple[bool, int | None, int
     Observations first, then the order of the answers: this is usually the right order. After an outage, dozens of
     writes whose outcome the log has settled end with the same answer. They are tried in the order of the log.
     """
-    place = operation.raft
-    return not is_pure, operation.stop, *((0, 0) if place is None else (place.index, place.ordinal or 0))
+    position = operation.raft
+    return not is_pure, operation.stop, *((0, 0) if position is None else (position.index, position.ordinal or 0))
 
 
 class _Frame:

@@ -116,7 +116,7 @@ class _History:
         if not one.order:
             return
         reader = self._name(next(read.reader for read in one.reads if read.values is one.order))
-        places = {value: place for place, value in enumerate(one.writers)}
+        positions = {value: position for position, value in enumerate(one.writers)}
         latest: dict[int, Any] = {}
         seen = set()
         for value in one.order:
@@ -128,7 +128,7 @@ class _History:
             elif self._all[writer].type == "fail":
                 failed = f"which {self._name(writer)} appended, and that failed"
                 self._illegal.append(f"G1a, aborted read: {reader} read {value!r} in {key}, {failed}")
-            elif places[latest.setdefault(writer, value)] > places[value]:
+            elif positions[latest.setdefault(writer, value)] > positions[value]:
                 other_way = f"which {self._name(writer)} appended the other way round"
                 self._illegal.append(
                     f"internal: {reader} read {latest[writer]!r} before {value!r} in {key}, {other_way}"

@@ -3,7 +3,7 @@
 The key of an operation is its collection. There are two kinds:
 
     out       one request with all its attempts. Its value is a `Result`
-    survey    a read of all documents as of one moment. Its answer has a `Share` for each generation
+    survey    a read of all documents in a consistent snapshot. Its answer has a `Share` for each generation
 
 A request with an unknown outcome may begin at any later time, and may end between its steps.
 """

@@ -1,4 +1,4 @@
-"""Finds out which writes took effect: the committed log has the place of the effect for every idempotency key.
+"""Finds out which writes took effect: the committed log has the position of the effect for every idempotency key.
 
 An acknowledged write took effect once, a failed write never, and an unknown write at most once.
 """
@@ -17,13 +17,13 @@ from raftdoc.simulation.history import Operation, RaftPosition
 class Resolution(NamedTuple):
     report: Report
     placed: dict[str, RaftPosition]
-    """The place of each unknown write that took effect, by idempotency key."""
+    """The position of each unknown write that took effect, by idempotency key."""
     applied_count: int
     never_count: int
 
 
 def resolve(operations: Sequence[Operation], effects: Mapping[str, Sequence[RaftPosition]]) -> Resolution:
-    """Compare the answers with `effects`: every place at which the write of a key took effect."""
+    """Compare the answers with `effects`: every position at which the write of a key took effect."""
     illegal: list[str] = []
     placed: dict[str, RaftPosition] = {}
     never_count = 0
@@ -48,7 +48,7 @@ def settled(operations: Sequence[Operation], resolution: Resolution) -> list[Ope
     """Return the operations, with the log's information on unknown writes, so that no checker has to guess.
 
     Unknown writes without an effect are left out. The others were done before the first answer that comes from a later
-    place in the log. If there is no such answer, their end stays open.
+    position in the log. If there is no such answer, their end stays open.
     """
     answers = _first_answers(operations)
     found = []
@@ -56,12 +56,12 @@ def settled(operations: Sequence[Operation], resolution: Resolution) -> list[Ope
         if operation.type != "info" or operation.id is None:
             found.append(operation)
         elif operation.id in resolution.placed:
-            place = resolution.placed[operation.id]
-            indexes, stops = answers.get(place.group, ([], []))
-            later = bisect_right(indexes, place.index)
+            position = resolution.placed[operation.id]
+            indexes, stops = answers.get(position.group, ([], []))
+            later = bisect_right(indexes, position.index)
             # If the answer came before the question, the witness checker finds that.
             known = later < len(stops) and stops[later] > operation.start
-            found.append(operation._replace(type="ok", stop=stops[later], raft=place) if known else operation)
+            found.append(operation._replace(type="ok", stop=stops[later], raft=position) if known else operation)
     return found
 
 

@@ -27,13 +27,13 @@ def check_sessions(operations: Sequence[Operation], session_of: Callable[[Operat
         position = operation.raft
         if session is None or position is None or operation.type == "info":
             continue
-        place = session, int(position.group)
-        before = floors.get(place)
+        slot = session, int(position.group)
+        before = floors.get(slot)
         if before is not None:
             assert before.raft is not None
             is_before = before.stop is not None and before.stop < operation.start
             if is_before and position.index < before.raft.index:
                 illegal.append(f"session {session} went back: {operation} after {before}")
         if before is None or before.raft is None or position.index > before.raft.index:
-            floors[place] = operation
+            floors[slot] = operation
     return report("sessions", illegal)

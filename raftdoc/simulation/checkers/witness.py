@@ -1,4 +1,4 @@
-"""One pass over a history whose answers have their place in the log.
+"""One pass over a history whose answers have their position in the log.
 
 The raft index proposes an order: each write at its entry, and each read after the last entry that it saw. If the model
 allows that order and real time agrees with it, the history is linearizable, without a search.
@@ -15,7 +15,7 @@ from raftdoc.simulation.checkers.verdict import Report, report
 from raftdoc.simulation.history import Operation, RaftPosition
 
 STALE_READS = frozenset(("stale-get",))
-"""Reads that may see any earlier state. Their place in the log is checked, but not their time."""
+"""Reads that may see any earlier state. Their position in the log is checked, but not their time."""
 
 
 class _Placed(NamedTuple):
@@ -40,7 +40,7 @@ def check_witness(
     """Return whether the order of the raft indexes explains every answer.
 
     Args:
-        placed: the places at which unknown writes took effect, by idempotency key. Writes that are not in it did not
+        placed: the positions at which unknown writes took effect, by idempotency key. Writes that are not in it did not
             take effect. Without `placed`, a key with an unknown write that does not fit is undecided.
         stale_reads: the names of reads that may see a state from before they were asked.
     """
@@ -74,7 +74,7 @@ def _place(
             is_read = position.ordinal is None and model.is_pure(call)
             order.append(_Placed(position, is_read, operation, call))
         elif operation.type != "info":
-            unknown.append(f"an answer without its place in the log: {operation}")
+            unknown.append(f"an answer without its position in the log: {operation}")
     return order
 
 
@@ -110,10 +110,10 @@ def _real_time(order: Sequence[_Placed], stale_reads: Collection[str]) -> list[t
         operation = one.operation
         if operation.f in stale_reads:
             continue
-        place = int(one.position.group), operation.key
-        before = latest.get(place)
+        slot = int(one.position.group), operation.key
+        before = latest.get(slot)
         if before is not None and operation.stop is not None and operation.stop < before.start:
-            faults.append((f"{operation} was over before {before} began, whose place is earlier", operation.key))
+            faults.append((f"{operation} was over before {before} began, whose position is earlier", operation.key))
         if before is None or operation.start > before.start:
-            latest[place] = operation
+            latest[slot] = operation
     return faults

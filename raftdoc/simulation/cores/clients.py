@@ -19,7 +19,7 @@ from raftdoc.simulation.cores.clock import WALL_START_MS
 from raftdoc.simulation.cores.disk import GROUP
 from raftdoc.simulation.cores.host import COLLECTION, Host
 from raftdoc.simulation.cores.plan import MS, Plan
-from raftdoc.simulation.cores.serving import Answer, read, write
+from raftdoc.simulation.cores.serving import NodeReply, read, write
 from raftdoc.simulation.history import Event, RaftPosition, Recorder
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.outcome import Idempotency, Outcome
@@ -46,7 +46,7 @@ class Service(Protocol):
     now_ns: int
     hosts: dict[NodeId, Host]
     decided: dict[str, RaftPosition]
-    """The place where the write of an idempotency key was first applied."""
+    """The log position where the write of an idempotency key was first applied."""
     is_calm: bool
     loses_answers: bool
 
@@ -182,7 +182,7 @@ class Client:
             arguments = self._level, invoked.key, self._floor, self._plan.timeout_ns
             read(host, *arguments, lambda got: self._answer(host, attempt, got, False))
 
-    def _answer(self, host: Host, attempt: int, answer: Answer, happened_before: bool) -> None:
+    def _answer(self, host: Host, attempt: int, answer: NodeReply, happened_before: bool) -> None:
         """Send the answer back. If it is lost, the client learns nothing."""
         world = self._world
         if world.loses_answers and not world.is_calm and self._random.random() < 0.5:
@@ -197,7 +197,7 @@ class Client:
         world.schedule(self._delay_ns(), self._take, host, attempt, answer, position, happened_before)
 
     def _take(
-        self, host: Host, attempt: int, answer: Answer, position: RaftPosition | None, happened_before: bool
+        self, host: Host, attempt: int, answer: NodeReply, position: RaftPosition | None, happened_before: bool
     ) -> None:
         if self._invoked is None or attempt != self._attempt:
             return
@@ -237,7 +237,7 @@ class Client:
 
     # Answers ----------------------------------------------------------------------------------------
 
-    def _finish(self, answer: Answer, position: RaftPosition | None, happened_before: bool) -> None:
+    def _finish(self, answer: NodeReply, position: RaftPosition | None, happened_before: bool) -> None:
         assert self._invoked is not None
         if not self._command:
             self._world.count(f"reads_by_{answer.way}")

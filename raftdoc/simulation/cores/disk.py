@@ -61,10 +61,10 @@ class Durable:
 
     def holds(self, index: Index, term: Term) -> bool:
         """Return whether there is an entry with that term at index, or was one that is compacted."""
-        place = index - self.compacted_index - 1
-        if place < 0:
+        position = index - self.compacted_index - 1
+        if position < 0:
             return True
-        return place < len(self.terms) and self.terms[place] == term
+        return position < len(self.terms) and self.terms[position] == term
 
     def take(self, record: LogRecord) -> None:
         """Apply a record that has become durable."""
@@ -87,9 +87,9 @@ class Durable:
     def is_like(self, recovered: RecoveredGroup) -> bool:
         """Return whether recovery found exactly this."""
         runs: list[tuple[Index, Term]] = []
-        for place, term in enumerate(self.terms):
+        for position, term in enumerate(self.terms):
             if not runs or runs[-1][1] != term:
-                runs.append((Index(self.compacted_index + 1 + place), term))
+                runs.append((Index(self.compacted_index + 1 + position), term))
         mine = self.hard_state.term, self.hard_state.vote, self.compacted_index, self.compacted_term, self.last_index
         hard_state = recovered.hard_state
         found = hard_state.term, hard_state.vote, recovered.compacted_index, recovered.compacted_term
@@ -131,7 +131,7 @@ class Disk:
         return recovered
 
     def submit(self, record: LogRecord, now_ns: int, mark: LogMark | None, after: list[tuple[NodeId, Message]]) -> None:
-        """Assign a place in the log to a record. Nothing is written yet."""
+        """Assign a position in the log to a record. Nothing is written yet."""
         self.pending.append(Pending(record, self.log.append([record]), mark, after, now_ns))
 
     def write(self) -> int:

@@ -36,7 +36,7 @@ def draw_trace(nodes: Sequence[str], trace: Sequence[Traced]) -> list[str]:
     """Return the lines. `trace` has (time in ns, kind, from, to, text)."""
     if not trace:
         return []
-    columns = {node: place for place, node in enumerate(nodes)}
+    columns = {node: position for position, node in enumerate(nodes)}
     head = "time ms".rjust(TIME_WIDTH) + "  " + "".join(node.ljust(COLUMN) for node in nodes)
     lines = [head]
     if len(trace) > LINES_MAX:
@@ -84,8 +84,8 @@ def _arrow(cells: str, start: int, stop: int, label: str, *, is_lost: bool) -> s
     return cells[: left + 1] + drawn + cells[left + 1 + len(drawn) :] + rest
 
 
-def _put(cells: str, place: int, text: str) -> str:
-    at = place * COLUMN
+def _put(cells: str, position: int, text: str) -> str:
+    at = position * COLUMN
     return cells[:at] + text + cells[at + len(text) :]
 
 

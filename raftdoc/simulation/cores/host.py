@@ -113,7 +113,7 @@ class Machine:
 
 
 class Host:
-    """A node that outlives its processes. `replica` belongs to the newest life, whether it runs or not."""
+    """A node that outlives its processes. `replica` belongs to the newest epoch, whether it runs or not."""
 
     def __init__(self, world: Dependencies, number: int, node: NodeId, plan: Plan, disk: Disk, clock: SimulatedClock):
         self.world = world
@@ -177,7 +177,7 @@ class Host:
     # Lives ------------------------------------------------------------------------------------------
 
     def start(self, random: Random) -> None:
-        """Begin a life with the content of the disk."""
+        """Begin an epoch with the content of the disk."""
         self.boot += 1
         self.is_up = True
         self.paused_until_ns = 0
@@ -190,7 +190,8 @@ class Host:
         core = Raft(self._settings(), restored, log.reader(GROUP), Random(random.getrandbits(62)), self.clock())
         self.replica = Replica(GROUP, recovered.incarnation, core, self.machine)
         self._flushed_index = self.machine.applied_index
-        # Start with numbers that no earlier life has used, so that an answer to an earlier life is not taken for a new
+        # Start with numbers that no earlier epoch has used, so that an answer to an earlier epoch is not taken for a
+        # new
         # one.
         self._context = random.getrandbits(32)
         self.world.schedule(random.randrange(self._plan.tick_ns), self._tick, self.boot)

@@ -16,7 +16,7 @@ from raftdoc.node.reads import ReadWaiter
 from raftdoc.simulation.cores.host import COLLECTION, Host
 
 
-class Answer(NamedTuple):
+class NodeReply(NamedTuple):
     """The answer of a node to a read or a write."""
 
     error: RaftdocError | None
@@ -29,7 +29,7 @@ class Answer(NamedTuple):
     """For a read: how it was confirmed."""
 
 
-Answered: TypeAlias = Callable[[Answer], None]
+Answered: TypeAlias = Callable[[NodeReply], None]
 
 
 class Waiting:
@@ -63,9 +63,9 @@ def write(host: Host, command: bytes, timeout_ns: int, answered: Answered) -> No
     try:
         admit(host.replica, is_draining=False)
     except RaftdocError as error:
-        answered(Answer(error))
+        answered(NodeReply(error))
         return
-    waiting = Waiting(lambda outcome: answered(Answer(None, outcome)), lambda error: answered(Answer(error)))
+    waiting = Waiting(lambda outcome: answered(NodeReply(None, outcome)), lambda error: answered(NodeReply(error)))
     host.replica.proposals.add(Proposal(command, waiting, host.clock() + timeout_ns))
     host.touch()
 
@@ -77,7 +77,7 @@ def read(host: Host, level: str, key: str, min_index: Index, timeout_ns: int, an
         return
     replica, now_ns = host.replica, host.clock()
     way = "index"
-    waiting = Waiting(lambda _: answered(_look(host, key, way)), lambda error: answered(Answer(error)))
+    waiting = Waiting(lambda _: answered(_look(host, key, way)), lambda error: answered(NodeReply(error)))
     waiter = ReadWaiter(cast("Any", waiting), now_ns + timeout_ns)
     if level == "min_index":
         way = "min_index"
@@ -100,12 +100,12 @@ def _wait_applied(host: Host, index: Index, waiter: ReadWaiter) -> None:
         host.replica.reads.wait_applied(index, waiter)
 
 
-def _look(host: Host, key: str, way: str) -> Answer:
+def _look(host: Host, key: str, way: str) -> NodeReply:
     machine = host.machine
     try:
         stored = machine.database.get(COLLECTION, id_key(key))
     except NotFound:
         stored = None
     if stored is None:
-        return Answer(None, None, 0, machine.applied_index, way)
-    return Answer(None, orjson.loads(stored.body)["v"], stored.revision, machine.applied_index, way)
+        return NodeReply(None, None, 0, machine.applied_index, way)
+    return NodeReply(None, orjson.loads(stored.body)["v"], stored.revision, machine.applied_index, way)

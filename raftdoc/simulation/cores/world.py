@@ -57,7 +57,7 @@ class World:
         self.recorder = Recorder()
         self.decided: dict[str, RaftPosition] = {}
         self.effects: dict[str, list[RaftPosition]] = {}
-        """The places where each idempotency key's write took effect."""
+        """The log positions where each idempotency key's write took effect."""
         self._digests: dict[int, dict[str, str]] = {}
         self._applied_index = 0
         """The highest index that any node has applied."""

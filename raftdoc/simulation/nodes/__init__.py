@@ -5,7 +5,7 @@
     disk         log files and engine of a machine; the log's writer; the remains after a power cut
     network      the links between nodes, under MemoryHub
     machines     state machines that report to the world what they applied
-    process      one life of one node
+    process      one epoch of one node
     gateway      how clients reach a process, and lose it
     clients      coroutines that use the Database of any node, and write history
     plan         the parameters that a seed draws

@@ -62,7 +62,7 @@ class Service(Protocol):
     gateway: Gateway
     recorder: Recorder
     decided: dict[str, RaftPosition]
-    """The place where the command of an idempotency key was first applied."""
+    """The log position where the command of an idempotency key was first applied."""
     acknowledged: Acknowledged
     is_calm: bool
 
@@ -74,7 +74,7 @@ class Service(Protocol):
     def note(self, kind: str, sender: str, peer: str, text: str) -> None: ...
 
 
-class Answer(NamedTuple):
+class ClientResult(NamedTuple):
     value: Any
     error: RaftdocError | None
     """The answer that describes the state, or the last one of those that do not."""
@@ -164,7 +164,7 @@ class Client:
         return True
 
     def _saw(self, group: GroupId, index: Index) -> None:
-        """Remember the state that an answer was of: later ones are not to be older."""
+        """Remember the state that a response came from: later responses must not be older."""
         self._floors[group] = max(self._floors.get(group, Index(0)), index)
 
     async def _get(self, process: Process, key: str, level: str) -> Read:
@@ -318,7 +318,7 @@ class Client:
 
     # Attempts ---------------------------------------------------------------------------------------
 
-    async def _attempt(self, ask: Ask) -> Answer:
+    async def _attempt(self, ask: Ask) -> ClientResult:
         """Ask one node after another until one answers."""
         may_have_happened = False
         last: RaftdocError | None = None
@@ -344,13 +344,13 @@ class Client:
                     raise WrongAnswer(f"a bug in a request, on another node: {error.detail}") from None
                 last = error
                 if is_answer(error):
-                    return Answer(None, error, is_decided=True, may_have_happened=True)
+                    return ClientResult(None, error, is_decided=True, may_have_happened=True)
                 may_have_happened = may_have_happened or error.outcome != "not_applied"
             else:
                 self._node = node
-                return Answer(value, None, is_decided=True, may_have_happened=True)
+                return ClientResult(value, None, is_decided=True, may_have_happened=True)
             self._node = None
-        return Answer(None, last, is_decided=False, may_have_happened=may_have_happened)
+        return ClientResult(None, last, is_decided=False, may_have_happened=may_have_happened)
 
     def _choose(self) -> NodeId:
         if self._node is not None and self._random.random() < 0.6:
@@ -405,7 +405,7 @@ def _observed(error: RaftdocError) -> str:
     return "document_not_found" if isinstance(error, NotFound) else error.code
 
 
-def code_of(answer: Answer) -> str:
+def code_of(answer: ClientResult) -> str:
     return "no_answer" if answer.error is None else answer.error.code
 
 

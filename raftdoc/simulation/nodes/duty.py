@@ -1,7 +1,7 @@
-"""Clients who keep a rule over many documents: at most one is on duty.
+"""Clients that keep an invariant over many documents: at most one is on duty.
 
-Each sees who is, and puts himself on duty if nobody is: two who see nobody must not both get through. That takes a
-check of what a filter finds, phantoms included.
+Each client reads who is on duty, and goes on duty if the list is empty. Two clients that both see an empty list must
+not both succeed. That requires the commit to validate the result of a filter, including phantoms.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ DUTY: Final = "duty"
 """A collection, and the key of all its operations."""
 IS_ON: Final[dict[str, JsonValue]] = {"on": True}
 NAMES: Final = 3
-"""Documents of each client."""
+"""The documents of each client."""
 
 
 class DutyClient(Client):
     async def _act(self) -> None:
-        """Go on duty if nobody is, else end the duty of who is."""
+        """Go on duty if no document is on duty. Otherwise end the duty of that document."""
         self._made += 1
         name = f"{self._number}-{self._made % NAMES}"
         idempotency = self._idempotency(f"duty {self._made} {name}")
@@ -57,7 +57,7 @@ class DutyClient(Client):
         )
 
     async def _look(self, process: Process, *, is_stale: bool) -> tuple[list[str], tuple[tuple[GroupId, Index], ...]]:
-        """Return who is on duty, and of which state that is said."""
+        """Return the documents on duty, and the state that the result comes from."""
         request = self._request(process, None)
         if is_stale:
             request.consistency = "stale"

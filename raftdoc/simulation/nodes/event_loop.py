@@ -1,7 +1,7 @@
 """An asyncio event loop on virtual time: it never waits or blocks, and one seed decides every order.
 
 If nothing is ready, time jumps to the next timer. Each round runs the ready handles in the order of their arrival, or
-in a random one. Every handle belongs to the life in whose context it was made (`OWNER`). The handles of a dead process
+in a random one. Every handle belongs to the epoch in whose context it was made (`OWNER`). The handles of a dead process
 never run. Those of a paused process wait until it continues.
 
 `run_in_executor` runs the work in the loop after some time, and reports its end after some more time.

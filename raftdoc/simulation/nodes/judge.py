@@ -52,7 +52,7 @@ def judge(world: World) -> None:
         check_outputs(history),
         check_swaps(history),
         check_feeds(world.ledger.changes, [reading for reader in world.readers for reading in reader.readings]),
-        *[check_feeds(ledger.changes, [one]) for reader in world.part_readers for ledger, one in reader.readings()],
+        *[check_feeds(ledger.changes, [one]) for reader in world.shard_readers for ledger, one in reader.readings()],
         check_sessions(history, _session_of),
         check_sanity(events, ok_min={"get": 1}),
     )
@@ -73,13 +73,13 @@ def _effects_to_resolve(world: World) -> dict[str, list[RaftPosition]]:
     # No other client sends a write without a key.
     made = world.watch.node_keys if senders else set()
     effects = {}
-    for key, places in world.watch.effects.items():
+    for key, positions in world.watch.effects.items():
         if key in made or key.partition(PART_MARK)[0] in sent:
-            # The parts of a database do their shares of a bulk under one key. `check_swaps` counts what they wrote.
-            is_once = len(places) == 1 or bool(world.plan.swapped_shard_counts)
-            require(is_once, "I13: a step of a pipeline took effect twice", key, places)
+            # The shards of a database do their shares of a bulk under one key. `check_swaps` counts what they wrote.
+            is_once = len(positions) == 1 or bool(world.plan.swapped_shard_counts)
+            require(is_once, "I13: a step of a pipeline took effect twice", key, positions)
         else:
-            effects[key] = places
+            effects[key] = positions
     return effects
 
 

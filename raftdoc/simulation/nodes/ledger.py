@@ -1,6 +1,6 @@
-"""All changes of a database in their order: of one more replica, which applies each entry by itself and never fails.
+"""The reference list of all changes of a database, from an extra replica that applies each entry and never fails.
 
-It is what feeds are judged by. Changes that no log has, because it was off, are found by comparing documents.
+Feeds are checked against it. Changes that are in no change log, because it was off, are found by comparing documents.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from raftdoc.storage.keyspace import GroupKeys
 from raftdoc.storage.memory import MemoryEngine
 
 GROUP: Final = GroupId(1)
-"""Of the database of a simulated cluster: its first."""
+"""The group of the first database of a simulated cluster."""
 WRITES: Final = frozenset(("insert", "update", "replace", "delete"))
 DOCUMENTS_MAX: Final = 1000
 
@@ -39,7 +39,7 @@ class Ledger:
         """The entry of each change."""
         self.changes: list[FeedEvent] = []
         self.first = 0
-        """No feed goes on from a position below."""
+        """No feed can continue from a position below this."""
 
     @property
     def applied_index(self) -> Index:
@@ -69,7 +69,7 @@ class Ledger:
         self.first = max(self.first, end_of(machine.applied_index) if log is None else log.first)
 
     def check(self) -> None:
-        """Look whether the changes lead to the documents that there are.
+        """Check that the changes produce the existing documents.
 
         Raises:
             InvariantBroken: they do not.
@@ -81,7 +81,7 @@ class Ledger:
         return self._collections is None or collection in self._collections
 
     def _differences(self) -> list[FeedEvent]:
-        """Return what leads from the documents that are known to those that are there."""
+        """Return the changes that turn the known documents into the existing ones."""
         if self._machine.is_closed:
             return []
         there: dict[Key, FeedEvent] = {}
@@ -98,7 +98,7 @@ class Ledger:
 
 
 def _told(change: Change) -> FeedEvent | None:
-    """Return a change as feeds tell it; None: they do not."""
+    """Return a change as feeds deliver it, or None if they omit it."""
     if change.operation == "drop_collection":
         return FeedEvent("drop", change.collection)
     if change.operation not in WRITES:

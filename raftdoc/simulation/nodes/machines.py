@@ -25,7 +25,7 @@ Applied: TypeAlias = Callable[[GroupId, StateMachine, Sequence[Entry], list[list
 
 
 EFFORT_MAX: Final = 40
-"""So low that many entries are computed beside the loop, where events have another order."""
+"""So low that many entries are computed off the loop, where events have another order."""
 
 
 class WatchedDatabase(DatabaseMachine):

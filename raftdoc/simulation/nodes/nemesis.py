@@ -39,7 +39,8 @@ class Nemesis:
         self._broken: set[NodeId] = set()
         """Those of them that do not count for a quorum."""
         self.has_broken_link = False
-        """A known limit: no feed over parts begins while the leader of a part has no link to that of the home group."""
+        """A known limit: a feed over several shards cannot start while a shard's leader has no link to the primary
+        shard's leader."""
         self._has_wrong_clock = False
 
     def decide(self) -> None:
@@ -141,7 +142,7 @@ class Nemesis:
         self._world.loop.after_ns(random.randrange(1, 50) * MS, self._world.network.mend)
 
     def _miss_catalog(self, process: Process, random: Random) -> None:
-        """Cut a node off from the leader of the catalog only. It goes on in the groups that others lead."""
+        """Cut a node off from the leader of the catalog only. It continues in the groups that others lead."""
         for leader in self._world.processes.values():
             if leader is not process and any(replica.group == CATALOG_GROUP for replica in leader.leads()):
                 self._cut([(leader.id, process.id), (process.id, leader.id)], random)
@@ -189,7 +190,7 @@ class Nemesis:
         self._world.pause(process, random.randrange(20, 2500) * MS)
 
     def _long_pause(self, process: Process, random: Random) -> None:
-        """Pause a node for longer than the lease of an `$out`, if the others can go on meanwhile."""
+        """Pause a node for longer than the lease of an `$out`, if the others can continue meanwhile."""
         if not any(one.is_paused for one in self._world.processes.values()):
             self._world.pause(process, random.randrange(8_000, 12_000) * MS)
 
@@ -273,7 +274,7 @@ class Nemesis:
         self._cut([(process.id, peer) for peer in self._world.machines], random)
 
     def _cut_from_one(self, process: Process, random: Random) -> None:
-        """Cut one link one way. Either end may go on leading, so the other one need not serve."""
+        """Cut one link one way. Either end may continue leading, so the other one need not serve."""
         peer = random.choice([node for node in self._world.addresses() if node != process.id])
         self.excused.add(peer)
         self.has_broken_link = True

@@ -34,7 +34,7 @@ class Network:
         self._silent: set[tuple[NodeId, NodeId]] = set()
 
     def transport(self, node: NodeId, boot_id: BootId, context: Context, version_max: int) -> MemoryTransport:
-        """Return a new life of a node. Its callbacks run in its context."""
+        """Return a new epoch of a node. Its callbacks run in its context."""
         self._contexts[node, boot_id] = context
         return self.hub.transport(node, boot_id, version_max)
 

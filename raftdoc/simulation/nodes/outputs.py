@@ -18,7 +18,7 @@ from raftdoc.query.reads.answers import aggregate_work
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_aggregate
 from raftdoc.simulation.checkers.outputs import OUT, SURVEY, SURVEY_STAGE, Result, shares_of
-from raftdoc.simulation.nodes.clients import DATABASE, PROCESS_STEP, Answer, Service, WrongAnswer, code_of
+from raftdoc.simulation.nodes.clients import DATABASE, PROCESS_STEP, ClientResult, Service, WrongAnswer, code_of
 from raftdoc.simulation.nodes.plan import MS
 from raftdoc.simulation.nodes.process import Process
 from raftdoc.simulation.nodes.shards import WIDE, InShards
@@ -28,7 +28,7 @@ REPORT: Final = "report"
 """A collection, and the key of all its operations."""
 ID_COUNT: Final = 12
 DEADLINE_MS: Final = 15_000
-"""Longer than a lease: a request outlasts a dead one, and goes on after a long pause."""
+"""Longer than a lease: a request outlasts a dead one, and continues after a long pause."""
 ATTEMPTS_MAX: Final = 4
 KEYED_SHARE: Final = 0.8
 
@@ -42,7 +42,7 @@ class OutClient(InShards):
         self.database = WIDE if world.plan.has_outs_in_shards else DATABASE
         self._has_database = self.database == DATABASE
         self._plan = replace(world.plan, attempts_max=1, deadline_ms=DEADLINE_MS, timeout_ns=DEADLINE_MS * MS)
-        self._attempts: list[asyncio.Task[Answer]] = []
+        self._attempts: list[asyncio.Task[ClientResult]] = []
 
     async def run(self) -> None:
         await super().run()
@@ -67,7 +67,7 @@ class OutClient(InShards):
         await self._repeat(OUT, list(result), partial(self._write_result, {"$out": REPORT}, documents))
 
     async def _repeat(self, f: str, value: Any, ask: Callable[[Idempotency | None, Process], Awaitable[None]]) -> None:
-        """Send a request. As over HTTP, an attempt goes on when its client no longer waits for it."""
+        """Send a request. As over HTTP, an attempt continues when its client no longer waits for it."""
         random = self._random
         key = self._idempotency(str(value)) if random.random() < KEYED_SHARE else None
         invoked = self._invoke(f, REPORT, value)

@@ -91,21 +91,21 @@ class Plan:
     list_client_count: int = 0
     """The number of additional clients that append to lists and read them by transactions."""
     reader_count: int = 0
-    """Readers who follow what changes. With them there are clients who check what a filter finds, and an operator who
-    changes how long changes are kept."""
+    """The number of feed readers. With them come clients that validate filters, and an operator that changes the
+    retention of changes."""
     shard_client_count: int = 0
-    """The number of additional clients of a database with parts."""
+    """The number of additional clients of a sharded database."""
     shard_list_client_count: int = 0
     """The number of additional clients whose transactions are over several of its groups."""
     shard_reader_count: int = 0
-    """Readers who follow what changes in it."""
+    """The number of readers of its feed."""
     out_client_count: int = 0
     """The number of additional clients that replace the documents of one collection by `$out`."""
     has_outs_in_shards: bool = False
     has_merges: bool = False
     """Whether these clients add to the documents by `$merge` instead."""
     swapped_shard_counts: tuple[int, ...] = ()
-    """The parts of each of the databases that take turns with one name. Additional clients use that name."""
+    """The shard counts of each of the databases that take turns with one name. Additional clients use that name."""
     key_count: int = 4
     padding_bytes: int = 0
     """The size of the padding in every document."""

@@ -30,7 +30,7 @@ PAUSE_S_MAX: Final = 1.5
 
 
 class Probe(Client):
-    """Does rounds of linearizable reads, a transaction, and a write of which a feed has to tell."""
+    """Runs rounds of linearizable reads, a transaction, and a write that a feed must deliver."""
 
     def __init__(self, world: Service, number: int, random: Random, node: NodeId, database: str) -> None:
         super().__init__(world, number, random)
@@ -76,9 +76,9 @@ class Probe(Client):
         await on.commit_transaction(request("transaction", idempotency), name, [], writes, bytes_max=MIB)
         if not self.follows:
             return
-        told = await on.follow(request("feed"), name, SCOPE, "now", wait_ms=0)
+        received = await on.follow(request("feed"), name, SCOPE, "now", wait_ms=0)
         body = b'{"_id":"%s","v":%d}' % (self.node.encode(), self._world.loop.now_ns)
         await on.put_document(request("write"), name, PROBED, self.node, body, if_match=None, if_none_match=False)
-        while all(event.document != body for event in told.batch.events):
-            token = encode_token(told.epoch, SCOPE.name, told.batch.reached)
-            told = await on.follow(request("feed"), name, SCOPE, token, wait_ms=WAIT_MS)
+        while all(event.document != body for event in received.batch.events):
+            token = encode_token(received.epoch, SCOPE.name, received.batch.reached)
+            received = await on.follow(request("feed"), name, SCOPE, token, wait_ms=WAIT_MS)

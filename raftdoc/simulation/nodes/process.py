@@ -1,4 +1,4 @@
-"""One life of one node: the parts that the server uses, without HTTP, TCP, RocksDB and threads."""
+"""One epoch of one node: the components that the server uses, without HTTP, TCP, RocksDB and threads."""
 
 from __future__ import annotations
 
@@ -141,7 +141,7 @@ class Process:
         self._addresses = addresses
 
     def build(self) -> None:
-        """Build every part, within the context."""
+        """Build every component, within the context."""
         plan, machine, watcher = self._watcher.plan, self.machine, self._watcher
         random, disk = Random(machine.random.getrandbits(62)), machine.disk
         boot_id = BootId(random.getrandbits(62))
@@ -195,7 +195,7 @@ class Process:
         self.snapshots = self._assembly.snapshots
 
     async def start(self) -> None:
-        """Host the groups of the log, connect to the others, and run the caretakers."""
+        """Host the groups of the log, connect to the others, and run the background tasks."""
         self._assembly.host_groups()
         await self._assembly.connect()
         if CATALOG_GROUP not in self.node.replicas:
@@ -207,7 +207,7 @@ class Process:
                 tasks.create_task(caretaker.run())
 
     async def stop(self) -> None:
-        """End this life cleanly."""
+        """End this epoch cleanly."""
         self.node.is_draining = True
         ending = [self.main, *self.serving]
         for task in ending:

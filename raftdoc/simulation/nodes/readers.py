@@ -1,4 +1,4 @@
-"""Readers who follow what changes, from node to node, by their tokens; and the operator who decides what is kept."""
+"""Feed readers that move from node to node with their tokens, and the operator that sets the retention of changes."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from raftdoc.simulation.nodes.process import Process
 from raftdoc.statemachine.changes.retention import end_of
 
 WAITS_MS: Final = (0, 50, 400)
-"""How long a reader has a node wait for something to tell."""
+"""How long a reader lets a node wait for new changes."""
 CUT_SHARE: Final = 0.2
 LEAVE_SHARE: Final = 0.03
 KEPT_MS: Final = (50, 300, 2000, 3_600_000)
@@ -37,7 +37,7 @@ DRAINED_WITHIN_NS: Final = 60_000 * MS
 
 
 class Service(Protocol):
-    """What readers ask of their world."""
+    """The methods of the world that readers need."""
 
     plan: Plan
     loop: VirtualLoop
@@ -53,7 +53,7 @@ class Service(Protocol):
 
 
 class Filter(NamedTuple):
-    """As it is sent, and what it means."""
+    """A filter as it is sent, and as a predicate."""
 
     asked: Any
     means: Callable[[Mapping[str, Any]], bool]
@@ -76,14 +76,14 @@ class FeedReader:
         self.is_stopped = False
         self._scope: Scope
         self._reading: Reading
-        self._told: list[FeedEvent]
+        self._received: list[FeedEvent]
         self._ends: list[int]
         self._since: Since
         self._reached: Reached | Joint | None
         self._begin(has_documents=random.random() < 0.5)
 
     async def run(self) -> None:
-        """Read on until it is told to stop."""
+        """Read until the reader is stopped."""
         while not self.is_stopped:
             await asyncio.sleep(self._world.plan.think_ns * self._random.random() / NS_PER_S)
             if self._random.random() < LEAVE_SHARE:
@@ -91,10 +91,10 @@ class FeedReader:
             await self._read(self._random.choice(WAITS_MS), is_cut=self._random.random() < CUT_SHARE)
 
     async def drain(self) -> None:
-        """Read on until everything was told.
+        """Read until every change was received.
 
         Raises:
-            InvariantBroken: it is not, although nothing is in the way.
+            InvariantBroken: changes are missing, although there is no fault.
         """
         stop_ns = self._world.loop.now_ns + DRAINED_WITHIN_NS
         while self._reached is None or not self._is_through(self._reached):
@@ -112,8 +112,8 @@ class FeedReader:
         self._scope = Scope(Subject(collection, None if filter is None else filter.asked))
         name = f"f{self._number}-{len(self.readings)}"
         means = None if filter is None else filter.means
-        self._told, self._ends = [], []
-        self._reading = Reading(name, self._told, collection, means, has_documents, self._ends)
+        self._received, self._ends = [], []
+        self._reading = Reading(name, self._received, collection, means, has_documents, self._ends)
         self.readings.append(self._reading)
         self._since = "documents" if has_documents else "now"
         self._reached = None
@@ -123,7 +123,7 @@ class FeedReader:
         world, least = self._world, self._world.ledger.count(self._world.acknowledged.highest(GROUP))
         try:
             async with asyncio.timeout((wait_ms * NS_PER_MS + world.plan.timeout_ns) / NS_PER_S):
-                told = await world.gateway.call(self._random.choice(world.addresses()), self._ask(wait_ms))
+                received = await world.gateway.call(self._random.choice(world.addresses()), self._ask(wait_ms))
         except Compacted:
             world.count("feeds_compacted")
             require(
@@ -138,7 +138,7 @@ class FeedReader:
             world.count("feeds_not_answered")
             await asyncio.sleep(self._random.randrange(2, 100) * MS / NS_PER_S)
         else:
-            self._take(told, least, is_cut=is_cut)
+            self._take(received, least, is_cut=is_cut)
 
     def _ask(self, wait_ms: int) -> Callable[[Process], Any]:
         scope, since, limit_ms = self._scope, self._since, wait_ms + self._world.plan.deadline_ms
@@ -149,9 +149,9 @@ class FeedReader:
 
         return ask
 
-    def _take(self, told: FeedBatch, least: int, *, is_cut: bool) -> None:
-        """Deal with what was told: with the beginning of it, if the reader dies in the midst."""
-        world, events, reached = self._world, told.batch.events, told.batch.reached
+    def _take(self, received: FeedBatch, least: int, *, is_cut: bool) -> None:
+        """Process a batch, or only its beginning if the reader dies in the middle."""
+        world, events, reached = self._world, received.batch.events, received.batch.reached
         if self._reached is None:
             self._reading = self._reading._replace(least=least, most=len(world.ledger.changes))
             self.readings[-1] = self._reading
@@ -160,16 +160,16 @@ class FeedReader:
             reached = events[-1].reached
         before = self._reached or Reached(0)
         require(reached.position >= before.position, "I13: a feed went back", self._reading.name, before, reached)
-        self._told.extend(map(told_event, events))
+        self._received.extend(map(feed_event, events))
         if events and not is_cut:
-            self._ends.append(len(self._told))
-        self._reached, self._since = reached, encode_token(told.epoch, self._scope.name, reached)
+            self._ends.append(len(self._received))
+        self._reached, self._since = reached, encode_token(received.epoch, self._scope.name, reached)
         world.count("feeds_answered")
         for event in events:
             world.count("feeds_ready" if event.operation == "ready" else "feeds_events")
 
 
-class Keeper:
+class RetentionOperator:
     """Changes how long changes are kept, and switches their log off."""
 
     def __init__(self, world: Service, random: Random) -> None:
@@ -200,7 +200,7 @@ class Keeper:
         return ask
 
 
-def told_event(event: Event) -> FeedEvent:
+def feed_event(event: Event) -> FeedEvent:
     document = None if event.document is None else orjson.loads(event.document)
     if not event.id:
         return FeedEvent(event.operation, event.collection)

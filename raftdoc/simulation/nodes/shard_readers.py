@@ -1,4 +1,5 @@
-"""Readers who follow a database with parts, from node to node. What each part has told is judged by its own log."""
+"""Readers that follow a sharded database from node to node. The events of each shard are checked against its own
+log."""
 
 from __future__ import annotations
 
@@ -24,18 +25,18 @@ from raftdoc.simulation.nodes.gateway import Lost, Refused
 from raftdoc.simulation.nodes.ledger import Ledger
 from raftdoc.simulation.nodes.lists import LISTS
 from raftdoc.simulation.nodes.process import Process
-from raftdoc.simulation.nodes.readers import CUT_SHARE, DRAINED_WITHIN_NS, WAITS_MS, told_event
+from raftdoc.simulation.nodes.readers import CUT_SHARE, DRAINED_WITHIN_NS, WAITS_MS, feed_event
 from raftdoc.simulation.nodes.readers import Service as FeedService
-from raftdoc.simulation.nodes.shards import AT_HOME, WIDE
+from raftdoc.simulation.nodes.shards import IN_PRIMARY, WIDE
 from raftdoc.statemachine.changes.retention import end_of
 
-LASTING: Final = frozenset((COLLECTION, LISTS, AT_HOME))
+LASTING: Final = frozenset((COLLECTION, LISTS, IN_PRIMARY))
 """The collections that nobody drops."""
 SCOPE: Final = Scope(Subject())
 
 
 class Service(FeedService, Protocol):
-    """What these readers ask of their world."""
+    """The methods of the world that these readers need."""
 
     def shard_groups(self) -> tuple[GroupId, ...]: ...
 
@@ -43,7 +44,7 @@ class Service(FeedService, Protocol):
 
 
 class ShardedFeedReader:
-    """Follows all collections of a database with parts, from its first answer to the end."""
+    """Follows all collections of a sharded database, from its first answer to the end."""
 
     def __init__(self, world: Service, number: int, random: Random) -> None:
         self._world = world
@@ -52,27 +53,27 @@ class ShardedFeedReader:
         self._since: Since = random.choice(("now", "documents"))
         self._has_documents = self._since == "documents"
         self._reached: Joint | None = None
-        self._told: dict[int, list[FeedEvent]] = defaultdict(list)
-        """By the number of the group: home is 0."""
+        self._received: dict[int, list[FeedEvent]] = defaultdict(list)
+        """The received events by the number of the shard. The primary shard is 0."""
         self._least: list[int] = []
         self._most: list[int] = []
         self._epochs: dict[str, int] = {}
-        """The last value that was told of a collection that comes and goes."""
+        """The last value that was received of a collection that comes and goes."""
         self._dropped: dict[str, int] = {}
         """The same when it was dropped."""
         self.is_stopped = False
 
     async def run(self) -> None:
-        """Read on until it is told to stop."""
+        """Read until the reader is stopped."""
         while not self.is_stopped:
             await asyncio.sleep(self._world.plan.think_ns * self._random.random() / NS_PER_S)
             await self._read(self._random.choice(WAITS_MS), is_cut=self._random.random() < CUT_SHARE)
 
     async def drain(self) -> None:
-        """Read on until everything was told.
+        """Read until every change was received.
 
         Raises:
-            InvariantBroken: it is not, although nothing is in the way.
+            InvariantBroken: changes are missing, although there is no fault.
         """
         stop_ns = self._world.loop.now_ns + DRAINED_WITHIN_NS
         while self._world.shard_groups() and not self._is_through():
@@ -86,7 +87,7 @@ class ShardedFeedReader:
         return all(reached.position >= end_of(ledger.applied_index) for reached, ledger in pairs)
 
     def readings(self) -> Iterator[tuple[Ledger, Reading]]:
-        """Yield what each group has told, with the ledger that has all its changes."""
+        """Yield what each group has delivered, with the ledger that has all its changes."""
         if self._reached is None:
             return
         for number, ledger in enumerate(self._ledgers()):
@@ -95,7 +96,7 @@ class ShardedFeedReader:
                 ledger,
                 Reading(
                     f"{self._name}-{number}",
-                    self._told[number],
+                    self._received[number],
                     has_documents=self._has_documents,
                     is_through=True,
                     least=least,
@@ -115,7 +116,7 @@ class ShardedFeedReader:
         ]
         try:
             async with asyncio.timeout((wait_ms * NS_PER_MS + world.plan.timeout_ns) / NS_PER_S):
-                told = await world.gateway.call(self._random.choice(world.addresses()), self._ask(wait_ms))
+                received = await world.gateway.call(self._random.choice(world.addresses()), self._ask(wait_ms))
         except NotFound:
             # Nobody has created the database yet.
             require(self._reached is None, "I13: a feed is told that its database does not exist", self._name)
@@ -125,7 +126,7 @@ class ShardedFeedReader:
             world.count("part_feeds_not_answered")
             await asyncio.sleep(self._random.randrange(2, 100) * NS_PER_MS / NS_PER_S)
         else:
-            self._take(told, least, is_cut=is_cut)
+            self._take(received, least, is_cut=is_cut)
 
     def _ask(self, wait_ms: int) -> Callable[[Process], Any]:
         since, limit_ms = self._since, wait_ms + self._world.plan.deadline_ms
@@ -136,9 +137,9 @@ class ShardedFeedReader:
 
         return ask
 
-    def _take(self, told: FeedBatch, least: list[int], *, is_cut: bool) -> None:
-        """Deal with what was told: with the beginning of it, if the reader dies in the midst."""
-        events, reached = told.batch.events, told.batch.reached
+    def _take(self, received: FeedBatch, least: list[int], *, is_cut: bool) -> None:
+        """Process a batch, or only its beginning if the reader dies in the middle."""
+        events, reached = received.batch.events, received.batch.reached
         if is_cut and events:
             events = events[: self._random.randint(1, len(events))]
             reached = events[-1].reached
@@ -155,21 +156,21 @@ class ShardedFeedReader:
             its = event.reached
             assert isinstance(its, Joint)
             number = 0 if its.first_hash is None else 1 + shard_of(its.first_hash, len(its.groups) - 1)
-            self._hear(number, told_event(event))
-        self._reached, self._since = reached, encode_token(told.epoch, SCOPE.name, reached)
+            self._hear(number, feed_event(event))
+        self._reached, self._since = reached, encode_token(received.epoch, SCOPE.name, reached)
         self._world.count("part_feeds_answered")
 
     def _hear(self, number: int, event: FeedEvent) -> None:
         self._world.count("part_feeds_events")
         if event.operation == "ready":
             for group in range(len(self._world.shard_groups())):
-                self._told[group].append(event)
+                self._received[group].append(event)
         elif event.collection in LASTING:
-            self._told[number].append(event)
+            self._received[number].append(event)
         elif event.operation == "drop":
             self._dropped[event.collection] = self._epochs.get(event.collection, 0)
         elif event.document is not None:
-            # Each life of such a collection has a value of its own, higher than those before.
+            # Each epoch of such a collection has a value of its own, higher than those before.
             value = event.document["v"]
             before = self._dropped.get(event.collection, 0)
             require(value > before, "I13: a change was told behind the end of its collection", self._name, event)

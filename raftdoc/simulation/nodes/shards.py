@@ -1,4 +1,4 @@
-"""Clients of a database with parts. Each document is in another group than the next, and keeps every promise there."""
+"""Clients of a sharded database. Each document is in another group than the next, and keeps every promise there."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ WIDE: Final = "wide"
 SHARD_COUNT: Final = 3
 KEYS: Final = tuple(f"p{number}" for number in range(4))
 LISTS: Final = tuple(f"list{number}" for number in range(5))
-AT_HOME: Final = "lists_at_home"
-"""The collection of the first list: the home group has it."""
+IN_PRIMARY: Final = "lists_at_home"
+"""The collection of the first list: the primary shard has it."""
 SNAPSHOT_SHARE: Final = 0.3
-"""Of what a client of lists does."""
+"""The share of a list client's operations that are snapshot reads."""
 OWN: Final = "own"
 """The key of all operations on collections that a client has for itself."""
 FORMS: Final[tuple[dict[str, Any], ...]] = ({}, {"near": "/"}, {"whole": True})
@@ -44,12 +44,12 @@ class Found(NamedTuple):
     values: dict[str, int]
     """By the ids of the documents."""
     indexes: tuple[tuple[GroupId, Index], ...]
-    """The state of each part that this is of. None: there is no such collection."""
+    """The state of each shard that the result comes from. None: there is no such collection."""
     node: NodeId
 
 
 class InShards(Client):
-    """A client that first of all creates the database. Below level 2 that is refused."""
+    """A client that first of all creates the database. Below cluster version 2 that is refused."""
 
     database = WIDE
     _has_database = False
@@ -74,7 +74,7 @@ class ShardClient(InShards):
     _lost_count = 0
 
     async def _act(self) -> None:
-        """Read or write a document, or create and drop a collection in all parts."""
+        """Read or write a document, or create and drop a collection in all shards."""
         if not await self._is_created():
             return
         chance, key = self._random.random(), self._random.choice(KEYS)
@@ -88,14 +88,14 @@ class ShardClient(InShards):
             await self._live()
 
     async def _read_by_query(self, key: str) -> None:
-        """Read a document by a query for all. What each part answers is as linearizable as a read by id."""
+        """Read a document by a query for all. What each shard answers is as linearizable as a read by id."""
         invoked = self._invoke(READ_NAMES["linearizable"], key, None)
         answer = await self._attempt(partial(self._found, COLLECTION, {}))
         if not answer.is_decided or answer.error is not None or not answer.value.indexes:
             self._complete(invoked, "fail", None, error=code_of(answer))
             return
         self._world.count("reads_by_query")
-        # The groups of the parts have their numbers in the order of their places.
+        # The groups of the shards are numbered in the order of the shards.
         group, index = answer.value.indexes[shard_of(hash_of(id_key(key)), SHARD_COUNT)]
         self._saw(group, index)
         position = RaftPosition(group, index, Term(0), answer.value.node)
@@ -105,7 +105,7 @@ class ShardClient(InShards):
         """Return what a query finds.
 
         Raises:
-            WrongAnswer: a document comes twice, or in the wrong place.
+            WrongAnswer: a document comes twice, or at the wrong position.
         """
         asked, request = PreparedRead.of(parse_find({"filter": filter}), find_work), self._request(process, None)
         try:
@@ -117,7 +117,7 @@ class ShardClient(InShards):
         documents = [orjson.loads(body) for body in found.documents]
         ids = [document["_id"] for document in documents]
         if ids != sorted(set(ids)):
-            raise WrongAnswer(f"I13: on {process.id} at {request.indexes} a query over all parts has found {ids}")
+            raise WrongAnswer(f"I13: on {process.id} at {request.indexes} a query over all shards has found {ids}")
         return Found({document["_id"]: document["v"] for document in documents}, request.indexes, process.id)
 
     async def _live(self) -> None:
@@ -188,19 +188,19 @@ class ShardClient(InShards):
 
 
 class ShardedListClient(InShards, ListClient):
-    """A client whose transactions are over several groups. It also reads all lists as of one moment."""
+    """A client whose transactions are over several groups. It also reads all lists in a consistent snapshot."""
 
     lists = LISTS
     _has_collection = False
 
     def _collection_of(self, key: str) -> str:
-        return AT_HOME if key == LISTS[0] else LISTS_NAME
+        return IN_PRIMARY if key == LISTS[0] else LISTS_NAME
 
     async def _is_created(self) -> bool:
         if not self._has_collection and await super()._is_created():
             answer = await self._attempt(
                 lambda process: process.database.create_collection(
-                    self._request(process, None), self.database, AT_HOME, {"whole": True}
+                    self._request(process, None), self.database, IN_PRIMARY, {"whole": True}
                 )
             )
             self._has_collection = answer.is_decided and answer.error is None
@@ -228,7 +228,7 @@ class ShardedListClient(InShards, ListClient):
         request = self._request(process, None)
         request.consistency = "snapshot"
         asked = PreparedRead.of(parse_aggregate({"pipeline": [{"$unionWith": LISTS_NAME}]}), aggregate_work)
-        found = await process.database.run_query(request, self.database, AT_HOME, asked, max_time_ms=None)
+        found = await process.database.run_query(request, self.database, IN_PRIMARY, asked, max_time_ms=None)
         documents = map(orjson.loads, found.documents)
         return {document["_id"]: document["values"] for document in documents}
 

@@ -26,7 +26,15 @@ from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_aggregate
 from raftdoc.routing.requests import Request
 from raftdoc.simulation.checkers.swaps import CENSUS, GLANCE, LEND, RECLAIM, STAMP
-from raftdoc.simulation.nodes.clients import COLLECTION, PROCESS_STEP, Answer, Client, Service, WrongAnswer, code_of
+from raftdoc.simulation.nodes.clients import (
+    COLLECTION,
+    PROCESS_STEP,
+    Client,
+    ClientResult,
+    Service,
+    WrongAnswer,
+    code_of,
+)
 from raftdoc.simulation.nodes.merges import APPEND
 from raftdoc.simulation.nodes.plan import MS
 from raftdoc.simulation.nodes.process import Process
@@ -37,7 +45,7 @@ from raftdoc.statemachine.outcome import OK, Idempotency
 LIVE: Final = "live"
 """The shared name, and the key of all operations."""
 IDS: Final = (0, 1, 2, 3)
-"""Of the documents that each database has from the beginning."""
+"""The ids of the documents that each database has from the beginning."""
 FIRST_ONES: Final = {"$match": {"origin": {"$exists": True}}}
 HOLDS_S: Final = (0.0, 0.05, 0.3, 0.6)
 """How long a database keeps the name."""
@@ -137,7 +145,7 @@ class SwapClient(Client):
         return replace(super()._request(process, idempotency), is_key_fresh=self._number % 2 == 0)
 
 
-def _value_of(answer: Answer) -> Any:
+def _value_of(answer: ClientResult) -> Any:
     if answer.error is not None:
         raise WrongAnswer(f"I13: no database of the shared name has a reason to say: {answer.error.detail}")
     return answer.value
@@ -199,7 +207,7 @@ async def _patch(on: Database, request: Request, mark: int, ids: list[int]) -> N
 
 
 async def _update(on: Database, request: Request, mark: int, ids: list[int], **options: Any) -> None:
-    # No id leads this filter to a part. It also finds what an upsert has made.
+    # No id routes this filter to a shard. It also finds what an upsert has created.
     filter: Any = {"$or": [{"_id": {"$gte": id, "$lte": id}} for id in ids]}
     wanted = UpdateSpec(filter=filter, update=_push(mark), new_id=ids[0], **options)
     await on.change_documents(request, LIVE, COLLECTION, wanted)

@@ -39,7 +39,7 @@ class Watch:
         """The number of entries, each counted when the first node applies it."""
         self.decided: dict[str, RaftPosition] = {}
         self.effects: dict[str, list[RaftPosition]] = {}
-        """The places where each idempotency key's write took effect."""
+        """The log positions where each idempotency key's write took effect."""
         self.node_keys: set[str] = set()
         """The keys that nodes have made for requests without one."""
         self._leaders: dict[tuple[GroupId, Term], NodeId] = {}
@@ -111,7 +111,7 @@ class Watch:
         return found
 
     def check_stored(self) -> None:
-        """Look whether every replica of a database has stored what its digest says, all of it.
+        """Check that every replica of a database has stored what its digest says, all of it.
 
         Raises:
             InvariantBroken: one has not.

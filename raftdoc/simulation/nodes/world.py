@@ -41,7 +41,7 @@ from raftdoc.simulation.nodes.outputs import OutClient
 from raftdoc.simulation.nodes.plan import MS, Plan, plan_of
 from raftdoc.simulation.nodes.probes import Probe
 from raftdoc.simulation.nodes.process import REPLICAS, Machine, Process, first_error
-from raftdoc.simulation.nodes.readers import FeedReader, Keeper
+from raftdoc.simulation.nodes.readers import FeedReader, RetentionOperator
 from raftdoc.simulation.nodes.shard_readers import LASTING, ShardedFeedReader
 from raftdoc.simulation.nodes.shards import WIDE, ShardClient, ShardedListClient
 from raftdoc.simulation.nodes.swaps import SwapClient, Swapper
@@ -114,12 +114,12 @@ class World:
         self._add_clients(MergeClient if plan.has_merges else OutClient, plan.out_client_count, random)
         self._swappers = self._add_clients(Swapper, 1 if plan.swapped_shard_counts else 0, random)
         self._add_clients(SwapClient, SWAP_CLIENTS if plan.swapped_shard_counts else 0, random)
-        self.part_readers = [
+        self.shard_readers = [
             ShardedFeedReader(self, number, Random(random.getrandbits(62))) for number in range(plan.shard_reader_count)
         ]
-        self._all_readers: list[FeedReader | ShardedFeedReader] = [*self.readers, *self.part_readers]
+        self._all_readers: list[FeedReader | ShardedFeedReader] = [*self.readers, *self.shard_readers]
         self._ledgers: dict[GroupId, Ledger] = {}
-        """Of the groups of databases with parts."""
+        """The ledgers of the groups of sharded databases."""
         self._wide: DatabaseRecord | None = None
         self._tasks: list[asyncio.Task[None]] = []
 
@@ -149,7 +149,7 @@ class World:
         for reader in self._all_readers:
             self.spawn(reader.run())
         if self.readers:
-            self.spawn(Keeper(self, Random(self._random.getrandbits(62))).run())
+            self.spawn(RetentionOperator(self, Random(self._random.getrandbits(62))).run())
         self.loop.after_ns(self.plan.fault_interval_ns, self.nemesis.decide)
         await self._pass(self.plan.duration_ns)
         self._heal()
@@ -228,7 +228,7 @@ class World:
             client.is_stopped = False
             self.spawn(client.run())
         await self.nemesis.break_for_good()
-        # The faults have met writes under way. From now on, the load would only make the run longer.
+        # The faults have met writes in progress. From now on, the load would only make the run longer.
         for client in self.clients:
             client.is_stopped = True
         since_ns = self.loop.now_ns + LASTING_NS
@@ -253,8 +253,8 @@ class World:
         for client in self._shard_clients:
             while not await client.read_all():
                 self._check()
-                require(self.loop.now_ns < stop_ns, "I16: reads of parts are not answered", *self.watch.states())
-        # A feed tells of a committed transaction only when its part has finished it.
+                require(self.loop.now_ns < stop_ns, "I16: reads of shards are not answered", *self.watch.states())
+        # A feed delivers a committed transaction only when its shard has finished it.
         await self._until("I16: transactions stay open", self.watch.are_transactions_over, SETTLED_WITHIN_NS)
         for reader in self._all_readers:
             await reader.drain()
@@ -268,7 +268,7 @@ class World:
         self.watch.check_stored()
 
     async def _stop_all(self) -> None:
-        """Stop every node cleanly, for good. No task may remain."""
+        """Stop every node cleanly, permanently. No task may remain."""
         self._is_over = True
         for process in list(self.processes.values()):
             self.stop(process, None)
@@ -363,7 +363,7 @@ class World:
         self.start(machine)
 
     def start(self, machine: Machine) -> None:
-        """Begin a life of a node."""
+        """Begin an epoch of a node."""
         founders = self._founders if machine.id in self._founders else ()
         addresses = {id: f"{id}:1" for id in self.machines}
         context = copy_context()
@@ -464,13 +464,13 @@ class World:
     # Called by readers and by the watch -------------------------------------------------------------
 
     def ledger_of(self, group: GroupId) -> Ledger:
-        """Return the changes of a group of a database with parts."""
+        """Return the changes of a group of a sharded database."""
         if group not in self._ledgers:
             self._ledgers[group] = Ledger(group, LASTING)
         return self._ledgers[group]
 
     def shard_groups(self) -> tuple[GroupId, ...]:
-        """Return the groups of the database with parts, home first; none, as long as no node knows it."""
+        """Return the groups of the sharded database, the primary shard first; none, as long as no node knows it."""
         if self._wide is None:
             found = [process.directory.database(WIDE) for process in self.processes.values() if process.is_serving]
             self._wide = next(filter(None, found), None)

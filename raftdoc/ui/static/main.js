@@ -1,4 +1,4 @@
-/** Starts the page: who is here, then the frame, then what the address names. */
+/** Starts the page: checks the login, draws the frame, and opens the page that the address names. */
 
 import { openShell } from "./shell.js";
 

@@ -81,7 +81,7 @@ export async function askForHealth() {
   }
 }
 
-/** Find out who is here; while nobody is, show the login. @param {HTMLElement} frame */
+/** Load the current user. Show the login until there is one. @param {HTMLElement} frame */
 async function findMe(frame) {
   for (;;) {
     try {
@@ -195,7 +195,7 @@ function drawBanner(banner, { isConnected, staleReason, cluster }) {
     banner,
     isConnected && staleReason && h("span", null, `This page shows an earlier state: ${staleReason}`),
     !isConnected && [
-      h("span", null, `${cluster?.node ?? "This node"} does not answer. The page goes on as soon as it does.`),
+      h("span", null, `${cluster?.node ?? "This node"} does not answer. The page continues as soon as it does.`),
       others.length > 0 && h("span", null, " This page is also at ", others.map((/** @type {any} */ member, /** @type {number} */ index) => [index ? ", " : "", h("a", { href: `${member.http}/ui/${location.hash}` }, member.id)]).flat(), "."),
     ],
   );

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftdoc.node.metrics import NodeMetrics
+from raftdoc.node.gauges import watch_node
 from raftdoc.node.node import Node
 from raftdoc.telemetry.metrics import Registry
 from tests.database.world import World
@@ -12,7 +12,7 @@ from tests.database.world import World
 
 def value_of(node: Node, metric: str) -> float:
     registry = Registry()
-    NodeMetrics(registry).watch_node(node)
+    watch_node(registry, node)
     (line,) = [line for line in registry.exposition().splitlines() if line.startswith(f"{metric} ")]
     return float(line.split()[1])
 

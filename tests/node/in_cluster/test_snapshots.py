@@ -1,4 +1,4 @@
-"""A member that the log does not reach back to gets the state, while writes go on, and whatever breaks meanwhile."""
+"""A member that the log does not reach back to gets the state, while writes continue, and whatever breaks meanwhile."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ async def leave_behind(world: World) -> NodeId:
     return away
 
 
-async def test_member_that_slept_through_compaction_catches_up_while_writes_go_on() -> None:
+async def test_member_that_slept_through_compaction_catches_up_while_writes_continue() -> None:
     async with small_log() as world:
         away = await leave_behind(world)
         await world.start(away)
@@ -151,7 +151,7 @@ async def test_state_of_a_cluster_with_an_older_node_is_offered_in_the_form_that
 
 
 async def test_node_that_waits_for_a_snapshot_is_not_ready(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A rolling restart goes on with the next node when this one is."""
+    """A rolling restart continues with the next node when this one is."""
     monkeypatch.setattr(status, "READY_LAG_ENTRIES_MAX", 0)
     async with small_log() as world:
         away = await leave_behind(world)
@@ -321,7 +321,7 @@ async def test_link_that_breaks_in_the_middle_costs_a_pause() -> None:
         await world.until("the digests agree", lambda: is_equal(world))
         replica = replica_on(world, away)
         assert replica is not None
-        # Only another leader begins anew.
+        # Only another leader begins again.
         assert replica.incarnation == incarnation or replica.core.term > stream.meta.term
         assert stream.chunk_count >= written
 
@@ -436,7 +436,7 @@ async def test_disk_that_fills_in_the_middle_gives_the_stream_up_and_space_bring
         await world.until("the digests agree", lambda: is_equal(world), 30)
 
 
-async def test_stream_of_an_older_term_is_refused_and_the_present_one_goes_on() -> None:
+async def test_stream_of_an_older_term_is_refused_and_the_present_one_continues() -> None:
     async with small_log() as world:
         away = await leave_behind(world)
         process = await world.start(away)
@@ -451,7 +451,7 @@ async def test_stream_of_an_older_term_is_refused_and_the_present_one_goes_on() 
         await world.until("the digests agree", lambda: is_equal(world))
 
 
-async def test_second_stream_of_the_same_leader_takes_the_place_of_the_first() -> None:
+async def test_second_stream_of_the_same_leader_replaces_the_first() -> None:
     async with small_log() as world:
         away = await leave_behind(world)
         process = await world.start(away)
@@ -468,8 +468,8 @@ async def test_second_stream_of_the_same_leader_takes_the_place_of_the_first() -
         assert is_stored_right(world, away)
 
 
-async def test_chunks_of_a_stream_that_the_receiver_does_not_know_begin_it_anew() -> None:
-    """As after a restart of the receiver: the sender goes on with what it has pinned."""
+async def test_chunks_of_a_stream_that_the_receiver_does_not_know_begin_it_again() -> None:
+    """As after a restart of the receiver: the sender continues with what it has pinned."""
     async with small_log() as world:
         away = await leave_behind(world)
         await world.start(away)

@@ -108,7 +108,7 @@ class Attending:
         return self.returncode
 
 
-async def test_a_process_does_not_go_on_without_news_of_users(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_process_does_not_continue_without_news_of_users(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its backups would keep the users and tokens that it was told last, and nobody would know."""
 
     async def news() -> AsyncIterator[bytes]:

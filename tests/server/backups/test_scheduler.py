@@ -71,7 +71,7 @@ async def test_no_schedule_begins_before_the_catalog_is_current(monkeypatch: pyt
 
 
 async def test_a_node_does_other_work_between_the_starts_of_two_processes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each start holds the loop. After many in a row the node leads nothing, and the next leader starts them all."""
+    """Each start blocks the loop. After many in a row the node leads nothing, and the next leader starts them all."""
     events: asyncio.Queue[str] = asyncio.Queue()
 
     async def start(*_: object) -> None:
@@ -117,7 +117,7 @@ async def _run_once(
     return tasks, noted
 
 
-async def test_a_node_without_a_key_does_not_go_on_with_encrypted_backups(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_node_without_a_key_does_not_continue_with_encrypted_backups(monkeypatch: pytest.MonkeyPatch) -> None:
     tasks, (status,) = await _run_once(monkeypatch, b'{"is_encrypted": true}')
     assert not tasks
     assert "set backup_key_file" in (status.fault or "")

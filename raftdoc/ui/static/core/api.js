@@ -21,20 +21,20 @@ const UNDECIDED_CODES = ["cancelled", "database_not_found", "upgrade_unfinished"
 export class Problem extends Error {
   /**
    * @param {number} status
-   * @param {any} told the members of application/problem+json
+   * @param {any} details the members of application/problem+json
    * @param {number} [retryAfterMs]
    */
-  constructor(status, told, retryAfterMs = 0) {
-    super(told.detail || told.title || `the node answered ${status}`);
+  constructor(status, details, retryAfterMs = 0) {
+    super(details.detail || details.title || `the node answered ${status}`);
     this.status = status;
     /** @type {string} */
-    this.code = told.code ?? "";
+    this.code = details.code ?? "";
     /** @type {"applied" | "not_applied" | "unknown" | undefined} */
-    this.outcome = told.outcome;
-    this.isRetryable = Boolean(told.retryable);
+    this.outcome = details.outcome;
+    this.isRetryable = Boolean(details.retryable);
     /** @type {{pointer?: string, line?: number, detail?: string}[]} */
-    this.places = told.errors ?? [];
-    this.told = told;
+    this.places = details.errors ?? [];
+    this.details = details;
     this.retryAfterMs = retryAfterMs;
   }
 }
@@ -67,15 +67,15 @@ export function isUndecided(line) {
  * @property {boolean} [once] do the write exactly once, however often it has to be sent
  * @property {string} [key] with `once`: the idempotency key, if the caller may send the same write again later
  * @property {(text: string) => boolean} [isPartial] with `once`: whether another attempt may do what this answer has left
- * @property {(why: Problem) => void} [onWait] told before a write is sent again
+ * @property {(why: Problem) => void} [onWait] called before a write is sent again
  * @property {string[]} [exact] members of the answer that stay Json: what users wrote, with every digit and in its order
  * @property {boolean} [noLogin] fail with 401 instead of asking for a login
- * @property {number} [silenceMs] after so long without an answer, the page says that the node does not answer; the request goes on
+ * @property {number} [silenceMs] after so long without an answer, the page says that the node does not answer; the request continues
  */
 
 /** @type {() => Promise<void>} */
 let logIn = () => Promise.reject(new Problem(401, { detail: "Log in first." }));
-/** What was sent before a login is refused, although somebody is logged in by then: it is sent again without asking. */
+/** A request that was sent before a login gets a 401 after it. It is sent again without a new login. */
 let loginCount = 0;
 
 /**
@@ -324,7 +324,7 @@ export async function poll(ms, signal, look) {
     } catch (error) {
       if (signal.aborted) return;
       if (!(error instanceof Problem)) throw error;
-      // What is not allowed does not become so by asking again.
+      // A retry does not help against a missing right.
       if (error.status === 403) return;
       await sleep(ms, signal).catch(() => {});
     }

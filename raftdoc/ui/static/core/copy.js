@@ -36,12 +36,12 @@ export function asPython({ database, collection, body }) {
 
 /** @param {Asked} asked */
 export function asMongosh({ database, collection, body }) {
-  const place = `db.getSiblingDB(${write(database)}).getCollection(${write(collection)})`;
-  if (body.has("pipeline")) return `${place}.aggregate(${mongo(body.get("pipeline"))})`;
+  const namespace = `db.getSiblingDB(${write(database)}).getCollection(${write(collection)})`;
+  if (body.has("pipeline")) return `${namespace}.aggregate(${mongo(body.get("pipeline"))})`;
   const projection = body.has("projection") ? `, ${mongo(body.get("projection"))}` : "";
   const sort = body.has("sort") ? `.sort(${mongo(body.get("sort"))})` : "";
   const limit = body.has("limit") ? `.limit(${body.get("limit")})` : "";
-  return `${place}.find(${mongo(body.get("filter") ?? new Map())}${projection})${sort}${limit}`;
+  return `${namespace}.find(${mongo(body.get("filter") ?? new Map())}${projection})${sort}${limit}`;
 }
 
 const PYTHON = /** @type {Record<string, string>} */ ({ true: "True", false: "False", null: "None" });

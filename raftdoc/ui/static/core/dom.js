@@ -78,7 +78,7 @@ function nodes(children) {
 
 /**
  * Make an element show these children, and change only what differs: the focus, the selection and the scrolling of a
- * page that is drawn anew every few seconds stay. Children with a `data-key` are found again by it.
+ * page that is redrawn every few seconds stay. Children with a `data-key` are found again by it.
  *
  * @param {Element} element
  * @param {...Children} children

@@ -1,6 +1,6 @@
 /**
- * What documents have: the paths of their fields, with types and frequent values. Completion, columns and suggested
- * rules come from it.
+ * The shape of documents: the paths of their fields, with types and frequent values. Completion, columns and suggested
+ * schemas come from it.
  *
  * @typedef {"string" | "number" | "boolean" | "null" | "object" | "array" | "$date" | "$oid" | "$binary" | "$numberDecimal"} Type
  * @typedef {object} Field

@@ -1,8 +1,8 @@
-/** The text of a file that somebody has saved, whatever its encoding is. */
+/** Decodes a text file, whatever its encoding is. */
 
 import { LINE_END } from "./tables.js";
 
-/** What a file may be in that is not UTF-8 and does not say it: the bytes do not tell, so the user looks. */
+/** The encodings offered for a file that is not UTF-8. The bytes do not identify one, so the user chooses. */
 export const ENCODINGS = /** @type {const} */ ({
   "windows-1252": "Windows, Western Europe",
   "windows-1250": "Windows, Central Europe",

@@ -32,7 +32,7 @@ export function things(value, one, many = `${one}s`) {
 }
 
 /**
- * What a Raft group is for. Who has no right in a database is not told its name.
+ * The label of a Raft group. A user without rights in a database does not get its name.
  *
  * @param {number} id
  * @param {string | null} database

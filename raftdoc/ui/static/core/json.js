@@ -21,7 +21,7 @@ export class Exact {
   }
 }
 
-/** A fault in a text, with its place. */
+/** A syntax error, with its position. */
 export class JsonFault extends Error {
   /**
    * @param {string} message

@@ -37,7 +37,7 @@ export function link(page, path = [], query = {}) {
   return `#/${[page, ...path].map(encodeURIComponent).join("/")}${asked ? `?${asked}` : ""}`;
 }
 
-/** The address of what is shown: while somebody is asked whether to leave it, the browser has another one already. */
+/** The address of what is shown: while the user is asked whether to leave it, the browser has another one already. */
 let here = location.hash;
 
 /** Say that the page of the address is shown now. */
@@ -56,7 +56,7 @@ export function go(to) {
 }
 
 /**
- * Change the address without opening the page anew. If somebody has just gone elsewhere, that address stays.
+ * Change the address without reopening the page. If the user has just navigated away, that address stays.
  *
  * @param {string} to a link
  */

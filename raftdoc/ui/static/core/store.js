@@ -1,5 +1,5 @@
 /**
- * What several parts of the page know. Who shows something of it subscribes; nobody keeps a copy.
+ * The shared state of the page. A component that shows some of it subscribes, and keeps no copy.
  *
  * @typedef {object} Grant
  * @property {string} [database]
@@ -69,7 +69,7 @@ export function thatYouMaySee() {
   return state.me?.locked ? " that you may see" : "";
 }
 
-/** Return whether there are databases in which the user has no right: their names are not told. */
+/** Return whether there are databases in which the user has no right: their names are hidden. */
 export function hidesDatabases() {
   return state.cluster?.groups.some((/** @type {any} */ group) => group.id !== 0 && group.database === null) ?? false;
 }

@@ -206,7 +206,7 @@ function checkIsNoData(names, line, below) {
 }
 
 /**
- * Whether a column can have other values than texts. If one is a text, all are: who asks for 1001 or A1002 finds it.
+ * Whether a column can have other values than texts. If one is a text, all are: a query for 1001 or A1002 finds it.
  *
  * @param {Row[]} rows
  * @param {number} index

@@ -3,7 +3,7 @@
 const SUBTYPE = 4;
 const TEXT = /^[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}$/i;
 const GROUPS = /^(.{8})(.{4})(.{4})(.{4})(.{12})$/;
-/** Of 16 bytes. */
+/** The base64 of 16 bytes. */
 const BASE64 = /^[A-Za-z0-9+/]{22}==$/;
 
 /** Return the text of a UUID; null for other data. @param {Map<string, any>} binary the value of `$binary` */

@@ -1,4 +1,4 @@
-/** Is it healthy, what is where, and how has the last hour been. */
+/** The Cluster page: health, the placement of replicas, and plots of the last hour. */
 
 import * as api from "../core/api.js";
 import * as store from "../core/store.js";
@@ -21,12 +21,12 @@ const PLOTS = [
   ["Queries per second", "queries_per_s", rough],
   ["Writes per second", "writes_per_s", rough],
   ["Failed answers per second", "errors_per_s", rough],
-  ["Reads: 99 of 100 within", "read_p99_ms", duration],
-  ["Queries: 99 of 100 within", "query_p99_ms", duration],
-  ["Writes: 99 of 100 within", "write_p99_ms", duration],
+  ["Read latency, p99", "read_p99_ms", duration],
+  ["Query latency, p99", "query_p99_ms", duration],
+  ["Write latency, p99", "write_p99_ms", duration],
   ["Delay of the event loop", "loop_lag_ms", duration],
   ["To write the log to disk takes", "fsync_ms", duration],
-  ["Processor, in cores", "processor", rough],
+  ["CPU, in cores", "processor", rough],
   ["Memory", "memory_bytes", bytes],
   ["Data on disk", "disk_bytes", bytes],
   ["Written to the log per second", "log_bytes_per_s", bytes],
@@ -146,7 +146,7 @@ function clusterMap(cluster, health, past, rowsMax, more) {
           row("Release", (node) => node.version ?? "–"),
           told.size > 0 && row("Running for", (node) => (age(node) ? duration(Date.now() - age(node)) : "–")),
           told.size > 0 && row("Free disk", (node) => bytes(told.get(node.id)?.disk_free_bytes)),
-          past.size > 0 && row("Processor", (node) => (node.alive ? percent(latest(past.get(node.id), "processor")) : "–")),
+          past.size > 0 && row("CPU", (node) => (node.alive ? percent(latest(past.get(node.id), "processor")) : "–")),
         ),
         h("tbody", { class: "map-data" }, groups.slice(0, rowsMax).map((group) => groupRow(group, nodes, sizeOf(group, groups)))),
       ),
@@ -167,7 +167,7 @@ function percent(cores) {
 }
 
 /**
- * The size of the documents of a part; in the row of a database, that of all its parts together. Null: not known.
+ * The size of the documents of a shard; in the row of a database, that of all its shards together. Null: not known.
  *
  * @param {any} group
  * @param {any[]} groups
@@ -185,9 +185,9 @@ function sizeOf(group, groups) {
  */
 function groupRow(group, nodes, byteCount) {
   const size = byteCount !== null && h("span", { class: "muted" }, ` ${bytes(byteCount)}`);
-  const isPart = group.part !== null && group.part !== undefined;
+  const isShard = group.part !== null && group.part !== undefined;
   const database = h("a", { href: link("data", [group.database]) }, group.database);
-  const name = group.database === null ? h("span", { class: "muted" }, groupName(group.id, null)) : isPart ? h("span", { class: "map-part" }, `part ${group.part}`) : database;
+  const name = group.database === null ? h("span", { class: "muted" }, groupName(group.id, null)) : isShard ? h("span", { class: "map-shard" }, `shard ${group.part}`) : database;
   return h(
     "tr",
     { "data-key": `group-${group.id}` },

@@ -1,4 +1,4 @@
-/** The changes of a collection as they come. After a lost connection they go on where they ended. */
+/** The changes of a collection as they come. After a lost connection they continue where they ended. */
 
 import * as api from "../core/api.js";
 import { brief } from "../core/cells.js";
@@ -12,7 +12,7 @@ import * as store from "../core/store.js";
 import { problemBox } from "../widgets/dialog.js";
 import { FilterField } from "../widgets/filter-field.js";
 import { coloured } from "../widgets/json-text.js";
-import { choosePlace } from "../widgets/place-chooser.js";
+import { chooseCollection } from "../widgets/collection-chooser.js";
 
 const ROWS_MAX = 300;
 /** Documents whose last state is kept, to say what a change changed. */
@@ -41,20 +41,20 @@ const WORDS = /** @type {Record<string, string>} */ ({
  * @param {import("../core/router.js").Address} address
  */
 export async function open(view, signal, address) {
-  const place = await choosePlace(view, signal, address);
-  if (!place) return;
-  await new Feed(view, signal, place).begin(address.query.filter);
+  const namespace = await chooseCollection(view, signal, address);
+  if (!namespace) return;
+  await new Feed(view, signal, namespace).begin(address.query.filter);
 }
 
 class Feed {
   /**
    * @param {HTMLElement} view
    * @param {AbortSignal} signal
-   * @param {{database: string, collection: string, element: HTMLElement}} place
+   * @param {{database: string, collection: string, element: HTMLElement}} namespace
    */
-  constructor(view, signal, place) {
+  constructor(view, signal, namespace) {
     this.signal = signal;
-    this.place = place;
+    this.namespace = namespace;
     this.view = view;
     this.fields = new Fields();
     /** @type {Map<string, any>} */
@@ -77,7 +77,7 @@ class Feed {
 
   /** @param {string | undefined} filter */
   async begin(filter) {
-    const { database, collection, element } = this.place;
+    const { database, collection, element } = this.namespace;
     this.filter.input.value = filter ?? "";
     this.content = h("div");
     this.view.replaceChildren(h("div", { class: "head" }, h("h1", null, "Live"), element), this.content);
@@ -96,7 +96,7 @@ class Feed {
         "div",
         { class: "empty" },
         h("h2", null, "Nobody follows this database yet"),
-        h("p", null, `To show changes, ${this.place.database} has to keep a log of them. Writes then cost a little more. It ends by itself when nobody has followed for 7 days.`),
+        h("p", null, `To show changes, ${this.namespace.database} has to keep a log of them. Writes then cost a little more. It ends by itself when nobody has followed for 7 days.`),
         h("button", { type: "button", class: "main", onclick: () => this.open() }, "Follow the changes"),
       ),
     );
@@ -111,7 +111,7 @@ class Feed {
   restart() {
     const filter = this.filter.read();
     if (!filter) return;
-    noteAddress(link("live", [this.place.database, this.place.collection], { filter: this.filter.text }));
+    noteAddress(link("live", [this.namespace.database, this.namespace.collection], { filter: this.filter.text }));
     this.following.abort();
     this.following = new AbortController();
     this.seen = this.seenBeforePause = 0;
@@ -133,7 +133,7 @@ class Feed {
     let isLost = false;
     this.status.textContent = "Waiting for changes…";
     while (!signal.aborted) {
-      const path = api.collectionPath(this.place.database, this.place.collection, "changes") + api.search({ since: token, filter: filter.size ? write(filter) : null });
+      const path = api.collectionPath(this.namespace.database, this.namespace.collection, "changes") + api.search({ since: token, filter: filter.size ? write(filter) : null });
       try {
         for await (const lines of api.lines(path, { signal })) {
           const changes = lines.map((line) => parse(line));
@@ -149,14 +149,14 @@ class Feed {
         }
       } catch (error) {
         if (signal.aborted) return;
-        // What cannot be followed any further, or is not allowed, does not become so by asking again.
+        // A retry does not help against an expired token or a missing right.
         if (!(error instanceof api.Problem) || (error.status >= 400 && error.status < 500)) {
           this.status.replaceChildren(problemBox(error));
           return;
         }
         isLost = true;
         const reason = error.status ? `The feed is interrupted (${error.message})` : "The connection is lost";
-        this.status.textContent = `${reason}. The changes go on where they ended…`;
+        this.status.textContent = `${reason}. The changes continue where they ended…`;
       }
       // The next feed takes back only what it has said itself.
       this.drawLate([]);
@@ -206,7 +206,7 @@ class Feed {
     this.awaited = awaited;
     /** @type {{id: number, database: string | null, leader: string | null}[]} */
     const all = store.get().cluster?.groups ?? [];
-    const lost = all.filter((group) => group.database === this.place.database && !group.leader);
+    const lost = all.filter((group) => group.database === this.namespace.database && !group.leader);
     const groups = [...new Set([...lost.map((group) => group.id), ...awaited])];
     const text = groups.length ? `Some changes come later: ${groups.length > 1 ? `groups ${groups.join(", ")} have` : `group ${groups[0]} has`} no leader.` : "";
     this.late.hidden = !text;
@@ -234,7 +234,7 @@ class Feed {
     const [operation, id, document] = [change.get("op"), change.get("_id"), change.get("document")];
     const key = id === undefined ? "" : write(id);
     const moment = change.get("time_ms");
-    const { database, collection } = this.place;
+    const { database, collection } = this.namespace;
     return h(
       "li",
       { class: `change change-${operation}` },

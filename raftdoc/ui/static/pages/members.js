@@ -125,7 +125,7 @@ function memberActions(member, begin) {
   const remove = async () => {
     const isSure = await confirm({
       title: `Remove ${member.id}?`,
-      text: h("p", null, "Its copies move to other nodes, then it leaves for good. Its name and its data directory cannot be used again."),
+      text: h("p", null, "Its copies move to other nodes, then it leaves permanently. Its name and its data directory cannot be used again."),
       action: "Remove the node",
       typed: member.id,
     });
@@ -140,7 +140,7 @@ function memberActions(member, begin) {
 }
 
 /**
- * Who takes the writes of each database, to be handed over.
+ * The leader of each group, with a control to transfer the leadership.
  *
  * @param {any} cluster
  * @param {Begin} begin
@@ -161,7 +161,7 @@ function leaderSection(cluster, begin) {
         "tbody",
         null,
         groups.map((/** @type {any} */ group) => {
-          const name = `${groupName(group.id, group.database)}${group.part === null || group.part === undefined ? "" : `, part ${group.part}`}`;
+          const name = `${groupName(group.id, group.database)}${group.part === null || group.part === undefined ? "" : `, shard ${group.part}`}`;
           const change = (/** @type {Event} */ event) => {
             const select = /** @type {HTMLSelectElement} */ (event.currentTarget);
             const to = select.value;
@@ -201,7 +201,7 @@ function upgradeBox({ upgrade }, begin) {
   return h(
     "div",
     { class: "advice" },
-    h("strong", null, isReady ? "All nodes run the new release." : "An upgrade is under way."),
+    h("strong", null, isReady ? "All nodes run the new release." : "An upgrade is in progress."),
     isReady ? h("button", { type: "button", class: "main", onclick: finish }, "Finish the upgrade") : h("ul", null, upgrade.waits_for.map((/** @type {string} */ each) => h("li", null, each))),
   );
 }
@@ -218,7 +218,7 @@ async function askToRebalance(begin) {
   try {
     const { steps } = await api.call("POST", "/v1/cluster/rebalance", { dry_run: true });
     if (!steps.length) {
-      note("Everything is in its place.");
+      note("The cluster is balanced.");
       return;
     }
     openForm({

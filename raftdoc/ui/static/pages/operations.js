@@ -1,4 +1,4 @@
-/** What the nodes do now, what was slow, which indexes are used; backups; who gets in. */
+/** The Operations page: running and slow requests, index usage, backups, users and tokens. */
 
 import { h } from "../core/dom.js";
 import { link } from "../core/router.js";
@@ -27,7 +27,7 @@ export async function open(view, signal, address) {
     h("div", { class: "head" }, h("h1", null, "Operations")),
     h(
       "nav",
-      { class: "tabs", "aria-label": "Parts of this page" },
+      { class: "tabs", "aria-label": "Sections of this page" },
       PARTS.map(([key, title]) => h("a", { href: link("operations", [key]), "aria-current": key === name ? "page" : null }, title)),
     ),
     content,

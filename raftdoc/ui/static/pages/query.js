@@ -1,8 +1,8 @@
-/** Questions to a collection: a filter, or a pipeline stage by stage; how it was run, and what would make it faster. */
+/** The Query page: a filter, or a pipeline stage by stage; how it was run, and what would make it faster. */
 
 import { h } from "../core/dom.js";
 import { link } from "../core/router.js";
-import { choosePlace } from "../widgets/place-chooser.js";
+import { chooseCollection } from "../widgets/collection-chooser.js";
 import { openFind } from "./query/find.js";
 import { historyButton } from "./query/history.js";
 import { openPipeline } from "./query/pipeline.js";
@@ -13,13 +13,13 @@ import { openPipeline } from "./query/pipeline.js";
  * @param {import("../core/router.js").Address} address
  */
 export async function open(view, signal, address) {
-  const place = await choosePlace(view, signal, address);
-  if (!place) return;
+  const namespace = await chooseCollection(view, signal, address);
+  if (!namespace) return;
   const isPipeline = address.query.pipeline !== undefined;
-  const path = [place.database, place.collection];
+  const path = [namespace.database, namespace.collection];
   const content = h("div", { class: "query" });
   view.replaceChildren(
-    h("div", { class: "head" }, h("h1", null, "Query"), place.element),
+    h("div", { class: "head" }, h("h1", null, "Query"), namespace.element),
     h(
       "nav",
       { class: "tabs", "aria-label": "Kind of query" },
@@ -30,5 +30,5 @@ export async function open(view, signal, address) {
     ),
     content,
   );
-  await (isPipeline ? openPipeline : openFind)(content, signal, place, address);
+  await (isPipeline ? openPipeline : openFind)(content, signal, namespace, address);
 }

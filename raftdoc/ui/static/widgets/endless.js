@@ -19,7 +19,7 @@ const PAGES_KEPT = 6;
 /** Browsers cannot show much more than 16 million pixels in one element. */
 const ROWS_LAID_MAX = 300_000;
 const ROWS_BEYOND = 12;
-/** So many rows before the end of what is known, the next page is asked for. */
+/** The next page is requested this many rows before the end of the loaded ones. */
 const ROWS_AHEAD = 250;
 const PAGE_ROWS = 200;
 /** For those who scroll on and on. */
@@ -43,7 +43,7 @@ export class Endless {
    * @param {string} options.label
    * @param {AbortSignal} options.signal
    * @param {(error: unknown) => void} options.onProblem
-   * @param {(seen: {count: number, isWhole: boolean}) => void} [options.onCount] told how many rows are known
+   * @param {(seen: {count: number, isWhole: boolean}) => void} [options.onCount] called with how many rows are known
    */
   constructor({ label, signal, onProblem, onCount }) {
     this.signal = signal;
@@ -92,7 +92,7 @@ export class Endless {
     await this.append();
   }
 
-  /** Draw all rows anew: they show something else now. */
+  /** Redraw all rows: they show something else now. */
   redraw() {
     this.body.replaceChildren();
     this.draw();

@@ -93,7 +93,7 @@ export class JsonField {
     }
   }
 
-  /** Show a fault that the node found, and select its place. @param {string} message @param {string} [pointer] */
+  /** Show a fault that the node found, and select its position. @param {string} message @param {string} [pointer] */
   showFault(message, pointer) {
     this.fault.textContent = message;
     if (message) this.input.setAttribute("aria-invalid", "true");

@@ -7,17 +7,17 @@ import { write } from "../core/json.js";
 import { link } from "../core/router.js";
 import { note, noteProblem } from "./dialog.js";
 
-/** So many documents for one result are named as too many, from this number on. */
+/** The number of examined documents per result that counts as wasteful. */
 const WASTE = 20;
 const WASTE_MIN = 1_000;
 
 /**
  * @param {any} explained the answer of `explain`
- * @param {{database: string, collection: string}} place
+ * @param {{database: string, collection: string}} namespace
  */
-export function planView(explained, place) {
+export function planView(explained, namespace) {
   const { plan, rejected, returned, stats, advice } = explained;
-  if (!plan) return h("p", { class: "muted" }, "You may read only some documents, and this would tell of the others.");
+  if (!plan) return h("p", { class: "muted" }, "You may read only some documents, and the plan would reveal the others.");
   const steps = stepsOf(plan, stats, returned);
   const most = Math.max(1, ...steps.map((step) => step.amount ?? 0));
   const isWasteful = stats.docs_examined >= WASTE_MIN && stats.docs_examined > WASTE * Math.max(1, returned);
@@ -42,7 +42,7 @@ export function planView(explained, place) {
         ),
       ),
     ),
-    advice && adviceBox(advice, place),
+    advice && adviceBox(advice, namespace),
     rejected.length > 0 &&
       h(
         "details",
@@ -95,7 +95,7 @@ function stepsOf(plan, stats, returned) {
  * The index that would help, and the button that makes it.
  *
  * @param {any} advice
- * @param {{database: string, collection: string}} place
+ * @param {{database: string, collection: string}} namespace
  */
 function adviceBox(advice, { database, collection }) {
   const create = async () => {

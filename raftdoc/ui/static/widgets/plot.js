@@ -9,7 +9,7 @@ import { bytes, time } from "../core/format.js";
 
 const WIDTH = 360;
 const HEIGHT = 84;
-/** What a node has said before that is not how it is now. */
+/** A value that is older than this does not count as current. */
 const OLD_MS = 30_000;
 const pointed = new EventTarget();
 
@@ -70,7 +70,7 @@ export class Plot {
     this.point(null);
   }
 
-  /** The last value of a line; null if its node has not told any since. @param {Line} line */
+  /** The last value of a line; null if its node has not reported one since. @param {Line} line */
   now({ times, values }) {
     return (times.at(-1) ?? 0) > this.until - OLD_MS ? values.at(-1) : null;
   }

@@ -1,4 +1,4 @@
-/** One collection: its documents, its rules, its indexes. */
+/** One collection: its documents, its schema, its indexes. */
 
 import * as api from "../../core/api.js";
 import { h, show } from "../../core/dom.js";
@@ -8,12 +8,12 @@ import { confirm, note } from "../../widgets/dialog.js";
 import { askForNewName } from "./databases.js";
 import { openDocuments } from "./documents.js";
 import { openIndexes } from "./indexes.js";
-import { openRules } from "./rules.js";
+import { openSchema } from "./schema.js";
 import { followRename } from "./undo.js";
 
 const TABS = /** @type {const} */ ([
   ["", "Documents", openDocuments],
-  ["rules", "Rules", openRules],
+  ["rules", "Schema", openSchema],
   ["indexes", "Indexes", openIndexes],
 ]);
 
@@ -34,7 +34,7 @@ export async function openCollection(view, signal, database, name, address) {
     h("div", { class: "head" }, h("h1", null, name), size, actions),
     h(
       "nav",
-      { class: "tabs", "aria-label": `Parts of ${name}` },
+      { class: "tabs", "aria-label": `Sections of ${name}` },
       TABS.map(([key, title]) => h("a", { href: link("data", [database, name], { tab: key }), "aria-current": key === tab[0] ? "page" : null }, title)),
       h("span", { class: "tabs-rest" }),
       h("a", { href: link("query", [database, name]) }, "Query"),
@@ -42,7 +42,7 @@ export async function openCollection(view, signal, database, name, address) {
     ),
     content,
   );
-  const place = {
+  const namespace = {
     database,
     name,
     actions,
@@ -51,20 +51,20 @@ export async function openCollection(view, signal, database, name, address) {
     drop: () => dropCollection(database, name, signal),
     refreshSize: async () => {
       const found = await api.get(api.collectionPath(database, name), { signal });
-      place.wasMissing = false;
+      namespace.wasMissing = false;
       show(size, `${things(found.document_count, "document")}, ${bytes(found.document_bytes)}`);
       return found;
     },
   };
-  place.refreshSize().catch((error) => {
+  namespace.refreshSize().catch((error) => {
     // The list below says what is wrong.
-    place.wasMissing = error.code === "collection_not_found";
+    namespace.wasMissing = error.code === "collection_not_found";
   });
-  await tab[2](content, signal, place, address);
+  await tab[2](content, signal, namespace, address);
 }
 
 /**
- * @typedef {object} Place what the tabs of a collection are given
+ * @typedef {object} Namespace a collection, as its tabs get it
  * @property {string} database
  * @property {string} name
  * @property {HTMLElement} actions where buttons for the whole collection go
@@ -80,7 +80,7 @@ async function dropCollection(database, name, signal) {
   const { document_count: count } = await api.get(api.collectionPath(database, name), { signal });
   const isSure = await confirm({
     title: `Delete ${name} in ${database}?`,
-    text: h("p", null, `${things(count, "document")}, the indexes and the rules are deleted for good.`),
+    text: h("p", null, `${things(count, "document")}, the indexes and the schema are deleted permanently.`),
     action: "Delete the collection",
     typed: count > 0 ? name : undefined,
   });

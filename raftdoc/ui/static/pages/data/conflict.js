@@ -9,7 +9,7 @@ import { closeOnLeave, openDialog } from "../../widgets/dialog.js";
 const VALUE_WIDTH_CH = 32;
 
 /**
- * Ask what to do; null: go on editing.
+ * Ask what to do; null: continue editing.
  *
  * @param {Map<string, any>} before as it was when the editing began
  * @param {Map<string, any>} mine
@@ -76,7 +76,7 @@ function changedContent(before, mine, theirs, choose) {
     h(
       "footer",
       { class: "buttons" },
-      h("button", { type: "button", onclick: choose(null) }, "Go on editing"),
+      h("button", { type: "button", onclick: choose(null) }, "Continue editing"),
       h("button", { type: "button", onclick: choose("theirs") }, "Take theirs"),
       clashes.length
         ? h("button", { type: "button", class: "main", onclick: choose({ document: merged }) }, clashes.length === differences.length ? "Save yours" : "Save both, yours where they clash")

@@ -58,7 +58,7 @@ function databaseTable(databases, cluster) {
 }
 
 /**
- * Return the nodes that have some of a database. Its own `replicas` are only those of its home group.
+ * Return the nodes that have some of a database. Its own `replicas` are only those of its primary shard.
  *
  * @param {any} database
  */
@@ -74,7 +74,7 @@ function askForDatabase() {
     action: "Create",
     content: [
       h("label", { class: "field", for: name.id }, "Name", name),
-      h("label", { class: "field", for: parts.id }, "Parts", parts, h("small", null, "1 is right for most. More spread the documents over more nodes and cores; this cannot be changed later.")),
+      h("label", { class: "field", for: parts.id }, "Shards", parts, h("small", null, "1 suits most databases. More shards spread the documents over more nodes and cores; this cannot be changed later.")),
     ],
     submit: async () => {
       const options = parts.value === "1" ? {} : { parts: Number(parts.value) };
@@ -120,7 +120,7 @@ function collectionTable(database, collections) {
   return h(
     "table",
     { class: "plain" },
-    h("thead", null, h("tr", null, h("th", { scope: "col" }, "Collection"), h("th", { scope: "col", class: "number" }, "Documents"), h("th", { scope: "col", class: "number" }, "Size"), h("th", { scope: "col", class: "wide-only" }, "Rules"), h("th", { scope: "col", class: "wide-only" }, "Created"))),
+    h("thead", null, h("tr", null, h("th", { scope: "col" }, "Collection"), h("th", { scope: "col", class: "number" }, "Documents"), h("th", { scope: "col", class: "number" }, "Size"), h("th", { scope: "col", class: "wide-only" }, "Schema"), h("th", { scope: "col", class: "wide-only" }, "Created"))),
     h(
       "tbody",
       null,
@@ -189,7 +189,7 @@ async function dropDatabase(name, signal) {
   const documents = collections.reduce((/** @type {number} */ sum, /** @type {any} */ each) => sum + each.document_count, 0);
   const isSure = await confirm({
     title: `Delete ${name}?`,
-    text: h("p", null, `All ${things(collections.length, "collection")} with ${things(documents, "document")} are deleted for good.`),
+    text: h("p", null, `All ${things(collections.length, "collection")} with ${things(documents, "document")} are deleted permanently.`),
     action: "Delete the database",
     typed: name,
   });

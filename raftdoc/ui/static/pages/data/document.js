@@ -24,13 +24,13 @@ const UNDER_WAY = { title: "Leave before the answer?", text: "Your change was se
 export class DocumentPanel {
   /**
    * @param {object} options
-   * @param {import("./collection.js").Place} options.place
+   * @param {import("./collection.js").Namespace} options.namespace
    * @param {AbortSignal} options.signal
    * @param {(change: Change) => void} options.onChange
    * @param {() => void} options.onClose
    */
-  constructor({ place, signal, onChange, onClose }) {
-    this.place = place;
+  constructor({ namespace, signal, onChange, onClose }) {
+    this.namespace = namespace;
     this.signal = signal;
     this.onChange = onChange;
     this.onClose = onClose;
@@ -42,9 +42,9 @@ export class DocumentPanel {
     /** The request for the document that was opened last: answers to earlier ones come too late. */
     this.asked = /** @type {object | null} */ (null);
     this.isBusy = false;
-    /** Somebody else was quicker, so nothing is under way until the user has chosen what to save. */
+    /** Somebody else was quicker, so no request runs until the user has chosen what to save. */
     this.isRefused = false;
-    /** What is being saved; who types on meanwhile loses nothing. */
+    /** The text that is being saved. Edits made meanwhile are kept. */
     this.sent = "";
     /** A new document that may have been created. It keeps its idempotency key, so another try does not double it. */
     this.unsettled = /** @type {{body: string, key: string} | null} */ (null);
@@ -81,8 +81,8 @@ export class DocumentPanel {
   /** Ask whether a change that is not saved may be lost. */
   async mayLeave() {
     if (this.isBusy) {
-      // The answer is taken for that of the document that is open when it comes.
-      note("The last change is still under way. Wait for its answer.");
+      // The response would be attributed to the document that is open when it arrives.
+      note("The last change is still in progress. Wait for its answer.");
       return false;
     }
     if (!this.element.isConnected || !this.isChanged) return true;
@@ -130,7 +130,7 @@ export class DocumentPanel {
   }
 
   get path() {
-    return api.documentPath(this.place.database, this.place.name, this.id);
+    return api.documentPath(this.namespace.database, this.namespace.name, this.id);
   }
 
   /** @param {{text: string, etag: string, changed: string | null}} stored */
@@ -146,7 +146,7 @@ export class DocumentPanel {
       moment !== null && ` (${date(moment)}), `,
       bytes(new Blob([text]).size),
       ". ",
-      h("a", { href: link("live", [this.place.database, this.place.name], { filter: write(new Map([["_id", this.id]])) }) }, "Follow it"),
+      h("a", { href: link("live", [this.namespace.database, this.namespace.name], { filter: write(new Map([["_id", this.id]])) }) }, "Follow it"),
     );
     holdsUnsaved(() => this.warning);
     this.drawButtons();
@@ -227,8 +227,8 @@ export class DocumentPanel {
 
   /** @param {Map<string, any>} document */
   async insert(document) {
-    await checkStillThere(this.place);
-    const path = api.collectionPath(this.place.database, this.place.name, "docs");
+    await checkStillThere(this.namespace);
+    const path = api.collectionPath(this.namespace.database, this.namespace.name, "docs");
     const body = write(document);
     const key = this.unsettled?.body === body ? this.unsettled.key : api.freshKey();
     const answer = await api.send("POST", path, { body, once: true, key, onWait: this.waits, signal: this.signal }).catch((error) => {
@@ -267,13 +267,13 @@ export class DocumentPanel {
       throw error;
     });
     const typed = this.field.text;
-    // Who has typed on did so in what was sent. If somebody else has changed that meanwhile, the next save has to see it.
+    // Later edits are based on what was sent. If another user has changed that meanwhile, the next save has to see it.
     this.take(typed === this.sent || now.etag === mine.etag ? now : mine);
     if (typed !== this.sent) {
       this.field.text = typed;
       this.drawButtons();
     }
-    this.status.textContent = violation ? `Saved, although it violates a rule: ${violation}` : "Saved";
+    this.status.textContent = violation ? `Saved, although it violates the schema: ${violation}` : "Saved";
     this.onChange({ id: this.id, document: parse(this.stored), isNew });
   }
 
@@ -292,7 +292,7 @@ export class DocumentPanel {
     } catch (error) {
       if (!(error instanceof api.Problem)) throw error;
       // Safety: another write would create the collection again, with a second copy of the document.
-      if (error.code === "collection_not_found") throw new Error(`Somebody else has renamed or deleted the collection ${this.place.name}. Your change is not saved: copy it before you leave.`);
+      if (error.code === "collection_not_found") throw new Error(`Somebody else has renamed or deleted the collection ${this.namespace.name}. Your change is not saved: copy it before you leave.`);
       if (error.code !== "document_not_found") throw error;
       if (isTaken) throw new Error("This document exists, but you may not read it any more. Your change is not saved: copy it before you leave.");
     }
@@ -319,7 +319,7 @@ export class DocumentPanel {
     if (now) this.take(now);
     this.sent = this.field.text = pretty(choice.document);
     this.status.textContent = "Saving…";
-    if (!now) await checkStillThere(this.place);
+    if (!now) await checkStillThere(this.namespace);
     await this.replace(choice.document, now ? { "If-Match": now.etag } : { "If-None-Match": "*" });
   }
 
@@ -336,7 +336,7 @@ export class DocumentPanel {
         throw error;
       });
       const { id } = this;
-      const deleted = rememberDeleted(this.place, id, text);
+      const deleted = rememberDeleted(this.namespace, id, text);
       this.forget();
       this.onChange({ id, document: null, isNew: false });
       note(`${idText(id)} is deleted.`, {

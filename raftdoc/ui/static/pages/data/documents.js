@@ -32,11 +32,11 @@ const COUNT_MS = 1_000;
 /**
  * @param {HTMLElement} view
  * @param {AbortSignal} signal
- * @param {import("./collection.js").Place} place
+ * @param {import("./collection.js").Namespace} namespace
  * @param {import("../../core/router.js").Address} address
  */
-export async function openDocuments(view, signal, place, address) {
-  const list = new DocumentList(view, signal, place, address.query);
+export async function openDocuments(view, signal, namespace, address) {
+  const list = new DocumentList(view, signal, namespace, address.query);
   await list.open();
 }
 
@@ -44,12 +44,12 @@ class DocumentList {
   /**
    * @param {HTMLElement} view
    * @param {AbortSignal} signal
-   * @param {import("./collection.js").Place} place
+   * @param {import("./collection.js").Namespace} namespace
    * @param {Record<string, string>} query
    */
-  constructor(view, signal, place, query) {
+  constructor(view, signal, namespace, query) {
     this.signal = signal;
-    this.place = place;
+    this.namespace = namespace;
     this.fields = new Fields();
     this.sort = /** @type {Map<string, number>} */ (query.sort ? parse(query.sort) : new Map());
     this.isJson = query.view === "json";
@@ -66,13 +66,13 @@ class DocumentList {
     this.empty.hidden = true;
     this.field = new FilterField({ text: query.filter, fields: this.fields, run: () => this.search() });
     this.grid = new Endless({
-      label: `Documents of ${place.name}`,
+      label: `Documents of ${namespace.name}`,
       signal,
       onProblem: (error) => this.trouble.replaceChildren(problemBox(error)),
       onCount: (seen) => this.drawFound(seen),
     });
     this.panel = new DocumentPanel({
-      place,
+      namespace,
       signal,
       onChange: (change) => this.changed(change),
       onClose: () => {
@@ -102,7 +102,7 @@ class DocumentList {
     );
     this.drawActions();
     this.grid.element.addEventListener("keydown", (event) => this.pressed(event));
-    acceptFiles(view, place, signal, () => this.refresh());
+    acceptFiles(view, namespace, signal, () => this.refresh());
   }
 
   async open() {
@@ -113,7 +113,7 @@ class DocumentList {
   }
 
   async learn() {
-    const path = api.collectionPath(this.place.database, this.place.name, "query");
+    const path = api.collectionPath(this.namespace.database, this.namespace.name, "query");
     try {
       const answer = await api.callExact("POST", path, { limit: SAMPLE }, { signal: this.signal });
       this.fields.learn(answer.get("documents"));
@@ -124,9 +124,9 @@ class DocumentList {
   }
 
   drawActions() {
-    const { place } = this;
+    const { namespace } = this;
     const more = h("button", { type: "button", "aria-haspopup": "menu", onclick: () => openMenu(more, this.moreActions()) }, "More");
-    place.actions.replaceChildren(
+    namespace.actions.replaceChildren(
       ...this.fileActions().map(({ label, run }) => h("button", { type: "button", class: "wide-only", onclick: run }, label)),
       more,
       h("button", { type: "button", class: "main", onclick: () => this.create() }, "New document"),
@@ -134,22 +134,22 @@ class DocumentList {
   }
 
   fileActions() {
-    const { place } = this;
+    const { namespace } = this;
     return [
-      { label: "Import", run: () => chooseFile(place, () => this.refresh()) },
-      { label: "Export", run: () => exportDocuments(place, this.filter) },
+      { label: "Import", run: () => chooseFile(namespace, () => this.refresh()) },
+      { label: "Export", run: () => exportDocuments(namespace, this.filter) },
     ];
   }
 
   moreActions() {
-    const { place } = this;
-    const deleted = store.get().deleted.filter((each) => each.database === place.database && each.collection === place.name);
+    const { namespace } = this;
+    const deleted = store.get().deleted.filter((each) => each.database === namespace.database && each.collection === namespace.name);
     return [
       { label: "Refresh", run: () => this.refresh() },
       // On a small screen they have no buttons of their own.
       ...this.fileActions(),
-      { label: "Rename the collection…", run: () => place.rename() },
-      { label: "Delete the collection…", run: () => place.drop().catch(noteProblem) },
+      { label: "Rename the collection…", run: () => namespace.rename() },
+      { label: "Delete the collection…", run: () => namespace.drop().catch(noteProblem) },
       ...deleted.map((each) => ({ label: `Bring back ${idText(each.id)}`, run: () => undoDelete(each).then(() => this.refresh(), noteProblem) })),
     ];
   }
@@ -166,7 +166,7 @@ class DocumentList {
 
   /** Show what there is now, also how much. */
   refresh() {
-    this.place.refreshSize().catch(noteProblem);
+    this.namespace.refreshSize().catch(noteProblem);
     this.reload();
   }
 
@@ -224,11 +224,11 @@ class DocumentList {
   /** @param {string | null} cursor @param {number} limit @param {AbortSignal} signal */
   page(cursor, limit, signal) {
     const body = { filter: this.filter.size ? this.filter : undefined, sort: this.sort.size ? this.sort : undefined, limit, cursor: cursor ?? undefined };
-    return api.callExact("POST", api.collectionPath(this.place.database, this.place.name, "query"), body, { signal });
+    return api.callExact("POST", api.collectionPath(this.namespace.database, this.namespace.name, "query"), body, { signal });
   }
 
   async countAll() {
-    const path = api.collectionPath(this.place.database, this.place.name, "count");
+    const path = api.collectionPath(this.namespace.database, this.namespace.name, "count");
     const { signal } = this.grid.loading;
     const answer = await api.call("POST", path, { filter: this.filter, max_time_ms: COUNT_MS }, { signal });
     this.total = answer.count;
@@ -269,9 +269,9 @@ class DocumentList {
   noteState() {
     // The address belongs to the next page by then.
     if (this.signal.aborted) return;
-    const { place } = this;
+    const { namespace } = this;
     noteAddress(
-      link("data", [place.database, place.name], {
+      link("data", [namespace.database, namespace.name], {
         filter: this.field.text,
         sort: this.sort.size ? write(this.sort) : "",
         view: this.isJson ? "json" : "",
@@ -420,7 +420,7 @@ class DocumentList {
 
   /** Show a change that was made here, without losing the place in the list. @param {import("./document.js").Change} change */
   changed({ id, document, isNew }) {
-    this.place.refreshSize().catch(noteProblem);
+    this.namespace.refreshSize().catch(noteProblem);
     const text = write(id);
     // Undo brings back a document that is not open.
     if (document && this.panel.etag && this.panel.id === id) this.shownId = text;

@@ -9,18 +9,18 @@ import { openDialog, problemBox } from "../../widgets/dialog.js";
 const PAGE = 5_000;
 
 /**
- * @param {import("./collection.js").Place} place
+ * @param {import("./collection.js").Namespace} namespace
  * @param {Map<string, any>} filter
  */
-export async function exportDocuments(place, filter) {
+export async function exportDocuments(namespace, filter) {
   const stopping = new AbortController();
   const told = h("p", { role: "status" }, "Reading the documents…");
   const footer = h("footer", { class: "buttons" }, h("button", { type: "button", onclick: () => dialog.close() }, "Cancel"));
-  const dialog = openDialog(`Export ${place.name}`, h("div", { class: "prose" }, told, footer), { onclose: () => stopping.abort() });
+  const dialog = openDialog(`Export ${namespace.name}`, h("div", { class: "prose" }, told, footer), { onclose: () => stopping.abort() });
   try {
-    const { blob, documents, isNarrowed } = await collect(place, filter, stopping.signal, (seen, size) => (told.textContent = `${count(seen)} documents, ${bytes(size)}`));
-    // Nobody must take a part of the collection for a copy of it.
-    const name = `${place.database}-${place.name}${filter.size || isNarrowed ? "-filtered" : ""}.ndjson`;
+    const { blob, documents, isNarrowed } = await collect(namespace, filter, stopping.signal, (seen, size) => (told.textContent = `${count(seen)} documents, ${bytes(size)}`));
+    // A part of the collection must not pass for a complete copy.
+    const name = `${namespace.database}-${namespace.name}${filter.size || isNarrowed ? "-filtered" : ""}.ndjson`;
     save(blob, name);
     told.textContent = `${count(documents)} documents are in ${name}${filter.size ? `: only those that match ${write(filter)}` : ""}.`;
     if (isNarrowed) told.append(" You may read only the documents that match the filter of a grant: the file has no others.");
@@ -31,12 +31,12 @@ export async function exportDocuments(place, filter) {
 }
 
 /**
- * @param {import("./collection.js").Place} place
+ * @param {import("./collection.js").Namespace} namespace
  * @param {Map<string, any>} filter
  * @param {AbortSignal} signal
  * @param {(documents: number, size: number) => void} tell
  */
-async function collect(place, filter, signal, tell) {
+async function collect(namespace, filter, signal, tell) {
   /** @type {Blob[]} */
   const pages = [];
   let documents = 0;
@@ -46,7 +46,7 @@ async function collect(place, filter, signal, tell) {
   let cursor = null;
   do {
     const body = { filter, limit: PAGE, cursor: cursor ?? undefined };
-    const answer = await api.send("POST", api.collectionPath(place.database, place.name, "query"), { body, headers: { Accept: "application/x-ndjson" }, signal });
+    const answer = await api.send("POST", api.collectionPath(namespace.database, namespace.name, "query"), { body, headers: { Accept: "application/x-ndjson" }, signal });
     const text = await answer.text();
     // The last line says whether the answer is whole.
     const end = text.lastIndexOf("\n", text.length - 2) + 1;

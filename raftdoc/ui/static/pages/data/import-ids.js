@@ -24,31 +24,31 @@ const PLAIN_FORMS = Object.entries({
  * A cell does not tell the text "7" from the number 7, so a table that was exported could double its documents.
  * In JSON, only a UUID or an ObjectId is in doubt.
  *
- * @param {import("./collection.js").Place} place
+ * @param {import("./collection.js").Namespace} namespace
  * @param {string[]} lines the documents of the file
  * @param {any[] | null} cells their ids, as `idCellsOf` gives them; null: the file is JSON
  * @param {AbortSignal} signal
  */
-export async function checkIdTypes(place, lines, cells, signal) {
+export async function checkIdTypes(namespace, lines, cells, signal) {
   // An object has many lookalikes. They do not matter in an empty collection, nor if the id itself is there.
   const areObjects = cells?.[0] instanceof Map;
-  if ((areObjects || !cells) && !(await hasDocuments(place, signal))) return;
+  if ((areObjects || !cells) && !(await hasDocuments(namespace, signal))) return;
   for (let begin = 0; begin < lines.length; begin += IDS_OF_REQUEST) {
     const ids = lines.slice(begin, begin + IDS_OF_REQUEST).map(idOf);
-    const known = await existing(place, areObjects ? ids.filter(mayBeId) : [], signal);
+    const known = await existing(namespace, areObjects ? ids.filter(mayBeId) : [], signal);
     const pairs = ids.flatMap((id, index) => {
       if (id !== undefined && known.has(keyOf(id))) return [];
       return (cells ? valuesLike(cells[begin + index]) : formsOf(id)).filter((other) => mayBeId(other) && !same(id, other)).map((other) => ({ id, other }));
     });
-    const others = await existing(place, pairs.map(({ other }) => other), signal);
+    const others = await existing(namespace, pairs.map(({ other }) => other), signal);
     const doubtful = pairs.filter(({ other }) => others.has(keyOf(other)));
-    const replaced = await existing(place, doubtful.map(({ id }) => id).filter(mayBeId), signal);
+    const replaced = await existing(namespace, doubtful.map(({ id }) => id).filter(mayBeId), signal);
     const twice = doubtful.find(({ id }) => !replaced.has(keyOf(id)));
     if (!twice) continue;
     const stored = others.get(keyOf(twice.other));
     const other = cells && typeof stored === "string" ? "read numbers as texts" : "use raftdoc import";
     const remedy = cells ? "Import NDJSON, which keeps all types" : "Write the ids as the collection has them";
-    throw new Error(`Nothing was imported: ${place.name} has the _id ${write(stored)}, which the file has with another type. Such documents would be there twice. ${remedy}, or ${other}.`);
+    throw new Error(`Nothing was imported: ${namespace.name} has the _id ${write(stored)}, which the file has with another type. Such documents would be there twice. ${remedy}, or ${other}.`);
   }
 }
 
@@ -74,10 +74,10 @@ function isDay(text) {
   return !text.startsWith("0000") && new Date(text).toJSON() === `${text}T00:00:00.000Z`;
 }
 
-/** A user who may only write finds none. @param {import("./collection.js").Place} place @param {AbortSignal} signal */
-async function hasDocuments(place, signal) {
+/** A user who may only write finds none. @param {import("./collection.js").Namespace} namespace @param {AbortSignal} signal */
+async function hasDocuments(namespace, signal) {
   try {
-    const answer = await api.call("POST", api.collectionPath(place.database, place.name, "query"), { limit: 1, projection: { _id: 1 } }, { signal });
+    const answer = await api.call("POST", api.collectionPath(namespace.database, namespace.name, "query"), { limit: 1, projection: { _id: 1 } }, { signal });
     return answer.documents.length > 0;
   } catch (error) {
     if (error instanceof api.Problem && [403, 404].includes(error.status)) return false;
@@ -127,18 +127,18 @@ function objectsLike(cells, like) {
 /**
  * Return those of the ids that the collection has, as it has them, by their keys. A user who may only write finds none.
  *
- * @param {import("./collection.js").Place} place
+ * @param {import("./collection.js").Namespace} namespace
  * @param {any[]} ids
  * @param {AbortSignal} signal
  * @returns {Promise<Map<string, any>>}
  */
-async function existing(place, ids, signal) {
+async function existing(namespace, ids, signal) {
   const found = new Map();
   const left = [...ids];
   while (left.length) {
     try {
       const body = { ids: left.slice(0, IDS_OF_REQUEST), projection: { _id: 1 } };
-      const answer = await api.callExact("POST", api.collectionPath(place.database, place.name, "get-many"), body, { signal });
+      const answer = await api.callExact("POST", api.collectionPath(namespace.database, namespace.name, "get-many"), body, { signal });
       for (const document of answer.get("documents")) found.set(keyOf(document.get("_id")), document.get("_id"));
       left.splice(0, IDS_OF_REQUEST);
     } catch (error) {

@@ -20,11 +20,11 @@ const ERRORS_SHOWN = 5;
 
 /**
  * @param {HTMLElement} view
- * @param {import("./collection.js").Place} place
+ * @param {import("./collection.js").Namespace} namespace
  * @param {AbortSignal} signal
  * @param {() => void} done
  */
-export function acceptFiles(view, place, signal, done) {
+export function acceptFiles(view, namespace, signal, done) {
   const hasFile = (/** @type {DragEvent} */ event) => event.dataTransfer?.types.includes("Files") ?? false;
   addEventListener(
     "dragover",
@@ -44,32 +44,32 @@ export function acceptFiles(view, place, signal, done) {
       if (!file) return;
       event.preventDefault();
       if (others.length) note("Drop one file at a time: nothing was imported.");
-      else offerFile(place, file, done).catch(noteProblem);
+      else offerFile(namespace, file, done).catch(noteProblem);
     },
     { signal },
   );
 }
 
 /**
- * @param {import("./collection.js").Place} place
+ * @param {import("./collection.js").Namespace} namespace
  * @param {() => void} done
  */
-export function chooseFile(place, done) {
+export function chooseFile(namespace, done) {
   const input = h("input", { type: "file", accept: ".ndjson,.jsonl,.json,.csv,.tsv,.txt" });
-  input.onchange = () => input.files?.[0] && offerFile(place, input.files[0], done).catch(noteProblem);
+  input.onchange = () => input.files?.[0] && offerFile(namespace, input.files[0], done).catch(noteProblem);
   input.click();
 }
 
 /**
  * Show what is in a file, and import it if the user says so.
  *
- * @param {import("./collection.js").Place} place
+ * @param {import("./collection.js").Namespace} namespace
  * @param {File} file
  * @param {() => void} done
  */
-async function offerFile(place, file, done) {
+async function offerFile(namespace, file, done) {
   if (file.size > FILE_MAX) {
-    note(`${file.name} has ${bytes(file.size)}. Import files above ${bytes(FILE_MAX)} with: raftdoc import ${place.database} ${place.name} ${shellWord(file.name)}`);
+    note(`${file.name} has ${bytes(file.size)}. Import files above ${bytes(FILE_MAX)} with: raftdoc import ${namespace.database} ${namespace.name} ${shellWord(file.name)}`);
     return;
   }
   const data = await file.arrayBuffer();
@@ -103,7 +103,7 @@ async function offerFile(place, file, done) {
       idCells = idCellsOf(rows);
       warning.textContent = warningOf(rows, isTyped.checked);
       warning.hidden = !warning.textContent;
-      told.textContent = lines.length ? `${things(lines.length, "document")} for ${place.name}. The first one:` : "There is nothing in this file.";
+      told.textContent = lines.length ? `${things(lines.length, "document")} for ${namespace.name}. The first one:` : "There is nothing in this file.";
       example.replaceChildren(...(lines.length ? [jsonView(parse(lines[0]))] : []));
     } catch (error) {
       lines = [];
@@ -124,13 +124,13 @@ async function offerFile(place, file, done) {
         for (const control of controls) control.disabled = true;
         trouble.replaceChildren();
         try {
-          await checkIdTypes(place, lines, isTable ? idCells : null, stopping.signal);
+          await checkIdTypes(namespace, lines, isTable ? idCells : null, stopping.signal);
         } catch (error) {
           trouble.replaceChildren(problemBox(error));
           for (const control of controls) control.disabled = false;
           return;
         }
-        const { created, replaced, unknown, failed, errors } = await send(place, lines, replaces.checked, stopping.signal, (sent) => (told.textContent = `${count(sent)} of ${count(lines.length)} are written…`));
+        const { created, replaced, unknown, failed, errors } = await send(namespace, lines, replaces.checked, stopping.signal, (sent) => (told.textContent = `${count(sent)} of ${count(lines.length)} are written…`));
         const result = [`${things(created, "document")} created`, replaced ? `${count(replaced)} replaced` : "", unknown ? `${count(unknown)} may be there` : "", failed ? `${count(failed)} not written` : ""].filter(Boolean).join(", ");
         if (stopping.signal.aborted) {
           note(`The import was stopped: ${result}. What was under way may be there, too.`);
@@ -153,7 +153,7 @@ async function offerFile(place, file, done) {
     footer,
   );
   const dialog = openDialog(`Import ${file.name}`, form, { onclose: () => stopping.abort() });
-  // An import that has begun goes on.
+  // An import that has begun continues.
   closeOnLeave(dialog, () => !isTyped.disabled);
   draw();
 }
@@ -177,22 +177,22 @@ function linesOf(text) {
 }
 
 /**
- * @param {import("./collection.js").Place} place
+ * @param {import("./collection.js").Namespace} namespace
  * @param {string[]} lines
  * @param {boolean} replaces
  * @param {AbortSignal} signal
  * @param {(sent: number) => void} tell
  */
-async function send(place, lines, replaces, signal, tell) {
+async function send(namespace, lines, replaces, signal, tell) {
   const result = { created: 0, replaced: 0, unknown: 0, failed: 0, errors: /** @type {string[]} */ ([]) };
   let begin = 0;
   while (begin < lines.length && !signal.aborted) {
     const chunk = chunkFrom(lines, begin, replaces);
     try {
-      await checkStillThere(place);
+      await checkStillThere(namespace);
       const answer = replaces
-        ? await api.send("POST", `${api.collectionPath(place.database, place.name, "bulk")}?ordered=false`, { body: chunk.map((line, index) => asReplacement(line, begin + index + 1)).join("\n"), type: "application/x-ndjson", once: true, isPartial, signal })
-        : await api.send("POST", api.collectionPath(place.database, place.name, "docs"), { body: chunk.join("\n"), type: "application/x-ndjson", once: true, isPartial, signal });
+        ? await api.send("POST", `${api.collectionPath(namespace.database, namespace.name, "bulk")}?ordered=false`, { body: chunk.map((line, index) => asReplacement(line, begin + index + 1)).join("\n"), type: "application/x-ndjson", once: true, isPartial, signal })
+        : await api.send("POST", api.collectionPath(namespace.database, namespace.name, "docs"), { body: chunk.join("\n"), type: "application/x-ndjson", once: true, isPartial, signal });
       const told = resultsOf(await answer.text());
       for (const line of told) tally(result, line);
       if (result.unknown) {
@@ -281,10 +281,10 @@ function tally(result, line) {
 
 /** @param {unknown} error @param {number} begin */
 function problemText(error, begin) {
-  const place = error instanceof api.Problem ? error.places[0] : undefined;
+  const fault = error instanceof api.Problem ? error.places[0] : undefined;
   // The lines of a request are not those of the file, which can have empty ones, a head, or a list.
-  const where = place?.line ? `Document ${count(begin + place.line)}: ` : "";
-  return where + inPageWords(place?.detail ?? (error instanceof Error ? error.message : String(error)));
+  const where = fault?.line ? `Document ${count(begin + fault.line)}: ` : "";
+  return where + inPageWords(fault?.detail ?? (error instanceof Error ? error.message : String(error)));
 }
 
 /**

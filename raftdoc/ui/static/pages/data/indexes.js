@@ -13,39 +13,39 @@ const LOOK_MS = 2_000;
 /**
  * @param {HTMLElement} view
  * @param {AbortSignal} signal
- * @param {import("./collection.js").Place} place
+ * @param {import("./collection.js").Namespace} namespace
  */
-export async function openIndexes(view, signal, place) {
-  const path = api.collectionPath(place.database, place.name, "indexes");
+export async function openIndexes(view, signal, namespace) {
+  const path = api.collectionPath(namespace.database, namespace.name, "indexes");
   /** @type {any[]} */
   let indexes = [];
   /** @type {Map<string, any>} */
   let uses = new Map();
-  const draw = () => show(view, indexContent(indexes, uses, place, () => look().catch(noteProblem)));
+  const draw = () => show(view, indexContent(indexes, uses, namespace, () => look().catch(noteProblem)));
   const look = async () => {
     indexes = (await api.get(path, { signal, exact: ["fields", "partial"] })).indexes;
     draw();
   };
   await api.lookAndPoll(LOOK_MS, signal, look);
   api
-    .get(`/v1/diagnostics/indexes${api.search({ database: place.database })}`, { signal })
+    .get(`/v1/diagnostics/indexes${api.search({ database: namespace.database })}`, { signal })
     .then(({ indexes: all }) => {
-      uses = new Map(all.filter((/** @type {any} */ each) => each.collection === place.name).map((/** @type {any} */ each) => [each.name, each]));
+      uses = new Map(all.filter((/** @type {any} */ each) => each.collection === namespace.name).map((/** @type {any} */ each) => [each.name, each]));
       draw();
     })
     .catch(() => {
-      // Only who may see the state of the cluster sees how often an index is used.
+      // Only a user who may see the state of the cluster sees how often an index is used.
     });
 }
 
 /**
  * @param {any[]} indexes
  * @param {Map<string, any>} uses
- * @param {import("./collection.js").Place} place
+ * @param {import("./collection.js").Namespace} namespace
  * @param {() => void} changed
  */
-function indexContent(indexes, uses, place, changed) {
-  const create = h("button", { type: "button", class: "main", onclick: () => askForIndex(place, changed) }, "New index");
+function indexContent(indexes, uses, namespace, changed) {
+  const create = h("button", { type: "button", class: "main", onclick: () => askForIndex(namespace, changed) }, "New index");
   if (!indexes.length) {
     return h("div", { class: "empty" }, h("p", null, "No index yet: documents are found fast by their _id only. An index makes filters and sorts by other fields fast, and costs every write a little."), create);
   }
@@ -59,7 +59,7 @@ function indexContent(indexes, uses, place, changed) {
         "table",
         { class: "plain" },
         h("thead", null, h("tr", null, ["Index", "Fields", "State"].map((title) => h("th", { scope: "col" }, title)), h("th", { scope: "col", class: "number" }, "Entries"), hasUses && [h("th", { scope: "col", class: "number" }, "Size"), h("th", { scope: "col" }, "Last used")], h("td"))),
-        h("tbody", null, indexes.map((index) => indexRow(index, hasUses ? uses.get(index.name) : null, hasUses, place, changed))),
+        h("tbody", null, indexes.map((index) => indexRow(index, hasUses ? uses.get(index.name) : null, hasUses, namespace, changed))),
       ),
     ),
   ];
@@ -69,10 +69,10 @@ function indexContent(indexes, uses, place, changed) {
  * @param {any} index
  * @param {any} use
  * @param {boolean} hasUses
- * @param {import("./collection.js").Place} place
+ * @param {import("./collection.js").Namespace} namespace
  * @param {() => void} changed
  */
-function indexRow(index, use, hasUses, place, changed) {
+function indexRow(index, use, hasUses, namespace, changed) {
   const traits = [index.unique && "unique", index.sparse && "sparse", index.expire_after_s !== undefined && index.expire_after_s !== null && `expires after ${count(index.expire_after_s)} s`].filter(Boolean);
   return h(
     "tr",
@@ -85,19 +85,19 @@ function indexRow(index, use, hasUses, place, changed) {
       h("td", { class: "number" }, bytes(use?.bytes)),
       h("td", null, use?.last_used_ms ? `${ago(use.last_used_ms)}, ${count(use.use_count)} times` : h("span", { class: "muted" }, use?.since_ms ? `never in ${ago(use.since_ms).replace(" ago", "")}` : "–")),
     ],
-    h("td", null, h("button", { type: "button", class: "quiet", "aria-label": `Delete ${index.name}`, onclick: () => dropIndex(index, place, changed) }, "Delete")),
+    h("td", null, h("button", { type: "button", class: "quiet", "aria-label": `Delete ${index.name}`, onclick: () => dropIndex(index, namespace, changed) }, "Delete")),
   );
 }
 
 /**
  * @param {any} index
- * @param {import("./collection.js").Place} place
+ * @param {import("./collection.js").Namespace} namespace
  * @param {() => void} changed
  */
-async function dropIndex(index, place, changed) {
+async function dropIndex(index, namespace, changed) {
   const isSure = await confirm({ title: `Delete the index ${index.name}?`, text: h("p", null, whatEndsWith(index) || "Queries that use it read more documents from then on."), action: "Delete the index" });
   if (!isSure) return;
-  await api.change("DELETE", api.collectionPath(place.database, place.name, "indexes", index.name)).catch(noteProblem);
+  await api.change("DELETE", api.collectionPath(namespace.database, namespace.name, "indexes", index.name)).catch(noteProblem);
   changed();
 }
 
@@ -109,15 +109,15 @@ export function whatEndsWith({ unique, expire_after_s: seconds }) {
 /**
  * Ask for the fields of a new index.
  *
- * @param {import("./collection.js").Place} place
+ * @param {import("./collection.js").Namespace} namespace
  * @param {() => void} done
  */
-function askForIndex(place, done) {
+function askForIndex(namespace, done) {
   const fields = h("input", { id: freshId("fields"), required: true, autofocus: true, placeholder: "customer, -created", autocapitalize: "none", spellcheck: "false" });
   const unique = h("input", { type: "checkbox", id: freshId("unique") });
   const expire = h("input", { id: freshId("expire"), type: "number", min: 0 });
   openForm({
-    title: `New index for ${place.name}`,
+    title: `New index for ${namespace.name}`,
     action: "Create",
     content: [
       h("label", { class: "field", for: fields.id }, "Fields", fields, h("small", null, "With commas between them; - before a field that descends. First the fields that you compare with one value, then those that you sort by.")),
@@ -130,8 +130,8 @@ function askForIndex(place, done) {
         unique: unique.checked || undefined,
         expire_after_s: expire.value ? Number(expire.value) : undefined,
       };
-      await checkStillThere(place);
-      await api.change("POST", api.collectionPath(place.database, place.name, "indexes"), body);
+      await checkStillThere(namespace);
+      await api.change("POST", api.collectionPath(namespace.database, namespace.name, "indexes"), body);
       done();
     },
   });

@@ -5,7 +5,7 @@ import * as store from "../../core/store.js";
 import { checkStillThere } from "./presence.js";
 
 /**
- * @param {import("./collection.js").Place} place
+ * @param {import("./collection.js").Namespace} namespace
  * @param {any} id
  * @param {string} text the document as it was stored
  * @returns {store.Deleted}

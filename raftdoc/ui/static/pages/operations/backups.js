@@ -33,7 +33,7 @@ export async function open(view, signal) {
 function table(backups, look) {
   return listing(
     "Backups",
-    ["Database", "~Place", "Can be restored", "~Tested", ""],
+    ["Database", "~Destination", "Can be restored", "~Tested", ""],
     backups.map((backup) => ({
       key: backup.database,
       cells: [
@@ -60,7 +60,7 @@ function until({ until_ms: untilMs, keep }) {
 
 /** A restore makes a new database, and is a command: it may run for hours. @param {any} backup */
 function showRestore({ database, to }) {
-  // It has no --at: while nothing changes, `until_ms` goes on beyond the last backup, and the command refuses such a moment.
+  // It has no --at: while nothing changes, `until_ms` advances beyond the last backup, and the command refuses such a moment.
   const command = `raftdoc backup restore ${database} ${shellWord(to)} \\\n    --as ${database}-restored`;
   const text = h("textarea", { class: "copied", rows: 3, readonly: true, "aria-label": "The command that restores the database" });
   text.value = command;
@@ -69,7 +69,7 @@ function showRestore({ database, to }) {
     h(
       "div",
       { class: "prose" },
-      h("p", null, "This command brings the last moment back as a new database. Nothing that exists is changed. For an earlier one, add ", h("code", null, "--at TIME"), ", written like 2026-12-19T22:15:00Z."),
+      h("p", null, "This command restores the latest state as a new database. Nothing that exists is changed. For an earlier one, add ", h("code", null, "--at TIME"), ", written like 2026-12-19T22:15:00Z."),
       text,
       h("p", { class: "muted" }, "With ", h("code", null, "--only COLLECTION/ID"), " it puts single documents back into the living database."),
     ),
@@ -113,8 +113,8 @@ async function askForBackup(backups, look) {
     action: "Begin",
     content: [
       field("Database", database),
-      field("Place", to, "An object store (s3://, gs://, az://), or a folder below the setting backup_folder of the nodes."),
-      field("Keep for", keep, "How far back you can go: older backups in the place are deleted. Empty: 30d, and backups that are there already stay."),
+      field("Destination", to, "An object store (s3://, gs://, az://), or a folder below the setting backup_folder of the nodes."),
+      field("Keep for", keep, "How far back you can go: older backups at the destination are deleted. Empty: 30d, and backups that are there already stay."),
     ],
     submit: async () => {
       const name = database.value;

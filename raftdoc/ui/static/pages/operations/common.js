@@ -1,4 +1,4 @@
-/** What the parts of the page Operations share. */
+/** What the sections of the Operations page share. */
 
 import { h } from "../../core/dom.js";
 import { link } from "../../core/router.js";
@@ -7,7 +7,7 @@ import { note } from "../../widgets/dialog.js";
 /**
  * A link to a collection; a dash if the user may not know it.
  *
- * @param {{database: string | null, collection?: string | null}} place
+ * @param {{database: string | null, collection?: string | null}} namespace
  */
 export function placeLink({ database, collection }) {
   if (!database) return "–";

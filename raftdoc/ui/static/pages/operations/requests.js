@@ -26,7 +26,7 @@ export async function open(view, signal) {
  */
 function table(requests, look) {
   return listing(
-    "Requests under way",
+    "Requests in progress",
     ["Operation", "Collection", "#For", "~#Documents read", "~User", "~Node", ""],
     requests.map((request) => ({
       key: request.id,

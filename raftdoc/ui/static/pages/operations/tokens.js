@@ -1,4 +1,4 @@
-/** Tokens: how programs get in. */
+/** Tokens, by which programs authenticate. */
 
 import * as api from "../../core/api.js";
 import * as store from "../../core/store.js";

@@ -1,4 +1,4 @@
-/** Users and roles: who gets in, and what they may do. */
+/** Users, roles and their rights. */
 
 import * as api from "../../core/api.js";
 import * as store from "../../core/store.js";

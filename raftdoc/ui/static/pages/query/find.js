@@ -19,11 +19,11 @@ const SAMPLE = 50;
 /**
  * @param {HTMLElement} view
  * @param {AbortSignal} signal
- * @param {{database: string, collection: string}} place
+ * @param {{database: string, collection: string}} namespace
  * @param {import("../../core/router.js").Address} address
  */
-export async function openFind(view, signal, place, address) {
-  const path = (/** @type {string} */ operation) => api.collectionPath(place.database, place.collection, operation);
+export async function openFind(view, signal, namespace, address) {
+  const path = (/** @type {string} */ operation) => api.collectionPath(namespace.database, namespace.collection, operation);
   const fields = new Fields();
   const plan = h("section", { class: "part", "aria-label": "How it was run" });
   const results = h("section", { class: "part", "aria-label": "Results" });
@@ -64,7 +64,7 @@ export async function openFind(view, signal, place, address) {
     running.abort();
     running = new AbortController();
     const now = AbortSignal.any([signal, running.signal]);
-    const to = link("query", [place.database, place.collection], { filter: filter.text, sort: asked.has("sort") ? write(asked.get("sort")) : "", fields: chosen.value, limit: limit.value });
+    const to = link("query", [namespace.database, namespace.collection], { filter: filter.text, sort: asked.has("sort") ? write(asked.get("sort")) : "", fields: chosen.value, limit: limit.value });
     noteAddress(to);
     show(results, h("p", { class: "muted", role: "status" }, "Asking…"));
     plan.replaceChildren();
@@ -73,9 +73,9 @@ export async function openFind(view, signal, place, address) {
       const documents = answer.get("documents");
       fields.learn(documents);
       results.replaceChildren(resultsView(documents, answer.get("cursor") !== null));
-      remember({ to, text: filter.text, place: `${place.database}/${place.collection}`, ms: Number(answer.get("stats").get("time_ms")) });
+      remember({ to, text: filter.text, place: `${namespace.database}/${namespace.collection}`, ms: Number(answer.get("stats").get("time_ms")) });
       const explained = await api.call("POST", path("explain"), asked, { signal: now, exact: ["index"] });
-      plan.replaceChildren(h("h2", null, "How it was run"), planView(explained, place));
+      plan.replaceChildren(h("h2", null, "How it was run"), planView(explained, namespace));
     } catch (error) {
       if (now.aborted) return;
       results.replaceChildren(problemBox(error));
@@ -102,7 +102,7 @@ export async function openFind(view, signal, place, address) {
         h("button", { class: "main" }, "Run"),
         copyButton(() => {
           const asked = body();
-          return asked && { ...place, body: asked };
+          return asked && { ...namespace, body: asked };
         }),
       ),
     ),

@@ -35,8 +35,8 @@ function openHistory() {
         h(
           "ul",
           { class: "history" },
-          all.map(({ at, to, text, place, ms }) =>
-            h("li", null, h("a", { href: to, onclick: () => dialog.close() }, h("code", null, text || "all documents")), h("span", { class: "muted" }, `${place}, ${ago(at)}, took ${duration(ms)}`)),
+          all.map(({ at, to, text, place: namespace, ms }) =>
+            h("li", null, h("a", { href: to, onclick: () => dialog.close() }, h("code", null, text || "all documents")), h("span", { class: "muted" }, `${namespace}, ${ago(at)}, took ${duration(ms)}`)),
           ),
         ),
         h("footer", { class: "buttons" }, h("button", { type: "button", onclick: forget }, "Forget them")),

@@ -52,22 +52,22 @@ const STAGE_MS = 5_000;
 /**
  * @param {HTMLElement} view
  * @param {AbortSignal} signal
- * @param {{database: string, collection: string}} place
+ * @param {{database: string, collection: string}} namespace
  * @param {import("../../core/router.js").Address} address
  */
-export async function openPipeline(view, signal, place, address) {
-  await new Pipeline(view, signal, place).begin(address.query.pipeline);
+export async function openPipeline(view, signal, namespace, address) {
+  await new Pipeline(view, signal, namespace).begin(address.query.pipeline);
 }
 
 class Pipeline {
   /**
    * @param {HTMLElement} view
    * @param {AbortSignal} signal
-   * @param {{database: string, collection: string}} place
+   * @param {{database: string, collection: string}} namespace
    */
-  constructor(view, signal, place) {
+  constructor(view, signal, namespace) {
     this.signal = signal;
-    this.place = place;
+    this.namespace = namespace;
     /** @type {Stage[]} */
     this.stages = [];
     this.running = new AbortController();
@@ -82,7 +82,7 @@ class Pipeline {
         h("button", { type: "button", class: "main", onclick: () => this.run() }, "Run"),
         copyButton(() => {
           const pipeline = this.read();
-          return pipeline && { ...place, body: new Map([["pipeline", pipeline]]) };
+          return pipeline && { ...namespace, body: new Map([["pipeline", pipeline]]) };
         }),
         h("label", { class: "field-inline", for: this.sample.id }, "Try it on", this.sample),
       ),
@@ -180,7 +180,7 @@ class Pipeline {
     return pipeline;
   }
 
-  /** Take the results away, also those under way: they belong to another pipeline than the page shows. */
+  /** Take the results away, also those in flight: they belong to an earlier pipeline. */
   clear() {
     this.running.abort();
     this.plan.replaceChildren();
@@ -193,7 +193,7 @@ class Pipeline {
     if (!pipeline) return;
     this.running = new AbortController();
     const signal = AbortSignal.any([this.signal, this.running.signal]);
-    const to = link("query", [this.place.database, this.place.collection], { pipeline: write(pipeline) });
+    const to = link("query", [this.namespace.database, this.namespace.collection], { pipeline: write(pipeline) });
     noteAddress(to);
     const sample = this.sample.value ? [new Map([["$limit", Number(this.sample.value)]])] : [];
     const isOn = this.stages.filter((stage) => stage.isOn);
@@ -207,8 +207,8 @@ class Pipeline {
         stage.after.replaceChildren(afterView(documents, explained.returned, took, Math.max(0, took - before)));
         before = took;
         if (index === isOn.length - 1) {
-          this.plan.replaceChildren(h("h2", null, "How it was run"), planView(explained, this.place));
-          remember({ to, text: write(pipeline), place: `${this.place.database}/${this.place.collection}`, ms: took });
+          this.plan.replaceChildren(h("h2", null, "How it was run"), planView(explained, this.namespace));
+          remember({ to, text: write(pipeline), place: `${this.namespace.database}/${this.namespace.collection}`, ms: took });
         }
       } catch (error) {
         if (!signal.aborted) stage.after.replaceChildren(problemBox(error));
@@ -223,7 +223,7 @@ class Pipeline {
    * @returns {Promise<[any[], any]>}
    */
   async ask(pipeline, signal) {
-    const path = (/** @type {string} */ operation) => api.collectionPath(this.place.database, this.place.collection, operation);
+    const path = (/** @type {string} */ operation) => api.collectionPath(this.namespace.database, this.namespace.collection, operation);
     const first = await api.callExact("POST", path("aggregate"), { pipeline: [...pipeline, { $limit: SHOWN }], max_time_ms: STAGE_MS }, { signal });
     const explained = await api.call("POST", path("explain"), { pipeline, max_time_ms: STAGE_MS }, { signal, exact: ["index"] });
     return [first.get("documents"), explained];

@@ -1,34 +1,34 @@
-/** The rules for documents of a collection: a JSON Schema, and the documents that violate it. */
+/** The JSON Schema of a collection, and the documents that violate it. */
 
 import * as api from "../../core/api.js";
 import { freshId, h } from "../../core/dom.js";
 import { count, things } from "../../core/format.js";
 import { idText, parse, pretty, write } from "../../core/json.js";
 import { holdsUnsaved, link, NOT_SAVED } from "../../core/router.js";
-import { suggestRules } from "../../core/suggest-rules.js";
+import { suggestSchema } from "../../core/suggest-schema.js";
 import { actionProblemBox, note, problemBox } from "../../widgets/dialog.js";
 import { JsonField } from "../../widgets/json-text.js";
 
 const SAMPLE = 500;
 const VIOLATIONS_MAX = 200;
-const UNDER_WAY = { title: "Leave before the answer?", text: "The rules may be saved, or not: look at them later." };
+const UNDER_WAY = { title: "Leave before the answer?", text: "The schema may have been saved: check it later." };
 
 /**
  * @param {HTMLElement} view
  * @param {AbortSignal} signal
- * @param {import("./collection.js").Place} place
+ * @param {import("./collection.js").Namespace} namespace
  */
-export async function openRules(view, signal, place) {
-  const path = api.collectionPath(place.database, place.name);
+export async function openSchema(view, signal, namespace) {
+  const path = api.collectionPath(namespace.database, namespace.name);
   const stored = await api.callExact("GET", path, undefined, { signal });
   const options = stored.get("options");
   let known = rulesIn(options);
   const schema = options.get("schema") ?? null;
   const trouble = h("div", { role: "alert" });
-  const field = new JsonField({ label: "Rules as JSON Schema", text: schema === null ? "" : pretty(schema), rows: 18, onsubmit: () => form.requestSubmit() });
+  const field = new JsonField({ label: "JSON Schema", text: schema === null ? "" : pretty(schema), rows: 18, onsubmit: () => form.requestSubmit() });
   const warns = h("input", { type: "checkbox", id: freshId("warns"), checked: options.get("on_violation") === "warn" });
   const violations = h("section", { class: "part" });
-  const save = h("button", { class: "main" }, "Save the rules");
+  const save = h("button", { class: "main" }, "Save the schema");
   const typed = () => `${warns.checked} ${field.text}`;
   let saved = typed();
   holdsUnsaved(() => (save.disabled ? UNDER_WAY : typed() !== saved && NOT_SAVED));
@@ -36,7 +36,7 @@ export async function openRules(view, signal, place) {
   const suggest = async () => {
     const answer = await api.callExact("POST", `${path}/query`, { limit: SAMPLE }, { signal });
     const documents = answer.get("documents");
-    if (documents.length) field.text = pretty(suggestRules(documents));
+    if (documents.length) field.text = pretty(suggestSchema(documents));
     else note("There are no documents to learn from.");
   };
   const form = h(
@@ -57,12 +57,12 @@ export async function openRules(view, signal, place) {
           const present = rulesIn((await api.get(path, { signal, exact: ["options"] })).options);
           if (present !== known) {
             known = present;
-            throw new Error(`The rules were changed meanwhile. Save again to replace them. They are now: ${present}`);
+            throw new Error(`The schema was changed meanwhile. Save again to replace it. It is now: ${present}`);
           }
           known = rulesIn((await api.change("PATCH", path, options, { signal, exact: ["options"] })).options);
           saved = sent;
-          note(read.value !== null ? "The rules hold for all writes from now on." : "The collection has no rules any more.");
-          drawViolations(violations, signal, place, read.value !== null);
+          note(read.value !== null ? "The schema applies to all writes from now on." : "The collection has no schema any more.");
+          drawViolations(violations, signal, namespace, read.value !== null);
         } catch (error) {
           if (!signal.aborted) trouble.replaceChildren(actionProblemBox(error));
         } finally {
@@ -70,17 +70,17 @@ export async function openRules(view, signal, place) {
         }
       },
     },
-    h("p", { class: "muted" }, "Every document that is written must meet this JSON Schema. An empty field means: no rules."),
+    h("p", { class: "muted" }, "Every document that is written must meet this JSON Schema. An empty field means no schema."),
     field.element,
-    h("label", { class: "check", for: warns.id }, warns, "Only warn: write documents that violate the rules, and count them"),
+    h("label", { class: "check", for: warns.id }, warns, "Only warn: write documents that violate the schema, and count them"),
     trouble,
-    h("div", { class: "buttons" }, save, h("button", { type: "button", onclick: () => suggest().catch((error) => trouble.replaceChildren(problemBox(error))) }, "Suggest rules from the documents")),
+    h("div", { class: "buttons" }, save, h("button", { type: "button", onclick: () => suggest().catch((error) => trouble.replaceChildren(problemBox(error))) }, "Suggest a schema from the documents")),
   );
   view.replaceChildren(form, violations);
-  drawViolations(violations, signal, place, schema !== null);
+  drawViolations(violations, signal, namespace, schema !== null);
 }
 
-/** Return the rules of a collection as a text. @param {Map<string, any>} options */
+/** Return the schema of a collection as a text. @param {Map<string, any>} options */
 function rulesIn(options) {
   const schema = options.get("schema") ?? null;
   return schema === null ? "none" : write(schema) + (options.get("on_violation") === "warn" ? " (only warn)" : "");
@@ -89,11 +89,11 @@ function rulesIn(options) {
 /**
  * @param {HTMLElement} section
  * @param {AbortSignal} signal
- * @param {import("./collection.js").Place} place
- * @param {boolean} hasRules
+ * @param {import("./collection.js").Namespace} namespace
+ * @param {boolean} hasSchema
  */
-function drawViolations(section, signal, place, hasRules) {
-  if (!hasRules) {
+function drawViolations(section, signal, namespace, hasSchema) {
+  if (!hasSchema) {
     section.replaceChildren();
     return;
   }
@@ -101,7 +101,7 @@ function drawViolations(section, signal, place, hasRules) {
   const look = async () => {
     button.disabled = true;
     try {
-      await listViolations(list, signal, place);
+      await listViolations(list, signal, namespace);
     } catch (error) {
       if (!signal.aborted) list.replaceChildren(problemBox(error));
     } finally {
@@ -109,23 +109,23 @@ function drawViolations(section, signal, place, hasRules) {
     }
   };
   const button = h("button", { type: "button", onclick: look }, "Check the documents that exist");
-  section.replaceChildren(h("h2", null, "Older documents"), h("p", { class: "muted" }, "Documents from before the rules stay as they are."), h("div", { class: "buttons" }, button), list);
+  section.replaceChildren(h("h2", null, "Older documents"), h("p", { class: "muted" }, "Documents from before the schema stay as they are."), h("div", { class: "buttons" }, button), list);
 }
 
 /**
  * @param {HTMLElement} list
  * @param {AbortSignal} signal
- * @param {import("./collection.js").Place} place
+ * @param {import("./collection.js").Namespace} namespace
  */
-async function listViolations(list, signal, place) {
+async function listViolations(list, signal, namespace) {
   /** @type {Map<string, any>[]} */
   const found = [];
   let examined = 0;
   let cursor = null;
-  // Who may read only some documents is not told how many there are.
+  // A user who may read only some documents does not get their total.
   const documents = () => (examined ? things(examined, "document") : "documents that you may read");
   do {
-    const path = api.collectionPath(place.database, place.name, "violations") + api.search({ cursor, limit: VIOLATIONS_MAX });
+    const path = api.collectionPath(namespace.database, namespace.name, "violations") + api.search({ cursor, limit: VIOLATIONS_MAX });
     const answer = parse(await (await api.send("GET", path, { signal })).text());
     found.push(...answer.get("violations"));
     examined += answer.get("stats").get("docs_examined");
@@ -133,11 +133,11 @@ async function listViolations(list, signal, place) {
     list.textContent = `${documents()} checked…`;
   } while (cursor !== null && found.length < VIOLATIONS_MAX);
   if (!found.length) {
-    list.textContent = `All ${documents()} meet the rules.`;
+    list.textContent = `All ${documents()} meet the schema.`;
     return;
   }
   list.replaceChildren(
-    h("p", null, `${count(found.length)}${cursor === null ? "" : " or more"} of ${documents()} violate the rules.`),
+    h("p", null, `${count(found.length)}${cursor === null ? "" : " or more"} of ${documents()} violate the schema.`),
     h(
       "table",
       { class: "plain" },
@@ -147,7 +147,7 @@ async function listViolations(list, signal, place) {
         null,
         found.map((each) => {
           const id = each.get("_id");
-          return h("tr", null, h("td", null, h("a", { href: link("data", [place.database, place.name], { id: write(id) }) }, idText(id))), h("td", null, each.get("detail")));
+          return h("tr", null, h("td", null, h("a", { href: link("data", [namespace.database, namespace.name], { id: write(id) }) }, idText(id))), h("td", null, each.get("detail")));
         }),
       ),
     ),

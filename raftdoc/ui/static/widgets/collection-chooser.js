@@ -15,7 +15,7 @@ const LAST = "raftdoc-place";
  * @param {import("../core/router.js").Address} address
  * @returns {Promise<{database: string, collection: string, element: HTMLElement} | null>}
  */
-export async function choosePlace(view, signal, address) {
+export async function chooseCollection(view, signal, address) {
   const { databases } = await api.get("/v1/dbs", { signal });
   const names = /** @type {string[]} */ (databases.map((/** @type {any} */ { name }) => name));
   const [last, lastCollection] = JSON.parse(sessionStorage.getItem(LAST) ?? "[]");
