@@ -172,7 +172,7 @@ LIMITS: dict[str, list[tuple[str, ...]]] = {
     "the gateway": [
         HEAD,
         ("Connections of a node (setting `http_connections_max`)", n(limits.HTTP_CONNECTIONS_MAX)),
-        ("Message, in either direction", size(limits.MONGO_MESSAGE_BYTES_MAX)),
+        ("Message, in either direction", f"{limits.MONGO_MESSAGE_BYTES_MAX:,} bytes"),
         ("Writes in one command", n(MONGO_WRITES_MAX)),
         ("Open cursors and change streams of a node", f"{n(CURSORS_MAX)}, and {size(CURSOR_BYTES_MAX)}"),
         ("Idle time of a cursor", f"{IDLE_S_MAX // 60} minutes"),
