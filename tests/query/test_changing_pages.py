@@ -26,8 +26,8 @@ from raftdoc.raft.messages import Entry, EntryKind
 from raftdoc.statemachine import commands
 from tests.conformance.database import NOW, NOW_MS, Database
 from tests.conformance.parts import PartedDatabase
-from tests.statemachine.test_plan_borders import INDEXES
-from tests.statemachine.test_plan_values import Tried
+from tests.statemachine.indexes.test_plan_borders import INDEXES
+from tests.statemachine.indexes.test_plan_values import Tried
 
 SEEDS = 25
 

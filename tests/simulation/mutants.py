@@ -272,7 +272,7 @@ NODES = (
         "raftdoc.statemachine.shards.handlers",
         "    if (epoch, as_of) < (service.epoch, service.aligned):\n",
         "    if False:\n",
-        test="statemachine/test_shards.py::test_a_late_alignment_does_not_bring_back_a_dropped_collection",
+        test="statemachine/shards/test_shards.py::test_a_late_alignment_does_not_bring_back_a_dropped_collection",
     ),
     Fault(
         "a part that answers a query as of an earlier state",

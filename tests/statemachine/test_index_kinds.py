@@ -22,10 +22,10 @@ from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import recompute_digest
+from tests.statemachine.indexes.test_plans import check, collection, plans
 
 from .histories import KEYS, Runner
 from .index_histories import finish_builds
-from .test_plans import check, collection, plans
 
 LOWER: dict[str, Any] = {"name": "i", "fields": {"tag": "lower"}, "length": 3}
 

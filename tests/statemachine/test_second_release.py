@@ -19,11 +19,11 @@ from raftdoc.statemachine.documents.update_steps import Aim, ChangeKind, Mode, R
 from raftdoc.statemachine.outcome import Idempotency, Whole
 from raftdoc.statemachine.transactions import checks
 from tests.releases import ROOT, release_or_skip
+from tests.statemachine.test_first_release import asked_changes
 
 from .histories import KEYS, Runner, uuid7
 from .index_histories import FIELDS, NAMES, OPTIONS, date
 from .played import played
-from .test_first_release import asked_changes
 
 LEVEL = 2
 ENTRY_COUNT = 150

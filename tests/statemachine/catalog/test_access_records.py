@@ -1,0 +1,103 @@
+"""What follows from the records of users and roles."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftdoc.access.passwords import PasswordKeys
+from raftdoc.cluster.factory import load_machine
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.catalog.access_handlers import _without
+from raftdoc.statemachine.catalog.access_records import AccessState, RoleRecord, UserRecord
+from raftdoc.statemachine.commands import AccessKind
+from raftdoc.storage.memory import MemoryEngine
+from tests.statemachine.catalog.test_machine import KEYS, Catalog
+from tests.statemachine.histories import contents, entry
+
+READS = b'[{"database":"shop","verbs":["read"]}]'
+
+
+def _set_user(name: str, *roles: str, grants: bytes | None = None) -> bytes:
+    keys = PasswordKeys(b"salt", 1, b"stored", b"server")
+    return commands.set_user(name, keys=keys, roles=roles, grants=grants, must_exist=False)
+
+
+def _apply(command: bytes, *, others_grants: bytes) -> str:
+    """Return the code of a command after a restart: then the administrator `root` is the last of the users."""
+    catalog = Catalog()
+    roles = commands.set_role("chief", b'[{"verbs":["admin"]}]'), commands.set_role("clerk", READS)
+    users = _set_user("root", "chief"), _set_user("ada", grants=others_grants), _set_user("bob", "clerk")
+    assert all(outcome.is_ok for outcome in catalog.run(*roles, *users))
+    return Catalog(catalog.engine).one(command).code
+
+
+def test_only_the_roles_that_are_asked_for_are_read() -> None:
+    """Each change of access makes a new state. To read a thousand roles for it held the loop for up to seconds."""
+    roles = {
+        "chief": RoleRecord("chief", b'[{"verbs":["admin"]}]', 0),
+        "other": RoleRecord("other", b"to read this fails", 0),
+    }
+    access = AccessState(1, {"ada": UserRecord("ada", (), ("chief",), b"[]", 0, 1)}, roles)
+    assert access.has_administrator()
+    assert access.grants_of_roles.get("missing") is None
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        _set_user("new", "read"),
+        _set_user("bob", "write"),
+        _set_user("root", "chief", "read"),
+        commands.set_role("new", READS),
+        commands.set_role("clerk", b"[]"),
+        commands.drop_access(AccessKind.USER, "bob"),
+    ],
+    ids=["new user", "other user", "administrator", "new role", "other role", "dropped user"],
+)
+def test_a_change_that_leaves_the_administrators_reads_no_other_user(command: bytes) -> None:
+    """To read ten thousand users for each change held the loop of every node for up to a second."""
+    assert _apply(command, others_grants=b"to read this fails") == "ok"
+
+
+@pytest.mark.parametrize(
+    "command",
+    [_set_user("root", "read"), commands.set_role("chief", READS), commands.drop_access(AccessKind.USER, "root")],
+    ids=["user", "role", "dropped user"],
+)
+def test_the_last_administrator_stays_among_other_users(command: bytes) -> None:
+    assert _apply(command, others_grants=READS) == "last_administrator"
+
+
+def test_a_role_is_not_read_to_see_that_it_exists() -> None:
+    catalog = Catalog()
+    catalog.run(_set_user("root", "root"), commands.set_role("clerk", b"to read this fails"))
+    assert catalog.one(_set_user("ada", "clerk", "read@shop")).is_ok
+    assert catalog.one(commands.add_token("job", "ada", b"hash", roles=["clerk"], expires_ms=None)).is_ok
+    assert catalog.one(_set_user("bob", "clerk", "missing")).data == "missing"
+
+
+def test_a_node_that_catches_up_applies_few_changes_of_access_at_a_time() -> None:
+    entries = [entry(index, [_set_user(f"u{index}", "root")]) for index in range(1, 101)]
+    machine = load_machine(engine := MemoryEngine(), KEYS)
+    while machine.applied_index < len(entries):
+        assert 1 <= len(machine.apply(entries[machine.applied_index :])) <= 10
+    at_once = Catalog()
+    assert len(at_once.machine.apply(entries)) == len(entries)
+    assert contents(engine) == contents(at_once.engine)
+
+
+def test_the_tokens_of_a_dropped_user_are_not_compared_with_each_other() -> None:
+    compared = []
+
+    class Name(str):
+        __slots__ = ()
+        __hash__ = str.__hash__
+
+        def __eq__(self, other: object) -> bool:
+            compared.append(other)
+            return super().__eq__(other)
+
+    names = [Name(number) for number in range(100)]
+    left = _without(dict.fromkeys(names, RoleRecord("any", READS, 0)), *names[1:])
+    assert len(compared) <= len(names)
+    assert [*left] == names[:1]

@@ -1,0 +1,70 @@
+"""Documents that are written together leave the bytes that they leave one by one."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from raftdoc.document import id_key
+from raftdoc.query.indexes.kinds import parse_index_definition
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import Mode, Step
+from tests.long import examples
+from tests.statemachine.histories import Runner, contents
+from tests.statemachine.index_histories import bodies, body, specifications
+
+OF_ANOTHER_KIND = update_steps.replace(id_key("absent"), body("absent", {}))
+"""It changes nothing, but a bulk with it is done step by step."""
+
+
+def create_index(**specification: Any) -> bytes:
+    return commands.create_index("c", parse_index_definition(specification))
+
+
+@settings(max_examples=examples(60), deadline=None)
+@given(
+    st.lists(specifications, min_size=1, max_size=2),
+    st.lists(bodies, min_size=4, max_size=6),
+    st.sampled_from([None, False, True]),
+    st.sampled_from([1, 2, 3]),
+)
+def test_bulk_leaves_what_its_steps_leave_one_by_one(indexes, values, keeps_old, level) -> None:
+    together, singly = Runner(level=level), Runner(level=level)
+    for runner in together, singly:
+        runner.run(*[create_index(**specification) for specification in indexes])
+        if keeps_old is not None and level > 1:
+            runner.run(commands.set_changes(commands.ChangesAction.KEEP, old=keeps_old))
+    ids = [f"d{number}" for number in range(len(values))]
+    inserts = [update_steps.insert(id_, body(id_, value)) for id_, value in zip(ids, values, strict=True)]
+    deletions = [update_steps.delete(id_key(id_)) for id_ in ids]
+    stale = update_steps.delete(id_key(ids[0]), expected=1)
+    bulks: list[list[Step]] = [inserts, inserts, [stale, *deletions[1:]], deletions, [*inserts, inserts[0]]]
+    for steps in [*bulks, [*deletions, deletions[0]], inserts, deletions]:
+        quick = together.one(commands.write_many("c", steps, [], mode=Mode.UNORDERED))
+        plain = singly.one(commands.write_many("c", [*steps, OF_ANOTHER_KIND], [], mode=Mode.UNORDERED))
+        assert (quick.revision, quick.data["results"]) == (plain.revision, plain.data["results"][:-1])
+        assert contents(together.engine) == contents(singly.engine)
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [(1, 1.0), (1, True), (0.0, -0.0), ({"b": 1, "c": 2}, {"c": 2, "b": 1}), ([1], [1.0])],
+)
+def test_value_that_only_python_takes_for_the_same_changes_its_entry(before, after) -> None:
+    changed, direct = Runner(), Runner()
+    changed.run(create_index(name="i", fields={"a": 1}), commands.put("c", "d", body("d", {"a": before})))
+    direct.run(create_index(name="i", fields={"a": 1}))
+    for runner in changed, direct:
+        runner.run(commands.put("c", "d", body("d", {"a": after})))
+    assert changed.machine.digest()["c#i"] == direct.machine.digest()["c#i"]
+
+
+def test_steps_of_an_unchanged_array_count_towards_the_limit_of_a_document_that_shrinks() -> None:
+    runner, elements = Runner(), [{"f0": 1}] * 2500
+    runner.run(create_index(name="i", fields={f"a.f{number}": 1 for number in range(32)}))
+    assert runner.one(commands.put("c", "d", body("d", {"a": elements, "pad": "x" * 100_000}))).is_ok
+    assert runner.one(commands.put("c", "d", body("d", {"a": elements}))).code == "not_indexable"

@@ -1,0 +1,77 @@
+"""Filters and updates enter the log only if every replica has the stack to apply them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import orjson
+import pytest
+
+from raftdoc.document import id_key
+from raftdoc.errors import InvalidQuery
+from raftdoc.limits import BODY_DEPTH_MAX, DOCUMENT_BYTES_MAX, FILTER_DEPTH_MAX
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.documents.update_changes import Change
+from raftdoc.statemachine.documents.update_steps import ChangeKind, EncodedChange, change, update
+from raftdoc.statemachine.transactions import checks
+from tests.statemachine.histories import Runner
+
+INCREMENT: Any = {"$inc": {"n": 1}}
+
+
+def _condition(levels: int) -> Any:
+    """Return the condition that takes the most stack for its levels."""
+    if levels <= BODY_DEPTH_MAX - 1 - FILTER_DEPTH_MAX:
+        return {"$eq": orjson.loads("[" * (levels - 1) + "]" * (levels - 1))}
+    return {"$elemMatch": _condition(levels - 1), "$ne": 5}
+
+
+@pytest.mark.parametrize(
+    "encode",
+    [
+        lambda filter: change(ChangeKind.UPDATE, INCREMENT, guard=filter),
+        lambda filter: change(ChangeKind.UPDATE, {"$pull": filter}),
+        lambda filter: change(ChangeKind.UPDATE, {"$set": {"a.$[a]": 1}}, array_filters=[filter]),
+        lambda filter: checks.matches(b"key", filter),
+        lambda filter: checks.unchanged(filter, ()),
+    ],
+    ids=["guard", "update", "array filters", "check of a document", "check of a query"],
+)
+def test_what_has_too_many_levels_does_not_enter_the_log(encode: Callable[[Any], object]) -> None:
+    with pytest.raises(InvalidQuery, match=f"at most {BODY_DEPTH_MAX} levels"):
+        encode({"a": _condition(BODY_DEPTH_MAX)})
+
+
+def test_the_deepest_filter_that_enters_the_log_can_be_applied() -> None:
+    encoded = change(ChangeKind.UPDATE, INCREMENT, guard={"a": _condition(BODY_DEPTH_MAX - 1)})
+    document = {"_id": 1, "a": orjson.loads("[" * 99 + "]" * 99)}
+    assert not Change(encoded, bytes_max=DOCUMENT_BYTES_MAX, now_ms=0).matches(document)
+
+
+def _nested(levels: int, value: Any) -> Any:
+    return [_nested(levels - 1, value)] if levels else value
+
+
+def _reaching(levels: int) -> Any:
+    """Return a condition that holds for 1 within this number of arrays."""
+    return {"$elemMatch": _reaching(levels - 1), "$ne": 5} if levels else {"$eq": 1}
+
+
+LONGEST_PATH = "a" + ".$[]" * 98
+DEEPEST = _condition(BODY_DEPTH_MAX - 2)
+
+
+@pytest.mark.parametrize(
+    "encoded",
+    [
+        change(ChangeKind.UPDATE, {"$pull": {LONGEST_PATH: DEEPEST}}),
+        change(ChangeKind.UPDATE, {"$set": {f"{LONGEST_PATH}.$[x]": 2}}, array_filters=[{"x": DEEPEST}]),
+        change(ChangeKind.UPDATE, {"$set": {f"{LONGEST_PATH}.$": 2}}, guard={"a": _reaching(99)}),
+    ],
+    ids=["$pull", "array filter", "positional"],
+)
+def test_the_deepest_condition_can_be_applied_at_the_end_of_the_longest_path(encoded: EncodedChange) -> None:
+    runner = Runner()
+    runner.one(commands.put("c", 1, orjson.dumps({"_id": 1, "a": _nested(99, 1)})))
+    assert runner.one(commands.modify("c", update(id_key(1)), [encoded])).is_ok

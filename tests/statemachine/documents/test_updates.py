@@ -1,0 +1,599 @@
+"""MODIFY and WRITE_MANY: rule by rule, and the same on every replica."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import orjson
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from raftdoc.database.updates.plan import Plan, UpdateSpec
+from raftdoc.document import id_key
+from raftdoc.errors import InvalidQuery, TooLarge
+from raftdoc.levels import LEVEL_MAX
+from raftdoc.limits import (
+    APPLY_WORK_BYTES_MAX,
+    ENTRY_BYTES_MAX,
+    ENTRY_WORK_BYTES_MAX,
+    IDEMPOTENCY_ANSWER_BYTES_MAX,
+    MIB,
+)
+from raftdoc.query.indexes.kinds import parse_index_definition
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.statemachine.digest import recompute_digest
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.update_steps import (
+    ATOMIC_STEPS_MAX,
+    STEPS_MAX,
+    Aim,
+    ChangeKind,
+    Mode,
+    ReturnDocument,
+    decode_results,
+    error_of_reason,
+)
+from raftdoc.statemachine.outcome import Idempotency, Outcome
+from raftdoc.storage.memory import MemoryEngine
+from tests.long import examples
+from tests.statemachine.histories import KEYS, Runner, contents, entry
+
+INCREMENT = update_steps.change(ChangeKind.UPDATE, {"$inc": {"n": 1}})
+KEY_A, KEY_B = id_key("a"), id_key("b")
+
+
+def stored(runner: Runner, id: str = "a") -> Any:
+    found = runner.machine.get("c", id_key(id))
+    return None if found is None else orjson.loads(found.body)
+
+
+@pytest.fixture
+def runner() -> Runner:
+    made = Runner()
+    made.one(commands.put("c", "a", b'{"_id":"a","n":1,"tags":["x"]}'))
+    return made
+
+
+def changed(runner: Runner, kind: ChangeKind, body: Any, **more: Any) -> Outcome:
+    return runner.one(commands.modify("c", update_steps.update(KEY_A), [update_steps.change(kind, body, **more)]))
+
+
+def test_operators_run_on_what_is_there_when_the_command_is_applied(runner: Runner) -> None:
+    outcomes = runner.run(*[commands.modify("c", update_steps.update(KEY_A), [INCREMENT])] * 3)
+    assert [outcome.revision for outcome in outcomes] == [2 << 20, 2 << 20 | 1, 2 << 20 | 2]
+    assert stored(runner)["n"] == 4
+
+
+@pytest.mark.parametrize(
+    ("level", "names"), [(1, ["_id", "10", "11", "01", "02"]), (2, ["_id", "01", "02", "10", "11"])]
+)
+def test_the_order_of_new_members_follows_the_level_of_the_cluster(level: int, names: list[str]) -> None:
+    """Nodes of the first release put names with a leading zero last; replicas beside them have to do the same."""
+    runner = Runner(level=level)
+    runner.one(commands.put("c", "a", b'{"_id":"a"}'))
+    changed(runner, ChangeKind.UPDATE, {"$set": {"01": 1, "02": 2, "10": 10, "11": 11}})
+    assert list(stored(runner)) == names
+
+
+def test_a_document_that_was_stored_in_another_form_is_read_and_changed_like_any() -> None:
+    """Some versions of a library write 1e16, and nodes that had one stored it so."""
+    runner = Runner()
+    runner.one(commands.create_index("c", parse_index_definition({"fields": {"n": 1}})))
+    runner.one(commands.put("c", "a", b'{"_id":"a","n":1e16}'))
+    changed(runner, ChangeKind.UPDATE, {"$set": {"n": 1e16}})
+    found = runner.machine.get("c", KEY_A)
+    assert found is not None
+    assert found.body == b'{"_id":"a","n":1e16}'
+    changed(runner, ChangeKind.UPDATE, {"$set": {"m": 1}})
+    found = runner.machine.get("c", KEY_A)
+    assert found is not None
+    assert found.body == b'{"_id":"a","n":1e+16,"m":1}'
+    assert recompute_digest(runner.engine, KEYS) == runner.machine.digest()
+
+
+def test_changes_of_a_large_document_are_applied_a_few_at_a_time(runner: Runner) -> None:
+    """Each takes the time of the document, however small it is itself."""
+    large = orjson.dumps({"_id": "a", "n": 1, "text": "x" * (APPLY_WORK_BYTES_MAX // 3)})
+    runner.one(commands.put("c", "a", large))
+    increment = commands.modify("c", update_steps.update(KEY_A), [INCREMENT])
+    entries = [entry(index, [increment]) for index in range(3, 10)]
+    assert [len(outcomes) for outcomes in runner.machine.apply(entries)] == [1, 1, 1]
+    assert (runner.machine.applied_index, stored(runner)["n"]) == (5, 4)
+    assert len(runner.machine.apply(entries[3:])) == 3
+
+
+def test_a_command_weighs_as_much_as_the_document_that_it_changes(runner: Runner) -> None:
+    machine = runner.machine
+    body_bytes = len(orjson.dumps(stored(runner)))
+    for step in (update_steps.update(KEY_A), update_steps.delete(KEY_A)):
+        command = commands.modify("c", step, [INCREMENT])
+        assert machine.weight(command) - len(command) >= body_bytes
+    for missing in (
+        commands.modify("c", update_steps.update(KEY_B), [INCREMENT]),
+        commands.modify("other", update_steps.update(KEY_A), [INCREMENT]),
+    ):
+        assert machine.weight(missing) == len(missing)
+    bulk = commands.write_many("c", [update_steps.update(KEY_A)], [INCREMENT], mode=Mode.UNORDERED)
+    assert machine.weight(bulk) == ENTRY_BYTES_MAX
+    assert machine.weight(commands.put("c", "a", b'{"_id":"a"}')) == len(commands.put("c", "a", b'{"_id":"a"}'))
+
+
+def test_a_command_weighs_as_much_as_the_old_document_that_the_change_log_keeps(runner: Runner) -> None:
+    """Else one entry could put 256 of the largest documents into the log, and every replica holds them in memory."""
+    revision = runner.one(commands.put("c", "a", orjson.dumps({"_id": "a", "text": "x" * ENTRY_BYTES_MAX}))).revision
+    short = [
+        commands.delete("c", "a"),
+        commands.put("c", "a", b'{"_id":"a"}'),
+        commands.put("c", "a", b'{"_id":"a"}', if_match=revision),
+    ]
+    runner.one(commands.set_changes(commands.ChangesAction.KEEP, old=False))
+    assert list(map(runner.machine.weight, short)) == list(map(len, short))
+    runner.one(commands.set_changes(commands.ChangesAction.KEEP, old=True))
+    assert min(map(runner.machine.weight, short)) > ENTRY_BYTES_MAX
+
+
+@pytest.mark.parametrize(("level", "codes"), [(1, ["ok"] * 10), (2, ["ok"] * 9 + ["locked"])])
+def test_an_entry_takes_no_more_changes_of_documents_that_have_grown_since_it_was_cut(
+    level: int, codes: list[str]
+) -> None:
+    """The leader weighs a command by the document as it is then, before the entries in front of it are applied."""
+    runner = Runner(level=level)
+    runner.one(
+        commands.put("c", "a", orjson.dumps({"_id": "a", "n": 0, "text": "x" * (ENTRY_WORK_BYTES_MAX // 8 - 1000)}))
+    )
+    changes = [
+        commands.modify("c", update_steps.update(KEY_A), [INCREMENT], idempotency=Idempotency(f"k{n}", b"f" * 16, 500))
+        for n in range(10)
+    ]
+    runner.one(commands.put("c", "b", orjson.dumps({"_id": "b", "n": 0, "text": "x" * (MIB // 4)})))
+    # What earlier entries of the same slice have done does not count: replicas divide them differently.
+    before = entry(3, [commands.modify("c", update_steps.update(KEY_B), [INCREMENT])], level=level)
+    _, outcomes = runner.machine.apply([before, entry(4, changes, level=level)])
+    assert [outcome.code for outcome in outcomes] == codes
+    assert runner.one(changes[-1]).is_ok
+    assert stored(runner)["n"] == 10
+
+
+@pytest.mark.parametrize("keeps_old", [False, True])
+def test_an_entry_puts_no_more_old_documents_into_the_change_log_than_it_has_room_for(keeps_old: bool) -> None:
+    """The leader weighs these commands as small ones if the entry in front has the log keep old documents."""
+    runner, text = Runner(), "x" * (ENTRY_WORK_BYTES_MAX // 8)
+    revisions = [runner.one(commands.put("c", n, orjson.dumps({"_id": n, "text": text}))).revision for n in range(11)]
+    runner.one(commands.set_changes(commands.ChangesAction.KEEP, old=keeps_old))
+    last = [
+        commands.delete("c", 8, idempotency=Idempotency("k", b"f" * 16, 500)),
+        commands.put("c", 9, b'{"_id":9}'),
+        commands.put("c", 10, b'{"_id":10}', if_match=revisions[10]),
+    ]
+    ending = [*(commands.delete("c", n) for n in range(8)), *last, commands.put("c", 11, b'{"_id":11}')]
+    (outcomes,) = runner.machine.apply([entry(runner.machine.applied_index + 1, ending)])
+    assert [outcome.code for outcome in outcomes] == ["ok"] * 8 + ["locked" if keeps_old else "ok"] * 3 + ["ok"]
+    if keeps_old:
+        assert all(runner.one(command).is_ok for command in last)
+
+
+def test_two_patches_do_not_overwrite_each_other(runner: Runner) -> None:
+    changed(runner, ChangeKind.MERGE_PATCH, {"m": {"x": 1}, "tags": None})
+    changed(runner, ChangeKind.JSON_PATCH, [{"op": "add", "path": "/m/y", "value": 2}])
+    assert stored(runner) == {"_id": "a", "n": 1, "m": {"x": 1, "y": 2}}
+
+
+def test_change_that_changes_nothing_keeps_the_revision(runner: Runner) -> None:
+    outcome = changed(runner, ChangeKind.UPDATE, {"$set": {"n": 1}})
+    assert (outcome.code, outcome.revision, outcome.data["modified"]) == ("ok", 1 << 20, False)
+
+
+@pytest.mark.parametrize(("level", "is_modified"), [(1, True), (2, False)])
+@pytest.mark.parametrize(
+    ("kind", "body"),
+    [
+        (ChangeKind.UPDATE, {"n": 2, "_id": 1}),
+        (ChangeKind.UPDATE, {"$set": {"_id": 1.0}}),
+        (ChangeKind.MERGE_PATCH, {"_id": 1.0}),
+        (ChangeKind.JSON_PATCH, [{"op": "replace", "path": "", "value": {"n": 2, "_id": 1}}]),
+    ],
+)
+def test_change_that_only_writes_the_id_another_way_keeps_the_revision_from_level_2_on(
+    kind: ChangeKind, body: Any, level: int, is_modified: bool
+) -> None:
+    runner = Runner(level=level)
+    runner.one(commands.put("c", 1, b'{"_id":1,"n":2}'))
+    outcome = runner.one(commands.modify("c", update_steps.update(id_key(1)), [update_steps.change(kind, body)]))
+    assert (outcome.data["modified"], outcome.revision != 1 << 20) == (is_modified, is_modified)
+
+
+@pytest.mark.parametrize(("level", "is_modified"), [(1, True), (2, False)])
+@pytest.mark.parametrize("element", [100_000, 1.5, "text", {"x": [1]}])
+def test_push_that_leaves_the_same_elements_changes_nothing_from_level_2_on(
+    element: Any, level: int, is_modified: bool
+) -> None:
+    """At level 1 only the elements count as the same that Python keeps as one object, such as small integers."""
+    runner = Runner(level=level)
+    runner.one(commands.put("c", "a", orjson.dumps({"_id": "a", "last": [element]})))
+    outcome = changed(runner, ChangeKind.UPDATE, {"$push": {"last": {"$each": [element], "$slice": -1}}})
+    assert (outcome.data["modified"], outcome.revision != 1 << 20) == (is_modified, is_modified)
+
+
+@pytest.mark.parametrize("element", [1.0, True])
+def test_push_of_an_equal_element_of_another_type_is_a_change(runner: Runner, element: Any) -> None:
+    changed(runner, ChangeKind.UPDATE, {"$set": {"last": [1]}})
+    changed(runner, ChangeKind.UPDATE, {"$push": {"last": {"$each": [element], "$slice": -1}}})
+    assert repr(stored(runner)["last"]) == repr([element])
+
+
+@pytest.mark.parametrize(
+    ("kind", "body", "code", "reason"),
+    [
+        (
+            ChangeKind.UPDATE,
+            {"$inc": {"tags": 1}},
+            "update_refused",
+            {"pointer": "/update/$inc/tags", "mongo_code": 14},
+        ),
+        (ChangeKind.UPDATE, {"$set": {"_id": 2}}, "update_refused", {"pointer": "/update", "mongo_code": 66}),
+        (ChangeKind.JSON_PATCH, [{"op": "test", "path": "/n", "value": 2}], "patch_conflict", {"pointer": "/0"}),
+        (ChangeKind.JSON_PATCH, [{"op": "remove", "path": "/_id"}], "patch_conflict", {"pointer": "/_id"}),
+        (ChangeKind.MERGE_PATCH, {"$x": 1}, "invalid_name", {"pointer": "/$x"}),
+        (ChangeKind.MERGE_PATCH, [1], "patch_conflict", {"pointer": "/_id"}),
+    ],
+)
+def test_refusal_changes_nothing_and_says_why(
+    runner: Runner, kind: ChangeKind, body: Any, code: str, reason: dict[str, Any]
+) -> None:
+    before = contents(runner.engine)
+    outcome = changed(runner, kind, body)
+    assert outcome.code == code
+    assert reason.items() <= outcome.data.items()
+    assert [pair for pair in contents(runner.engine) if b'"_id"' in pair[1]] == [p for p in before if b'"_id"' in p[1]]
+    error = error_of_reason(outcome.code, outcome.data)
+    assert (error.code, error.pointer) == (code, reason["pointer"])
+
+
+@pytest.mark.parametrize(
+    ("kind", "body"),
+    [
+        (ChangeKind.JSON_PATCH, [{"op": "add", "path": "/a" * depth, "value": {}} for depth in range(1, 400)]),
+        (ChangeKind.JSON_PATCH, [{"op": "add", "path": "/_id" + "/a" * depth, "value": {}} for depth in range(400)]),
+        (
+            ChangeKind.JSON_PATCH,
+            [{"op": "add", "path": "/a" * depth, "value": {}} for depth in range(1, 400)]
+            + [{"op": "copy", "from": "/a", "path": "/b"}],
+        ),
+        (ChangeKind.UPDATE, {"$set": {".".join("a" * 100): {"b": {"c": [[[]]]}}}}),
+    ],
+)
+def test_document_that_became_too_deep_is_refused(runner: Runner, kind: ChangeKind, body: Any) -> None:
+    assert changed(runner, kind, body).code == "invalid_document"
+    assert stored(runner) == {"_id": "a", "n": 1, "tags": ["x"]}
+
+
+def test_guard_decides_at_apply(runner: Runner) -> None:
+    take = update_steps.change(ChangeKind.UPDATE, {"$inc": {"n": -1}}, guard={"n": {"$gte": 1}})
+    outcomes = runner.run(*[commands.modify("c", update_steps.update(KEY_A), [take])] * 2)
+    assert [outcome.code for outcome in outcomes] == ["ok", "document_not_found"]
+    assert stored(runner)["n"] == 0
+
+
+def test_expected_revision_guards_every_kind_of_step(runner: Runner) -> None:
+    steps = [
+        update_steps.update(KEY_A, expected=5),
+        update_steps.delete(KEY_A, expected=5),
+        update_steps.replace(KEY_A, b'{"_id":"a"}', expected=5),
+    ]
+    outcome = runner.one(commands.write_many("c", steps, [INCREMENT], mode=Mode.UNORDERED))
+    assert [result.code for result in decode_results(outcome.data["results"])] == ["precondition_failed"] * 3
+
+
+def test_upsert_makes_the_document_at_apply_and_only_once(runner: Runner) -> None:
+    step = update_steps.update(KEY_B, base=b'{"_id":"b","n":5}')
+    outcomes = runner.run(*[commands.modify("c", step, [INCREMENT])] * 2)
+    assert [outcome.created for outcome in outcomes] == [True, False]
+    assert stored(runner, "b") == {"_id": "b", "n": 7}
+
+
+def test_upsert_whose_guard_fails_would_be_a_second_document_of_the_id(runner: Runner) -> None:
+    guarded = update_steps.change(ChangeKind.UPDATE, {"$inc": {"n": 1}}, guard={"n": 9})
+    step = update_steps.update(KEY_A, base=b'{"_id":"a","n":9}')
+    assert runner.one(commands.modify("c", step, [guarded])).code == "duplicate_key"
+
+
+def test_time_is_that_of_the_log(runner: Runner) -> None:
+    change = update_steps.change(ChangeKind.UPDATE, {"$currentDate": {"at": True}})
+    runner.one(commands.modify("c", update_steps.update(KEY_A), [change]), time_ms=1_700_000_000_123)
+    assert stored(runner)["at"] == {"$date": "2023-11-14T22:13:20.123Z"}
+
+
+def test_find_and_modify_answers_the_document_before_or_after(runner: Runner) -> None:
+    step = update_steps.update(KEY_A)
+    before = runner.one(commands.modify("c", step, [INCREMENT], answer=ReturnDocument.BEFORE)).data["document"]
+    after = runner.one(commands.modify("c", step, [INCREMENT], answer=ReturnDocument.AFTER)).data["document"]
+    assert (orjson.loads(before)["n"], orjson.loads(after)["n"]) == (1, 3)
+
+
+def test_large_answer_under_a_key_is_refused_at_level_1() -> None:
+    runner = Runner(level=1)
+    runner.one(commands.put("c", "b", b'{"_id":"b","text":"%b"}' % (b"x" * IDEMPOTENCY_ANSWER_BYTES_MAX)))
+    step = update_steps.delete(KEY_B)
+    key = Idempotency("k", b"p" * 16)
+    refused = runner.one(commands.modify("c", step, answer=ReturnDocument.BEFORE, idempotency=key))
+    assert refused.code == "too_large"
+    assert stored(runner, "b") is not None
+    assert runner.one(commands.modify("c", step, answer=ReturnDocument.BEFORE)).code == "ok"
+
+
+def test_document_over_the_limit_of_the_command_is_refused(runner: Runner) -> None:
+    change = update_steps.change(ChangeKind.UPDATE, {"$set": {"text": "x" * 100}})
+    outcome = runner.one(commands.modify("c", update_steps.update(KEY_A), [change], bytes_max=90))
+    assert (outcome.code, outcome.data["limit"]) == ("too_large", 90)
+
+
+def _three_steps() -> list[update_steps.Step]:
+    return [
+        update_steps.insert("b", b'{"_id":"b"}'),
+        update_steps.insert("a", b'{"_id":"a"}'),
+        update_steps.delete(KEY_A),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("mode", "codes", "left"),
+    [(Mode.UNORDERED, ["ok", "duplicate_key", "ok"], {"b"}), (Mode.ORDERED, ["ok", "duplicate_key"], {"a", "b"})],
+)
+def test_refused_step_stops_the_others_where_they_are_ordered(
+    runner: Runner, mode: Mode, codes: list[str], left: set[str]
+) -> None:
+    outcome = runner.one(commands.write_many("c", _three_steps(), mode=mode, resume=b"here"))
+    assert [result.code for result in decode_results(outcome.data["results"])] == codes
+    assert outcome.data["resume"] == b"here"
+    assert {name for name in "ab" if stored(runner, name)} == left
+
+
+def test_atomic_steps_are_all_done_or_none(runner: Runner) -> None:
+    before = runner.machine.digest()["c"]
+    outcome = runner.one(commands.write_many("c", _three_steps(), mode=Mode.ATOMIC))
+    assert (outcome.code, outcome.data["position"]) == ("duplicate_key", 1)
+    assert runner.machine.digest()["c"] == before
+    assert runner.machine.digest() == recompute_digest(runner.engine, KEYS)
+
+
+def test_race_that_was_lost_decides_nothing_and_leaves_the_key_free(runner: Runner) -> None:
+    key = Idempotency("k", b"p" * 16)
+    stale = update_steps.update(KEY_A, expected=5)
+    for command in (
+        commands.modify("c", stale, [INCREMENT], aim=Aim.FOUND, idempotency=key),
+        commands.write_many("c", [stale], [INCREMENT], mode=Mode.ATOMIC, resume=b"", idempotency=key),
+    ):
+        assert runner.one(command).code == "precondition_failed"
+        assert runner.machine.request_outcome("k") is None
+    again = update_steps.update(KEY_A, expected=1 << 20)
+    assert runner.one(commands.modify("c", again, [INCREMENT], aim=Aim.FOUND, idempotency=key)).is_ok
+    assert runner.one(commands.modify("c", stale, [INCREMENT], aim=Aim.FOUND, idempotency=key)).replayed
+
+
+def test_filter_that_means_no_document_is_answered_and_remembered_as_done(runner: Runner) -> None:
+    for number, step in enumerate(
+        (update_steps.update(KEY_B), update_steps.delete(KEY_B), update_steps.update(KEY_A, change=1))
+    ):
+        key = Idempotency(f"k{number}", b"p" * 16)
+        changes = [INCREMENT, update_steps.change(ChangeKind.UPDATE, {"$inc": {"n": 1}}, guard={"n": 99})]
+        command = commands.modify("c", step, changes, aim=Aim.FILTERED, idempotency=key)
+        outcome, again = runner.one(command), runner.one(command)
+        assert (outcome.code, outcome.revision, outcome.data) == ("ok", 0, {"results": (), "resume": None})
+        assert again.replayed
+        assert again.is_ok
+
+
+def test_named_document_that_is_absent_is_refused_unless_it_has_come_meanwhile(runner: Runner) -> None:
+    key = Idempotency("k", b"p" * 16)
+
+    def absent(id_key: bytes) -> bytes:
+        step = update_steps.delete(id_key, expected=0)
+        return commands.modify("c", step, aim=Aim.ABSENT, idempotency=key)
+
+    assert runner.one(absent(KEY_A)).code == "precondition_failed"
+    assert runner.machine.request_outcome("k") is None
+    assert [runner.one(absent(KEY_B)).code for _ in range(2)] == ["document_not_found"] * 2
+    assert runner.machine.request_outcome("k") is not None
+
+
+def test_caller_whose_revision_is_not_there_is_answered_that_for_good(runner: Runner) -> None:
+    key = Idempotency("k", b"p" * 16)
+    stale = commands.modify("c", update_steps.update(KEY_A, expected=5), [INCREMENT], idempotency=key)
+    assert [runner.one(stale).replayed for _ in range(2)] == [False, True]
+
+
+def _growing(count: int, bytes_each: int) -> tuple[list[update_steps.Step], list[Any]]:
+    items = [commands.put("g", f"{number}", b'{"_id":"%d"}' % number) for number in range(count)]
+    grow = update_steps.change(ChangeKind.UPDATE, {"$set": {"text": "x" * bytes_each}})
+    return items, [[update_steps.update(id_key(f"{number}")) for number in range(count)], [grow]]
+
+
+def test_chunk_leaves_what_would_write_too_much_to_the_next(runner: Runner) -> None:
+    items, (steps, changes) = _growing(6, 600_000)
+    runner.run(*items)
+    outcome = runner.one(commands.write_many("g", steps, changes, mode=Mode.UNORDERED, resume=b""))
+    codes = [result.code for result in decode_results(outcome.data["results"])]
+    assert codes == ["ok"] * 4 + ["precondition_failed"] * 2
+
+
+def test_atomic_command_that_writes_too_much_is_refused(runner: Runner) -> None:
+    items, (steps, changes) = _growing(20, 1_000_000)
+    runner.run(*items)
+    before = runner.machine.digest()["g"]
+    assert runner.one(commands.write_many("g", steps, changes, mode=Mode.ATOMIC)).code == "too_large"
+    assert runner.machine.digest()["g"] == before
+
+
+def test_commands_are_bounded() -> None:
+    for mode, steps_max in ((Mode.ORDERED, STEPS_MAX), (Mode.ATOMIC, ATOMIC_STEPS_MAX)):
+        commands.write_many("c", [update_steps.delete(KEY_A)] * steps_max, mode=mode)
+        with pytest.raises(TooLarge):
+            commands.write_many("c", [update_steps.delete(KEY_A)] * (steps_max + 1), mode=mode)
+
+
+def test_largest_answers_fit_what_is_remembered() -> None:
+    runner = Runner()
+    items = [update_steps.insert(f"{number:04}", b'{"_id":"%04d"}' % number) for number in range(ATOMIC_STEPS_MAX)]
+    key = Idempotency("atomic", b"p" * 16)
+    assert runner.one(commands.write_many("c", items, mode=Mode.ATOMIC, idempotency=key)).is_ok
+    long = update_steps.change(ChangeKind.UPDATE, {"$inc": {"é" * 190: "x"}})
+    steps = [update_steps.update(id_key("0000"))] * STEPS_MAX
+    key = Idempotency("refused", b"p" * 16)
+    assert runner.one(commands.write_many("c", steps, [long], mode=Mode.UNORDERED, idempotency=key)).is_ok
+
+
+def test_collection_that_is_not_there_is_told_apart() -> None:
+    runner = Runner()
+    assert runner.one(commands.modify("c", update_steps.update(KEY_A), [INCREMENT])).code == "collection_not_found"
+    outcome = runner.one(commands.write_many("c", [update_steps.delete(KEY_A)], mode=Mode.UNORDERED))
+    assert [result.code for result in decode_results(outcome.data["results"])] == ["document_not_found"]
+
+
+def test_reason_is_the_error_again() -> None:
+    error = error_of_reason("invalid_query", {"detail": "why", "pointer": "/update", "mongo_code": 9})
+    assert isinstance(error, InvalidQuery)
+    assert (error.mongo_code, error.detail) == (9, "why")
+
+
+UPDATES = [
+    {"$inc": {"n": 1}},
+    {"$push": {"tags": {"$each": ["b", "a"], "$sort": 1, "$slice": 4}}},
+    {"$set": {"deep.er.0": 1}},
+    {"$pull": {"tags": {"$gte": "b"}}},
+    {"$mul": {"n": {"$numberDecimal": "1.1"}}},
+    {"$unset": {"n": ""}},
+    {"$currentDate": {"at": True}},
+    {"n": "replaced"},
+]
+_keys = st.sampled_from(["a", "b", "c"]).map(id_key)
+_steps = st.one_of(
+    st.builds(update_steps.update, _keys, change=st.integers(0, 1), base=st.none() | st.just(b'{"_id":"a"}')),
+    st.builds(update_steps.delete, _keys, expected=st.none() | st.integers(0, 3).map(lambda index: index << 20)),
+    st.builds(update_steps.insert, st.sampled_from("abc"), st.just(b'{"_id":"a"}')).filter(
+        lambda s: s[1] == id_key("a")
+    ),
+)
+_changes = st.lists(
+    st.builds(
+        update_steps.change,
+        st.just(ChangeKind.UPDATE),
+        st.sampled_from(UPDATES),
+        guard=st.sampled_from([None, {"n": {"$exists": True}}]),
+    ),
+    min_size=2,
+    max_size=2,
+)
+_requests = st.none() | st.sampled_from("xyz").map(lambda key: Idempotency(key, b"p" * 16))
+_commands = st.one_of(
+    st.builds(
+        lambda key, changes, request: commands.modify("c", update_steps.update(key), changes, idempotency=request),
+        _keys,
+        _changes,
+        _requests,
+    ),
+    st.builds(
+        lambda steps, changes, mode, request: commands.write_many("c", steps, changes, mode=mode, idempotency=request),
+        st.lists(_steps, max_size=5).map(lambda steps: [s for s in steps if s[-1] != b'{"_id":"a"}' or s[1] == KEY_A]),
+        _changes,
+        st.sampled_from(list(Mode)),
+        _requests,
+    ),
+    st.sampled_from("abc").map(lambda id: commands.put("c", id, b'{"_id":"%b","n":1,"tags":["c"]}' % id.encode())),
+)
+
+
+@settings(max_examples=examples(200), deadline=None)
+@given(st.lists(st.lists(_commands, max_size=4), min_size=1, max_size=8), st.data())
+def test_same_entries_give_the_same_bytes_however_they_are_cut(batches: list[list[bytes]], data: st.DataObject) -> None:
+    entries = [entry(index, batch, 1_000 + index) for index, batch in enumerate(batches, start=1)]
+    whole, cut = MemoryEngine(), MemoryEngine()
+    one = DatabaseMachine(whole, KEYS)
+    outcomes = one.apply(entries)
+    other, again = DatabaseMachine(cut, KEYS), []
+    while other.applied_index < len(entries):
+        stop = other.applied_index + data.draw(st.integers(1, 3))
+        again += other.apply(entries[other.applied_index : stop])
+        other = DatabaseMachine(cut, KEYS)
+    assert again == outcomes
+    assert contents(whole) == contents(cut)
+    assert one.digest() == other.digest() == recompute_digest(cut, KEYS)
+
+
+@settings(max_examples=examples(100), deadline=None)
+@given(st.lists(st.tuples(st.sampled_from("xyz"), st.sampled_from(["a", "b"])), max_size=20))
+def test_retry_under_one_key_is_never_done_twice(sent: list[tuple[str, str]]) -> None:
+    runner = Runner()
+    runner.run(*[commands.put("c", id, b'{"_id":"%b","n":0}' % id.encode()) for id in ("a", "b")])
+    done: dict[str, str] = {}
+    for key, id_ in sent:
+        request = Idempotency(key, id_.encode() * 16)
+        outcome = runner.one(commands.modify("c", update_steps.update(id_key(id_)), [INCREMENT], idempotency=request))
+        assert outcome.replayed == (done.get(key) == id_)
+        assert (outcome.code == "key_reused") == (done.setdefault(key, id_) != id_)
+    for id_ in ("a", "b"):
+        assert stored(runner, id_)["n"] == sum(first == id_ for first in done.values())
+
+
+@pytest.mark.parametrize(("level", "done"), [(1, 6), (LEVEL_MAX, 1)])
+def test_changes_that_change_nothing_are_counted_as_work(level: int, done: int) -> None:
+    runner = Runner(level=level)
+    body = orjson.dumps({"_id": "a", "text": "x" * (3 << 20)})
+    runner.one(commands.put("c", "a", body))
+    change = update_steps.change(ChangeKind.UPDATE, {"$max": {"text": "a"}})
+    steps = [update_steps.update(KEY_A)] * STEPS_MAX
+    outcome = runner.one(commands.write_many("c", steps, [change], mode=Mode.UNORDERED, bytes_max=16 << 20))
+    codes = [result.code for result in decode_results(outcome.data["results"])]
+    assert codes == ["ok"] * done + ["over_budget"] * (STEPS_MAX - done)
+
+
+IDS = [
+    *[0, -0.0, False, 1, 1.0, True, "1", 2**53, 2**53 + 1, float(2**53), 0.1],
+    *[{"$numberDecimal": text} for text in ("1.00", "0.1")],
+    *[{"a": 1, "b": [2]}, {"a": 1.0, "b": [2.0]}, {"b": [2], "a": 1}],
+]
+
+
+@pytest.mark.parametrize("stored_id", IDS, ids=repr)
+def test_a_step_without_a_guard_changes_the_document_that_its_filter_by_id_matches(stored_id: Any) -> None:
+    runner = Runner()
+    runner.one(commands.put("c", stored_id, orjson.dumps({"_id": stored_id})))
+    for id in IDS:
+        plan = Plan(UpdateSpec(filter={"_id": id}, update={"$inc": {"n": 1}}), 0)
+        step = plan.by_id_step()
+        assert step is not None
+        assert plan.changes() == [INCREMENT]
+        assert runner.one(commands.modify("c", step, plan.changes())).is_ok == plan.matches({"_id": stored_id}), id
+
+
+UPDATES = [
+    {"$set": {"a": {"b": [2, 1]}}},
+    {"$push": {"a.b": {"$each": [3, 0], "$sort": 1}}},
+    {"$setOnInsert": {"a": {}}, "$inc": {"n": 1}},
+    {"$addToSet": {"a": {"$each": [1, 1]}}},
+    {"a": [1]},
+    {"_id": "a", "n": 5},
+]
+
+
+@settings(max_examples=examples(50), deadline=None)
+@given(
+    st.lists(
+        st.tuples(st.sampled_from(UPDATES), st.sampled_from([None, {"n": 1}]), st.text("ab", max_size=3)), max_size=8
+    )
+)
+def test_equal_changes_in_one_command_do_what_they_do_one_by_one(runs: list[tuple[Any, Any, str]]) -> None:
+    lines = [(id, update_steps.change(ChangeKind.UPDATE, body, guard=guard)) for body, guard, ids in runs for id in ids]
+    lines.append(("a", INCREMENT))
+    changes = [change for _, change in lines]
+    steps = [
+        update_steps.update(id_key(id), change=number, base=orjson.dumps({"_id": id}))
+        for number, (id, _) in enumerate(lines)
+    ]
+    together, apart = Runner(), Runner()
+    results = decode_results(
+        together.one(commands.write_many("c", steps, changes, mode=Mode.UNORDERED)).data["results"]
+    )
+    assert [each.code for each in results] == [apart.one(commands.modify("c", step, changes)).code for step in steps]
+    assert [stored(together, id) for id in "ab"] == [stored(apart, id) for id in "ab"]

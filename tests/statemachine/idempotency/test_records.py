@@ -1,0 +1,663 @@
+"""Exactly once: the same key gives the same answer, until it is forgotten, and then never a second execution."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from functools import partial
+from typing import NamedTuple
+
+import pytest
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+
+from raftdoc.access.passwords import PasswordKeys
+from raftdoc.document import JsonValue, check_id, encode_json, id_key
+from raftdoc.ids import Index
+from raftdoc.levels import LEVEL_MAX
+from raftdoc.limits import IDEMPOTENCY_ANSWER_BYTES_MAX, IDEMPOTENCY_KEY_AHEAD_MS_MAX, IDEMPOTENCY_RETENTION_MS
+from raftdoc.query.indexes.kinds import parse_index_definition
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.statemachine.digest import recompute_digest
+from raftdoc.statemachine.documents import update_steps
+from raftdoc.statemachine.documents.results import compact_data, expand_data
+from raftdoc.statemachine.documents.update_steps import ReturnDocument
+from raftdoc.statemachine.idempotency.records import (
+    FORGET_PER_ENTRY_MAX,
+    INLINE_BYTES_MAX,
+    KEEPING_LEVEL,
+    PART_MARK,
+    SESSION_PREFIX,
+    RequestBounds,
+    uuid7_time_ms,
+)
+from raftdoc.statemachine.outcome import Idempotency, Outcome, Whole
+from raftdoc.storage.keyspace import KeyKind
+from raftdoc.storage.memory import MemoryEngine
+from tests.long import examples
+from tests.statemachine.catalog.test_machine import Catalog, _database
+from tests.statemachine.histories import KEYS, MANY, Runner, contents, document, entry, uuid7
+
+HOUR_MS = 3600 * 1000
+NOW_MS = 1_700_000_000_000
+
+
+def _put(key: str, number: int = 1, *, id_: str = "a", fingerprint: bytes = b"f" * 16, retention_ms: int = HOUR_MS):
+    return commands.put("c", id_, document(id_, number), idempotency=Idempotency(key, fingerprint, retention_ms))
+
+
+def _runner(requests_max: int = 1000, level: int = LEVEL_MAX, **bounds: int) -> Runner:
+    engine = MemoryEngine()
+    request_bounds = RequestBounds(requests_max, **bounds)
+    return Runner(DatabaseMachine(engine, KEYS, request_bounds=request_bounds), engine, level=level)
+
+
+def _restarted(runner: Runner, bounds: RequestBounds) -> Runner:
+    machine = DatabaseMachine(runner.engine, KEYS, request_bounds=bounds)
+    return Runner(machine, runner.engine, level=runner.level)
+
+
+def _record_count(runner: Runner) -> tuple[int, int]:
+    records = sum(1 for _ in runner.engine.scan(*KEYS.kind_range(KeyKind.DEDUP)))
+    orders = (KeyKind.DEDUP_EXPIRY, KeyKind.DEDUP_KEPT, KeyKind.DEDUP_SESSION)
+    return records, sum(1 for kind in orders for _ in runner.engine.scan(*KEYS.kind_range(kind)))
+
+
+STEP = update_steps.update(id_key("a"))
+CHANGE = update_steps.change(update_steps.ChangeKind.UPDATE, {"$inc": {"n": 1}})
+INDEX = parse_index_definition({"fields": {"n": 1}})
+KEYED = {
+    commands.put: ("c", "b", document("b", 1)),
+    commands.create: ("c", "b", document("b", 1)),
+    commands.create_many: ("c", [("b", document("b", 1)), ("a", document("a", 1))]),
+    commands.put_many: ("c", [(uuid7(1_000), b"f" * 16, id_key("b"), document("b", 1))]),
+    commands.delete: ("c", "a"),
+    commands.modify: ("c", STEP, [CHANGE]),
+    commands.write_many: ("c", [STEP], [CHANGE]),
+    commands.transaction: ([], [("c", STEP)], [CHANGE]),
+    commands.create_collection: ("d",),
+    commands.set_collection: ("c", {"note": "kept"}),
+    commands.drop_collection: ("c",),
+    commands.rename_collection: ("c", "d"),
+    commands.create_index: ("c", INDEX),
+    commands.drop_index: ("c", "n_1"),
+    commands.drop_index_of: ("c", "n_1", INDEX.fields),
+    commands.set_changes: (commands.ChangesAction.KEEP,),
+    commands.begin_restore: (Index(7),),
+    commands.close_database: ("shop",),
+    commands.refuse: ("collection_not_found",),
+}
+"""Every command of a database that takes a key, with arguments that it can be done with."""
+MORE = {commands.create_many: {"atomic": False}, commands.write_many: {"mode": update_steps.Mode.ORDERED}}
+USER = {"keys": PasswordKeys(b"s" * 16, 4096, b"k" * 32, b"v" * 32), "grants": None, "must_exist": False}
+KEYED_BY_A_NODE = [
+    (partial(commands.set_user, "bob", roles=["root"], **USER), "ok"),
+    (partial(commands.set_user, "bob", roles=["none"], **USER), "role_not_found"),
+    (partial(commands.set_role, "clerk", b"[]"), "ok"),
+    (partial(commands.add_token, "web", "ada", b"h" * 32, roles=None, expires_ms=None), "ok"),
+    (partial(commands.add_token, "web", "none", b"h" * 32, roles=None, expires_ms=None), "user_not_found"),
+    (partial(commands.set_backup, "shop", "s3://a"), "ok"),
+    (partial(commands.set_backup, "none", "s3://a"), "database_not_found"),
+]
+"""Commands of the catalog to which a node gives a key, with the code of their answer."""
+
+
+def test_every_command_that_takes_a_key_is_in_the_table() -> None:
+    of_the_catalog = {commands.create_database, commands.rename_database, commands.drop_database}
+    of_the_catalog |= {encode.func for encode, _ in KEYED_BY_A_NODE}
+    of_primary = {commands.claim, commands.decide}
+    takes_key = {
+        function
+        for name, function in inspect.getmembers(commands, inspect.isfunction)
+        if not name.startswith("_") and "idempotency" in inspect.signature(function).parameters
+    }
+    assert takes_key == KEYED.keys() | of_the_catalog | of_primary
+
+
+@pytest.mark.parametrize("encode", KEYED, ids=lambda function: function.__name__)
+def test_what_a_command_answers_can_be_remembered(encode: Callable[..., bytes]) -> None:
+    runner = _runner()
+    runner.one(commands.put("c", "a", document("a", 1)))
+    command = encode(*KEYED[encode], **MORE.get(encode, {}), idempotency=Idempotency("k", b"f" * 16, HOUR_MS))
+    first = runner.one(command)
+    assert runner.one(command) == first._replace(replayed=True)
+
+
+@pytest.mark.parametrize(("encode", "code"), KEYED_BY_A_NODE)
+def test_what_a_change_of_access_or_of_a_schedule_answers_can_be_remembered(
+    encode: Callable[..., bytes], code: str
+) -> None:
+    catalog = Catalog()
+    catalog.run(_database("shop"), commands.set_user("ada", roles=["root"], **USER))
+    command = encode(idempotency=Idempotency("k", b"f" * 16, HOUR_MS))
+    first = catalog.one(command)
+    assert (first.code, catalog.one(command)) == (code, first._replace(replayed=True))
+
+
+def test_same_key_gives_the_same_answer_and_does_nothing() -> None:
+    runner = _runner()
+    first = runner.one(_put("k"), time_ms=1_000)
+    assert (first.code, first.created, first.replayed) == ("ok", True, False)
+    runner.one(commands.put("c", "a", document("a", 7)), time_ms=2_000)
+    again = runner.one(_put("k"), time_ms=3_000)
+    assert again == first._replace(replayed=True)
+    stored = runner.machine.get("c", id_key("a"))
+    assert stored is not None
+    assert stored.body == document("a", 7)
+
+
+def test_same_key_twice_in_one_entry_is_done_once() -> None:
+    runner = _runner()
+    first, second = runner.run(_put("k"), _put("k"))
+    assert second == first._replace(replayed=True)
+    assert first.revision == 1 << 20
+
+
+def test_answer_survives_a_restart() -> None:
+    runner = _runner()
+    first = runner.one(_put("k"))
+    runner = Runner(DatabaseMachine(runner.engine, KEYS), runner.engine)
+    assert runner.one(_put("k")) == first._replace(replayed=True)
+
+
+def test_other_request_under_a_known_key_is_refused_and_the_answer_kept() -> None:
+    runner = _runner()
+    first = runner.one(_put("k"))
+    other = runner.one(_put("k", 2, fingerprint=b"g" * 16))
+    assert (other.code, other.replayed) == ("key_reused", False)
+    assert runner.one(_put("k")) == first._replace(replayed=True)
+
+
+@pytest.mark.parametrize(
+    ("command", "code"),
+    [
+        (lambda key: commands.delete("c", "x", idempotency=key), "document_not_found"),
+        (lambda key: commands.delete("none", "x", idempotency=key), "collection_not_found"),
+        (lambda key: commands.create("c", "a", document("a", 2), idempotency=key), "duplicate_key"),
+        (lambda key: commands.put("c", "a", document("a", 2), if_match=1, idempotency=key), "precondition_failed"),
+        (lambda key: commands.create_collection("c", {"x": 1}, idempotency=key), "conflict"),
+        (lambda key: commands.drop_collection("none", idempotency=key), "collection_not_found"),
+    ],
+)
+def test_every_outcome_decided_at_apply_is_remembered(command, code) -> None:
+    runner = _runner()
+    runner.one(commands.put("c", "a", document("a", 1)))
+    encoded = command(Idempotency("k", b"f" * 16))
+    first = runner.one(encoded)
+    assert first.code == code
+    runner.run(commands.put("c", "x", document("x", 1)), commands.put("none", "x", document("x", 1)))
+    assert runner.one(encoded) == first._replace(replayed=True)
+
+
+def test_many_results_are_replayed_in_full() -> None:
+    runner = _runner()
+    runner.one(commands.put("c", "m0001", document("m0001", 1)))
+    encoded = commands.create_many("c", MANY, atomic=False, idempotency=Idempotency("k", b"f" * 16))
+    first = runner.one(encoded)
+    assert first.data[:3] == (("ok", 2 << 20), ("duplicate_key", 0), ("ok", 2 << 20 | 1))
+    assert runner.one(encoded) == first._replace(replayed=True)
+    record = runner.machine.request_outcome("k")
+    assert record is not None
+    assert record.outcome == first
+
+
+def test_stored_answer_of_the_largest_command_fits() -> None:
+    items = [(f"{number:x}", b"{}") for number in range(commands.CREATE_MANY_ITEMS_MAX)]
+    runner = _runner()
+    runner.one(commands.create_many("c", items[1:], atomic=False))
+    encoded = commands.create_many("c", items, atomic=False, idempotency=Idempotency("k", b"f" * 16))
+    first = runner.one(encoded)
+    assert len(first.data) == commands.CREATE_MANY_ITEMS_MAX
+    stored = runner.engine.get(KEYS.dedup("k"))
+    assert stored is not None
+    assert len(stored) <= IDEMPOTENCY_ANSWER_BYTES_MAX
+    assert runner.one(encoded) == first._replace(replayed=True)
+
+
+PADDED: JsonValue = {"$binary": {"base64": "AAAA" + "=" * 3 * IDEMPOTENCY_ANSWER_BYTES_MAX, "subType": "00"}}
+"""Its key is short, and its text is long."""
+
+
+def test_a_refusal_that_names_a_long_key_is_remembered() -> None:
+    runner = _runner()
+    runner.one(commands.create_index("c", parse_index_definition({"fields": {"a": 1}, "unique": True})))
+    runner.one(commands.put("c", 1, encode_json({"_id": 1, "a": PADDED})))
+    encoded = commands.put("c", 2, encode_json({"_id": 2, "a": PADDED}), idempotency=Idempotency("k", b"f" * 16))
+    first = runner.one(encoded)
+    assert first.code == "duplicate_key"
+    assert runner.one(encoded) == first._replace(replayed=True)
+
+
+def test_an_upsert_that_tells_a_long_id_is_remembered() -> None:
+    runner = _runner()
+    step = update_steps.replace(id_key(check_id(PADDED)), encode_json({"_id": PADDED}), upsert=True)
+    encoded = commands.modify("c", step, idempotency=Idempotency("k", b"f" * 16))
+    first = runner.one(encoded)
+    assert first.created
+    assert runner.one(encoded) == first._replace(replayed=True)
+
+
+@given(st.lists(st.booleans(), max_size=20), st.integers(1, 1 << 60))
+def test_results_of_many_come_back_from_their_short_form(created, first_revision) -> None:
+    results, revision = [], first_revision
+    for is_created in created:
+        results.append(("ok", revision) if is_created else ("duplicate_key", 0))
+        revision += is_created
+    assert expand_data(*compact_data(tuple(results))) == tuple(results)
+
+
+@pytest.mark.parametrize("data", [None, 7, "x", [1, 2], {"a": 1}])
+def test_plain_data_comes_back(data) -> None:
+    assert expand_data(*compact_data(data)) == data
+
+
+def test_record_says_when_it_may_be_forgotten() -> None:
+    runner = _runner()
+    outcome = runner.one(_put("k", retention_ms=5_000), time_ms=1_000)
+    record = runner.machine.request_outcome("k")
+    assert record is not None
+    assert (record.key, record.fingerprint, record.expires_ms) == ("k", b"f" * 16, 6_000)
+    assert record.outcome == outcome
+    assert runner.machine.request_outcome("other") is None
+    assert Idempotency("k", b"").retention_ms == IDEMPOTENCY_RETENTION_MS
+
+
+def test_plain_key_is_done_again_after_retention_and_not_before() -> None:
+    runner = _runner()
+    runner.one(_put("k", retention_ms=5_000), time_ms=1_000)
+    assert runner.one(_put("k"), time_ms=5_999).replayed
+    again = runner.one(_put("k"), time_ms=6_000)
+    assert (again.code, again.replayed, again.created) == ("ok", False, False)
+
+
+def test_forgetting_goes_by_log_time_only_with_entries() -> None:
+    runner = _runner()
+    runner.one(_put("k", retention_ms=5_000), time_ms=1_000)
+    assert runner.machine.request_outcome("k") is not None
+    runner.run(time_ms=6_000)
+    assert runner.machine.request_outcome("k") is None
+    assert _record_count(runner) == (0, 0)
+
+
+def test_known_uuid7_is_replayed_whatever_the_horizon() -> None:
+    runner = _runner(requests_max=1)
+    late, early = uuid7(NOW_MS + 50), uuid7(NOW_MS - HOUR_MS)
+    runner.run(_put(late), _put(early), time_ms=NOW_MS)
+    runner.run(time_ms=NOW_MS + 50)
+    assert runner.machine.request_outcome(late) is None
+    assert runner.one(_put(early), time_ms=NOW_MS + 50).replayed
+
+
+def test_unknown_uuid7_at_or_below_the_horizon_is_expired_and_one_above_is_done() -> None:
+    runner = _runner()
+    runner.one(_put(uuid7(NOW_MS - 10), retention_ms=1_000), time_ms=NOW_MS)
+    for time_ms in (NOW_MS - 10, NOW_MS - 5_000):
+        refused = runner.one(_put(uuid7(time_ms, 1)), time_ms=NOW_MS + 1_000)
+        assert (refused.code, refused.replayed) == ("key_expired", False)
+    assert runner.one(_put(uuid7(NOW_MS - 9)), time_ms=NOW_MS + 1_000).code == "ok"
+
+
+def test_forgotten_uuid7_is_never_done_again() -> None:
+    runner = _runner()
+    key = uuid7(NOW_MS)
+    runner.one(_put(key, retention_ms=1_000), time_ms=NOW_MS)
+    refused = runner.one(_put(key, retention_ms=1_000), time_ms=NOW_MS + 1_000)
+    assert refused.code == "key_expired"
+    runner = Runner(DatabaseMachine(runner.engine, KEYS), runner.engine)
+    assert runner.one(_put(key), time_ms=NOW_MS + 2_000).code == "key_expired"
+
+
+def test_change_by_filter_goes_on_although_its_first_commands_are_forgotten() -> None:
+    """Each of its commands has a key of the same age, and may come minutes after the first."""
+    runner, key = _runner(requests_max=2), uuid7(NOW_MS)
+
+    def change(number: int) -> str:
+        derived = f"{key}{PART_MARK}{number}" if number else key
+        idempotency = Idempotency(derived, b"f" * 16, HOUR_MS)
+        mode = update_steps.Mode.UNORDERED
+        command = commands.write_many("c", [STEP], [CHANGE], mode=mode, resume=b"here", idempotency=idempotency)
+        return runner.one(command, time_ms=NOW_MS).code
+
+    runner.one(commands.put("c", "a", document("a", 1)), time_ms=NOW_MS)
+    assert [change(number) for number in range(5)] == ["ok"] * 5
+    assert change(0) == "key_expired"
+    for later_ms in range(1, 4):
+        assert runner.one(_put(uuid7(NOW_MS + later_ms), id_="b"), time_ms=NOW_MS + later_ms).is_ok
+    assert [change(number) for number in (4, 5, 6)] == ["key_expired"] * 3
+
+
+def test_old_uuid7_is_fine_while_nothing_was_forgotten() -> None:
+    runner = _runner()
+    assert runner.one(_put(uuid7(NOW_MS - 30 * 24 * HOUR_MS)), time_ms=NOW_MS).code == "ok"
+
+
+def test_uuid7_more_than_five_minutes_ahead_is_refused_and_not_remembered() -> None:
+    runner = _runner()
+    ahead = uuid7(NOW_MS + IDEMPOTENCY_KEY_AHEAD_MS_MAX + 1)
+    assert runner.one(_put(ahead), time_ms=NOW_MS).code == "key_ahead"
+    assert runner.one(_put(ahead), time_ms=NOW_MS + 1).code == "ok"
+
+
+@pytest.mark.parametrize(
+    ("key", "time_ms"),
+    [
+        ("018bcfe5-6800-7abc-8def-000000000000", 1_700_000_000_000),
+        ("018BCFE5-6800-7ABC-BDEF-000000000000", 1_700_000_000_000),
+        ("018bcfe5-6800-7abc-8def-000000000000\x1f12", 1_700_000_000_000),
+        ("018bcfe5-6800-7abc-8def-000000000000#12", None),
+        ("018bcfe5-6800-4abc-8def-000000000000", None),
+        ("018bcfe5-6800-7abc-cdef-000000000000", None),
+        ("018bcfe568007abc8def000000000000", None),
+        ("018bcfe5-6800-7abc-8def-000000000000\n", None),
+        ("order-7", None),
+    ],
+)
+def test_only_a_uuid7_carries_its_time(key, time_ms) -> None:
+    assert uuid7_time_ms(key) == time_ms
+
+
+@pytest.mark.parametrize(("level", "make_key"), [(1, "k{}".format), (LEVEL_MAX, lambda number: uuid7(1, number))])
+def test_number_of_records_is_held_and_the_oldest_go_first(level, make_key) -> None:
+    runner = _runner(requests_max=3, level=level)
+    keys = [make_key(number) for number in range(10)]
+    runner.run(*map(_put, keys))
+    runner.run()
+    assert _record_count(runner) == (3, 3)
+    assert [key for key in keys if runner.machine.request_outcome(key)] == keys[-3:]
+
+
+@pytest.mark.parametrize("level", range(KEEPING_LEVEL, LEVEL_MAX + 1))
+def test_own_key_stays_its_time_however_many_follow(level: int) -> None:
+    runner = _runner(requests_max=3, level=level)
+    first = runner.one(_put("order-17"))
+    for number in range(200):
+        runner.one(_put(f"k{number}" if number % 2 else uuid7(1, number)))
+        assert _record_count(runner)[0] <= 2 + 3 + number // 2 + 1
+    assert runner.one(_put("order-17"), time_ms=HOUR_MS) == first._replace(replayed=True)
+    assert not runner.one(_put("order-17"), time_ms=HOUR_MS + 1_000).replayed
+    assert runner.machine.digest() == recompute_digest(runner.engine, KEYS)
+
+
+def test_new_own_key_is_refused_where_there_is_no_room_and_done_when_others_have_expired() -> None:
+    runner = _runner(requests_max=2, kept_bytes=500)
+    outcomes = [runner.one(_put(f"k{number}")) for number in range(20)]
+    done = [outcome for outcome in outcomes if outcome.is_ok]
+    assert [outcome.code for outcome in outcomes] == ["ok"] * len(done) + ["keys_full"] * (20 - len(done))
+    assert 3 < len(done) < 15
+    assert [runner.one(_put(f"k{number}")) for number in range(len(done))] == [
+        each._replace(replayed=True) for each in done
+    ]
+    assert runner.one(_put(uuid7(1_000))).code == "ok"
+    assert runner.one(_put("k0\x1f1")).code == "ok", "what has begun goes on"
+    assert runner.one(_put(f"k{len(done)}"), time_ms=HOUR_MS + 1_000).code == "ok"
+
+
+def test_a_key_that_is_kept_for_long_does_not_keep_the_expired_keys_of_sessions() -> None:
+    bounds = RequestBounds(2, kept_bytes=1_500)
+    runner = _restarted(_runner(), bounds)
+    runner.one(_put("upload"))
+    for second in range(1, 60):
+        assert runner.one(_put(f"{SESSION_PREFIX}{second}", retention_ms=9_000), time_ms=second * 1_000).code == "ok"
+        assert runner.one(_put(f"{SESSION_PREFIX}{max(1, second - 8)}"), time_ms=second * 1_000).replayed
+        runner = runner if second % 7 else _restarted(runner, bounds)
+    assert _record_count(runner) == (10, 10)
+    assert runner.one(_put("upload"), time_ms=60_000).replayed
+    assert runner.machine.digest() == recompute_digest(runner.engine, KEYS)
+    runner.run(time_ms=HOUR_MS + 1_000)
+    assert _record_count(runner) == (0, 0)
+
+
+def test_large_records_make_room_by_their_bytes() -> None:
+    runner = _runner(recent_bytes=4_000)
+    for number in range(100):
+        runner.one(_put(uuid7(1, number)))
+    runner.run()
+    assert 10 < _record_count(runner)[0] < 60
+
+
+def _take_large(runner: Runner, number: int, time_ms: int = 1_000) -> Outcome:
+    """Delete a document too large for a record, and be shown it."""
+    step = update_steps.delete(id_key(f"{number}"))
+    key = Idempotency(f"large-{number}", b"f" * 16, HOUR_MS)
+    return runner.one(commands.modify("c", step, answer=ReturnDocument.BEFORE, idempotency=key), time_ms=time_ms)
+
+
+def test_large_documents_are_answered_again_until_there_is_no_room_for_them() -> None:
+    bounds = RequestBounds(answer_bytes=5 * INLINE_BYTES_MAX)
+    engine = MemoryEngine()
+    runner = Runner(DatabaseMachine(engine, KEYS, request_bounds=bounds), engine)
+    for number in range(8):
+        runner.one(commands.put("c", f"{number}", b'{"_id":"%d","t":"%b"}' % (number, b"x" * INLINE_BYTES_MAX)))
+    first = [_take_large(runner, number) for number in range(8)]
+    runner = _restarted(runner, bounds)
+    runner.run()
+    again = [_take_large(runner, number) for number in range(8)]
+    assert all(outcome.replayed and outcome.is_ok for outcome in again)
+    assert [outcome.data["is_forgotten"] for outcome in again] == [True] * 4 + [False] * 4
+    assert [outcome.data["document"] for outcome in again[4:]] == [outcome.data["document"] for outcome in first[4:]]
+    assert runner.machine.digest() == recompute_digest(runner.engine, KEYS)
+    runner.run(time_ms=HOUR_MS + 1_000)
+    assert not list(engine.scan(*KEYS.kind_range(KeyKind.ANSWER)))
+    assert not list(engine.scan(*KEYS.kind_range(KeyKind.ANSWER_EXPIRY)))
+
+
+def test_own_keys_of_level_1_stay_their_time_from_level_2_on() -> None:
+    runner = _runner(requests_max=3, level=1)
+    runner.run(*(_put(f"k{number}") for number in range(6)))
+    runner.run()
+    assert [key for key in ("k2", "k3") if runner.machine.request_outcome(key)] == ["k3"]
+    runner.level = LEVEL_MAX
+    for number in range(6, 12):
+        runner.one(_put(f"k{number}"))
+    runner.run()
+    assert all(runner.one(_put(f"k{number}"), time_ms=2_000).replayed for number in range(3, 12))
+    assert runner.machine.digest() == recompute_digest(runner.engine, KEYS)
+    runner.run(time_ms=HOUR_MS + 1_000)
+    assert _record_count(runner) == (0, 0)
+
+
+def test_own_key_that_is_free_again_meets_nothing_that_is_left_of_its_earlier_request() -> None:
+    """A job that sends its bulk every day under one name: what its second command did yesterday is not done today."""
+    runner = _runner(requests_max=1)
+
+    def send(number: int, time_ms: int, fingerprint: bytes = b"f" * 16) -> bool:
+        first = Idempotency("daily", fingerprint, HOUR_MS, Whole(2, 2, False))
+        key = first if number == 0 else Idempotency("daily\x1f1", fingerprint, HOUR_MS)
+        items = [(f"{number}", document(f"{number}", 1))]
+        outcome = runner.one(commands.create_many("c", items, atomic=False, idempotency=key), time_ms=time_ms)
+        assert outcome.is_ok
+        assert runner.machine.digest() == recompute_digest(runner.engine, KEYS)
+        records, places = _record_count(runner)
+        assert records == places
+        return outcome.replayed
+
+    assert [send(0, 1_000), send(1, 9_000), send(1, 9_500)] == [False, False, True]
+    day = HOUR_MS + 2_000
+    assert send(0, day, b"g" * 16) is False
+    assert runner.machine.request_outcome("daily\x1f1") is None
+    assert [send(1, day + 1, b"g" * 16), send(1, day + 2, b"g" * 16)] == [False, True]
+    assert send(1, day + 20_000, b"g" * 16), "it stays its own time, not that of what it replaced"
+    runner.run(time_ms=day + HOUR_MS + 1)
+    assert _record_count(runner) == (0, 0)
+
+
+@pytest.mark.parametrize("retention_ms", [1, HOUR_MS], ids=["expired", "over the cap"])
+def test_key_ahead_of_log_time_does_not_shut_out_the_keys_of_others(retention_ms) -> None:
+    """One client whose clock is fast: nothing of it is forgotten before log time is where its clock was."""
+    runner = _runner(requests_max=3)
+    ahead_ms = NOW_MS + 4 * 60 * 1000
+    assert runner.one(_put(uuid7(ahead_ms), retention_ms=retention_ms), time_ms=NOW_MS).code == "ok"
+    for number in range(10):
+        assert runner.one(_put(uuid7(NOW_MS + number, number)), time_ms=NOW_MS + number).code == "ok"
+    assert runner.one(_put(uuid7(ahead_ms), retention_ms=retention_ms), time_ms=NOW_MS + 10).replayed
+    runner.run(time_ms=ahead_ms)
+    assert _record_count(runner) == (3, 3)
+    assert runner.one(_put(uuid7(ahead_ms), retention_ms=retention_ms), time_ms=ahead_ms).code == "key_expired"
+
+
+def test_records_of_one_millisecond_are_forgotten_in_the_order_of_the_log() -> None:
+    runner = _runner(requests_max=2, level=1)
+    runner.run(*(_put(key) for key in ("z", "a", "m", "b")))
+    runner.run()
+    kept = [key for key in "zamb" if runner.machine.request_outcome(key)]
+    assert kept == ["m", "b"]
+
+
+def test_forgetting_is_bounded_per_entry_and_a_record_still_there_still_answers_at_level_1() -> None:
+    runner = _runner(requests_max=10_000, level=1)
+    total = FORGET_PER_ENTRY_MAX + 10
+    runner.run(*(_put(f"k{number}", retention_ms=1) for number in range(total)))
+    last = f"k{total - 1}"
+    assert runner.one(_put(last), time_ms=HOUR_MS).replayed
+    assert _record_count(runner) == (10, 10)
+    assert not runner.one(_put(last), time_ms=HOUR_MS).replayed
+    assert _record_count(runner) == (1, 1)
+
+
+@pytest.mark.parametrize("is_uuid", [False, True])
+def test_forgetting_is_bounded_per_entry_and_of_expired_keys_only_a_uuid7_still_answers(is_uuid: bool) -> None:
+    runner, last = _runner(requests_max=10_000), uuid7(500) if is_uuid else "last"
+    runner.run(*(_put(key, retention_ms=1) for key in [*map(str, range(FORGET_PER_ENTRY_MAX + 9)), last]))
+    assert runner.one(_put(last), time_ms=HOUR_MS).replayed is is_uuid
+    assert _record_count(runner) == (10, 10)
+
+
+@pytest.mark.parametrize("requests_max", [0, 1000])
+def test_own_key_that_expires_behind_an_older_one_is_free_and_then_stays_its_new_time(requests_max: int) -> None:
+    runner = _runner(requests_max)
+    runner.one(commands.put("c", "a", b'{"_id":"a","t":"%b"}' % (b"x" * INLINE_BYTES_MAX)))
+    runner.run(_put("older", id_="b"), _put("k", id_="b", retention_ms=1))
+    again = commands.modify(
+        "c", STEP, [CHANGE], answer=ReturnDocument.AFTER, idempotency=Idempotency("k", bytes(16), HOUR_MS)
+    )
+    first = runner.one(again, time_ms=9_000)
+    assert (first.code, first.replayed) == ("ok", False)
+    assert len(list(runner.engine.scan(*KEYS.kind_range(KeyKind.ANSWER)))) == 1
+    replay = runner.one(again, time_ms=HOUR_MS + 8_999)
+    assert (replay.replayed, replay.data["document"]) == (True, first.data["document"])
+    assert _record_count(runner) == (1, 1)
+    assert runner.machine.digest() == recompute_digest(runner.engine, KEYS)
+    runner.run(time_ms=HOUR_MS + 9_000)
+    assert _record_count(runner) == (0, 0)
+
+
+def test_later_command_with_a_shorter_retention_answers_as_long_as_the_first_of_its_request() -> None:
+    runner, later = _runner(), _put(f"k{PART_MARK}1", retention_ms=1)
+    runner.run(_put("k"), later)
+    assert runner.one(later, time_ms=HOUR_MS).replayed
+
+
+@pytest.mark.parametrize("requests_max", [1, 10_000])
+@pytest.mark.parametrize("prefix", ["k", SESSION_PREFIX])
+def test_an_idle_group_asks_for_entries_until_its_next_one_forgets_all_that_has_expired(
+    requests_max: int, prefix: str
+) -> None:
+    runner, total = _runner(requests_max), 2 * FORGET_PER_ENTRY_MAX + 10
+    runner.run(*(_put(f"{prefix}{number}") for number in range(total)))
+    for _ in range(3):
+        runner.one(commands.sweep(1))
+    assert not runner.machine.has_to_forget(HOUR_MS)
+    for _ in range(2):
+        assert runner.machine.has_to_forget(2 * HOUR_MS)
+        runner.one(commands.sweep(1), time_ms=2 * HOUR_MS)
+    assert not runner.machine.has_to_forget(2 * HOUR_MS)
+    assert not runner.one(_put(f"{prefix}{total - 1}"), time_ms=2 * HOUR_MS).replayed
+
+
+@pytest.mark.parametrize("prefix", ["k", SESSION_PREFIX])
+def test_forgetting_by_the_cap_within_one_slice_is_the_same_as_over_many(prefix: str) -> None:
+    entries = [
+        entry(index, [_put(f"{prefix}{index}-{n}", id_=f"{n}") for n in range(3)], 1_000) for index in range(1, 20)
+    ]
+    engines = [MemoryEngine(), MemoryEngine()]
+    DatabaseMachine(engines[0], KEYS, request_bounds=RequestBounds(4)).apply(entries)
+    machine = DatabaseMachine(engines[1], KEYS, request_bounds=RequestBounds(4))
+    for one in entries:
+        machine.apply([one])
+    assert contents(engines[0]) == contents(engines[1])
+
+
+def test_key_of_a_closed_database_still_tells_what_became_of_it() -> None:
+    runner = _runner()
+    first = runner.one(_put("k"))
+    runner.one(commands.close_database("shop"))
+    assert runner.one(_put("k")) == first._replace(replayed=True)
+    assert runner.one(_put("k2")).code == "database_not_found"
+
+
+class Attempt(NamedTuple):
+    """One write under a key: which, how long after the one before, for how long it is to be remembered."""
+
+    number: int
+    is_uuid: bool
+    pause_ms: int
+    retention_ms: int
+    is_restart: bool = False
+
+
+attempts = st.builds(
+    Attempt,
+    st.integers(0, 30),
+    st.booleans(),
+    st.sampled_from([0, 10, 100, 300]),
+    st.sampled_from([0, 200, 4_000, 4_000]),
+    st.sampled_from([False] * 9 + [True]),
+)
+A_PLAIN_KEY_FORGOTTEN_AFTER_A_UUID7 = [
+    Attempt(0, is_uuid=True, pause_ms=0, retention_ms=0),
+    Attempt(0, is_uuid=False, pause_ms=0, retention_ms=0),
+    Attempt(0, is_uuid=True, pause_ms=0, retention_ms=0),
+]
+"""The second has no time that the horizon could go on to; the third is the first again."""
+
+
+@settings(max_examples=examples(300))
+@example(A_PLAIN_KEY_FORGOTTEN_AFTER_A_UUID7, 0)
+@given(st.lists(attempts, min_size=10, max_size=60), st.sampled_from([0, 0, 10, 20]))
+def test_no_key_is_done_twice_before_its_time(attempts: list[Attempt], level_1_count: int) -> None:
+    """Whatever is forgotten when, after restarts, and from level 1 to 2: a model that remembers everything agrees.
+
+    A UUIDv7 executes at most once for ever, an own key at most once in the time that it is remembered for, but for
+    those that level 1 had forgotten. What is replayed is what was answered first.
+    """
+    bounds = RequestBounds(2, recent_bytes=1_000, kept_bytes=100)
+    engine = MemoryEngine()
+    runner = Runner(DatabaseMachine(engine, KEYS, request_bounds=bounds), engine, level=1)
+    done: dict[str, tuple[Outcome, int]] = {}
+    now = NOW_MS
+    for position, attempt in enumerate(attempts):
+        if position == level_1_count:
+            runner.level = LEVEL_MAX
+            # The first command of a level raises it; what its entry forgets before that goes by the level before.
+            runner.one(commands.put("c", "a", document("a", 0)), time_ms=now)
+            done = {key: known for key, known in done.items() if runner.machine.request_outcome(key) or len(key) > 3}
+        if attempt.is_restart:
+            runner = _restarted(runner, bounds)
+        now += attempt.pause_ms
+        key = uuid7(NOW_MS + 100 * attempt.number) if attempt.is_uuid else f"k{attempt.number}"
+        outcome = runner.one(_put(key, retention_ms=attempt.retention_ms), time_ms=now)
+        first, expires_ms = done.get(key, (None, 0))
+        if outcome.replayed:
+            assert first is not None
+            assert outcome == first._replace(replayed=True)
+        elif outcome.code == "ok":
+            assert first is None or (not attempt.is_uuid and (now >= expires_ms or runner.level == 1)), key
+            done[key] = outcome, now + attempt.retention_ms
+        else:
+            assert outcome.code == ("key_expired" if attempt.is_uuid else "keys_full")
+    assert runner.machine.digest() == recompute_digest(runner.engine, KEYS)
+
+
+def test_a_command_under_a_uuid7_is_remembered_even_if_it_came_before_the_first_of_its_bulk() -> None:
+    """Release 0.1.0 sends all commands of a bulk at once, so the first may be left to a retry after the upgrade."""
+    runner, key = _runner(requests_max=10), "00000000-03e8-7abc-8def-0123456789ab"
+
+    def send(idempotency: Idempotency, time_ms: int) -> Outcome:
+        items = [(f"{time_ms}", document(f"{time_ms}", 1))]
+        return runner.one(commands.create_many("c", items, atomic=False, idempotency=idempotency), time_ms=time_ms)
+
+    second = Idempotency(f"{key}\x1f1", b"f" * 16, HOUR_MS)
+    assert send(second, 1_000).is_ok
+    assert send(Idempotency(key, b"f" * 16, HOUR_MS, Whole(2, 2, False)), 2_000).is_ok
+    assert send(second, 3_000).replayed

@@ -1,0 +1,143 @@
+"""Each plan that the planner can make gives what the plain evaluation gives, from any position and after any skip.
+
+That includes plans that no hint can name: unions, and merges of ranges.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+from typing import Any
+
+import orjson
+import pytest
+
+from raftdoc.document.path import MISSING, values_at
+from raftdoc.query.context import Context
+from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.plans.counters import Counters
+from raftdoc.query.plans.execute import Skip, run_plan
+from raftdoc.query.plans.plan import Plan
+from raftdoc.query.plans.planner import candidates
+from raftdoc.query.plans.position_token import Position
+from raftdoc.query.projections.projection import parse_projection
+from raftdoc.query.reader import DocumentReader
+from raftdoc.query.reads.count import counted
+from raftdoc.query.reads.distinct import DistinctValues, distinct
+from raftdoc.query.reads.find import FindQuery, ordered_rows, projected, wanted_of
+from raftdoc.query.reads.selection import Plans, Selection
+from raftdoc.query.sort import parse_sort
+from tests.long import examples
+from tests.statemachine.drawn import NAMES, Drawn, Elements
+from tests.statemachine.indexes.test_plans import collection, in_order, key_of, page, plans, stored
+
+
+@pytest.fixture(autouse=True)
+def small_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
+    """So a few documents are a large group, and fill the memory for ids."""
+    bounds = {"index_order.TURNED_MAX": 2, "index_order.SORTED_MAX": 5, "index_order.RUN_IDS_MIN": 3}
+    bounds |= {"index_order.IDS_MAX": 6, "sorted_ids.RUN_IDS": 4, "entries.CHUNK_FIRST": 2, "entries.CHUNK_MAX": 4}
+    bounds |= {"first_entries.SEEN_IDS_MAX": 9, "unions.BRANCHES_ESTIMATED_MAX": 1}
+    for name, value in bounds.items():
+        monkeypatch.setattr(f"raftdoc.query.plans.{name}", value)
+
+
+def result(steps: Any) -> Any:
+    while True:
+        try:
+            next(steps)
+        except StopIteration as end:
+            return end.value
+
+
+def features(plan: Plan) -> list[str]:
+    has = {"union": plan.branches, "merge": plan.run_count > 1, "keys": plan.key_filter, "covered": plan.is_covered}
+    has["sorted union"] = plan.branches and plan.sort == "index"
+    return [name for name, is_there in has.items() if is_there] + ([plan.order.groups] if plan.order else [])
+
+
+def check_order(drawn: Drawn, reader: DocumentReader, query: FindQuery, sort: Any, met: Counter[str]) -> None:
+    everything = in_order(stored(reader), sort)
+    for plan in candidates(wanted_of(query), reader):
+        met.update(features(plan))
+        # A page may have ended at a document that is gone or changed by now, so any document gives a position.
+        for start, skip in ((0, 0), (0, 3), *[(drawn.random.randint(1, len(everything)), 0) for _ in range(3)]):
+            last = everything[start - 1]
+            position = Position("s", 0, query.sort.key(last), key_of(last)) if query.sort else None
+            asked = replace(query, skip=skip, after=position or Position("p", 0, b"", key_of(last))) if start else query
+            asked = replace(asked, limit=1000) if plan.sort == "memory" else asked
+            _, rows = ordered_rows(Plans(plan, ()), asked, reader, Context(), Counters(), Skip(skip))
+            found = [orjson.loads(projected(row, query, Context())) for row in rows if row is not None]
+            expected = [each for each in everything[start:] if query.filter.matches(each)][skip:]
+            if query.projection is not None:
+                expected = [query.projection.apply(each, None, Context()) for each in expected]
+            assert [repr(sorted(each.items())) for each in found] == [
+                repr(sorted(each.items())) for each in expected
+            ], (plan.describe(), start, skip)
+
+
+def check_totals(reader: DocumentReader, filter: Any, name: str) -> None:
+    query, path = Selection(filter=parse_filter(filter)), tuple(name.split("."))
+    matching = [each for each in stored(reader) if query.filter.matches(each)]
+    for plan in candidates(wanted_of(query, ()), reader):
+        assert result(counted(Plans(plan, ()), query, reader, Context(), Counters())) == len(matching), plan.describe()
+    plain = DistinctValues()
+    for reached in [value for each in matching for value in values_at(each, path, expand_leaf=False)]:
+        plain.add_all(reached if isinstance(reached, list) else [] if reached is MISSING else [reached])
+    *_, expected = plain.in_order()
+    for hint in [None, *plans(reader, filter)]:
+        *_, found = distinct(replace(query, hint=hint), path, reader, Context())
+        assert repr(found[0]) == repr(expected), hint
+
+
+@pytest.mark.extended
+def test_every_plan_gives_what_the_plain_evaluation_gives() -> None:
+    met: Counter[str] = Counter()
+    for seed in range(examples(60)):
+        drawn = Drawn(seed)
+        indexes = drawn.indexes()
+        reader = collection(drawn.documents(50), indexes)
+        for _ in range(12):
+            filter, sort = drawn.filter(), drawn.sort(indexes)
+            print(seed, filter, sort)  # noqa: T201 - shown if the test fails
+            shown = drawn.random.choice([None, None, {"a": 1}, {"b": 1, "u": 1, "_id": 0}, {"_id": 1}])
+            query = FindQuery(
+                filter=parse_filter(filter),
+                sort=sort and parse_sort(sort, ""),
+                projection=shown and parse_projection(shown, ""),
+                limit=drawn.random.randint(1, 9),
+            )
+            check_order(drawn, reader, query, sort, met)
+            check_totals(reader, filter, drawn.random.choice(NAMES))
+    assert met.keys() == {"union", "sorted union", "merge", "keys", "covered", "read", "turn", "sort"}
+
+
+@pytest.mark.extended
+def test_every_plan_finds_what_several_conditions_find_in_one_array() -> None:
+    for seed in range(examples(40)):
+        drawn = Elements(seed)
+        reader = collection(drawn.documents(20), drawn.indexes())
+        for _ in range(12):
+            filter = drawn.filter()
+            print(seed, filter)  # noqa: T201 - shown if the test fails
+            check_order(drawn, reader, FindQuery(filter=parse_filter(filter), limit=3), None, Counter())
+            check_totals(reader, filter, "d.e")
+
+
+@pytest.mark.parametrize("filter", [{"a": 1, "$or": [{"b": 1}, {"b": 3}]}, {"a": 1, "b": {"$all": [1, 3]}}])
+def test_a_cursor_of_an_index_goes_on_in_the_ranges_that_it_began_in(filter: Any) -> None:
+    documents = [{"a": 1, "b": b} for b in ([0, 1, 3], [1, 3], [1, 2, 3], [1], [1], [0, 3])]
+    reader = collection(documents, [{"name": "i", "fields": {"a": 1, "b": 1}}])
+    query = FindQuery(filter=parse_filter(filter), limit=100, hint="i")
+    (plan,) = candidates(wanted_of(query)._replace(uses_branches=False, is_ordered=False), reader)
+    rows = [row for row in run_plan(plan, reader, query.filter.bind(None), Counters()) if row is not None]
+    rest = page(replace(query, after=rows[0].position), reader).documents
+    assert sorted(rest) == sorted([row.text() for row in rows[1:]])
+
+
+@pytest.mark.parametrize(
+    ("alias", "value", "is_used"), [("string", "x", True), ("string", 1, False), ("int", 1, False)]
+)
+def test_an_equality_implies_the_type_of_a_partial_index(alias: str, value: Any, is_used: bool) -> None:
+    reader = collection([{"a": value}], [{"name": "i", "fields": {"a": 1}, "partial": {"a": {"$type": alias}}}])
+    assert ("i" in plans(reader, {"a": value})) == is_used

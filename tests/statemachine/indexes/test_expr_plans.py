@@ -1,0 +1,109 @@
+"""An equality in `$expr` narrows what a query reads and what a transaction checks, and changes no result."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import orjson
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from raftdoc.document import encode_key, id_key
+from raftdoc.query.context import Context
+from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.filters.portable import portable_part
+from raftdoc.query.plans.position_token import Position
+from raftdoc.query.reads.count import count
+from raftdoc.query.reads.find import FindQuery
+from raftdoc.query.reads.selection import Selection
+from raftdoc.query.sort import parse_sort
+from raftdoc.query.spec_size import PORTABLE, fits
+from tests.long import examples
+from tests.query import some
+from tests.statemachine.indexes.test_plans import check, collection, page, stored
+
+fields = some.paths.map(lambda path: f"${path}")
+operands = some.scalars | some.dates | some.values.map(lambda value: {"$literal": value}) | fields | st.just("$$REMOVE")
+comparisons = st.one_of(
+    st.builds(lambda op, a, b: {op: [a, b]}, st.sampled_from(["$eq", "$ne", "$lt"]), fields, operands),
+    st.builds(lambda a, b: {"$eq": [a, b]}, operands, fields),
+    st.builds(lambda a, b: {"$in": [a, b]}, fields, st.lists(operands, max_size=4)),
+)
+expressions = st.recursive(
+    comparisons,
+    lambda inner: (
+        st.builds(lambda op, each: {op: each}, st.sampled_from(["$and", "$or"]), st.lists(inner, max_size=3))
+        | inner.map(lambda each: {"$not": [each]})
+    ),
+    max_leaves=4,
+)
+ALIKE: list[Any] = [
+    *(None, 0, -0.0, False, 1, 1.0, True, 0.1, 2**53 + 1, 2.0**53, "$a", [], [1], [None], {"b": 1}, {"0": 1}),
+    *({"$numberDecimal": text} for text in ("0.1", "1.00", "-0", str(2**53 + 1))),
+    *({"$date": "1970-01-01T00:00:01Z"}, {"$date": {"$numberLong": "1000"}}, {"$oid": "ab" * 12}, [{"b": 1}]),
+]
+
+
+def hides_nothing(reader: Any, expression: Any, sort: Any = None) -> None:
+    filter = {"$expr": expression}
+    check(reader, filter, sort, 3)
+    judge, checked = parse_filter(filter), parse_filter(portable_part(filter) or {})
+    assert all(checked.matches(document) for document in stored(reader) if judge.matches(document))
+
+
+@settings(max_examples=examples(60), deadline=None)
+@given(st.lists(some.documents, min_size=5, max_size=12), st.lists(expressions, min_size=3, max_size=6), some.sorts)
+def test_no_plan_and_no_check_misses_a_match_of_an_expression(documents: Any, asked: Any, sort: Any) -> None:
+    reader = collection(documents, some.INDEXES)
+    for expression in asked:
+        hides_nothing(reader, expression, sort)
+
+
+@pytest.mark.usual_cases(1)
+@pytest.mark.parametrize("field", ["$a", "$a.b", "$a.0", "$b", "$$ROOT.a"])
+def test_an_index_takes_the_same_values_for_equal_as_an_expression(field: str) -> None:
+    indexes = [{"fields": {"a": 1}}, {"fields": {"a.b": 1}}, {"fields": {"b": 1}, "sparse": True}]
+    reader = collection([{}, *({"a": value, "b": value} for value in ALIKE)], indexes)
+    for value in ALIKE:
+        hides_nothing(reader, {"$eq": [field, {"$literal": value}]})
+
+
+@pytest.mark.parametrize(
+    ("expression", "matches"),
+    [
+        ({"$eq": ["$_id", 3]}, 1),
+        ({"$eq": [3, "$a"]}, 1),
+        ({"$and": [{"$and": [{"$eq": ["$a", {"$literal": 3}]}, {"$ne": ["$a", "$$REMOVE"]}]}]}, 1),
+        ({"$in": ["$a", [3, {"$literal": 50}]]}, 2),
+        ({"$or": [{"$eq": ["$a", 3]}, {"$eq": ["$a", 50]}]}, 2),
+    ],
+)
+def test_an_equality_in_an_expression_reads_only_its_documents(expression: Any, matches: int) -> None:
+    reader = collection([{"a": number} for number in range(100)], [{"fields": {"a": 1}}])
+    *_, counted = count(Selection(filter=parse_filter({"$expr": expression})), reader, Context())
+    assert counted is not None
+    assert (counted[0], counted[2].keys_examined) == (matches, matches)
+    assert counted[2].documents_examined <= matches
+
+
+@pytest.mark.parametrize("values", [list(range(5000)), [{"$binary": {"base64": "AA==", "subType": "00"}}] * 900])
+def test_equalities_make_no_check_too_large(values: list[Any]) -> None:
+    listed = [{"$literal": each} if isinstance(each, dict) else each for each in values]
+    checked = portable_part({"b": 1, "$expr": {"$in": ["$a", listed]}})
+    assert fits(checked, PORTABLE)
+    assert not parse_filter(checked).matches({"a": values[0], "b": 2})
+
+
+@pytest.mark.parametrize("beside", [{}, {"b": None}])
+def test_a_list_that_the_first_release_began_backwards_goes_on(beside: dict[str, Any]) -> None:
+    """That release did not know that the equality leaves one value to sort by."""
+    reader = collection([{"a": number % 2} for number in range(8)], [{"fields": {"a": 1}}])
+
+    def rest(field: str, value: Any, after: Position) -> list[Any]:
+        filter = parse_filter({"$expr": {"$eq": [f"${field}", value]}, **beside})
+        found = page(FindQuery(filter=filter, sort=parse_sort({field: -1}, ""), limit=9, after=after), reader)
+        return [orjson.loads(body)["_id"] for body in found.documents]
+
+    assert rest("a", 1, Position("r", reader.indexes[0].id, encode_key(1), id_key("d7"))) == ["d5", "d1", 3]
+    assert rest("_id", "d7", Position("q", 0, b"", id_key("d7"))) == []

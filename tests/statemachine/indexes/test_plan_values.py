@@ -1,0 +1,194 @@
+"""Plans over values of every type, beside near neighbours of the same values, and over ids of every type.
+
+The filter, the indexes, the order of ids and the cursors have to agree on each value. Documents come, change and go
+before, between and after the builds of the indexes, and each page of a list is read in another way.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+from itertools import count as numbers
+from random import Random
+from typing import Any, Final
+
+import orjson
+import pytest
+
+from raftdoc.document.document import can_be_id, parse_document, with_id
+from raftdoc.document.json_writer import encode_json
+from raftdoc.errors import InvalidCursor, InvalidQuery
+from raftdoc.query.context import Context
+from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.indexes.kinds import parse_index_definition
+from raftdoc.query.projections.projection import parse_projection
+from raftdoc.query.reader import DocumentReader
+from raftdoc.query.reads.count import count
+from raftdoc.query.reads.find import FindQuery, FoundPage, choose
+from raftdoc.query.reads.selection import Selection, seen
+from raftdoc.query.sort import parse_sort
+from raftdoc.statemachine import commands
+from tests.statemachine.histories import Runner
+from tests.statemachine.indexes.test_plan_borders import INDEXES
+from tests.statemachine.indexes.test_plans import in_order, page, stored
+
+Body = dict[str, Any]
+SEEDS: Final = 40
+INTEGERS: Final = [0, 1, -1, 2**53, 2**53 + 1, 2**63 - 1, -(2**63)]
+DOUBLES: Final = [0.1, -0.0, 1.5, 5e-324, 2.0**53, 2.0**63, 1.7976931348623157e308]
+TEXTS: Final = ["", "a", "a\0", "a\0\0", "\x01", "ab", "é", "\uffff", "\U0010ffff"]
+OTHERS: Final[list[Any]] = [
+    None,
+    True,
+    False,
+    {},
+    {"b": 1},
+    {"b": {"b": 1}},
+    {"b": 1, "c": None},
+    {"c": None, "b": 1},
+    {"$numberDecimal": "Infinity"},
+    {"$numberDecimal": "1E-6176"},
+    {"$numberDecimal": "0.1000000000000000055511151231257827"},
+    {"$date": "1969-12-31T23:59:59.999Z"},
+    {"$date": {"$numberLong": "253402300800000"}},
+    {"$date": {"$numberLong": "-9223372036854775808"}},
+    {"$oid": "65f0c0ffee65f0c0ffee65f0"},
+    {"$oid": "ffffffffffffffffffffffff"},
+    {"$binary": {"base64": "", "subType": "00"}},
+    {"$binary": {"base64": "/w==", "subType": "80"}},
+]
+
+
+class Tried:
+    """What one seed makes: a few values, and documents, filters and lists of them."""
+
+    def __init__(self, seed: int) -> None:
+        self.random = Random(seed)
+        self.values: list[Any] = []
+        for _ in range(3):
+            value = self.random.choice(self.random.choice([INTEGERS, DOUBLES, TEXTS, OTHERS]))
+            self.values += [value, *self._neighbours(value)]
+
+    @staticmethod
+    def _neighbours(value: Any) -> list[Any]:
+        """Return values that are equal to one, nearly equal, or around it."""
+        if type(value) is int:
+            return [float(value), {"$numberDecimal": str(value)}, {"$numberDecimal": f"{value}.5"}]
+        if type(value) is float:
+            return [-value, {"$numberDecimal": repr(value)}]
+        if type(value) is str:
+            return [value + "\0", value + "\U0010ffff"]
+        return [{"b": value}]
+
+    def value(self) -> Any:
+        kind, value = self.random.random(), self.random.choice(self.values)
+        if kind < 0.6:
+            return value
+        return {"b": value} if kind < 0.7 else self.random.choices([*self.values, [value], []], k=int(kind * 10) % 4)
+
+    def document(self) -> Body:
+        return {name: self.value() for name in "abc" if self.random.random() < 0.8}
+
+    def history(self) -> list[Any]:
+        """Return documents with their ids, ids that are deleted, and indexes, in the order of their time."""
+        ids = list(filter(can_be_id, [*self.values, *range(9), "x"]))
+        steps: list[Any] = [(id, self.document()) for id in self.random.sample(ids, min(9, len(ids)))]
+        steps += [(self.random.choice(ids), self.document()) for _ in range(3)]
+        steps += [(self.random.choice(ids), None) for _ in range(2)]
+        steps += self.random.sample(INDEXES, 4)
+        self.random.shuffle(steps)
+        return steps
+
+    def condition(self) -> Any:
+        name = self.random.choice(["$gt", "$gte", "$lt", "$lte", "$eq", "$ne", "$in", "$nin", "$all", "$elemMatch"])
+        if name == "$elemMatch":
+            return {name: {"$gte": self.value(), "$lte": self.value()}}
+        return {name: self.random.choices(self.values, k=3) if name in ("$in", "$nin", "$all") else self.value()}
+
+    def filter(self) -> Body:
+        names = self.random.sample(["a", "b", "c", "a.b", "_id"], self.random.choice([1, 1, 2]))
+        members = {name: {**self.condition(), **(self.condition() if len(names) == 1 else {})} for name in names}
+        if self.random.random() < 0.2:
+            return {self.random.choice(["$or", "$and", "$nor"]): [members, self.filter()]}
+        return members
+
+    def sort(self) -> Body | None:
+        names = self.random.sample(["a", "b", "a.b", "_id"], self.random.randrange(3))
+        return {name: self.random.choice([1, -1]) for name in names} or None
+
+
+def machine_after(history: list[Any]) -> Runner:
+    runner = Runner()
+    runner.one(commands.create_collection("c", {}))
+    for step in history:
+        if isinstance(step, dict):
+            runner.one(commands.create_index("c", parse_index_definition(step)))
+            for build in runner.machine.index_builds():
+                runner.one(commands.build_index(*build.ref[:1], *build.ref[1:], build.built_to, None))
+        elif step[1] is None:
+            runner.one(commands.delete("c", step[0]))
+        else:
+            runner.one(commands.put("c", step[0], with_id(parse_document(encode_json(step[1])).normal, step[0])))
+    return runner
+
+
+def ways(query: FindQuery, reader: DocumentReader) -> list[str | None]:
+    """Return the hints of all plans that can answer, and None."""
+    found: list[str | None] = [None]
+    for name in ["_id_", *[index.name for index in reader.indexes]]:
+        with suppress(InvalidQuery):
+            choose(replace(query, hint=name), reader)
+            found.append(name)
+    return found
+
+
+def text(document: Body) -> bytes:
+    """Return a document as text. An index that has the whole answer puts its members in an order of its own."""
+    return orjson.dumps(sorted(document.items()))
+
+
+def next_page(query: FindQuery, reader: DocumentReader) -> FoundPage:
+    """Return a page. A list in the order of ids cannot go on by an index that would have to sort."""
+    try:
+        return page(query, reader)
+    except InvalidCursor:
+        return page(replace(query, hint=None), reader)
+
+
+def check(seed: int) -> int:
+    """Ask for some of the documents of a seed in every way. Return how many they are."""
+    tried = Tried(seed)
+    machine = machine_after(tried.history()).machine
+    total = 0
+    for _ in range(4):
+        judge, order = parse_filter(tried.filter()), tried.sort()
+        row_filter = parse_filter(tried.filter()) if tried.random.random() < 0.3 else None
+        projection = parse_projection(tried.random.choice([{"a": 1}, {"a": 1, "b": 1, "_id": 0}, {"c": 0}]), "")
+        reader = machine.reader().collection("c", row_filter)
+        matching = [document for document in stored(reader) if judge.matches(document)]
+        visible = in_order(
+            [document for document in matching if row_filter is None or row_filter.matches(document)], order
+        )
+        expected = [text(projection.apply(document, judge, Context())) for document in visible]
+        total += len(expected)
+        sort = None if order is None else parse_sort(order, "")
+        query = seen(FindQuery(filter=judge, sort=sort, projection=projection, limit=2), reader)
+        hints = ways(query, reader)
+        for first in range(len(hints)):
+            found, after = list[bytes](), None
+            for turn in numbers(first):
+                part = next_page(replace(query, hint=hints[turn % len(hints)], after=after), reader)
+                found += [text(orjson.loads(body)) for body in part.documents]
+                after = part.after
+                if after is None:
+                    break
+            assert found == expected, (hints[first:] + hints[:first], judge.root, order)
+            *_, counted = count(Selection(filter=query.filter, hint=hints[first]), reader, Context())
+            assert counted is not None
+            assert counted[0] == len(expected), (hints[first], judge.root)
+    return total
+
+
+@pytest.mark.extended
+def test_values_of_every_type_are_found_in_every_way() -> None:
+    assert sum(map(check, range(SEEDS))) > 2 * SEEDS
