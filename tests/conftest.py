@@ -79,7 +79,7 @@ def pytest_collection() -> Generator[None, object, object]:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Do not even import what `--quick` leaves out: each worker would take a third of its time for that."""
+    """Do not even import what `--quick` leaves out: every worker would collect all of it."""
     return True if config.getoption("--quick") and not is_quick(collection_path) else None
 
 
@@ -117,6 +117,8 @@ def pytest_collection_finish() -> None:
     with deterministic_PRNG():
         gc.collect()
     gc.freeze()
+    # As in a node. With Python's threshold, the collector takes a twentieth of the time of the tests.
+    gc.set_threshold(20_000)
 
 
 def patient_cluster(node_count: int) -> LocalCluster:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 import pytest
 from hypothesis import settings
@@ -18,9 +18,9 @@ def long(*values: object, id: str | None = None) -> object:
     return pytest.param(*values, id=id, marks=pytest.mark.long)
 
 
-def sampled(values: Iterable[object], *, every: int) -> list[object]:
-    """Return cases for `parametrize`. One in `every` always runs, and the others only with `--long`."""
-    return [long(value) if number % every else value for number, value in enumerate(values)]
+def sampled(values: Iterable[object], *, every: int, others: Callable[[object], object] = long) -> list[object]:
+    """Return cases for `parametrize`. One in `every` is unmarked, and the `others` are `long` or `extended`."""
+    return [others(value) if number % every else value for number, value in enumerate(values)]
 
 
 def examples(count: int) -> int:

@@ -9,8 +9,21 @@ from pathlib import Path
 import pytest
 
 TESTS = Path(__file__).parent
-QUICK = ("access", "document", "http", "query", "raft", "read_sets", "routing", "statemachine", "storage", "wire")
-"""The folders and files of `--quick`."""
+QUICK = (
+    "api",
+    "architecture/test_floors.py",
+    "database/test_database.py",
+    "document",
+    "gateway/test_commands.py",
+    "http",
+    "query",
+    "raft",
+    "routing",
+    "statemachine/test_database_machine.py",
+    "storage",
+    "wire",
+)
+"""The folders and files of `--quick`: the lowest packages, and requests through the layers above them."""
 
 
 def is_quick(path: Path) -> bool:

@@ -22,6 +22,7 @@ def drawn() -> list[tuple[int, str]]:
     return examples
 
 
+@pytest.mark.extended
 def test_examples_do_not_depend_on_the_modules_that_are_loaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     if not settings.default.derandomize:
         pytest.skip("this profile draws other examples each time")

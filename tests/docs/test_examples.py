@@ -24,6 +24,7 @@ from raftdoc import Client
 from raftdoc.cli.main import build_parser
 from raftdoc.server.config import Layer, parse_settings
 from raftdoc.testing import LocalCluster
+from tests.long import extended
 
 from .manual import REPOSITORY, manual
 
@@ -40,6 +41,14 @@ set -euo pipefail
 raftdoc() {{ {shlex.quote(sys.executable)} -m raftdoc "$@"; }}
 curl() {{ command curl --silent --show-error --fail-with-body --noproxy '*' "$@"; }}
 """
+SLOW_PAGES = (
+    "docs/guide/files.md",
+    "docs/guide/import-export.md",
+    "docs/guide/shell.md",
+    "docs/operate/backup.md",
+    "docs/operate/copy.md",
+)
+"""Their examples start a process for each command."""
 PAGES = sorted(
     path.relative_to(REPOSITORY).as_posix()
     for folder in ("guide", "operate")
@@ -86,7 +95,12 @@ def check(command: list[str], example: Example, url: str, folder: Path) -> None:
 
 @pytest.mark.processes
 @pytest.mark.parametrize(
-    "page", [page for page in ("README.md", *PAGES) if examples(page, "python") or examples(page, "sh")]
+    "page",
+    [
+        extended(page) if page in SLOW_PAGES else page
+        for page in ("README.md", *PAGES)
+        if examples(page, "python") or examples(page, "sh")
+    ],
 )
 def test_examples_run_and_print_what_the_page_shows(
     page: str, raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path

@@ -50,6 +50,7 @@ def test_every_link_of_the_manuals_leads_somewhere() -> None:
     assert broken == []
 
 
+@pytest.mark.extended
 def test_source_distribution_has_what_the_readme_links_to(tmp_path: Path) -> None:
     build = "import sys; from setuptools import build_meta; build_meta.build_sdist(sys.argv[1])"
     subprocess.run([sys.executable, "-c", build, tmp_path], cwd=REPOSITORY, check=True, capture_output=True)

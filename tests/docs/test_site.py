@@ -7,10 +7,13 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from .manual import REPOSITORY, manual
 from .site_links import for_site
 
 
+@pytest.mark.extended
 def test_the_site_builds_in_strict_mode_and_has_the_anchors_that_other_files_link_to(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--no-directory-urls", "--site-dir", tmp_path]
     built = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, check=False)

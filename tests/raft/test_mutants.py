@@ -22,6 +22,7 @@ def test_directed_test_catches_the_mutant(mutant: Mutant) -> None:
     assert directed_test_catches(mutant), mutant.test
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("mutant", CHEAP, ids=lambda mutant: mutant.name)
 def test_random_worlds_catch_the_mutant(mutant: Mutant) -> None:
     assert seed_that_catches(mutant, range(mutant.first_seed or 0, SEEDS_MAX)) is not None

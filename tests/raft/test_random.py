@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from tests.long import sampled
+from tests.long import extended, sampled
 
 from .world import World
 
@@ -40,7 +40,7 @@ def run_seeds(seeds: range) -> Counter[str]:
     return total
 
 
-@pytest.mark.parametrize("group", sampled(range(GROUPS), every=2))
+@pytest.mark.parametrize("group", sampled(range(GROUPS), every=2, others=extended))
 def test_random_worlds_keep_every_invariant_and_recover(group: int) -> None:
     size = SEEDS // GROUPS
     counts = run_seeds(range(group * size, (group + 1) * size))

@@ -9,7 +9,7 @@ import pytest
 from raftdoc.ids import GroupId, NodeId
 from raftdoc.sharding import GroupView, Load, NodeView, View, leaderships, plan, relocations
 from raftdoc.sharding.balance import UNIT, of_replicas
-from tests.long import sampled
+from tests.long import extended, sampled
 
 from .test_placement import GIB, STEPS_MAX, group, node, settle, view_of
 
@@ -34,7 +34,7 @@ def drawn(random: Random) -> View:
     return view_of(*nodes, groups=tuple(groups))
 
 
-@pytest.mark.parametrize("part", sampled(range(5), every=5))
+@pytest.mark.parametrize("part", sampled(range(5), every=5, others=extended))
 def test_moves_end_none_is_undone_and_none_makes_the_worst_node_worse(part: int) -> None:
     random = Random(part)
     for _ in range(100):

@@ -10,7 +10,7 @@ from collections import Counter
 import pytest
 
 from raftdoc.simulation.cores.run import run_seed
-from tests.long import sampled
+from tests.long import extended, sampled
 
 SEEDS = 48
 GROUPS = 4
@@ -27,7 +27,7 @@ FOUND_FAULTS = {
 PROGRAM = "from raftdoc.simulation.cores.run import run_seed\nprint(*(run_seed(seed).trace_hash for seed in (3, 4)))"
 
 
-@pytest.mark.parametrize("group", sampled(range(GROUPS), every=4))
+@pytest.mark.parametrize("group", sampled(range(GROUPS), every=4, others=extended))
 def test_seeds_keep_every_invariant_and_recover(group: int) -> None:
     size = SEEDS // GROUPS
     results = [run_seed(seed) for seed in range(group * size, (group + 1) * size)]

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import pytest
 
-from tests.long import sampled
+from tests.long import extended, sampled
 
 from .planting import Fault, planted
 
@@ -75,7 +75,7 @@ def verdicts(first_seed: int) -> Iterator[str]:
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("seed", sampled(range(4), every=4))
+@pytest.mark.parametrize("seed", sampled(range(4), every=4, others=extended))
 def test_what_is_read_in_one_snapshot_fits_one_order_with_all_transactions(seed: int) -> None:
     result = run(PLANS[seed % 2], seed)
     assert result.is_ok, result.verdict
@@ -83,7 +83,7 @@ def test_what_is_read_in_one_snapshot_fits_one_order_with_all_transactions(seed:
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("fault", sampled(FAULTS, every=4), ids=lambda fault: fault.name)
+@pytest.mark.parametrize("fault", sampled(FAULTS, every=4, others=extended), ids=lambda fault: fault.name)
 def test_each_rule_of_a_cut_is_needed(fault: Fault) -> None:
     with planted(fault):
         assert "list-append" in next(verdicts(FIRST_SEEDS.get(fault.name, 0)), "not found")

@@ -14,7 +14,7 @@ import pytest
 from raftdoc.limits import KIB
 from raftdoc.simulation.nodes.plan import FAULTS, LARGE_FIRST, MS, SNAPSHOT_FAULTS, Plan
 from raftdoc.simulation.nodes.run import run_seed
-from tests.long import sampled
+from tests.long import extended, sampled
 
 SEEDS = 20
 GROUPS = 4
@@ -98,7 +98,7 @@ PROGRAM = (
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("group", sampled(range(GROUPS), every=4))
+@pytest.mark.parametrize("group", sampled(range(GROUPS), every=4, others=extended))
 def test_seeds_keep_every_promise_and_recover(group: int) -> None:
     size = SEEDS // GROUPS
     results = [run_seed(seed) for seed in range(group * size, (group + 1) * size)]
@@ -187,7 +187,7 @@ def test_trace_draws_a_column_per_node() -> None:
     assert any("fault" in line for line in lines)
 
 
-@pytest.mark.parametrize("seed", sampled(range(6), every=6))
+@pytest.mark.parametrize("seed", sampled(range(6), every=6, others=extended))
 def test_databases_with_shards_keep_every_promise(seed: int) -> None:
     result = run_seed(seed, plan=WITH_PARTS)
     assert result.is_ok, result.verdict

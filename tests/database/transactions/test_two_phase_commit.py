@@ -35,7 +35,7 @@ from raftdoc.statemachine.transactions.prepare import ABORTED
 from raftdoc.storage.memory import MemoryEngine
 from tests.database.sharded_world import HOME, A, B, World
 from tests.database.two_phase_faults import FAULTS, Fault, first_found
-from tests.long import sampled
+from tests.long import extended, sampled
 
 pytestmark = pytest.mark.real_time
 
@@ -45,13 +45,13 @@ PATIENCE_NS = 60 * NS_PER_S
 
 
 @pytest.mark.usual_cases(1)
-@pytest.mark.parametrize("seed", sampled(range(12), every=4))
+@pytest.mark.parametrize("seed", sampled(range(12), every=4, others=extended))
 def test_transactions_over_groups_are_atomic_serializable_and_done_once(seed) -> None:
     assert World(seed).run() is None
 
 
 @pytest.mark.usual_cases(1)
-@pytest.mark.parametrize("fault", sampled(FAULTS, every=3), ids=lambda fault: fault.name)
+@pytest.mark.parametrize("fault", sampled(FAULTS, every=3, others=extended), ids=lambda fault: fault.name)
 def test_each_rule_is_needed(fault: Fault) -> None:
     assert first_found(fault, (fault.seed, *SEEDS_OF_A_FAULT)) is not None
 
@@ -401,7 +401,7 @@ async def test_a_large_share_gets_its_turn_among_short_transactions() -> None:
     assert steps, "it has waited for all rivals"
 
 
-@pytest.mark.parametrize("seed", sampled(range(4), every=4))
+@pytest.mark.parametrize("seed", sampled(range(4), every=4, others=extended))
 def test_transactions_that_wait_as_large_ones_do_keep_all_promises(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     monkeypatch.setattr(f"{Coordinator.__module__}.REPEATED_BYTES_MAX", 0)
     assert World(seed).run() is None

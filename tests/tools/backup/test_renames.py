@@ -22,7 +22,7 @@ from raftdoc.tools.backup.restore import newest_of
 from raftdoc.tools.backup.target import Folder
 from raftdoc.tools.backup.verify import verify
 from raftdoc.tools.backup.writer import BackupWriter
-from tests.long import sampled
+from tests.long import extended, sampled
 
 NAMES: Final = "abc"
 STEP_MS: Final = HOUR_MS // 40
@@ -130,7 +130,7 @@ def restored(archive: Archive, time_ms: int) -> tuple[dict[str, dict[Any, bytes]
 
 
 @pytest.mark.usual_cases(1)
-@pytest.mark.parametrize("seed", sampled(range(30), every=6))
+@pytest.mark.parametrize("seed", sampled(range(30), every=6, others=extended))
 def test_each_moment_has_its_names_and_the_backups_are_what_the_cluster_had(tmp_path: Path, seed: int) -> None:
     random = Random(seed)
     shop, archive = Shop(random, Folder(tmp_path)), Archive(Folder(tmp_path), "shop")
