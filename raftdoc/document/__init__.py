@@ -14,6 +14,27 @@ The caller's duties:
 5. A body of more than some 32 KiB is parsed in a thread: 10 ms per MiB that is normal, up to 250 that is not.
 
 It does not know collections, storage or the query language.
+
+    value         the Python types of values and ids
+    types         the table of value types; start here to add one
+    tagged        reads and writes dates, object ids, binaries and decimals
+    order         the total order over all values
+    key           bytes in the same order, with `number_key` for numbers
+    document      parses and validates documents, ids and names
+    strict_json   the JSON parser, with `json_fault` for the position of an error
+    json_writer   the canonical form of JSON
+    members       decodes only the members that a caller needs
+    path          dotted paths, and what they reach through arrays
+    patch         JSON Patch and JSON Merge Patch
+    shard_hash    the hash of an id
+
+Where it is decided:
+- the order of values of different types: `types.TYPES`; `order.sort_key` and `key.encode_key` follow it
+- which names a database or a collection can have: `parse_name`
+- whether a document is too large: `parse_document`, `document_of`
+- whether two ids are the same: `id_key`
+- what a patch makes of a document: `patch.apply_merge_patch`, `patch.apply_json_patch`
+- which shard has a document: `shard_hash.hash_of`, `shard_hash.shard_of`
 """
 
 from raftdoc.document.document import (

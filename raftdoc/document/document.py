@@ -1,4 +1,4 @@
-"""What is a document, and what may be its id.
+"""Parses and validates documents, ids and names.
 
 Ids are equal if their keys are: 1 and 1.0 are one id, also within an object; `{"a": 1, "b": 2}` and `{"b": 2, "a": 1}`
 are two. A document keeps its id as it was written.
@@ -43,7 +43,7 @@ from raftdoc.limits import (
 from raftdoc.tags import RESERVED_TAGS
 
 _ID_TEXT_BYTES_MAX: Final = 16 * DOCUMENT_ID_BYTES_MAX
-"""Of an object as JSON: a longer one has a key of more than DOCUMENT_ID_BYTES_MAX, which need not be made."""
+"""An object with longer JSON has a key of more than DOCUMENT_ID_BYTES_MAX, so its key need not be made."""
 _NAME = re.compile(rf"[A-Za-z0-9_][A-Za-z0-9_.-]{{0,{NAME_LENGTH_MAX - 1}}}")
 _ID_FIELD: Final = b'"_id":'
 _ID_HEAD: Final = b"{" + _ID_FIELD
@@ -80,9 +80,9 @@ def parse_document(body: bytes, *, bytes_max: int = DOCUMENT_BYTES_MAX) -> Parse
 
     Raises:
         TooLarge: its length is over bytes_max.
-        MalformedJson: no JSON, or JSON that is refused (see `strict_json`).
-        InvalidDocument: the root is no object; too deep; a tagged scalar with another content.
-        InvalidName: a name that begins with `$` and is no tag.
+        MalformedJson: the text is not JSON, or it is refused (see `strict_json`).
+        InvalidDocument: the root is not an object, the nesting is too deep, or a tagged scalar is not valid.
+        InvalidName: a name begins with `$` and is not a tag.
         InvalidId: `_id` cannot be an id.
     """
     check_text_length(body, bytes_max)
@@ -126,7 +126,7 @@ def _checked(value: dict[str, JsonValue], normal: bytes, bytes_max: int) -> Pars
 def document_of(value: dict[str, JsonValue], *, bytes_max: int = DOCUMENT_BYTES_MAX) -> ParsedDocument:
     """Return what `parse_document` returns for a value that was put together here from parts of documents.
 
-    Raises as it does. The refusal of too many levels names no line and column, because nobody has sent this text.
+    Raises as it does. The refusal of too many levels names no line and column, because no client has sent this text.
     """
     normal = encode_value(value)
     if is_too_deep(value, normal):
@@ -295,7 +295,7 @@ def parse_id(text: str, *, is_json: bool = False) -> DocumentId:
 
     Raises:
         InvalidId: it cannot be the id of a document.
-        MalformedJson: is_json, and the text is no JSON.
+        MalformedJson: is_json, and the text is not JSON.
     """
     if not is_json:
         return check_id(text)

@@ -1,4 +1,4 @@
-"""What is wrong with JSON that the grammar allows, and where the first such fault of a text stands."""
+"""Finds the first fault in a text that the JSON grammar allows but `strict_json` refuses."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def integer_problem(text: str) -> str | None:
 
 
 def number_problem(text: str) -> str | None:
-    """Return what is wrong with a number token that is no integer, None if nothing is."""
+    """Return what is wrong with a number token that is not an integer. None: it is valid."""
     return f"the number {_shown(text)} is outside the range of a double" if float(text) in _INFINITIES else None
 
 
@@ -61,7 +61,7 @@ def find_fault(text: str, search_max: int, *, depth_max: int) -> str | None:
         elif separator is not None:
             is_name_next = separator == ","
         elif len(text) <= search_max or match.end() + len("e+0") <= search_max:
-            # Otherwise the number may go on behind the end of the search.
+            # Otherwise the number may continue after the end of the search.
             problem = _word_problem(word)
         if problem is not None:
             return _at(text, match.start(match.lastindex or 0), problem)

@@ -1,4 +1,4 @@
-"""The one form in which JSON is written that is stored, compared, counted or signed.
+"""Writes the canonical form of JSON: for all that is stored, compared, counted or signed.
 
 Replicas have to write the same bytes for the same value, whatever versions of libraries their nodes have: orjson writes
 `1e16` up to 3.11.6 and `1e+16` since. So the form is a rule of ours:
@@ -26,7 +26,7 @@ import orjson
 Writer = Callable[[Any], bytes]
 
 SPARE_BYTES_MAX: Final = 16 * 1024
-"""Of a text that is longer, what orjson leaves free behind it is little."""
+"""After a longer text, orjson leaves little unused memory."""
 
 DIGITS_TO_ZEROS: Final = bytes(ord("0") if chr(byte) in "0123456789" else byte for byte in range(256))
 _OLD_EXPONENT: Final = b"0e00"
@@ -123,9 +123,9 @@ encode_json: Final[Writer] = writer(orjson.dumps)
 
 
 def encode_to_keep(value: Any) -> bytes:
-    """Return a value as JSON in no more memory than it needs, for those who keep many. Raises as `encode_json`.
+    """Return a value as JSON in no more memory than it needs, for callers that keep many. Raises as `encode_json`.
 
-    orjson leaves free what it has taken too much: a document of 100 bytes would hold 4 KiB.
+    orjson does not give back what it has allocated in excess: a document of 100 bytes would hold 4 KiB.
     """
     text = encode_json(value)
     return text if len(text) > SPARE_BYTES_MAX else b"%b" % text

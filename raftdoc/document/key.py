@@ -13,10 +13,10 @@ Each key delimits itself, so keys can be put one after the other, ascending and 
     boolean    0x70  0x00 | 0x01
     date       0x78  milliseconds since 1970, 8 bytes, made sortable
 
-A descending key is the same with every bit inverted: tags are below 0x80, so a key tells its direction.
+A descending key is the same with every bit inverted: tags are below 0x80, so a key shows its direction.
 Values that compare equal have one key: 1, 1.0 and `{"$numberDecimal": "1.00"}` are the same id.
 
-This is an on-disk format: what stands here never changes, it can only be added to.
+This is an on-disk format: it can be extended, but nothing in it ever changes.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Decodes only one end of documents, if that has the members which the caller needs.
 
-The documents of a collection mostly have their members in one order, so the first document tells where to cut all. The
+The documents of a collection mostly have their members in one order, so the first document shows where to cut all. The
 guess is then proved for each. In normal bytes, `,"name":` always begins a member, at some depth. The text on either
 side of it becomes a valid object by one more brace only if that member belongs to the document itself.
 """
@@ -14,7 +14,7 @@ from typing import Any, Final
 import orjson
 
 SHARE_MAX: Final = 0.6
-"""Of the bytes of a document. To cut off less saves no time."""
+"""A share of the bytes of a document. Cutting off less saves no time."""
 _PLAIN_NAME = re.compile(r"\w+", re.ASCII)
 """JSON has such a name as it is, and its first character cannot follow the end of a string."""
 
@@ -37,11 +37,11 @@ def _decode_ends(documents: list[bytes], names: Set[str]) -> list[dict[str, Any]
     """Return the shorter end of each document that has the names in the first one. None: both ends are long."""
     first = documents[0]
     order = [*orjson.loads(first)]
-    places = [place for place, name in enumerate(order) if name in names]
-    if not places or len(places) < len(names):
+    positions = [position for position, name in enumerate(order) if name in names]
+    if not positions or len(positions) < len(names):
         return None
-    stop = _beginning(order[places[-1] + 1]) if places[-1] + 1 < len(order) else None
-    start = _beginning(order[places[0]]) if places[0] else None
+    stop = _beginning(order[positions[-1] + 1]) if positions[-1] + 1 < len(order) else None
+    start = _beginning(order[positions[0]]) if positions[0] else None
     head_bytes = len(first) if stop is None else first.find(stop)
     tail_bytes = len(first) if start is None else len(first) - first.rfind(start)
     if min(head_bytes, tail_bytes) > SHARE_MAX * len(first):

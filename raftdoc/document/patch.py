@@ -33,10 +33,10 @@ _VERBS: Final = _WITH_VALUE | _WITH_FROM | {"remove"}
 _SHOWN_MAX: Final = 100
 
 TEST_LEVEL: Final = 2
-"""From this level on, a `test` compares dates, decimals and their like as what they are, and a refusal says that it was
-the test."""
+"""From this cluster version on, a `test` compares dates, decimals and their like as what they are, and a refusal says
+that it was the test."""
 MERGE_LEVEL: Final = 2
-"""From this level on, a merge patch replaces dates, decimals and their like, as it does all that is no object."""
+"""From this cluster version on, a merge patch replaces a tagged scalar as a whole, like every other scalar."""
 
 Tokens = tuple[str, ...]
 
@@ -45,9 +45,9 @@ class PatchOperation(NamedTuple):
     verb: str
     path: Tokens
     source: Tokens
-    """Of `move` and `copy`."""
+    """The source path of `move` and `copy`."""
     value: JsonValue
-    """Of `add`, `replace` and `test`."""
+    """The operand of `add`, `replace` and `test`."""
 
 
 def parse_json_patch(patch: JsonValue) -> tuple[PatchOperation, ...]:
@@ -94,10 +94,10 @@ def _parse_pointer(operation: dict[str, JsonValue], name: str, pointer: str) -> 
 def apply_json_patch(
     document: JsonValue, operations: tuple[PatchOperation, ...], *, bytes_max: int, level: int = LEVEL_MAX
 ) -> JsonValue:
-    """Return the value after all operations. `bytes_max` limits what `copy` may add; `level` is that of the cluster.
+    """Return the value after all operations. `bytes_max` limits what `copy` may add; `level` is the cluster version.
 
     Raises:
-        PatchConflict: a `test` fails, or a place that an operation needs is not there.
+        PatchConflict: a `test` fails, or a location that an operation needs does not exist.
         TooLarge: the copies are over bytes_max.
     """
     patched = _Patched(_copied(document), bytes_max, level)
@@ -107,7 +107,7 @@ def apply_json_patch(
 
 
 class _Patched:
-    """The value under way. It shares nothing with the patch or with the value it came from."""
+    """The value that is being patched. It shares nothing with the patch or with the value it came from."""
 
     __slots__ = ("_bytes_max", "_level", "_room", "root")
 

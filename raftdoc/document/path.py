@@ -1,9 +1,9 @@
 """Paths into documents: `a.b.0`, and what they reach through arrays.
 
-Three readings of one path, because the dialect has three:
+Three readings of one path, because MongoDB has three:
 
     values_at         filters: fans out over arrays, a number is an index and a name, both tried
-    get_path          updates and patches: one place; a number is an index where an array stands
+    get_path          updates and patches: one position; a number is an index where an array stands
     mapped_value      expressions: fans out over arrays into one array; a number is only a name
 
     document = {"a": [{"b": 1}, {"b": [2, 3]}, {}, 4]}
@@ -13,7 +13,7 @@ Three readings of one path, because the dialect has three:
 
 A tagged scalar is a scalar: no path leads into it.
 
-Source: the element iterator of the dialect's matcher, as its recorded cases show it.
+Source: the element iterator of MongoDB's matcher, as its recorded cases show it.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ PATH_DEPTH_MAX: Final = 200
 
 
 class Missing(Enum):
-    """The type of MISSING, so that a type checker can tell it from every value."""
+    """The type of MISSING, so that a type checker can distinguish it from every value."""
 
     MISSING = "missing"
 
@@ -84,7 +84,7 @@ def split_path(text: str, pointer: str) -> Path:
 
 
 def is_index(name: str) -> bool:
-    """Return whether a component can be the place of an array element: digits without a leading zero."""
+    """Return whether a component can be the position of an array element: digits without a leading zero."""
     return name.isascii() and name.isdecimal() and (name == "0" or name[0] != "0")
 
 
@@ -104,7 +104,7 @@ def values_at(
 
     An array at the end gives its elements and then itself; with expand_leaf False only itself. MISSING stands
     for each object that lacks the rest of the path; the list is empty where arrays hold no object to look into.
-    `spend` is told how many elements are gone through, before they are.
+    `spend` gets the number of an array's elements before they are visited.
     """
     reached: list[Reached] = []
     _collect(document, (path, expand_leaf, spend, reached, set()), 0)
@@ -112,9 +112,9 @@ def values_at(
 
 
 _Search: TypeAlias = "tuple[Path, bool, Callable[[int], None] | None, list[Reached], set[tuple[int, int]]]"
-"""Path; whether an array at its end is taken apart; who is told of elements; what is reached; and the arrays seen, by
-identity, and how much of the path led there. As a number is tried both ways, there may be more ways to an array than
-atoms in the world; what it holds is reached by any of them."""
+"""Path; whether an array at its end is taken apart; the callback for numbers of elements; what is reached; and the
+arrays seen, by identity, and how much of the path led there. As a number is tried both ways, the number of routes to an
+array can grow exponentially; each of them reaches the same values."""
 
 
 def _collect(document: JsonValue, search: _Search, depth: int) -> None:
@@ -138,7 +138,7 @@ def _collect(document: JsonValue, search: _Search, depth: int) -> None:
 
 
 def _collect_through(array: list[JsonValue], search: _Search, depth: int) -> None:
-    """Look for path[depth:] in the elements of an array: in each object, and at the place that the name says."""
+    """Look for path[depth:] in the elements of an array: in each object, and at the position that the name says."""
     path, _, spend, reached, seen = search
     if (id(array), depth) in seen:
         return
@@ -146,12 +146,12 @@ def _collect_through(array: list[JsonValue], search: _Search, depth: int) -> Non
     if spend is not None:
         spend(len(array))
     name = path[depth]
-    place = int(name) if is_index(name) and len(name) < 10 else -1
+    offset = int(name) if is_index(name) and len(name) < 10 else -1
     is_last = depth + 1 == len(path)
     for position, element in enumerate(array):
         if type(element) is dict and (len(element) != 1 or tag_of(element) is None):
             _collect(element, search, depth)
-        if position != place:
+        if position != offset:
             continue
         if is_last:
             reached.append(element)
@@ -173,7 +173,7 @@ def elements_at(document: dict[str, JsonValue], path: Path) -> list[JsonValue]:
 
 
 def get_path(document: JsonValue, path: Path) -> Reached:
-    """Return the value at exactly this place: names in objects, indices in arrays, no fan-out."""
+    """Return the value at exactly this position: names in objects, indices in arrays, no fan-out."""
     value: JsonValue = document
     for name in path:
         if isinstance(value, dict):

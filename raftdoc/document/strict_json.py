@@ -1,11 +1,11 @@
-"""JSON, strictly: what RFC 8259 leaves open is closed here, and a refusal names its place.
+"""A strict JSON parser: it refuses what RFC 8259 leaves open, and an error names its line and column.
 
-Refused beside what is no JSON: duplicate names, NaN and infinities (also by overflow), integers outside
+Besides invalid JSON, it refuses duplicate names, NaN and infinities (also by overflow), integers outside
 int64, bytes that are not UTF-8, lone surrogates, more levels than the caller allows.
 
-The standard decoder does the work with hooks that stop at what it would let pass; where it was, a hook does
-not know, so the place is then looked for token by token (`json_fault`). That is slow, hence only in the first
-PLACE_SEARCH_MAX characters: a fault further on is named by its value alone.
+The standard decoder does the work with hooks that stop at what it would let pass; a hook does not know its position, so
+`json_fault` then searches token by token for it. That is slow, so it searches only the first POSITION_SEARCH_MAX
+characters: a fault further on is named by its value alone.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from raftdoc.document.value import JsonValue
 from raftdoc.errors import MalformedJson
 from raftdoc.limits import DOCUMENT_DEPTH_MAX
 
-PLACE_SEARCH_MAX: Final = 64 * 1024
+POSITION_SEARCH_MAX: Final = 64 * 1024
 _NO_BRACKETS: Final = bytes(byte for byte in range(256) if chr(byte) not in '[]{}"')
 _NINETEEN_DIGITS: Final = b"0" * 19
 _INTEGER_LENGTH_FREE: Final = 18
-"""Of an integer that is within int64 whatever its digits."""
+"""An integer of this length is within int64, whatever its digits are."""
 
 
 NOT_NORMAL: Final = object()
@@ -81,14 +81,14 @@ def parse_strictly(body: bytes, *, depth_max: int = DOCUMENT_DEPTH_MAX) -> JsonV
     except json.JSONDecodeError as error:
         raise MalformedJson(f"line {error.lineno}, column {error.colno}: {error.msg}") from None
     except _Refused as refused:
-        raise MalformedJson(_with_place(text, str(refused), depth_max)) from None
+        raise MalformedJson(_with_position(text, str(refused), depth_max)) from None
     except RecursionError:
-        raise MalformedJson(_with_place(text, f"more than {depth_max} levels", depth_max)) from None
+        raise MalformedJson(_with_position(text, f"more than {depth_max} levels", depth_max)) from None
     if is_too_deep(value, body, depth_max=depth_max):
-        raise TooDeep(_with_place(text, f"more than {depth_max} levels", depth_max))
+        raise TooDeep(_with_position(text, f"more than {depth_max} levels", depth_max))
     # Only an escape can bring a surrogate.
     if ("\\ud" in text or "\\uD" in text) and _has_lone_surrogate(value):
-        raise MalformedJson(_with_place(text, "a lone surrogate in a string", depth_max))
+        raise MalformedJson(_with_position(text, "a lone surrogate in a string", depth_max))
     return value
 
 
@@ -110,9 +110,9 @@ def is_too_deep(value: JsonValue, body: bytes, *, depth_max: int = DOCUMENT_DEPT
 def _is_surely_shallow(body: bytes, depth_max: int) -> bool:
     """Return whether the brackets alone show that there are not too many levels: in a tenth of the time.
 
-    Of the text are left brackets and the quotation marks around strings. Two of these that meet are a string without
-    brackets; where one stays, a string has some, and nothing is told here. Then each round takes the innermost objects
-    away, and arrays that are empty by then: two levels at most.
+    Only the brackets and the quotation marks around strings are kept. Two of these that meet are a string without
+    brackets; where one stays, a string has some, and this check cannot decide. Then each round takes the innermost
+    objects away, and arrays that are empty by then: two levels at most.
     """
     if b"\\" in body:
         body = body.replace(b"\\\\", b"").replace(b'\\"', b"")
@@ -127,7 +127,7 @@ def _is_surely_shallow(body: bytes, depth_max: int) -> bool:
 
 def _decode(body: bytes) -> str:
     if body.startswith(BOM_UTF8):
-        # Nobody sees it, and some editors of Windows write it.
+        # It is invisible, and some Windows editors write it.
         raise MalformedJson("line 1, column 1: a byte order mark: save the text as UTF-8 without it")
     try:
         return body.decode()
@@ -139,8 +139,8 @@ def _decode(body: bytes) -> str:
         raise MalformedJson(f"line {line}, column {column}: not UTF-8: {shown}") from None
 
 
-def _with_place(text: str, problem: str, depth_max: int) -> str:
-    return find_fault(text, PLACE_SEARCH_MAX, depth_max=depth_max) or problem
+def _with_position(text: str, problem: str, depth_max: int) -> str:
+    return find_fault(text, POSITION_SEARCH_MAX, depth_max=depth_max) or problem
 
 
 def _has_lone_surrogate(value: JsonValue) -> bool:

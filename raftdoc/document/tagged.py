@@ -25,9 +25,9 @@ from raftdoc.tags import BINARY_TAG, DATE_TAG, DECIMAL_TAG, OBJECT_ID_TAG, TAGS
 DECIMAL_TEXT_MAX: Final = 128
 DECIMAL_DIGITS_MAX: Final = 34
 DECIMAL_EXPONENT_MIN: Final = -6176
-"""Of the last digit."""
+"""The least exponent of the last digit."""
 DECIMAL_EXPONENT_MAX: Final = 6144
-"""Of the first digit."""
+"""The greatest exponent of the first digit."""
 
 _DECIMAL = re.compile(r"[+-]?(?:(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:[eE][+-]?[0-9]{1,6})?|Infinity)")
 _OBJECT_ID = re.compile(r"[0-9a-fA-F]{24}")
@@ -130,7 +130,7 @@ def date_ms_of(value: dict[str, JsonValue]) -> int:
 
 
 def usual_dates_ms(values: list[Any]) -> list[int] | None:
-    """Return `date_ms_of` each of many values, in half the time. None: one is no valid date in the usual form."""
+    """Return `date_ms_of` each of many values, in half the time. None: one is not a valid date in the usual form."""
     try:
         texts = [value[DATE_TAG] for value in values]
         if sum(map(len, values)) > len(values) or not _ALL_UTC_TIMES.fullmatch(" ".join(texts) + " "):

@@ -1,25 +1,43 @@
 """The query language: filters, projections, sorts, expressions, pipelines, updates, and the plans that run them. Pure.
 
-    filter = parse_filter({"qty": {"$gte": 5}}, "/filter")      # refuses with a pointer and the dialect's number
+    filter = parse_filter({"qty": {"$gte": 5}}, "/filter")      # an error has a pointer and MongoDB's error code
     filter.matches(document)                                    # compiled once, called for every document
 
-    filters  projections  updates  expressions  accumulators      from a specification to functions of values
-    aggregate, stages    pipelines                                sort, sorter         orders
-    indexes              definitions, and the entries of a document
-    plans                the ways to read, the choice between them, and their execution
-    reads                find, count, distinct and aggregate: from a body to an answer
-    sharded              the same over many parts                 validation                JSON Schema for collections
-    values               numbers, order, types and patterns       context              the time, variables and limits
-    spec_size            the size of a specification              external_sort        sorts that exceed memory
-    spill, spool         temporary files, and rows in them
+From the top down; each module imports only those below it:
+
+    sharded         a read over many shards: scatter and merge
+    reads           find, count, distinct and aggregate: from a request body to a result
+    updates         from one version of a document to the next
+    plans           the access paths, the choice between them, and their execution
+    aggregate       parses and runs a pipeline
+    stages          the stages of pipelines
+    projections     the fields of a document that are returned
+    external_sort   sorts that exceed memory
+    sorter          sorts in memory, in steps
+    spool           rows in a temporary file
+    reader          the interface through which documents and index entries are read
+    sort            the sort key of a document
+    indexes         the kinds of indexes, their definitions, and the entries of a document
+    filters         which documents match
+    expressions     the operators that compute values
+    accumulators    the state of a group
+    spec_size       the size limits of a specification
+    context         the time, the variables and the budget of a request
+    validation      JSON Schema for collections
+    spill           the interface of temporary files
+    values          numbers, order, type names and regular expressions
 
 The caller's duties:
 1. Pass only specifications and documents that `document.parse_json` accepts: no NaN, no integer outside int64, no depth
    over the limit.
 2. Keep and share parsed filters, projections and sorts as you like: they belong to no collection and have no state.
-3. Pass everything that depends on the moment (`$$NOW`, let-variables) in a Context. Nothing here knows a clock.
-4. Give the loop back between two slices of an executor. Nothing here waits.
+3. Pass everything that differs between requests (`$$NOW`, let-variables) in a Context. Nothing here knows a clock.
+4. Yield to the event loop between two slices of an executor. Nothing here waits.
 
-The package does not know storage: documents come through the DocumentReader Protocol (`reader`). It does not know HTTP:
-faults have a JSON Pointer, and the api puts it into the answer.
+The package does not know storage: documents come through `reader.DocumentReader`. It does not know HTTP: an error has a
+JSON Pointer, and the API puts it into the response.
+
+Where it is decided (each subpackage lists more):
+- whether a filter, an update or a pipeline is too large: `spec_size.check_spec_size`
+- when a sort or a group spills to disk, and when it is refused: `add` in `external_sort`; `stages.folder`
 """

@@ -32,7 +32,16 @@ from raftdoc.query.stages.redact import build_redact
 from raftdoc.query.stages.rewrite import needed, rewritten, with_limits
 from raftdoc.query.stages.sections import run_sections
 from raftdoc.query.stages.sort import SortStage, build_sort
-from raftdoc.query.stages.stage import WRONG_STAGE_FORM, Document, Items, Setting, Stage, StageBuilder, eased, rested
+from raftdoc.query.stages.stage import (
+    WRONG_STAGE_FORM,
+    Document,
+    Items,
+    Setting,
+    Stage,
+    StageBuilder,
+    rested,
+    with_yield_points,
+)
 from raftdoc.query.stages.unwind import build_unwind
 from raftdoc.query.values.literals import fault
 from raftdoc.query.values.type_names import type_name
@@ -62,11 +71,11 @@ _ELSEWHERE: Final = frozenset(
         "$listSessions", "$planCacheStats", "$querySettings", "$queryStats", "$shardedDataDistribution",
     }
 )  # fmt: skip
-"""Stages of the dialect that raftdoc does not have. Their position determines the error number."""
+"""Stages of MongoDB that raftdoc does not have. Their position determines the error number."""
 OTHER_STAGES: Final = (
     WRITING | _ELSEWHERE | {"$densify", "$fill", "$graphLookup", "$search", "$setWindowFields", "$vectorSearch"}
 )
-"""Every stage of the dialect that raftdoc does not have."""
+"""Every stage of MongoDB that raftdoc does not have."""
 
 _SHORT: Final = 8
 """The number of stages that a document of any size passes without a pause."""
@@ -117,7 +126,7 @@ class Pipeline:
         """
         # Everything is done with a document before the next one is requested, so the count shows where documents come
         # from.
-        flowing: Iterator[Document | None] = eased(documents, context)
+        flowing: Iterator[Document | None] = with_yield_points(documents, context)
         if self.is_short:
             return _through(self.stages, flowing, context)
         starts = range(0, len(self.stages), _STAGES_IN_A_SECTION)
@@ -167,10 +176,10 @@ def _parse(spec: Value, pointer: str, setting: Setting) -> Pipeline:
     if len(spec) > PIPELINE_STAGES_MAX:
         raise fault(f"a pipeline can have at most {PIPELINE_STAGES_MAX} stages, not {len(spec)}", pointer, 7749501)
     stages = [
-        _parse_stage(stage, f"{pointer}/{place}", replace(setting, is_first=place == 0))
-        for place, stage in enumerate(spec)
+        _parse_stage(stage, f"{pointer}/{position}", replace(setting, is_first=position == 0))
+        for position, stage in enumerate(spec)
     ]
-    # The parts of a database have to agree on the order of the outermost stages, so the reader rewrites these.
+    # The shards of a database have to agree on the order of the outermost stages, so the reader rewrites these.
     return Pipeline(rewritten(stages) if setting.inside else with_limits(stages))
 
 

@@ -94,13 +94,13 @@ class Budget:
     """Its temporary files. None: what does not fit into memory is refused."""
 
     costs: Costs | None = None
-    """Of the first run of a plan: what the request itself selects. None: nothing was read yet."""
+    """The costs of the first run of a plan: what the request itself selects. None: nothing was read yet."""
 
     joined_count: int = 0
     """The documents that were read to be joined to others. One that is read several times counts as often."""
 
     joined_by: set[tuple[int, str]] = field(default_factory=set)
-    """The indexes that found them: the life of each one's collection (see `DocumentReader`), and its name."""
+    """The indexes that found them: the epoch of each one's collection (see `DocumentReader`), and its name."""
 
     measured: dict[int, tuple[Any, int]] = field(default_factory=dict)
     """The last large values of computed fields and their bytes, by `id`. After an `$unwind`, documents share them."""
@@ -116,11 +116,11 @@ class Budget:
 
 @dataclass(slots=True)
 class Gathered:
-    """What parts have gathered for the merge. If their threads race, they count too little: the merge checks again."""
+    """The bytes that shards have gathered for the merge. Racing threads count too few, so the merge checks again."""
 
     byte_count: int = 0
     is_streamed: bool = False
-    """Whether the merge can fetch the rows of a part in pages. Then they have no limit."""
+    """Whether the merge can fetch the rows of a shard in pages. Then they have no limit."""
 
 
 @dataclass(slots=True)
@@ -135,11 +135,11 @@ class Context:
     """For `$lookup` and `$unionWith`. None: the request reads only one collection."""
     budget: Budget = field(default_factory=Budget)
     held: list[Any] | None = None
-    """Groups and documents that stages keep in memory until the end, a group before what is in it. Who runs the query
-    then frees them one by one: all in one go would stop everything else, for half a second at 64 MiB. None: nobody
-    does."""
+    """Groups and documents that stages keep in memory until the end, a group before what is in it. The caller then
+    frees them one by one, because freeing all at once would block the node, for half a second at 64 MiB. None: the
+    caller does not."""
     gathered: Gathered = field(default_factory=Gathered)
-    """The parts of one node share it, so that they stop as soon as the merge would refuse their rows."""
+    """The shards of one node share it, so that they stop as soon as the merge would refuse their rows."""
 
     def charge(self, steps: int, pointer: str) -> None:
         """Count the steps of a loop in an expression.

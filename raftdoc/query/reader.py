@@ -1,6 +1,6 @@
-"""The interface from which the executor reads: one collection at one moment.
+"""The interface from which the executor reads: one collection in one snapshot.
 
-    not a context manager on purpose: the code that opened the snapshot closes it after the last slice.
+    It is not a context manager on purpose: the code that opened the snapshot closes it after the last slice.
 
 `statemachine.reader` implements it over an engine's snapshot. Id keys are those of `document.key`, and value keys those
 of `query.indexes.keys`. A stop of None means to the end.
@@ -40,17 +40,17 @@ class Estimates(Protocol):
 class DocumentReader(Estimates, Protocol):
     @property
     def document_count(self) -> int:
-        """The exact number at the moment of the snapshot."""
+        """The exact number in the snapshot."""
         ...
 
     @property
     def document_bytes(self) -> int:
-        """The size of all documents at that moment."""
+        """The size of all documents in the snapshot."""
         ...
 
     @property
     def epoch(self) -> int:
-        """A number of 32 bits that tells the collection from earlier and later ones of its name. 0: it is not known."""
+        """A number of 32 bits that differs between collections that had the same name. 0: it is not known."""
         ...
 
     @property
@@ -60,7 +60,7 @@ class DocumentReader(Estimates, Protocol):
 
     @property
     def rules(self) -> CollectionRules | None:
-        """The rules for documents. None: the collection has no rules."""
+        """The schema and the other options of the collection. None: it has none."""
         ...
 
     def get(self, id_key: bytes) -> bytes | None:

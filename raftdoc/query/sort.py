@@ -114,7 +114,7 @@ def _parse_field(name: str, value: JsonValue, pointer: str) -> SortField:
             f"the direction of a sort must be 1 or -1, not {shown(value)}", pointer=pointer, mongo_code=15974
         )
     number = number_of(value)
-    # The dialect ignores the fraction: 1.5 is ascending.
+    # MongoDB ignores the fraction: 1.5 is ascending.
     if not -2 < number < 2 or int(number) == 0:
         raise InvalidQuery(f"the direction of a sort must be 1 or -1, not {number}", pointer=pointer, mongo_code=15975)
     return SortField(parse_path(name, pointer), is_descending=int(number) < 0)

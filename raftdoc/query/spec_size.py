@@ -49,15 +49,15 @@ class SizeLimits(NamedTuple):
     part_count: int
     value_count: int
     listed_count: int
-    """Of one `$in` or `$nin`. The parser refuses a longer one, with its pointer."""
+    """The most values in one `$in` or `$nin`. The parser refuses a longer one, with its pointer."""
     tagged_count: int
     """The tagged scalars in such lists that count only as values."""
     instruction_count: int = 1 << 62
-    """Of all patterns, where the parts do not limit them enough."""
+    """The limit for all patterns together, where the parts do not limit them enough."""
 
 
 LONG: Final = SizeLimits(QUERY_PARTS_MAX, QUERY_VALUES_MAX, QUERY_VALUES_MAX, QUERY_VALUES_MAX, PROGRAMS_MAX)
-# Safety: apply refuses by these two, so they must stay as they are for the levels that have them.
+# Safety: apply refuses by these two, so they must stay as they are for the cluster versions that have them.
 SHORT: Final = SizeLimits(SHORT_QUERY_PARTS_MAX, SHORT_QUERY_VALUES_MAX, FILTER_VALUES_MAX, FILTER_VALUES_MAX)
 PORTABLE: Final = SHORT._replace(tagged_count=0)
 

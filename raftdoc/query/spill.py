@@ -1,8 +1,8 @@
 """Temporary files for what a query cannot hold in memory: the runs of a sort, and a result that is read in pages.
 
-    budget.spill = Spill(store)         who runs a query gives it the node's store
+    budget.spill = Spill(store)         the caller gives a query the node's store
     file = budget.spill.create()        a stage appends blocks, and reads them again by their numbers
-    budget.spill.files                  who runs the query closes these, however it has ended
+    budget.spill.files                  the caller closes these, however it has ended
 
 `storage.spill` is the store on disk. `MemorySpillStore` is its double for the simulator and for tests.
 """
@@ -84,9 +84,9 @@ class MemorySpillStore:
         self.after_bytes = after_bytes
         self.bytes_max = bytes_max
         self.byte_count = 0
-        """Of the files that are open."""
+        """The size of the open files."""
         self.written_bytes = 0
-        """Of all files so far."""
+        """The total over all files so far."""
 
     def create(self) -> SpillFile:
         return _MemoryFile(self)

@@ -1,6 +1,6 @@
-"""What a read has gone by, told from its body alone: a transaction checks at its end that this has not changed.
+"""Derives the read set of a request from its body alone. A transaction checks at commit that it has not changed.
 
-Both ends that keep a transaction open use it, the Python client and the gateway.
+The Python client and the gateway use it, because both keep transactions open.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ JOINS: Final = {"$lookup": "from", "$unionWith": "coll"}
 
 
 def read_by(collection: str, body: Mapping[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Yield the collections that a read may have gone by, each with a filter for the documents."""
+    """Yield the collections that a read may depend on, each with a filter for the documents."""
     if "ids" in body:
         yield collection, {"_id": {"$in": body["ids"]}}
         return

@@ -3,8 +3,9 @@
     required_keys({"sku": "ink", "qty": {"$gt": 3}})       {"sku": {key of "ink"}}
     keys_at({"sku": ["ink", "pen"]}, "sku")                {key of "ink", key of "pen"}
 
-A document that matches has, at each of these paths, one of its keys. The reverse does not follow. Apply goes by this
-from level 3 on, so a further kind of condition needs a level. The Python client and the gateway use it as well.
+A document that matches has, at each of these paths, one of its keys. The reverse does not follow. Apply uses this from
+cluster version 3 on, so a further kind of condition needs a new cluster version. The Python client and the gateway use
+it as well.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ from raftdoc.document import (
     parse_name,
     with_id,
 )
-from raftdoc.document.strict_json import PLACE_SEARCH_MAX, is_too_deep
+from raftdoc.document.strict_json import POSITION_SEARCH_MAX, is_too_deep
 from raftdoc.document.tagged import date_ms_of
 from raftdoc.errors import InvalidDocument, InvalidId, InvalidName, InvalidRequest, MalformedJson, TooLarge
 from raftdoc.limits import DOCUMENT_BYTES_MAX, DOCUMENT_DEPTH_MAX, DOCUMENT_ID_BYTES_MAX
@@ -433,7 +433,7 @@ def test_a_refused_number_with_more_behind_it_is_malformed(word: str) -> None:
 
 @pytest.mark.parametrize("shift", range(30))
 def test_the_search_for_a_fault_may_end_within_a_number(shift: int) -> None:
-    text = "[" + " " * (PLACE_SEARCH_MAX - shift) + "-" + "9" * 20 + ".5e-3, NaN]"
+    text = "[" + " " * (POSITION_SEARCH_MAX - shift) + "-" + "9" * 20 + ".5e-3, NaN]"
     with pytest.raises(MalformedJson, match="NaN is no JSON number"):
         parse_json(text.encode())
 

@@ -335,7 +335,7 @@ def test_what_a_document_counts_does_not_depend_on_those_before_it(documents: An
     for spec in ({"a": {operator: operand}}, {"a.b": {operator: operand}}, {"a": {operator: operand, "$mod": [2, 0]}}):
         used = parse_filter(spec)
         for document in [*documents, {"a": [[0] * 200]}, *documents]:
-            assert used.judge(document) == parse_filter(spec).judge(document)
+            assert used.match_with_cost(document) == parse_filter(spec).match_with_cost(document)
 
 
 def test_long_filter_is_as_good_as_a_short_one_and_counts_anew_for_each_document() -> None:
@@ -369,8 +369,8 @@ def test_each_run_and_each_thread_counts_for_itself() -> None:
 
     def judge_elsewhere() -> None:
         with ThreadPoolExecutor(1) as threads:
-            threads.submit(filter.judge, other).result()
+            threads.submit(filter.match_with_cost, other).result()
 
     small: Any = {"a": [1] * 10, "b": [1] * 9_000}
-    assert filter.judge(Meanwhile(small, "b", judge_elsewhere)) == filter.judge(small)
+    assert filter.match_with_cost(Meanwhile(small, "b", judge_elsewhere)) == filter.match_with_cost(small)
     assert filter.matches(Meanwhile(small, "b", judge_elsewhere))

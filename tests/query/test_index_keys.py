@@ -12,7 +12,7 @@ from raftdoc.document.path import MISSING, values_at
 from raftdoc.errors import NotIndexable
 from raftdoc.limits import INDEX_ENTRIES_PER_DOCUMENT_MAX, INDEX_KEY_BYTES_MAX
 from raftdoc.query.indexes.definition import KeyMaker
-from raftdoc.query.indexes.keys import decode_values, encode_part
+from raftdoc.query.indexes.keys import decode_values, field_key
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.query.indexes.work import DocumentWork
 from tests.document.values import json_values, scalars
@@ -122,7 +122,7 @@ def test_as_many_entries_as_may_be_are_taken() -> None:
 
 @given(json_values, json_values, st.booleans())
 def test_order_of_value_keys_is_the_total_order(left, right, descending) -> None:
-    keys = [encode_part(value, descending=descending) for value in (left, right)]
+    keys = [field_key(value, descending=descending) for value in (left, right)]
     order = (keys[0] > keys[1]) - (keys[0] < keys[1])
     assert order == compare(left, right) * (-1 if descending else 1)
 
@@ -130,9 +130,9 @@ def test_order_of_value_keys_is_the_total_order(left, right, descending) -> None
 @given(json_values, st.booleans())
 def test_missing_is_null_and_an_empty_array_comes_before(value, descending) -> None:
     down = {"descending": descending}
-    assert encode_part(MISSING, **down) == encode_part(None, **down)
+    assert field_key(MISSING, **down) == field_key(None, **down)
     ((empty, _),) = maker({"a": -1 if descending else 1}).entries({"a": []}).entries.items()
-    key = encode_part(value, **down)
+    key = field_key(value, **down)
     assert empty > key if descending else empty < key
 
 
@@ -164,7 +164,7 @@ def test_every_value_that_a_filter_may_meet_has_its_entry(document, path, direct
     entries = maker({path: direction}).entries(document).entries
     for value in values_at(document, tuple(path.split("."))):
         if not isinstance(value, list):
-            assert encode_part(value, descending=direction < 0) in entries, value
+            assert field_key(value, descending=direction < 0) in entries, value
         elif value:
             assert any(encode_key(one, descending=direction < 0) in entries for one in (value, *value)), value
     assert entries

@@ -26,7 +26,7 @@ def held(intervals: Intervals) -> set[int]:
 def test_intersection_holds_what_both_hold(left: Intervals, right: Intervals) -> None:
     both = intersection(left, right)
     assert held(both) == held(left) & held(right)
-    assert list(both) == sorted(both, key=lambda interval: interval.low.place())
+    assert list(both) == sorted(both, key=lambda interval: interval.low.boundary())
 
 
 @given(_sets, _sets)

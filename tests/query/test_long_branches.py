@@ -63,8 +63,8 @@ def test_composite_keys_leave_one_candidate() -> None:
 def test_apply_counts_the_tests_of_every_branch() -> None:
     spec: Any = {"$or": [{"a": number} for number in range(100)]}
     document: Any = {"a": [-1] * 10}
-    assert parse_filter(spec, limits=SHORT).judge(document) == (False, 1000)
-    assert parse_filter(spec).judge(document) == (False, 10)
+    assert parse_filter(spec, limits=SHORT).match_with_cost(document) == (False, 1000)
+    assert parse_filter(spec).match_with_cost(document) == (False, 10)
 
 
 def test_the_check_of_a_long_filter_keeps_what_is_short() -> None:

@@ -111,7 +111,7 @@ class Scope:
         Raises:
             QueryOverBudget: it takes too many tests to say.
         """
-        return self.filter is None or self.filter.judge(parse(document))[0]
+        return self.filter is None or self.filter.match_with_cost(parse(document))[0]
 
     def operation_of(self, change: Change, parse: Parse = orjson.loads) -> str | None:
         """Return what the feed calls a change of one of its collections. None: the feed does not report it.

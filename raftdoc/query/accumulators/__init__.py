@@ -6,4 +6,12 @@
 
 A group may be spread over several nodes. Then each node returns the `partial()` of its state, and one node calls
 `merge` with all of them, in the order of the nodes. A partial consists of JSON values only.
+
+    accumulator   the interface
+    totals        sums, averages, counts and deviations
+    ends          first, last, least, greatest, or all values
+    percentiles   `$median` and `$percentile`
+    in_steps      sorts many values in steps
+
+`stages.accumulators` maps the names of operators to these classes.
 """

@@ -24,7 +24,7 @@ def sorted_in_steps(
         runs.append(ordered(values[start : start + RUN_VALUES]))
         yield None
     while len(runs) > 1:
-        pairs, runs = [runs[place : place + 2] for place in range(0, len(runs), 2)], []
+        pairs, runs = [runs[position : position + 2] for position in range(0, len(runs), 2)], []
         for pair in pairs:
             # The sort recognises consecutive runs, and merges them.
             runs.append(ordered([value for run in pair for value in run]))

@@ -1,4 +1,4 @@
-"""`$median` and `$percentile`: exact, from all values. The dialect's methods, except `continuous`, give the same."""
+"""`$median` and `$percentile`: exact, from all values. MongoDB's methods, except `continuous`, give the same."""
 
 from __future__ import annotations
 

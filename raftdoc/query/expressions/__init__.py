@@ -5,5 +5,17 @@
     code.run(frame) -> value or MISSING           # for every document
 
 To add an operator, write its function of values in the module of its kind, and add it to that module's table. A fault
-at parse or in a value is an InvalidQuery with the pointer to the operator and the dialect's number.
+at parse or in a value is an InvalidQuery with the pointer to the operator and MongoDB's number.
+
+    expression    parses and evaluates an expression: the entry point
+    table         all operators, by name
+    scope         frames, variables, and constant folding
+    compile       operands: constants, field paths, variables, arrays and objects
+    operands      builders for the common forms of operators
+    charges       counts the work of operators against the budget
+    computed      the fields that `$set` and projections compute
+    fields_read   the members of a document that an expression reads
+
+The operators, by topic: arithmetic, numeric, statistics; logic, branches; arrays, iteration, sets; objects; strings,
+regexes; dates, date_arithmetic, date_text, calendar; convert, binaries.
 """

@@ -44,24 +44,24 @@ def int32(value: Value, pointer: str, *, not_number: int, not_whole: int) -> int
     return whole
 
 
-def _array_elem_at(array: Value, place: Value, pointer: str) -> Value:
-    if is_nullish(array) or is_nullish(place):
+def _array_elem_at(array: Value, position: Value, pointer: str) -> Value:
+    if is_nullish(array) or is_nullish(position):
         return None
     if not isinstance(array, list):
         raise fault(f"$arrayElemAt needs an array, not {type_name(array)}", pointer, 28689)
-    whole = int32(place, pointer, not_number=28690, not_whole=28691)
+    whole = int32(position, pointer, not_number=28690, not_whole=28691)
     return array[whole] if -len(array) <= whole < len(array) else MISSING
 
 
-def end_of(place: int) -> Builder:
-    """Return the builder of `$first` (place 0) or `$last` (place -1)."""
+def end_of(position: int) -> Builder:
+    """Return the builder of `$first` (position 0) or `$last` (position -1)."""
 
     def end(array: Value, pointer: str) -> Value:
         if is_nullish(array):
             return None
         if not isinstance(array, list):
             raise fault(f"this operator needs an array, not {type_name(array)}", pointer, 28689)
-        return array[place] if array else MISSING
+        return array[position] if array else MISSING
 
     return unary(end)
 
@@ -94,9 +94,9 @@ def _listed_pairs(array: list[Value], pointer: str) -> list[tuple[str, Value]]:
 
 
 def _named_pairs(array: list[Value], pointer: str) -> list[tuple[str, Value]]:
-    for place, pair in enumerate(array):
+    for position, pair in enumerate(array):
         if not is_object(pair):
-            raise fault("an element must be a pair, not " + type_name(pair), pointer, 40391 if place else 40398)
+            raise fault("an element must be a pair, not " + type_name(pair), pointer, 40391 if position else 40398)
         if len(pair) != 2:
             raise fault("a pair must be an object with exactly the members k and v", pointer, 40392)
         if "k" not in pair or "v" not in pair:
@@ -139,21 +139,21 @@ def _build_in(spec: Value, scope: Scope, pointer: str) -> Code:
         value, array = run_one(frame), run_array(frame)
         if not isinstance(array, list):
             raise fault(f"the second operand of $in must be an array, not {type_name(array)}", pointer, 40081)
-        return _place_of(value, array, range(len(array)), frame[CONTEXT_SLOT], pointer) >= 0
+        return _position_of(value, array, range(len(array)), frame[CONTEXT_SLOT], pointer) >= 0
 
     return fold(run, [sought, among], scope)
 
 
-def _place_of(sought: Value, array: list[Value], places: range, context: Context, pointer: str) -> int:
+def _position_of(sought: Value, array: list[Value], positions: range, context: Context, pointer: str) -> int:
     """Return the position of the first element that equals a value; -1 if there is none."""
     charge_elements(array, context, pointer)
     charge_parts(sought, context, pointer)
     key = identity_key(sought)
-    for place in places:
-        element = array[place]
+    for position in positions:
+        element = array[position]
         charge_parts(element, context, pointer)
         if identity_key(element) == key:
-            return place
+            return position
     return -1
 
 
@@ -174,12 +174,12 @@ def _index_of_array(values: list[Value], context: Context, pointer: str) -> Valu
         return None
     if not isinstance(array, list):
         raise fault(f"the first operand of $indexOfArray must be an array, not {type_name(array)}", pointer, 40090)
-    start = _place(values[2], pointer) if len(values) > 2 else 0
-    stop = _place(values[3], pointer) if len(values) > 3 else len(array)
-    return _place_of(values[1], array, range(start, min(stop, len(array))), context, pointer)
+    start = _position(values[2], pointer) if len(values) > 2 else 0
+    stop = _position(values[3], pointer) if len(values) > 3 else len(array)
+    return _position_of(values[1], array, range(start, min(stop, len(array))), context, pointer)
 
 
-def _place(value: Value, pointer: str) -> int:
+def _position(value: Value, pointer: str) -> int:
     whole = int32(value, pointer, not_number=9711600, not_whole=9711600)
     if whole < 0:
         raise fault(f"a position in an array cannot be negative; it is {whole}", pointer, 9711601)

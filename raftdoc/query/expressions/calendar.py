@@ -1,7 +1,7 @@
 """Dates of the proleptic Gregorian calendar, in milliseconds, at a fixed offset from UTC.
 
 A date is its milliseconds since 1970. `fields_of` splits it into fields, and `ms_of` combines them, for any year that
-int64 milliseconds can represent. Months and days out of range are normalised as in the dialect.
+int64 milliseconds can represent. Months and days out of range are normalised as in MongoDB.
 
 Source: days-from-civil of Howard Hinnant; week numbers of ISO 8601.
 """
@@ -76,7 +76,7 @@ def iso_text(ms: int) -> str:
 def add_ms(date: dict[str, Any], ms: Number, pointer: str) -> dict[str, Any]:
     """Return a date moved by a number of milliseconds, rounded to whole ones.
 
-    As in the dialect, the half of a double is rounded away from zero, and that of a decimal to the even number.
+    As in MongoDB, the half of a double is rounded away from zero, and that of a decimal to the even number.
     """
     whole = ms if type(ms) is int else round(finite(as_float(ms), pointer))
     if type(ms) is float and abs(ms) % 1 == 0.5:

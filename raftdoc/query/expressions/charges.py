@@ -1,4 +1,4 @@
-"""Work that counts as loop steps although there is no loop: operators that look at every part of a value, however deep.
+"""Counts loop steps for operators that have no loop, but visit every nested member and element of a value.
 
 Values with few parts are free. So are operators that take a whole array or text at once: see `compile` for these.
 """

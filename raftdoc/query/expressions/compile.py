@@ -219,7 +219,7 @@ def _is_plain(value: Value) -> bool:
 def _compile_array(spec: list[Value], scope: Scope, pointer: str) -> Code:
     if all(map(_is_plain, spec)):
         return constant(list(spec))
-    codes = [compile_operand(element, scope, f"{pointer}/{place}") for place, element in enumerate(spec)]
+    codes = [compile_operand(element, scope, f"{pointer}/{position}") for position, element in enumerate(spec)]
     if all(code.is_constant for code in codes):
         return constant([None if code.constant is MISSING else code.constant for code in codes])
     scope.size.builds = True

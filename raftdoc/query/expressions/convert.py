@@ -1,7 +1,7 @@
 """Conversions from one type to another: `$convert` and its short forms, `$type`, `$isNumber`.
 
 JSON has only one integer type, so `long` and `int` give the same if the value fits in 32 bits. An integer within 32
-bits is an `int`, which the dialect does not accept as a date. A larger one is milliseconds since 1970.
+bits is an `int`, which MongoDB does not accept as a date. A larger one is milliseconds since 1970.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def failure(value: Value, target: str, pointer: str) -> InvalidQuery:
 
 
 def number_text(value: Value) -> str:
-    """Return a number as text in the dialect's form: whole doubles have no point."""
+    """Return a number as text in MongoDB's form: whole doubles have no point."""
     if type(value) is int:
         return str(value)
     if type(value) is dict:

@@ -37,7 +37,7 @@ _FIXED_MS: Final = {
 }
 _WEEKDAYS: Final = ("monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday")
 _REFERENCE_DAY: Final = days_from_civil(2000, 1, 1)
-"""The moment from which the bins of `$dateTrunc` are counted, a Saturday."""
+"""The time from which the bins of `$dateTrunc` are counted, a Saturday."""
 _MONTH_MS: Final = 2_629_746_000
 """A twelfth of the mean year of the calendar."""
 _SPAN_MS_MAX: Final = 1 << 64
@@ -95,7 +95,7 @@ def _weekday(members: Mapping[str, Value], pointer: str) -> int:
 
 
 def _count_of(ms: int, unit: str, weekday: int) -> int:
-    """Return the number of units between a fixed moment and a date. Two results differ as their dates do."""
+    """Return the number of units between a fixed origin and a date. Two results differ as their dates do."""
     if unit in _MONTHS:
         at = fields_of(ms)
         return (at.year * 12 + at.month - 1) // _MONTHS[unit]

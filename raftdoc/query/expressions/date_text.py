@@ -105,14 +105,14 @@ def check_format(pattern: str, allowed: str, pointer: str) -> None:
             pointer,
             EXCEEDED_MEMORY_LIMIT,
         )
-    place = pattern.find("%")
-    while place >= 0:
-        letter = pattern[place + 1 : place + 2]
+    position = pattern.find("%")
+    while position >= 0:
+        letter = pattern[position + 1 : position + 2]
         if not letter:
             raise fault("format cannot end with a single '%'", pointer, CUT_FORMAT)
         if letter not in allowed:
             raise fault(f"format cannot contain '%{letter}'", pointer, BAD_FORMAT)
-        place = pattern.find("%", place + 2)
+        position = pattern.find("%", position + 2)
 
 
 def parse_by_format(text: str, pattern: str, offset_ms: int | None, pointer: str) -> int | None:
@@ -125,7 +125,7 @@ def parse_by_format(text: str, pattern: str, offset_ms: int | None, pointer: str
     parts = re.split("%(.)", pattern, flags=re.DOTALL)
     if len(set(parts[1::2]) - {"%"}) < len([letter for letter in parts[1::2] if letter != "%"]):
         return None
-    source = "".join(_PARSERS[part] if place % 2 else re.escape(part) for place, part in enumerate(parts))
+    source = "".join(_PARSERS[part] if position % 2 else re.escape(part) for position, part in enumerate(parts))
     match = re.fullmatch(source, text, re.ASCII)
     if match is None:
         return None

@@ -51,7 +51,7 @@ _PARTS: Final[Mapping[str, Callable[[int], int]]] = {
 
 
 def ms_of_value(value: Value, pointer: str, mongo_code: int = NO_DATE) -> int:
-    """Return the milliseconds of a date, or of the moment in an object id.
+    """Return the milliseconds of a date, or of the timestamp in an object id.
 
     Raises:
         InvalidQuery: it is neither.
@@ -213,7 +213,7 @@ def _parsed(text: Value, pattern: str | None, offset_ms: int | None, pointer: st
 
 
 _ISO_FORMAT: Final = "%Y-%m-%dT%H:%M:%S.%L"
-"""Of texts without a `format`. Those in UTC end with a Z."""
+"""The default for texts without a `format`. Those in UTC end with a Z."""
 
 
 def _build_to_string(spec: Value, scope: Scope, pointer: str) -> Code:

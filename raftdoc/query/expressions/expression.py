@@ -6,7 +6,7 @@
 Constant parts are computed at parse, so a fault in them is reported even without documents. An expression has no
 memory, so it may be shared. Its result may share parts with the document. Neither is ever changed in place.
 
-Source: the dialect's recorded cases; the numbers of the errors are theirs.
+Source: MongoDB's recorded cases; the numbers of the errors are theirs.
 """
 
 from __future__ import annotations

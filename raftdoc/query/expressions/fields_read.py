@@ -1,4 +1,4 @@
-"""The members of a document that an expression reads, judged by its specification alone."""
+"""The members of a document that an expression reads, derived from its specification alone."""
 
 from __future__ import annotations
 

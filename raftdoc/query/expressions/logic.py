@@ -143,8 +143,8 @@ def _compile_branches(spec: Value, scope: Scope, pointer: str) -> list[tuple[Cod
     if not isinstance(spec, list):
         raise fault(f"the branches of $switch must be an array, not {type_name(spec)}", pointer, 40061)
     branches, scope = [], scope.branch()
-    for place, branch in enumerate(spec):
-        below = f"{pointer}/{place}"
+    for offset, branch in enumerate(spec):
+        below = f"{pointer}/{offset}"
         if not isinstance(branch, dict):
             raise fault(f"a branch of $switch must be an object, not {type_name(branch)}", below, 40062)
         for name in branch:
@@ -197,7 +197,7 @@ def _build_let(spec: Value, scope: Scope, pointer: str) -> Code:
         raise fault("$let needs the member in", pointer, 16877)
     variables = spec["vars"]
     if isinstance(variables, list):
-        variables = {str(place): element for place, element in enumerate(variables)}
+        variables = {str(offset): element for offset, element in enumerate(variables)}
     if not isinstance(variables, dict):
         raise fault(f"the vars of $let must be an object, not {type_name(variables)}", f"{pointer}/vars", 10065)
     names = [check_bindable(name, f"{pointer}/vars/{escaped(name)}") for name in variables]

@@ -21,7 +21,7 @@ def compile_operands(spec: Value, scope: Scope, pointer: str) -> list[Code]:
     """Compile the operands of an operator: the elements of an array, or a single operand that is not an array."""
     if not isinstance(spec, list):
         return [compile_operand(spec, scope, pointer)]
-    return [compile_operand(element, scope, f"{pointer}/{place}") for place, element in enumerate(spec)]
+    return [compile_operand(element, scope, f"{pointer}/{position}") for position, element in enumerate(spec)]
 
 
 def check_count(spec: Value, least: int, most: int, pointer: str) -> None:

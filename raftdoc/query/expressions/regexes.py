@@ -29,7 +29,7 @@ FREE_PROGRAM: Final = 256
 SHORT_PATTERN: Final = 12
 """The number of characters that cannot need more instructions, unless they include a class of Unicode."""
 WORK_PER_STEP: Final = 320
-"""The number of places in a pattern times characters of a text that cost as much as one loop step, at worst."""
+"""The number of positions in a pattern times characters of a text that cost as much as one loop step, at worst."""
 FREE_WORK: Final = 8 * WORK_PER_STEP
 FREE_SEARCHES: Final = 64 * WORK_PER_STEP
 """The same for all searches of one `$regexFindAll`."""

@@ -107,14 +107,14 @@ class Scope:
     folds: bool = True
     """Whether constant operands are evaluated at parse. This is false in a branch that may never be used."""
     is_group: bool = False
-    """Whether this is an accumulator of `$group`. The dialect then has another number for a division by zero."""
+    """Whether this is an accumulator of `$group`. MongoDB then has another number for a division by zero."""
 
     def bind(self, *names: str) -> tuple[Scope, list[int]]:
         """Return the scope in which these names are bound, and their slots in the same order."""
         first = self.size.slots
-        places = list(range(first, first + len(names)))
+        positions = list(range(first, first + len(names)))
         self.size.slots += len(names)
-        return replace(self, slots={**self.slots, **dict(zip(names, places, strict=True))}), places
+        return replace(self, slots={**self.slots, **dict(zip(names, positions, strict=True))}), positions
 
     def branch(self) -> Scope:
         """Return the scope of an operand that may never be evaluated."""

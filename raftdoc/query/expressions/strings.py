@@ -82,8 +82,8 @@ def _index_of(not_text: int, not_part: int, *, is_bytes: bool) -> Builder:
             raise fault(f"the first operand must be a string, not {type_name(text)}", pointer, not_text)
         if not isinstance(part, str):
             raise fault(f"the text to look for must be a string, not {type_name(part)}", pointer, not_part)
-        start = _place(values[2], pointer) if len(values) > 2 else 0
-        stop = _place(values[3], pointer) if len(values) > 3 else None
+        start = _position(values[2], pointer) if len(values) > 2 else 0
+        stop = _position(values[3], pointer) if len(values) > 3 else None
         return _find_bytes(text.encode(), part.encode(), start, stop) if is_bytes else _find(text, part, start, stop)
 
     return ranged(index_of, 2, 4)
@@ -97,13 +97,13 @@ def _find_bytes(text: bytes, part: bytes, start: int, stop: int | None) -> int:
 
 def _find(text: str, part: str, start: int, stop: int | None) -> int:
     """Return the position of a part between start and stop. Unlike with bytes, the part may end after stop."""
-    place = text.find(part, start)
+    position = text.find(part, start)
     last = len(text) if stop is None else min(stop, len(text))
     empty_at_start = not text and not part and not start
-    return place if place < last or empty_at_start else -1
+    return position if position < last or empty_at_start else -1
 
 
-def _place(value: Value, pointer: str) -> int:
+def _position(value: Value, pointer: str) -> int:
     whole = int32(value, pointer, not_number=40096, not_whole=40096)
     if whole < 0:
         raise fault(f"a position in a string cannot be negative; it is {whole}", pointer, 40097)
@@ -139,8 +139,8 @@ def _int64(value: Value, pointer: str) -> int:
     return int(number)
 
 
-def _is_inside(encoded: bytes, place: int) -> bool:
-    return place < len(encoded) and encoded[place] & 0xC0 == 0x80
+def _is_inside(encoded: bytes, position: int) -> bool:
+    return position < len(encoded) and encoded[position] & 0xC0 == 0x80
 
 
 def _substr_cp(value: Value, start: Value, length: Value, pointer: str) -> Value:
@@ -195,7 +195,7 @@ def _trimmer(strip: Callable[[str, str], str]) -> Builder:
             return None
         if not isinstance(chars, str):
             raise fault(f"chars must be a string, not {type_name(chars)}", pointer, 50700)
-        # For an empty set of characters, Python strips white space, but the dialect strips nothing.
+        # For an empty set of characters, Python strips white space, but MongoDB strips nothing.
         if len(chars) > FREE_CHARS:
             chars = _different(chars, pointer)
         return strip(text, chars) if chars else text

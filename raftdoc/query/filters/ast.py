@@ -1,7 +1,7 @@
 """A parsed filter: frozen nodes that have been checked, so that they contain no more errors.
 
 A path is a tuple of names. The empty path is the value itself, inside `$elemMatch` over plain values. `$ne`, `$nin` and
-`$not` are Not over the positive node, as the dialect defines them.
+`$not` are Not over the positive node, as MongoDB defines them.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ CompareOp = Literal["$eq", "$gt", "$gte", "$lt", "$lte"]
 BitsOp = Literal["$bitsAllSet", "$bitsAllClear", "$bitsAnySet", "$bitsAnyClear"]
 
 LARGE_RANKS: Final = frozenset({RANK_ARRAY, RANK_BINARY, RANK_OBJECT})
-"""Of values that may be large. The work to compare them is counted."""
+"""The ranks of values that may be large. The work to compare them is counted."""
 _OWN_KEYS: Final = frozenset({int, float, str})
 
 
@@ -82,7 +82,7 @@ class KeySets(NamedTuple):
     large: frozenset[tuple[Any, ...]]
     """The sort keys of arrays, objects and binaries."""
     ranks: frozenset[int]
-    """Of all values."""
+    """The ranks of all values."""
 
 
 @dataclass(frozen=True)

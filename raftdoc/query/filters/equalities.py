@@ -42,7 +42,7 @@ def _one_of(field: Any, operands: Sequence[Any]) -> dict[str, list[JsonValue]]:
 
 
 def is_scalar(value: JsonValue) -> bool:
-    """Return whether a value is no array or object, and has a key."""
+    """Return whether a value is a scalar that has a key."""
     if not isinstance(value, dict) or tag_of(value) is None:
         return not isinstance(value, dict | list)
     try:

@@ -17,7 +17,7 @@ from raftdoc.query.filters.allowance import Allowance, condition_count
 from raftdoc.query.filters.ast import Always, And, ExprMatch, Node, Nor, Not, Or
 from raftdoc.query.filters.matcher import Predicate, compile_filter
 from raftdoc.query.filters.parser import FilterParser
-from raftdoc.query.filters.position import Count, Places, find_positions, place_at
+from raftdoc.query.filters.position import ArrayPositions, Count, find_positions, position_at
 from raftdoc.query.spec_size import LONG, SizeLimits, check_spec_size
 
 
@@ -45,14 +45,19 @@ def parse_filter(
 class Filter:
     """A parsed filter. `root` is its AST. Several threads may use it at the same time."""
 
-    __slots__ = ("_fault", "_idle", "_is_at_apply", "_placing", "condition_count", "root", "uses_expressions")
+    __slots__ = ("_fault", "_idle", "_is_at_apply", "_position_root", "condition_count", "root", "uses_expressions")
 
     def __init__(
-        self, root: Node, fault: InvalidQuery | None = None, *, placing: Node | None = None, is_at_apply: bool = False
+        self,
+        root: Node,
+        fault: InvalidQuery | None = None,
+        *,
+        position_root: Node | None = None,
+        is_at_apply: bool = False,
     ) -> None:
         """`placing` is the part that gives the positional `$` its element; None: the whole filter does."""
         self.root = root
-        self._placing = placing or root
+        self._position_root = position_root or root
         self._fault = fault
         self._is_at_apply = is_at_apply
         self.condition_count = condition_count(root)
@@ -81,10 +86,10 @@ class Filter:
             InvalidQuery: an expression of `$expr` cannot take a value of the document.
         """
         if context is None or not self.uses_expressions:
-            return self.judge(document)[0]
+            return self.match_with_cost(document)[0]
         return self.bind(context)(document)
 
-    def judge(self, document: dict[str, JsonValue]) -> tuple[bool, int]:
+    def match_with_cost(self, document: dict[str, JsonValue]) -> tuple[bool, int]:
         """Return whether the document matches, and the number of tests."""
         try:
             compiled = self._idle.pop()
@@ -104,22 +109,24 @@ class Filter:
 
         If there are several conditions on one array, the last one counts. The document must match.
         """
-        return place_at(find_positions(self._placing, document, context, _ignored), array_path)
+        return position_at(find_positions(self._position_root, document, context, _ignored), array_path)
 
-    def places(self, document: dict[str, JsonValue], count: Count) -> Places:
-        """Return the positions in all arrays at once, for `place_at`. `count` gets the number of examined elements."""
-        return find_positions(self._placing, document, None, count)
+    def array_positions(self, document: dict[str, JsonValue], count: Count) -> ArrayPositions:
+        """Return the positions in all arrays at once, for `position_at`. `count` counts the examined elements."""
+        return find_positions(self._position_root, document, None, count)
 
     def within(self, outer: Filter | None) -> Filter:
         """Return a filter for what matches both. Only the conditions here count for `$`."""
         if outer is None:
             return self
-        return Filter(outer.root if self.is_everything else And((outer.root, self.root)), placing=self._placing)
+        return Filter(
+            outer.root if self.is_everything else And((outer.root, self.root)), position_root=self._position_root
+        )
 
     @property
     def own(self) -> Node:
         """The conditions without those that `within` has added."""
-        return self._placing
+        return self._position_root
 
     @property
     def is_everything(self) -> bool:

@@ -236,8 +236,8 @@ def leaf_test(
 
 
 def _element_test(node: ElemMatch, context: Context | None, allowance: Allowance) -> Test:
-    place = element_finder(node, context, allowance)
-    return lambda reached: isinstance(reached, list) and place(reached) is not None
+    find_element = element_finder(node, context, allowance)
+    return lambda reached: isinstance(reached, list) and find_element(reached) is not None
 
 
 def element_finder(
@@ -251,7 +251,7 @@ def element_finder(
         allowance.left -= weight * len(array)
         if allowance.left < 0:
             allowance.exceed()
-        for place, element in enumerate(array):
+        for offset, element in enumerate(array):
             subject = element
             if not is_value:
                 if isinstance(element, list):
@@ -261,7 +261,7 @@ def element_finder(
                 elif not is_object(element):
                     continue
             if predicate(subject):
-                return place
+                return offset
         return None
 
     return find

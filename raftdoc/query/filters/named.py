@@ -21,5 +21,5 @@ def named_id(filter: JsonValue) -> DocumentId | None:
 
 
 def only_names_id(filter: JsonValue) -> bool:
-    """Return whether a filter names an id and asks for nothing else: it tells nothing of what is in a document."""
+    """Return whether a filter names an id and asks for nothing else: it reveals nothing of a document's content."""
     return isinstance(filter, dict) and len(filter) == 1 and named_id(filter) is not None

@@ -41,7 +41,7 @@ from raftdoc.tags import BINARY_TAG
 PATTERN_HINT: Final = 'a pattern among values is written {"$regularExpression": {"pattern": "^a", "options": ""}}'
 
 _REFUSED_CODES: Final = {"$near": 5626500, "$nearSphere": 5626500, "$geoNear": 5626500}
-"""The dialect's error numbers for operators that raftdoc does not have, if they have their own."""
+"""MongoDB's error numbers for operators that raftdoc does not have, if they have their own."""
 
 Read = Callable[[Path, JsonValue, str], Node]
 
@@ -79,17 +79,17 @@ def _in(path: Path, value: JsonValue, pointer: str) -> Node:
     if _are_scalars(value):
         return In(path, tuple(value))
     patterns: dict[int, Node] = {}
-    for place, member in enumerate(value):
+    for offset, member in enumerate(value):
         if isinstance(member, dict):
-            at = child_pointer(pointer, str(place))
+            at = child_pointer(pointer, str(offset))
             if is_pattern(member):
-                patterns[place] = _pattern(path, member, at)
+                patterns[offset] = _pattern(path, member, at)
             elif is_operators(member):
                 fail(f"an array of $in or $nin cannot contain operators; {PATTERN_HINT}", at)
     if not patterns:
         check_literal(value, pointer)
         return In(path, tuple(value))
-    values = [member for place, member in enumerate(value) if place not in patterns]
+    values = [member for offset, member in enumerate(value) if offset not in patterns]
     check_literal(values, pointer)
     return Or((In(path, tuple(values)), *patterns.values()) if values else tuple(patterns.values()))
 
@@ -155,7 +155,7 @@ def _mod(path: Path, value: JsonValue, pointer: str) -> Node:
     if not isinstance(value, list) or len(value) != 2:
         fail("$mod needs an array of two numbers: the divisor and the remainder", pointer)
     check_literal(value, pointer)
-    divisor, remainder = (_whole_part(part, child_pointer(pointer, str(place))) for place, part in enumerate(value))
+    divisor, remainder = (_whole_part(part, child_pointer(pointer, str(offset))) for offset, part in enumerate(value))
     if divisor == 0:
         fail("the divisor of $mod cannot be 0", child_pointer(pointer, "0"))
     return Mod(path, divisor, remainder)
@@ -195,12 +195,12 @@ def _bits(op: BitsOp) -> Read:
 
 def _mask_of_positions(positions: list[JsonValue], pointer: str) -> int:
     mask = 0
-    for place, value in enumerate(positions):
+    for offset, value in enumerate(positions):
         position = as_whole_number(value)
         if position is None or position < 0 or position > INT32_MAX:
             fail(
                 f"the position of a bit must be an integer of at least 0, not {shown(value)}",
-                child_pointer(pointer, str(place)),
+                child_pointer(pointer, str(offset)),
             )
         # A value has 64 bits. The last one also stands for all higher ones.
         mask |= 1 << min(position, 63)
@@ -364,8 +364,8 @@ class FieldReader:
         _check_count(value, FILTER_VALUES_MAX, pointer)
         is_elements = isinstance(value[0], dict) and next(iter(value[0]), "") == "$elemMatch"
         children = [
-            self._all_member(path, member, child_pointer(pointer, str(place)), depth, is_elements=is_elements)
-            for place, member in enumerate(value)
+            self._all_member(path, member, child_pointer(pointer, str(offset)), depth, is_elements=is_elements)
+            for offset, member in enumerate(value)
         ]
         return All(path, tuple(children))
 

@@ -98,8 +98,8 @@ class FilterParser:
         if not isinstance(value, list) or not value:
             fail("this operator needs an array of at least one filter", pointer)
         children = []
-        for place, spec in enumerate(value):
-            at = f"{pointer}/{place}"
+        for position, spec in enumerate(value):
+            at = f"{pointer}/{position}"
             if not isinstance(spec, dict):
                 fail(f"a filter must be an object, not {type_name(spec)}", at)
             children.append(self.parse(spec, at, depth + 1, is_root=is_root))

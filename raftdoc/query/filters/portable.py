@@ -40,7 +40,7 @@ from raftdoc.query.values.regex import is_pattern
 
 _NAMING: Final = frozenset({"$eq", "$in", "$all"})
 TRIED_CONDITIONS_MAX: Final = 16
-"""Of a filter that is too long for apply. The others are left out without a look at their size."""
+"""This many conditions of a filter that is too long for apply are examined. The others are left out unmeasured."""
 
 
 def is_portable(node: Node) -> bool:
@@ -106,7 +106,8 @@ def _conditions(filter: Any) -> Iterator[dict[str, JsonValue]]:
             for part in value:
                 yield from _conditions(part)
         elif name == "_id" and isinstance(value, dict) and value.keys() & _NAMING:
-            # These operators have chosen the parts that a query asked, so they must not go with a pattern beside them.
+            # These operators have chosen the shards that a query asked, so they must stay when a pattern beside them is
+            # dropped.
             for operator in sorted(value.keys() & _NAMING):
                 operand = value[operator]
                 if operator == "$all":

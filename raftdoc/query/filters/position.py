@@ -2,7 +2,7 @@
 
 The outermost array on a path counts. `$nor` and `$not` find no position, and `$or` only if it is equivalent to one
 `$in`. The array as a whole, `$size` and an index in the path select no element. If there are several conditions on one
-array, the last one counts, in the order in which the dialect tests them: `$eq` first, and a lower bound after an upper
+array, the last one counts, in the order in which MongoDB tests them: `$eq` first, and a lower bound after an upper
 one.
 """
 
@@ -44,31 +44,31 @@ _TURNS: Final = {
     )
 }
 
-Places: TypeAlias = dict[Path, int]
+ArrayPositions: TypeAlias = dict[Path, int]
 """The position for each array path, in the order in which the conditions found them."""
 Count: TypeAlias = Callable[[int], None]
 
 
-def find_positions(root: Node, document: dict[str, JsonValue], context: Context | None, count: Count) -> Places:
+def find_positions(root: Node, document: dict[str, JsonValue], context: Context | None, count: Count) -> ArrayPositions:
     """Return the positions that a matching document's conditions found. `count` gets the number of seen elements."""
     search = _Search(document, context, Allowance(document), {}, count)
     _visit(root, search)
-    return search.places
+    return search.array_positions
 
 
-def place_at(places: Places, array_path: Path) -> int | None:
+def position_at(array_positions: ArrayPositions, array_path: Path) -> int | None:
     """Return the position in the array at array_path.
 
     If no condition examined that array, return a position from another one, or None if there is none.
     """
-    return places.get(array_path, next(reversed(places.values()), None))
+    return array_positions.get(array_path, next(reversed(array_positions.values()), None))
 
 
 class _Search(NamedTuple):
     document: dict[str, JsonValue]
     context: Context | None
     allowance: Allowance
-    places: Places
+    array_positions: ArrayPositions
     seen: Count
 
 
@@ -78,7 +78,10 @@ def _visit(node: Node, search: _Search) -> None:
             for child in sorted(children, key=_turn):
                 _visit(child, search)
         case Or() if choices := _choices_with_pattern(node):
-            _note(min(filter(None, [_place(choice, search) for choice in choices]), default=None), search.places)
+            _note(
+                min(filter(None, [_position(choice, search) for choice in choices]), default=None),
+                search.array_positions,
+            )
         case Or([Compare(path, "$eq"), *_] as children):
             values = [child.value for child in children if isinstance(child, Compare) and _is_equal(child, path)]
             if len(values) == len(children):
@@ -86,14 +89,14 @@ def _visit(node: Node, search: _Search) -> None:
         case Always() | Or() | Nor() | Not() | ExprMatch() | SchemaMatch() | Size():
             return
         case _:
-            _note(_place(node, search), search.places)
+            _note(_position(node, search), search.array_positions)
 
 
-def _note(found: tuple[Path, int] | None, places: Places) -> None:
+def _note(found: tuple[Path, int] | None, array_positions: ArrayPositions) -> None:
     if found is not None:
-        path, place = found
-        places.pop(path, None)
-        places[path] = place
+        path, position = found
+        array_positions.pop(path, None)
+        array_positions[path] = position
 
 
 def _choices_with_pattern(node: Or) -> list[Compare | In | Regex]:
@@ -112,12 +115,12 @@ def _is_equal(node: Compare, path: Path) -> bool:
 
 
 def _turn(node: Node) -> int:
-    """Return the rank at which the dialect tests a condition of a conjunction."""
+    """Return the rank at which MongoDB tests a condition of a conjunction."""
     name = node.op if isinstance(node, Compare) else type(node).__name__
     return _TURNS.get(name, len(_TURNS))
 
 
-def _place(
+def _position(
     node: Compare | In | Exists | TypeIs | Regex | ElemMatch | Mod | Bits,
     search: _Search,
 ) -> tuple[Path, int] | None:
@@ -127,13 +130,13 @@ def _place(
             return None
         array = array[name]
         if isinstance(array, list):
-            place = _place_in(node, array, path[depth + 1 :], search)
-            search.seen(len(array) if place is None else place + 1)
-            return None if place is None else (path[: depth + 1], place)
+            position = _position_in(node, array, path[depth + 1 :], search)
+            search.seen(len(array) if position is None else position + 1)
+            return None if position is None else (path[: depth + 1], position)
     return None
 
 
-def _place_in(
+def _position_in(
     node: Compare | In | Exists | TypeIs | Regex | ElemMatch | Mod | Bits,
     array: list[JsonValue],
     rest: Path,
@@ -143,7 +146,7 @@ def _place_in(
     if not rest and isinstance(node, ElemMatch):
         return element_finder(node, context, allowance)(array)
     test, expands = leaf_test(node, context, allowance)
-    for place, element in enumerate(array):
+    for position, element in enumerate(array):
         if not rest:
             reached: list[Reached] = [element]
         elif isinstance(element, dict):
@@ -151,5 +154,5 @@ def _place_in(
         else:
             continue
         if any(map(test, reached)):
-            return place
+            return position
     return None

@@ -213,7 +213,7 @@ def _bits_of(value: Reached, allowance: Allowance) -> int | None:
 
 
 def is_truthy(value: JsonValue) -> bool:
-    """Return whether the dialect treats a value in options as true: all except false, null and zero."""
+    """Return whether MongoDB treats a value in options as true: all except false, null and zero."""
     if isinstance(value, dict) and tag_of(value) == DECIMAL_TAG:
         return decimal_of(value) != 0
     return value is not None and value is not False and (isinstance(value, str | list | dict) or value != 0)

@@ -1,7 +1,7 @@
-"""`$jsonSchema`: a schema of draft 4 with the dialect's `bsonType`, parsed and checked.
+"""`$jsonSchema`: a schema of draft 4 with MongoDB's `bsonType`, parsed and checked.
 
 Refused: `$ref $schema default definitions format id`. Accepted without effect: `title description`. `type` takes JSON's
-names, and `bsonType` the dialect's. `integer` is not a type here, as in the dialect.
+names, and `bsonType` MongoDB's. `integer` is not a type here, as in MongoDB.
 """
 
 from __future__ import annotations
@@ -174,7 +174,7 @@ def _pattern(schema: Schema, value: JsonValue, pointer: str) -> None:
 def _items(schema: Schema, value: JsonValue, pointer: str) -> None:
     if isinstance(value, list):
         schema.first_items = tuple(
-            parse_schema(item, child_pointer(pointer, str(place))) for place, item in enumerate(value)
+            parse_schema(item, child_pointer(pointer, str(position))) for position, item in enumerate(value)
         )
     else:
         schema.items = parse_schema(value, pointer)
@@ -252,7 +252,7 @@ def _schemas(attribute: str) -> Callable[[Schema, JsonValue, str], None]:
         _need(isinstance(value, list), f"this keyword needs an array of schemas, not {type_name(value)}", pointer)
         assert isinstance(value, list), type(value)
         _need(bool(value), "this keyword needs at least one schema", pointer, BAD_VALUE)
-        parsed = [parse_schema(inner, child_pointer(pointer, str(place))) for place, inner in enumerate(value)]
+        parsed = [parse_schema(inner, child_pointer(pointer, str(position))) for position, inner in enumerate(value)]
         setattr(schema, attribute, tuple(parsed))
 
     return read

@@ -1,1 +1,15 @@
-"""The definition of an index, and the entries that a document has in it."""
+"""The kinds of indexes, the definition of an index, and the entries that a document has in it.
+
+    definition   `IndexDefinition`, and the interface `IndexKind`
+    kinds        the table of kinds, and the parser of specifications; start here to add a kind
+    ordered      the ordered kind, with the options unique, sparse, partial and time-to-live
+    columns      its fast path for many documents
+    keys         the format of an entry
+    work         limits the work of one document in all its indexes
+
+The state machine stores and maintains the entries, and `plans` reads them. Both know a kind only by its interface.
+
+Where it is decided:
+- which kind a specification means, and whether it is valid: `kinds.parse_index_definition`
+- which entries a document has, and whether an index refuses it: `ordered.OrderedKeyMaker.entries`
+"""

@@ -1,6 +1,6 @@
 """Makes the entries of many documents in an ordered index, field by field: three times as fast as its key maker.
 
-    columns = columns_of(maker, documents)      # quick, and tells how much work the rest is
+    columns = columns_of(maker, documents)      # quick; its size predicts the rest of the work
     made = entries_of(definition, columns)
 
 The entries are the same. Both steps return None for documents that are not ordinary, or that the index may refuse: the
@@ -18,7 +18,7 @@ from raftdoc.document.key import INVERTED, ascending_keys
 from raftdoc.document.path import MISSING, Missing, Path
 from raftdoc.limits import INDEX_ENTRIES_PER_DOCUMENT_MAX, INDEX_KEY_BYTES_MAX
 from raftdoc.query.indexes.definition import IndexDefinition, KeyMaker
-from raftdoc.query.indexes.keys import EMPTY_ARRAY, TOLD_BY_KEY, ascending_part, exact_of
+from raftdoc.query.indexes.keys import EMPTY_ARRAY, EXACT_IN_KEY, ascending_field_key, exact_of
 from raftdoc.query.indexes.ordered import OrderedKeyMaker
 
 
@@ -33,7 +33,7 @@ class Columns(NamedTuple):
 
 
 class ManyEntries(NamedTuple):
-    """The entries of several documents, in their order. The lists have one place for each entry."""
+    """The entries of several documents, in their order. The lists have one position for each entry."""
 
     owners: Sequence[int]
     """The position of its document."""
@@ -92,7 +92,7 @@ def entries_of(definition: IndexDefinition, columns: Columns) -> ManyEntries | N
         definition.fields, columns.values, columns.multikey_paths, strict=True
     ):
         kinds.append({*map(type, column)})
-        keys = [*map(ascending_part, column)] if _has_stand_ins(kinds[-1]) else ascending_keys(column)
+        keys = [*map(ascending_field_key, column)] if _has_stand_ins(kinds[-1]) else ascending_keys(column)
         # Before a key is copied for each element of an array.
         if _is_too_long(keys):
             return None
@@ -120,7 +120,7 @@ def _has_stand_ins(kinds: set[type]) -> bool:
 
 def _exacts(values: list[list[Any]], kinds: list[set[type]]) -> list[bytes]:
     """Return `exact_of` each row. `kinds` has the types in each column."""
-    if all(each <= TOLD_BY_KEY for each in kinds):
+    if all(each <= EXACT_IN_KEY for each in kinds):
         return [b""] * len(values[0])
     if {dict} in kinds and not any(map(_has_stand_ins, kinds)):
         # A column of dates or object ids: every row is written, with each of its values in an array.
@@ -137,8 +137,11 @@ def _without_repeats(made: ManyEntries) -> ManyEntries:
     return made if len(first) == len(made.owners) else _only(made, [*first.values()])
 
 
-def _only(made: ManyEntries, places: list[int]) -> ManyEntries:
+def _only(made: ManyEntries, positions: list[int]) -> ManyEntries:
     owners, value_keys, exacts, multikey_paths = made
     return ManyEntries(
-        [owners[at] for at in places], [value_keys[at] for at in places], [exacts[at] for at in places], multikey_paths
+        [owners[at] for at in positions],
+        [value_keys[at] for at in positions],
+        [exacts[at] for at in positions],
+        multikey_paths,
     )

@@ -34,16 +34,16 @@ class _EmptyArray:
 
 EMPTY_ARRAY: Final = _EmptyArray()
 _NULL_KEY: Final = ascending_key(None)
-TOLD_BY_KEY: Final = frozenset({str, int, bool, type(None)})
+EXACT_IN_KEY: Final = frozenset({str, int, bool, type(None)})
 """The types whose values a key represents exactly."""
 
 
-def encode_part(value: Any, *, descending: bool) -> bytes:
+def field_key(value: Any, *, descending: bool) -> bytes:
     """Return the key of the value of one field; MISSING counts as null."""
-    return ascending_part(value).translate(INVERTED) if descending else ascending_part(value)
+    return ascending_field_key(value).translate(INVERTED) if descending else ascending_field_key(value)
 
 
-def ascending_part(value: Any) -> bytes:
+def ascending_field_key(value: Any) -> bytes:
     """Return the same for an ascending field."""
     if value is MISSING:
         return _NULL_KEY
@@ -69,14 +69,14 @@ def decode_values(value_key: bytes, exact: bytes) -> list[Any]:
 def exact_of(values: Sequence[Any]) -> bytes:
     """Return the part of an entry besides its key. It is empty if the key decodes to exactly these values."""
     for value in values:
-        if type(value) not in TOLD_BY_KEY and (type(value) is not float or value.is_integer()):
+        if type(value) not in EXACT_IN_KEY and (type(value) is not float or value.is_integer()):
             return encode_to_keep([*map(_shown, values)])
     return b""
 
 
 def exact_of_one(value: Any) -> bytes:
     """Return the same for an index of one field."""
-    if type(value) in TOLD_BY_KEY or (type(value) is float and not value.is_integer()):
+    if type(value) in EXACT_IN_KEY or (type(value) is float and not value.is_integer()):
         return b""
     return encode_json((_shown(value),))
 

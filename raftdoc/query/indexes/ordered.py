@@ -21,13 +21,13 @@ from raftdoc.limits import INDEX_ENTRIES_PER_DOCUMENT_MAX, INDEX_KEY_BYTES_MAX
 from raftdoc.query.filters.ast import Node
 from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.indexes.definition import IndexDefinition, IndexEntries, IndexFields, IndexKind, invalid_index
-from raftdoc.query.indexes.keys import EMPTY_ARRAY, TOLD_BY_KEY, ascending_part, encode_part, exact_of, exact_of_one
+from raftdoc.query.indexes.keys import EMPTY_ARRAY, EXACT_IN_KEY, ascending_field_key, exact_of, exact_of_one, field_key
 from raftdoc.query.indexes.work import TESTS_PER_STEP, DocumentWork
 from raftdoc.query.spec_size import SHORT
 
 KEY_TOO_LONG: Final = 17280
 PARALLEL_ARRAYS: Final = 171
-"""The dialect's numbers."""
+"""MongoDB's numbers."""
 
 STEPS_MAX: Final = 4 * INDEX_ENTRIES_PER_DOCUMENT_MAX
 """The maximal number of elements that are examined for one document. Some may be equal."""
@@ -141,7 +141,7 @@ class OrderedKeyMaker:
         """Return whether a document belongs in the index."""
         work.begin()
         try:
-            is_meant, tests = partial.judge(document)
+            is_meant, tests = partial.match_with_cost(document)
         except QueryOverBudget as error:
             detail = f"index {self.name}: its partial filter: {error.detail}"
             raise NotIndexable(detail, index=self.name, mongo_code=CANNOT_CREATE_INDEX) from None
@@ -198,7 +198,7 @@ class OrderedKeyMaker:
         for value in values:
             key = self._key_of_one(value)
             if key not in entries:
-                entries[key] = b"" if type(value) in TOLD_BY_KEY else exact_of_one(value)
+                entries[key] = b"" if type(value) in EXACT_IN_KEY else exact_of_one(value)
         return entries
 
     def _expand(self, document: dict[str, JsonValue], work: DocumentWork) -> IndexEntries:
@@ -257,12 +257,14 @@ class OrderedKeyMaker:
     def _key(self, values: Sequence[Any]) -> bytes:
         parts, descending = [], self._descending
         for field, value in enumerate(values):
-            parts.append(ascending_part(value).translate(INVERTED) if descending[field] else ascending_part(value))
+            parts.append(
+                ascending_field_key(value).translate(INVERTED) if descending[field] else ascending_field_key(value)
+            )
         key = b"".join(parts)
         return key if len(key) <= INDEX_KEY_BYTES_MAX else self._refuse(key)
 
     def _key_of_one(self, value: Any) -> bytes:
-        key = encode_part(value, descending=True) if self._descending[0] else ascending_part(value)
+        key = field_key(value, descending=True) if self._descending[0] else ascending_field_key(value)
         return key if len(key) <= INDEX_KEY_BYTES_MAX else self._refuse(key)
 
     def _refuse(self, key: bytes) -> NoReturn:
@@ -305,10 +307,10 @@ class _Expansion:
         if not arrays:
             self.found.append(values)
             return
-        place = {self._paths[field][: depths[field]] for field in arrays}
-        if len(place) > 1:
+        array_paths = {self._paths[field][: depths[field]] for field in arrays}
+        if len(array_paths) > 1:
             raise NotIndexable(
-                f"index {self._name}: arrays in parallel, at {' and '.join(sorted(map('.'.join, place)))}",
+                f"index {self._name}: arrays in parallel, at {' and '.join(sorted(map('.'.join, array_paths)))}",
                 index=self._name,
                 mongo_code=PARALLEL_ARRAYS,
             )

@@ -1,7 +1,7 @@
-"""The ways to read a collection, the choice between them, and their execution.
+"""The access paths of a collection, the choice between them, and their execution.
 
 Planning, from a filter to a `plan`:
-- `intervals`, `bounds`, `expr_bounds`, `conjuncts`   the values that conditions leave
+- `intervals`, `bounds`, `expr_bounds`, `conjuncts`   the values that conditions allow
 - `implication`, `paths_read`, `key_filter`           what an index has, and what its keys decide
 - `orders`                                            how an index gives an order
 - `requirements`, `access`, `unions`, `costs`, `planner`    the plans, and which one is taken
@@ -11,5 +11,10 @@ Execution, from ranges to rows:
 - `index_order`, `sorted_ids`                         the same in the promised order
 - `execute`, `race`, `counters`                       documents are fetched and tested
 - `position_token`                                    where a page ends
-- `inline_cost`                                           whether all this may run on the loop
+- `inline_cost`                                       whether all this may run on the event loop
+
+Where it is decided:
+- which conditions give ranges of an index: `conjuncts.conjuncts_of`, `access.AccessPaths.by_index`
+- whether an index gives an order: `orders.order_of`
+- which index a query uses: `planner.best`, called by `reads.find.choose`
 """

@@ -1,4 +1,4 @@
-"""The ways to read the documents that match some conjuncts: by their ids, or by one index. Nothing is estimated here.
+"""The access paths for some conjuncts: by ids, or by one index. Nothing is estimated here.
 
 Rules that make a plan correct, not only fast:
 1. If any document had an array on a field's path, only one condition gives its bounds, because another element may
@@ -37,13 +37,13 @@ RUNS_MAX: Final = 4096
 CONDITIONS_MAX: Final = 16
 """The maximal number of conditions on one path whose intervals are intersected."""
 CHOICES_MAX: Final = 4
-"""The maximal number of equalities on one array that each get a plan. Only estimates tell which one is the rarest."""
+"""The maximal number of equalities on one array that each get a plan. Only estimates find the rarest."""
 
 _ALL_KEYS: Final[Sequence[KeyRange]] = ((b"", None),)
 
 
 class _Bounds(NamedTuple):
-    """Of one field that the filter restricts."""
+    """The bounds of one field that the filter restricts."""
 
     intervals: Intervals
     are_points: bool
@@ -53,15 +53,15 @@ class _Bounds(NamedTuple):
     """See `Condition`."""
 
 
-class Ways:
+class AccessPaths:
     """The plans for a request, or for one branch of its `$or`."""
 
-    def __init__(self, wanted: PlanRequirements, conjuncts: Conjuncts, choice: int = 0) -> None:
+    def __init__(self, requirements: PlanRequirements, conjuncts: Conjuncts, choice: int = 0) -> None:
         """`choice`: of the conditions on an array, this many narrower ones are passed over."""
-        self._wanted = wanted
+        self._requirements = requirements
         self._choice = choice
         self._conjuncts = conjuncts
-        self._keys = with_id(() if wanted.sort is None else wanted.sort.fields)
+        self._keys = with_id(() if requirements.sort is None else requirements.sort.fields)
         self._by_path: dict[Path, list[Condition]] = {}
         for condition in conditions_of(conjuncts):
             self._by_path.setdefault(condition.path, []).append(condition)
@@ -73,21 +73,21 @@ class Ways:
 
     def plans(self, indexes: Sequence[IndexDefinition]) -> list[Plan]:
         """Return the plan by ids and those of each index that can answer and is of use; with a hint, only its plans."""
-        hint = self._wanted.hint
+        hint = self._requirements.hint
         plans = [self.by_id()] if hint in (None, ID_INDEX_NAME) else []
-        others: dict[int, Ways] = {}
+        others: dict[int, AccessPaths] = {}
         for index in indexes:
             if hint in (None, index.name):
                 plans += self.by_index(index)
                 for choice in range(1, self._choice_count(index)):
                     if choice not in others:
-                        others[choice] = Ways(self._wanted, self._conjuncts, choice)
+                        others[choice] = AccessPaths(self._requirements, self._conjuncts, choice)
                     plans += others[choice].by_index(index)
         return plans
 
     def _choice_count(self, index: IndexDefinition) -> int:
         """Return the number of equalities that may give the bounds of an index's first field with arrays."""
-        if not index.is_multikey or not self._wanted.uses_branches or not index.kind.keys_are_values:
+        if not index.is_multikey or not self._requirements.uses_branches or not index.kind.keys_are_values:
             return 1
         path = next(field.path for field in fields_of(index) if field.is_multikey)
         conditions = self._by_path.get(path, [])[:CONDITIONS_MAX]
@@ -99,7 +99,7 @@ class Ways:
         bounds = self._bounds(field)
         is_exact = not self._undecided([] if bounds is None else bounds.decided)
         order = None
-        if self._wanted.is_ordered and len(self._keys) == 1:
+        if self._requirements.is_ordered and len(self._keys) == 1:
             order = order_of(ID_FIELDS, 0, self._keys, is_unique=True)
         return Plan(
             None,
@@ -118,10 +118,14 @@ class Ways:
         """Return the plans of an index. There are two if its ranges can be merged, or else sorted in memory."""
         if not index.kind.keys_are_values:
             return self._by_ranges_of_kind(index)
-        wanted, fields = self._wanted, fields_of(index)
-        is_chosen = wanted.hint is not None or index.sparse or index.partial_root is not None
-        may_help = is_chosen or fields[0].path in self._by_path or (wanted.paths and wanted.paths != (ID_PATH,))
-        if not may_help and not (wanted.is_ordered and len(self._keys) > 1 and fields[0].path == self._keys[0].path):
+        requirements, fields = self._requirements, fields_of(index)
+        is_chosen = requirements.hint is not None or index.sparse or index.partial_root is not None
+        may_help = (
+            is_chosen or fields[0].path in self._by_path or (requirements.paths and requirements.paths != (ID_PATH,))
+        )
+        if not may_help and not (
+            requirements.is_ordered and len(self._keys) > 1 and fields[0].path == self._keys[0].path
+        ):
             return []
         if not self._has_all(index):
             return []
@@ -162,14 +166,18 @@ class Ways:
         ranges = index.kind.ranges(index, [each.node for each in self._conjuncts if each.node is not None])
         if ranges is None or not self._has_all(index):
             return []
-        order = order_of(fields_of(index), 0, self._keys, is_unique=False) if self._wanted.is_ordered else None
+        order = order_of(fields_of(index), 0, self._keys, is_unique=False) if self._requirements.is_ordered else None
         reverse = order is not None and order.reverse
         return [Plan(index, ranges, True, reverse, self._sort_kind(order), False, False, order=order)]
 
     def _has_all(self, index: IndexDefinition) -> bool:
         """Return whether the index has every document that the request needs."""
-        wanted = self._wanted
-        if index.sparse and wanted.is_distinct and any((each.path,) == wanted.paths for each in fields_of(index)):
+        requirements = self._requirements
+        if (
+            index.sparse
+            and requirements.is_distinct
+            and any((each.path,) == requirements.paths for each in fields_of(index))
+        ):
             # A document without the field has no value to add.
             index = index._replace(sparse=False)
         if not index.sparse and index.partial_root is None:
@@ -187,7 +195,7 @@ class Ways:
         arrays: dict[str, ElemMatch | None] = {}
         count = 1
         for field in fields:
-            element = arrays.get(field.path[0]) if field.is_multikey and self._wanted.uses_branches else None
+            element = arrays.get(field.path[0]) if field.is_multikey and self._requirements.uses_branches else None
             if field.is_multikey and field.path[0] in arrays and element is None:
                 break
             bounds = self._bounds(field, element, is_sparse=is_sparse)
@@ -269,10 +277,10 @@ class Ways:
         self, index: IndexDefinition, fields: tuple[Field, ...], bounds: list[_Bounds]
     ) -> list[tuple[Order | None, int]]:
         """Return the ways to order the entries, each with the number of runs that are merged for it."""
-        if not self._wanted.is_ordered:
+        if not self._requirements.is_ordered:
             return [(None, 1)]
         counts = [len(each.intervals) for each in bounds if each.are_points]
-        fixed = next((place for place, count in enumerate(counts) if count != 1), len(counts))
+        fixed = next((position for position, count in enumerate(counts) if count != 1), len(counts))
         order = order_of(fields, fixed, self._keys, is_unique=index.unique)
         if (order is None or order.sorts_all) and 1 < prod(counts) <= RUNS_MAX:
             merged = order_of(fields, len(counts), self._keys, is_unique=index.unique)
@@ -282,18 +290,18 @@ class Ways:
 
     def _sort_kind(self, order: Order | None) -> SortKind:
         if order is None:
-            return "memory" if self._wanted.is_ordered else "none"
+            return "memory" if self._requirements.is_ordered else "none"
         if order.groups == "sort":
             return "ids"
-        return "none" if self._wanted.sort is None else "index"
+        return "none" if self._requirements.sort is None else "index"
 
     def _paths_needed(self) -> tuple[Path, ...]:
-        sort = self._wanted.sort
-        return *(self._wanted.paths or ()), *(() if sort is None else [field.path for field in sort.fields])
+        sort = self._requirements.sort
+        return *(self._requirements.paths or ()), *(() if sort is None else [field.path for field in sort.fields])
 
     def _is_covered(self, fields: tuple[Field, ...], order: Order | None) -> bool:
         """Return whether the entries have all that is needed of a document: whole fields at its top."""
-        if self._wanted.paths is None:
+        if self._requirements.paths is None:
             return False
         known = {ID_PATH}
         # Of entries that are sorted, only the ids are kept.
@@ -303,14 +311,14 @@ class Ways:
 
     def _values_field(self, fields: tuple[Field, ...]) -> int | None:
         """Return the field whose keys are the different values that the request asks for."""
-        if not self._wanted.is_distinct:
+        if not self._requirements.is_distinct:
             return None
-        for place, field in enumerate(fields):
-            if (field.path,) != self._wanted.paths:
+        for position, field in enumerate(fields):
+            if (field.path,) != self._requirements.paths:
                 continue
             # A condition on an array selects some entries of a document, but all its elements are values.
             is_selected = any(each.is_multikey and each.path in self._by_path for each in fields)
-            return None if field.is_multikey and (is_selected or any(map(is_index, field.path))) else place
+            return None if field.is_multikey and (is_selected or any(map(is_index, field.path))) else position
         return None
 
 

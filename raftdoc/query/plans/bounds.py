@@ -105,7 +105,7 @@ def width(condition: Condition) -> tuple[bool, bool, int]:
 
 
 def of_type(node: TypeIs) -> Intervals | None:
-    """Return intervals whose values all have one of the types of a node. None: keys do not tell them from others."""
+    """Return intervals whose values all have one of the types of a node. None: keys do not distinguish them."""
     known = node.aliases & _TYPES_OF_KEYS
     return union([around(_KEY_BYTES[alias]) for alias in known]) if known else None
 
@@ -122,7 +122,7 @@ def _collect(node: Node, conditions: list[Condition]) -> bool:
         return False
     if isinstance(node, ElemMatch) and not node.is_value:
         below_it = conjunction_of(node.child)
-        # A number may be a place in an element that is an array itself. Indexes do not enter such elements.
+        # A number may be a position in an element that is an array itself. Indexes do not enter such elements.
         conditions += [_of_element(node, inner) for inner in below_it.conditions if not is_index(inner.path[0])]
         return False
     condition = _condition(node)

@@ -19,7 +19,7 @@ from raftdoc.query.plans.expr_bounds import comparison_of
 from raftdoc.query.plans.intervals import union_of
 
 PLAIN_VALUES_MAX: Final = 4096
-"""Of a list that `plain_conjuncts` encodes."""
+"""The longest list that `plain_conjuncts` encodes."""
 
 
 class Conjunct(NamedTuple):
@@ -27,7 +27,7 @@ class Conjunct(NamedTuple):
     """What tests it. None: it is a piece of an expression."""
     conjunction: Conjunction
     branches: tuple[Conjuncts, ...] = ()
-    """Of an `$or`."""
+    """The branches, if it is an `$or`."""
 
 
 Conjuncts: TypeAlias = Sequence[Conjunct]

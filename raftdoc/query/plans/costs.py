@@ -50,25 +50,25 @@ def estimated_keys(plan: Plan, estimate: Estimate) -> int:
     return total if len(counts) == len(plan.ranges) else min(total, estimate(plan.index, b"", None))
 
 
-def set_costs(plans: list[Plan], wanted: PlanRequirements, conjuncts: Conjuncts) -> None:
+def set_costs(plans: list[Plan], requirements: PlanRequirements, conjuncts: Conjuncts) -> None:
     """Give estimated plans their costs. The narrowest plan limits the number of documents that can match."""
     matches = min(plan.estimated_keys for plan in plans)
     # A union begins where the page does. One index has to pass the equal values of earlier pages.
     has_union = any(plan.branches and plan.is_exact and plan.sort == "index" for plan in plans)
     for plan in plans:
         keys, share = plan.estimated_keys, 1.0
-        if plan.sort != "memory" and wanted.row_count is not None and keys:
+        if plan.sort != "memory" and requirements.row_count is not None and keys:
             matched = 1.0
             if not plan.is_exact:
-                matched_max = 1.0 if not has_union and _is_next_page(plan, wanted, conjuncts) else MATCHED_SHARE
+                matched_max = 1.0 if not has_union and _is_next_page(plan, requirements, conjuncts) else MATCHED_SHARE
                 matched = max(min(matched_max, matches / keys), 1 / keys)
-            share = min(1.0, wanted.row_count / matched / keys)
+            share = min(1.0, requirements.row_count / matched / keys)
         parts = plan.branches or (plan,)
         reading = sum([_cost_of_keys(part, share) for part in parts]) + COST_OF_RUN * len(plan.branches)
         kept = sum(map(_kept, parts))
         fetched = kept * share
         if plan.sort != "memory" and not plan.needs_predicate:
-            fetched = max(0.0, fetched - wanted.skip)
+            fetched = max(0.0, fetched - requirements.skip)
         fetches = not (plan.is_by_id or plan.is_covered or plan.values_field is not None)
         plan.cost = reading + fetches * fetched * (COST_OF_FETCH_IN_ORDER if plan.sorts_ids else COST_OF_FETCH)
         if plan.sort == "memory":
@@ -93,16 +93,16 @@ def _cost_of_keys(plan: Plan, share: float) -> float:
     return keys * share * per_key + COST_OF_RUN * (plan.run_count - 1)
 
 
-def _is_next_page(plan: Plan, wanted: PlanRequirements, conjuncts: Conjuncts) -> bool:
+def _is_next_page(plan: Plan, requirements: PlanRequirements, conjuncts: Conjuncts) -> bool:
     """Return whether the filter seems only to say where in the order of an index a page begins.
 
     That is `a > x or (a == x and _id > y)`. Nearly all entries in its ranges match. A wrong guess costs only time.
     """
-    if plan.index is None or plan.order is None or wanted.sort is None:
+    if plan.index is None or plan.order is None or requirements.sort is None:
         return False
     fixed = [field.path for field in fields_of(plan.index)[: plan.order.fixed]]
-    ordered = [field.path for field in wanted.sort.fields if field.path not in fixed]
+    ordered = [field.path for field in requirements.sort.fields if field.path not in fixed]
     if not any(each.is_of_branches and each.path in ordered[:1] for each in conditions_of(conjuncts)):
         return False
-    paths = paths_of(wanted.filter.root)
+    paths = paths_of(requirements.filter.root)
     return paths is not None and {*fixed, *ordered}.issuperset(paths)

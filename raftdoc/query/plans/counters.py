@@ -24,10 +24,10 @@ class Counters:
     plan: Plan | None = None
     """The first that was run, or the one that has overtaken it."""
     scanned_to: bytes | None = None
-    """The id key of the last document that a scan has judged."""
+    """The id key of the last document that a scan has tested."""
 
     def begin(self, plan: Plan) -> None:
-        """Note that a plan is run, for those who look at the request meanwhile."""
+        """Note that a plan is run, for the diagnostics of running requests."""
         if self.plan is None:
             self.plan = plan
             self.budget.costs = self.budget.costs or self

@@ -38,7 +38,7 @@ class EntryScan:
         """The value key of the last entry that was read, whether it passed or not."""
 
     def leap(self, edge: bytes, size: int) -> None:
-        """Go on at a value key: a start, or backwards a stop. Read `size` entries there at first."""
+        """Continue at a value key (a start, or a stop when reading backwards). Read `size` entries first."""
         self._edge, self._size, self._wanted = edge, size, 0
 
     def chunks(

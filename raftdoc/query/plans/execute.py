@@ -129,8 +129,8 @@ def entries_of(
         return ordered_entries(plan, reader, counters, after, row_count)
     if after is not None and (plan.index is None or (after.kind, after.origin) != (_kind(plan), plan.index.id)):
         raise InvalidCursor("the cursor belongs to a query with another order")
-    place = None if after is None else (after.first, after.id_key)
-    chunks = EntryScan(plan, reader, counters).chunks(plan.ranges, reverse=plan.reverse, after=place)
+    resume_after = None if after is None else (after.first, after.id_key)
+    chunks = EntryScan(plan, reader, counters).chunks(plan.ranges, reverse=plan.reverse, after=resume_after)
     if plan.has_one_entry_per_document:
         return chunks
     return first_entries(chunks, plan, reader, counters, is_from_start=after is None)

@@ -2,7 +2,8 @@
 
     {"$eq": ["$sku", "ink"]}        {"$lt": ["$at", "$$since"]}        {"$in": ["$_id", "$$ids"]}
 
-An expression compares values of all types with each other, takes an array as a whole, and tells null from missing.
+An expression compares values of all types with each other, takes an array as a whole, and distinguishes null from
+missing.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""An index with arrays may have several entries for a document. Only the first one within the ranges counts.
+"""Keeps only the first entry of each document within the ranges: a multikey index may have several.
 
 A run remembers the ids that it has passed. Beyond the memory for that, and where a page begins in the middle, the
-document itself tells which of its entries is the first.
+document itself shows which of its entries is the first.
 """
 
 from __future__ import annotations
@@ -53,8 +53,8 @@ def first_entries(
 
 
 def _is_in_ranges(key: bytes, plan: Plan) -> bool:
-    place = bisect_right(plan.ranges, key, key=itemgetter(0))
-    if not place:
+    position = bisect_right(plan.ranges, key, key=itemgetter(0))
+    if not position:
         return False
-    stop = plan.ranges[place - 1][1]
+    stop = plan.ranges[position - 1][1]
     return stop is None or key < stop

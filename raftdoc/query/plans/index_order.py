@@ -1,7 +1,7 @@
 """Yields the entries of a plan in the promised order, each document once. `orders` has the terms.
 
 A *run* is the ranges of an index that have one value in the fixed fields. A plan with several runs, or with branches,
-merges them. A position is a place in the promised order, from which every run can continue: the sort key, and the id.
+merges them. A position is a point in the promised order, from which every run can continue: the sort key, and the id.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ RUN_IDS_MIN: Final = 1000
 """The runs of a merge share the memory for ids, but each may hold this many."""
 
 _ID = itemgetter(1)
-_PLACE = itemgetter(0)
+_MERGE_KEY = itemgetter(0)
 
 
 def ordered_entries(
@@ -40,7 +40,7 @@ def ordered_entries(
     """Yield the entries after a position. The caller probably needs `row_count` documents; None: all."""
     parts = [(each, ranges) for each in plan.branches or (plan,) for ranges in _runs_of(each)]
     ids_max = max(RUN_IDS_MIN, IDS_MAX // max(1, len(parts)))
-    # One more entry tells whether there are more rows.
+    # One more entry shows whether there are more rows.
     wanted = None if row_count is None else row_count + 1
     ids_first = ids_max if wanted is None or plan.needs_predicate else min(ids_max, wanted)
     share = wanted if wanted is None or len(parts) <= 1 else wanted // len(parts) + 2
@@ -59,11 +59,11 @@ def _runs_of(plan: Plan) -> list[Sequence[KeyRange]]:
 def _merged(runs: list[_Run], after: Position | None, wanted: int | None) -> Chunks:
     found: list[IndexEntry] = []
     last, work, size = None, 0, min(wanted or CHUNK_FIRST, CHUNK_MAX)
-    for place, entry in heapq.merge(*[run.placed(after) for run in runs], key=_PLACE):
+    for merge_key, entry in heapq.merge(*[run.keyed(after) for run in runs], key=_MERGE_KEY):
         work += CHUNK_FIRST if entry is None else 1
-        # The entries of one document have the same place.
-        if entry is not None and place != last:
-            last = place
+        # The entries of one document have the same merge key.
+        if entry is not None and merge_key != last:
+            last = merge_key
             found.append(entry)
         if len(found) >= size or work >= 2 * CHUNK_MAX:
             yield found
@@ -104,12 +104,12 @@ class _Run:
                 yield from self._group(large, None)
                 ranges = beyond(ranges, large, reverse=order.reverse)
 
-    def placed(self, after: Position | None) -> Iterator[tuple[bytes, IndexEntry | None]]:
-        """Yield the same entries with their places in the order. Before each chunk is a pause, with the least place."""
+    def keyed(self, after: Position | None) -> Iterator[tuple[bytes, IndexEntry | None]]:
+        """Yield the same entries with their merge keys. A pause with the least merge key precedes each chunk."""
         yield b"", None
-        place_of = self._placing()
+        merge_key_of = self._merge_key_maker()
         for chunk in self.chunks(after):
-            yield from zip(map(place_of, chunk), chunk, strict=True)
+            yield from zip(map(merge_key_of, chunk), chunk, strict=True)
             yield b"", None
 
     def _small_groups(self, ranges: Sequence[KeyRange]) -> Generator[list[IndexEntry], None, bytes | None]:
@@ -173,18 +173,20 @@ class _Run:
                 own.append(key if is_alike else key.translate(INVERTED))
         return b"".join(own), 0
 
-    def _placing(self) -> Callable[[IndexEntry], bytes]:
-        """Return the function that gives an entry's place: the keys of the sort, which end with the id."""
+    def _merge_key_maker(self) -> Callable[[IndexEntry], bytes]:
+        """Return the function that gives an entry's merge key: the keys of the sort, which end with the id."""
         *keys, last = self._order.keys
         if not keys:
             return (lambda entry: entry[1].translate(INVERTED)) if last.is_descending else _ID
-        places = {field.path: place for place, field in enumerate(self._fields) if not field.is_multikey}
-        steps = [(places[key.path], self._fields[places[key.path]].is_descending != key.is_descending) for key in keys]
+        positions = {field.path: at for at, field in enumerate(self._fields) if not field.is_multikey}
+        steps = [
+            (positions[key.path], self._fields[positions[key.path]].is_descending != key.is_descending) for key in keys
+        ]
         count = max(steps)[0] + 1
 
-        def place_of(entry: IndexEntry) -> bytes:
+        def merge_key_of(entry: IndexEntry) -> bytes:
             parts = split_fields(entry[0], count)
             sort_key = b"".join([parts[at].translate(INVERTED) if is_turned else parts[at] for at, is_turned in steps])
             return sort_key + (entry[1].translate(INVERTED) if last.is_descending else entry[1])
 
-        return place_of
+        return merge_key_of

@@ -20,11 +20,11 @@ class Edge(NamedTuple):
     key: bytes
     is_behind: bool
 
-    def place(self) -> bytes:
+    def boundary(self) -> bytes:
         """Return the first key that is not before the edge."""
         return behind(self.key) if self.is_behind else self.key
 
-    def inverted_place(self) -> bytes:
+    def inverted_boundary(self) -> bytes:
         """Return the same edge for a field in descending order, where it is reached from the other side."""
         key = self.key.translate(INVERTED)
         return key if self.is_behind else behind(key)
@@ -42,8 +42,8 @@ class Interval(NamedTuple):
     def range(self, *, is_descending: bool) -> tuple[bytes, bytes]:
         """Return the (start, stop) of the keys for a field with this direction."""
         if is_descending:
-            return self.high.inverted_place(), self.low.inverted_place()
-        return self.low.place(), self.high.place()
+            return self.high.inverted_boundary(), self.low.inverted_boundary()
+        return self.low.boundary(), self.high.boundary()
 
 
 def behind(key: bytes) -> bytes:
@@ -82,13 +82,13 @@ class Points(Sequence[Interval]):
         return map(around, self.keys)
 
     @overload
-    def __getitem__(self, place: int) -> Interval: ...
+    def __getitem__(self, position: int) -> Interval: ...
 
     @overload
-    def __getitem__(self, place: slice) -> Points: ...
+    def __getitem__(self, position: slice) -> Points: ...
 
-    def __getitem__(self, place: int | slice) -> Interval | Points:
-        return Points(self.keys[place]) if isinstance(place, slice) else around(self.keys[place])
+    def __getitem__(self, position: int | slice) -> Interval | Points:
+        return Points(self.keys[position]) if isinstance(position, slice) else around(self.keys[position])
 
 
 def points(values: Iterable[JsonValue]) -> Points:
@@ -135,9 +135,9 @@ def below(value: JsonValue, *, is_inclusive: bool) -> Interval:
 def union(intervals: Iterable[Interval]) -> Intervals:
     """Return the intervals in order. Overlapping ones are merged."""
     merged: list[Interval] = []
-    for interval in sorted(intervals, key=_places):
-        if merged and interval.low.place() < merged[-1].high.place():
-            merged[-1] = Interval(merged[-1].low, max(merged[-1].high, interval.high, key=Edge.place))
+    for interval in sorted(intervals, key=_boundaries):
+        if merged and interval.low.boundary() < merged[-1].high.boundary():
+            merged[-1] = Interval(merged[-1].low, max(merged[-1].high, interval.high, key=Edge.boundary))
         else:
             merged.append(interval)
     return tuple(merged)
@@ -155,11 +155,11 @@ def complement(intervals: Intervals) -> Intervals:
     """Return the values that are not in a set."""
     first, last = Interval(EVERYTHING.low, EVERYTHING.low), Interval(EVERYTHING.high, EVERYTHING.high)
     gaps = [Interval(before.high, after.low) for before, after in pairwise([first, *intervals, last])]
-    return tuple([gap for gap in gaps if gap.low.place() < gap.high.place()])
+    return tuple([gap for gap in gaps if gap.low.boundary() < gap.high.boundary()])
 
 
-def _places(interval: Interval) -> tuple[bytes, bytes]:
-    return interval.low.place(), interval.high.place()
+def _boundaries(interval: Interval) -> tuple[bytes, bytes]:
+    return interval.low.boundary(), interval.high.boundary()
 
 
 def intersection(left: Intervals, right: Intervals) -> Intervals:
@@ -172,11 +172,11 @@ def intersection(left: Intervals, right: Intervals) -> Intervals:
     at_left = at_right = 0
     while at_left < len(left) and at_right < len(right):
         first, second = left[at_left], right[at_right]
-        low = max(first.low, second.low, key=Edge.place)
-        high = min(first.high, second.high, key=Edge.place)
-        if low.place() < high.place():
+        low = max(first.low, second.low, key=Edge.boundary)
+        high = min(first.high, second.high, key=Edge.boundary)
+        if low.boundary() < high.boundary():
             found.append(Interval(low, high))
-        if first.high.place() <= second.high.place():
+        if first.high.boundary() <= second.high.boundary():
             at_left += 1
         else:
             at_right += 1
@@ -187,15 +187,15 @@ def _points_within(some: Points, others: Intervals) -> Points:
     if type(others) is Points:
         return Points(sorted(set(some.keys).intersection(others.keys)))
     keys = some.keys
-    bounds = [(bisect_left(keys, start), bisect_left(keys, stop)) for start, stop in map(_places, others)]
+    bounds = [(bisect_left(keys, start), bisect_left(keys, stop)) for start, stop in map(_boundaries, others)]
     return Points([key for start, stop in bounds for key in keys[start:stop]])
 
 
 def contains(outer: Intervals, inner: Intervals) -> bool:
     """Return whether outer contains all of inner."""
-    starts = [wide.low.place() for wide in outer]
+    starts = [wide.low.boundary() for wide in outer]
     for narrow in inner:
-        at = bisect_right(starts, narrow.low.place()) - 1
-        if at < 0 or outer[at].high.place() < narrow.high.place():
+        at = bisect_right(starts, narrow.low.boundary()) - 1
+        if at < 0 or outer[at].high.boundary() < narrow.high.boundary():
             return False
     return True

@@ -17,7 +17,7 @@ _ASCENDING_LENGTHS: Final = {EMPTY_ARRAY_KEY[0]: 1} | {
     each.key_byte: each.key_length for each in TYPES if each.key_length
 }
 _LENGTHS: Final = _ASCENDING_LENGTHS | {0xFF - tag: length for tag, length in _ASCENDING_LENGTHS.items()}
-"""Of the keys that have one length, by their first byte."""
+"""The length of fixed-length keys, by their first byte."""
 _DOUBLE_BYTES: Final = 10
 
 

@@ -39,12 +39,12 @@ def can_decide(fields: tuple[Field, ...], node: Node) -> bool:
         return False
     known = [field.path for field in fields if not field.is_multikey and not _is_above(ID_PATH, field.path)]
     others = [path for path in paths if not any(path[: len(field)] == field for field in known)]
-    # The key of an id does not tell 1 from 1.0.
+    # The key of an id does not distinguish 1 from 1.0.
     return not others or (all(path[:1] == ID_PATH for path in others) and _is_by_value(node))
 
 
 def _is_by_value(node: Node) -> bool:
-    """Return whether a node judges all values alike that have the same key."""
+    """Return whether a node gives one result for all values that have the same key."""
     if isinstance(node, And | Or | Nor):
         return all(map(_is_by_value, node.children))
     return _is_by_value(node.child) if isinstance(node, Not) else isinstance(node, Compare | In | Regex)
@@ -61,8 +61,8 @@ class KeyTest:
         """Whether all entries with one value key get the same verdict."""
         plain = [field.path for field in fields if not field.is_multikey]
         self._paths = [
-            (place, field.path)
-            for place, field in enumerate(fields)
+            (position, field.path)
+            for position, field in enumerate(fields)
             if not field.is_multikey and not any(_is_above(other, field.path) for other in plain)
         ]
 
@@ -77,21 +77,21 @@ class KeyTest:
         outside = self._outside(key)
         if outside is None:
             return (key if reverse else behind(key)) if self._is_by_key else None
-        prefix, ranges, place = outside
+        prefix, ranges, position = outside
         if reverse:
-            return prefix + ranges[place - 1][1] if place else prefix
-        return prefix + ranges[place][0] if place < len(ranges) else behind(prefix)
+            return prefix + ranges[position - 1][1] if position else prefix
+        return prefix + ranges[position][0] if position < len(ranges) else behind(prefix)
 
     def _outside(self, key: bytes) -> tuple[bytes, Sequence[tuple[bytes, bytes]], int] | None:
-        """Return the keys before the first field that is outside its ranges, these ranges, and the next one's place."""
+        """Return the keys before the first field outside its ranges, these ranges, and the next one's position."""
         start = 0
         for ranges in self._ranges:
             stop = field_end(key, start)
             if ranges is not None:
                 own = key[start:stop]
-                place = bisect_right(ranges, own, key=_START)
-                if not place or own >= ranges[place - 1][1]:
-                    return key[:start], ranges, place
+                position = bisect_right(ranges, own, key=_START)
+                if not position or own >= ranges[position - 1][1]:
+                    return key[:start], ranges, position
             start = stop
         return None
 
@@ -99,12 +99,12 @@ class KeyTest:
         """Return a document that has the same values in the fields as that of the entry."""
         values = decode_values(entry.value_key, entry.exact)
         document: dict[str, Any] = {}
-        for place, path in self._paths:
-            if values[place] is not MISSING:
+        for position, path in self._paths:
+            if values[position] is not MISSING:
                 parent = document
                 for name in path[:-1]:
                     parent = parent.setdefault(name, {})
-                parent[path[-1]] = values[place]
+                parent[path[-1]] = values[position]
         if self._reads_id and not any(path == ID_PATH for _, path in self._paths):
             document["_id"] = decode_key(entry.id_key)[0]
         return document

@@ -41,7 +41,7 @@ class Order(NamedTuple):
     fixed: int
     """The entries that are read together have one value in this many first fields."""
     tied: int
-    """Documents that only their ids tell apart are equal in this many first fields. Their entries are a *group*."""
+    """Documents that differ only in their ids are equal in this many first fields. Their entries are a *group*."""
     reverse: bool
     groups: Literal["read", "turn", "sort"]
     """A group is read in the order of its ids; it is read in the opposite order; or its ids have to be sorted."""

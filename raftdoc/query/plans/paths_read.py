@@ -1,4 +1,4 @@
-"""The paths that a filter reads: they tell whether the values in an index are enough for it."""
+"""The paths that a filter reads: they decide whether the values in an index are enough for it."""
 
 from __future__ import annotations
 

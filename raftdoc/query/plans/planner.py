@@ -13,7 +13,7 @@ from typing import Final
 
 from raftdoc.errors import InvalidQuery, shown
 from raftdoc.query.indexes.definition import IndexDefinition
-from raftdoc.query.plans.access import Ways
+from raftdoc.query.plans.access import AccessPaths
 from raftdoc.query.plans.conjuncts import Conjuncts, conjuncts_of, plain_conjuncts
 from raftdoc.query.plans.costs import LARGE_RANGE_KEYS, Estimate, estimated_keys, set_costs
 from raftdoc.query.plans.plan import Plan
@@ -25,49 +25,53 @@ FEW_RUNS: Final = 16
 """To begin this many ranges costs little, whatever the size of the answer."""
 
 
-def candidates(wanted: PlanRequirements, reader: Estimates) -> list[Plan]:
+def candidates(requirements: PlanRequirements, reader: Estimates) -> list[Plan]:
     """Return every correct plan with its cost, the best first. Equal ones are in the order of their names.
 
     Raises:
         InvalidQuery: the hint names no index, or one that cannot answer the query.
     """
-    conjuncts, plans = _plans(wanted, reader)
-    ideal = _ideal(plans, wanted)
-    plans = _by_cost(plans, wanted, conjuncts, reader, reader.estimate)
+    conjuncts, plans = _plans(requirements, reader)
+    ideal = _ideal(plans, requirements)
+    plans = _by_cost(plans, requirements, conjuncts, reader, reader.estimate)
     return sorted(plans, key=lambda plan: plan is not ideal)
 
 
-def best(wanted: PlanRequirements, reader: DocumentReader) -> list[Plan]:
+def best(requirements: PlanRequirements, reader: DocumentReader) -> list[Plan]:
     """Return the first plan of `candidates` with as few estimates as possible, and the others that it has priced.
 
     Raises the same error.
     """
-    conjuncts, plans = _plans(wanted, reader)
-    ideal = _ideal(plans, wanted)
+    conjuncts, plans = _plans(requirements, reader)
+    ideal = _ideal(plans, requirements)
     if ideal is not None:
         return [ideal]
     if len(plans) == 1 and not any(each.branches for each in conjuncts):
         return plans
-    counted = _by_cost(plans, wanted, conjuncts, reader, partial(_few, reader))
+    counted = _by_cost(plans, requirements, conjuncts, reader, partial(_few, reader))
     if counted[0].estimated_keys < LARGE_RANGE_KEYS:
         return counted
-    return _by_cost(plans, wanted, conjuncts, reader, reader.estimate)
+    return _by_cost(plans, requirements, conjuncts, reader, reader.estimate)
 
 
-def _plans(wanted: PlanRequirements, reader: Estimates) -> tuple[Conjuncts, list[Plan]]:
-    conjuncts = conjuncts_of(wanted.filter, wanted.context) if wanted.uses_branches else plain_conjuncts(wanted.filter)
-    plans = Ways(wanted, conjuncts).plans(reader.indexes)
+def _plans(requirements: PlanRequirements, reader: Estimates) -> tuple[Conjuncts, list[Plan]]:
+    conjuncts = (
+        conjuncts_of(requirements.filter, requirements.context)
+        if requirements.uses_branches
+        else plain_conjuncts(requirements.filter)
+    )
+    plans = AccessPaths(requirements, conjuncts).plans(reader.indexes)
     if not plans:
         raise InvalidQuery(
-            f"there is no ready index {shown(wanted.hint)} that can answer this query",
-            pointer=wanted.hint_pointer,
+            f"there is no ready index {shown(requirements.hint)} that can answer this query",
+            pointer=requirements.hint_pointer,
             mongo_code=2,
         )
     return conjuncts, plans
 
 
 def _by_cost(
-    plans: list[Plan], wanted: PlanRequirements, conjuncts: Conjuncts, reader: Estimates, estimate: Estimate
+    plans: list[Plan], requirements: PlanRequirements, conjuncts: Conjuncts, reader: Estimates, estimate: Estimate
 ) -> list[Plan]:
     before = None
     for plan in plans:
@@ -75,9 +79,9 @@ def _by_cost(
         is_same = before is not None and before.index is plan.index and before.ranges is plan.ranges
         plan.estimated_keys = before.estimated_keys if before and is_same else estimated_keys(plan, estimate)
         before = plan
-    if wanted.hint is None:
-        plans = [*plans, *unions(wanted, conjuncts, reader.indexes, estimate)]
-    set_costs(plans, wanted, conjuncts)
+    if requirements.hint is None:
+        plans = [*plans, *unions(requirements, conjuncts, reader.indexes, estimate)]
+    set_costs(plans, requirements, conjuncts)
     return sorted(plans, key=lambda plan: (plan.cost, plan.name))
 
 
@@ -88,19 +92,19 @@ def _few(reader: DocumentReader, index: IndexDefinition | None, start: bytes, st
     return len(reader.keys(index, start, stop, LARGE_RANGE_KEYS))
 
 
-def _ideal(plans: list[Plan], wanted: PlanRequirements) -> Plan | None:
+def _ideal(plans: list[Plan], requirements: PlanRequirements) -> Plan | None:
     """Return a plan whose work is in proportion to the answer, whatever the values are."""
-    found = [plan for plan in plans if _reads_only_the_answer(plan, wanted)]
+    found = [plan for plan in plans if _reads_only_the_answer(plan, requirements)]
     return min(found, key=_preference) if len(found) > 1 else next(iter(found), None)
 
 
-def _reads_only_the_answer(plan: Plan, wanted: PlanRequirements) -> bool:
+def _reads_only_the_answer(plan: Plan, requirements: PlanRequirements) -> bool:
     index = plan.index
     if plan.has_unique_points and len(plan.ranges) <= 1:
         return True
     if not plan.is_exact or plan.run_count > FEW_RUNS:
         return False
-    if wanted.is_ordered:
+    if requirements.is_ordered:
         return plan.order is not None and plan.order.groups != "sort"
     # An index with arrays may have many entries for each document.
     return plan.values_field is not None or index is None or not index.is_multikey or plan.are_points

@@ -28,9 +28,9 @@ class Position(NamedTuple):
     kind: Kind
     """`q` is `p` backwards."""
     origin: int
-    """Of the last kind, the id of the `IndexDefinition`, so that a later index with the same name does not match.
+    """For the last kind, the id of the `IndexDefinition`, so that a later index with the same name does not match.
 
-    Of the others `DocumentReader.epoch`, for the same reason. 0: it is not known, as within an executor.
+    For the others, `DocumentReader.epoch`, for the same reason. 0: it is not known, as within an executor.
     """
     first: bytes
     id_key: bytes

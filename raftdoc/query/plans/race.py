@@ -1,6 +1,6 @@
 """The first documents by id, if an index restricts the filter but does not have the order of ids.
 
-There are two ways to find them, and no estimate tells which one is shorter: ids often grow with time, and so do the
+There are two ways to find them, and no estimate shows which one is shorter: ids often grow with time, and so do the
 values in filters. A scan in the order of ids may find the matches at once, or after millions of other documents. The
 index has to be read to the end of its range, and then all ids are known. So both run in turn until one is done. The
 longer the scan finds nothing, the more turns the index gets; and all of them, if the scan is too slow to win.

@@ -1,4 +1,4 @@
-"""What the planner is told of a request."""
+"""The input of the planner: what a request needs from a plan."""
 
 from __future__ import annotations
 

@@ -12,7 +12,7 @@ from typing import Final
 
 from raftdoc.document.path import Path
 from raftdoc.query.indexes.definition import IndexDefinition
-from raftdoc.query.plans.access import Ways
+from raftdoc.query.plans.access import AccessPaths
 from raftdoc.query.plans.conjuncts import Conjuncts, conditions_of
 from raftdoc.query.plans.costs import Estimate, estimated_keys, set_costs
 from raftdoc.query.plans.orders import with_id
@@ -29,23 +29,23 @@ it."""
 
 
 def unions(
-    wanted: PlanRequirements, conjuncts: Conjuncts, indexes: Sequence[IndexDefinition], estimate: Estimate
+    requirements: PlanRequirements, conjuncts: Conjuncts, indexes: Sequence[IndexDefinition], estimate: Estimate
 ) -> Iterator[Plan]:
     """Yield the plans that read the branches of an `$or`, with their estimates."""
-    is_sorted = wanted.is_ordered and wanted.sort is not None and len(with_id(wanted.sort.fields)) > 1
-    ways: list[tuple[PlanRequirements, SortKind | None]] = [(wanted, None)] if wanted.is_ordered else []
-    if is_sorted or not wanted.is_ordered:
-        by_ids = wanted._replace(sort=None, row_count=None, skip=0, is_ordered=True, is_distinct=False)
+    is_sorted = requirements.is_ordered and requirements.sort is not None and len(with_id(requirements.sort.fields)) > 1
+    ways: list[tuple[PlanRequirements, SortKind | None]] = [(requirements, None)] if requirements.is_ordered else []
+    if is_sorted or not requirements.is_ordered:
+        by_ids = requirements._replace(sort=None, row_count=None, skip=0, is_ordered=True, is_distinct=False)
         ways.append((by_ids, "memory" if is_sorted else "none"))
-    for place in _ors(conjuncts):
+    for position in _ors(conjuncts):
         for way, sort in ways:
-            branches = _Branches(way._replace(paths=None), indexes, estimate).of(conjuncts, place)
+            branches = _Branches(way._replace(paths=None), indexes, estimate).of(conjuncts, position)
             if branches is not None:
-                yield _union(branches, sort, needs_documents=wanted.paths != () or wanted.sort is not None)
+                yield _union(branches, sort, needs_documents=requirements.paths != () or requirements.sort is not None)
 
 
 def _ors(conjuncts: Conjuncts) -> Iterator[int]:
-    return islice((place for place, each in enumerate(conjuncts) if each.branches), ORS_MAX)
+    return islice((position for position, each in enumerate(conjuncts) if each.branches), ORS_MAX)
 
 
 def _union(branches: list[Plan], sort: SortKind | None, *, needs_documents: bool) -> Plan:
@@ -68,19 +68,19 @@ def _union(branches: list[Plan], sort: SortKind | None, *, needs_documents: bool
 class _Branches:
     """Plans the branches of one union."""
 
-    def __init__(self, wanted: PlanRequirements, indexes: Sequence[IndexDefinition], estimate: Estimate) -> None:
-        self._wanted = wanted
+    def __init__(self, requirements: PlanRequirements, indexes: Sequence[IndexDefinition], estimate: Estimate) -> None:
+        self._requirements = requirements
         self._indexes = indexes
         self._estimate = estimate
         self._count = 0
         self._work_left = WORK_MAX
         self._alike: dict[frozenset[Path], Plan] = {}
 
-    def of(self, conjuncts: Conjuncts, place: int, beside: Conjuncts = ()) -> list[Plan] | None:
-        """Return plans in the wanted order for the `$or` at a place of the conjuncts. None: a branch has none."""
-        others = [*beside, *conjuncts[:place], *conjuncts[place + 1 :]]
+    def of(self, conjuncts: Conjuncts, position: int, beside: Conjuncts = ()) -> list[Plan] | None:
+        """Return plans in the wanted order for the `$or` at a position of the conjuncts. None: a branch has none."""
+        others = [*beside, *conjuncts[:position], *conjuncts[position + 1 :]]
         plans: list[Plan] = []
-        for branch in conjuncts[place].branches:
+        for branch in conjuncts[position].branches:
             found = self._of_branch(branch, others)
             if found is None:
                 return None
@@ -94,13 +94,13 @@ class _Branches:
         plan = self._best([*others, *branch], frozenset([each.path for each in conditions_of(branch)]))
         if plan is not None:
             return [plan]
-        nested = (self.of(branch, place, others) for place in _ors(branch))
+        nested = (self.of(branch, position, others) for position in _ors(branch))
         return next((plans for plans in nested if plans is not None), None)
 
     def _best(self, conjuncts: Conjuncts, own: frozenset[Path]) -> Plan | None:
         """Return the cheapest plan that a condition of the branch itself narrows. `own`: the paths of these."""
         self._count += 1
-        ways = Ways(self._wanted, conjuncts)
+        ways = AccessPaths(self._requirements, conjuncts)
         alike = self._alike.get(own) if self._count > BRANCHES_ESTIMATED_MAX else None
         if alike is not None:
             plans = self._usable([ways.by_id()] if alike.index is None else ways.by_index(alike.index), own)
@@ -112,7 +112,7 @@ class _Branches:
             return None
         for plan in plans:
             plan.estimated_keys = estimated_keys(plan, self._estimate)
-        set_costs(plans, self._wanted, conjuncts)
+        set_costs(plans, self._requirements, conjuncts)
         best = self._alike[own] = min(plans, key=lambda plan: (plan.cost, plan.name))
         return best
 

@@ -59,7 +59,7 @@ def parse_projection(
 
 
 class _Element(NamedTuple):
-    place: int
+    offset: int
     value: JsonValue
 
 
@@ -131,7 +131,7 @@ class Projection:
         if self._positional is None:
             return
         old, new = (self._take_position(dict(each), each, filter, context) for each in (before, after))
-        if old is not None and new is not None and old.place != new.place and old.value != new.value:
+        if old is not None and new is not None and old.offset != new.offset and old.value != new.value:
             detail = "after the update, the filter matches another element: ask for the document before the update"
             raise self._no_position(detail, BAD_VALUE)
 
@@ -207,8 +207,8 @@ class Projection:
             case SliceOf():
                 return _cut(value, leaf) if isinstance(value, list) else value
             case FirstMatch(condition):
-                place = condition.position({"e": value}, ("e",)) if condition.matches({"e": value}) else None
-                return MISSING if place is None or not isinstance(value, list) else [value[place]]
+                offset = condition.position({"e": value}, ("e",)) if condition.matches({"e": value}) else None
+                return MISSING if offset is None or not isinstance(value, list) else [value[offset]]
             case _:
                 assert_never(leaf)
 
@@ -222,13 +222,13 @@ class Projection:
         for depth, name in enumerate(path):
             value = parent.get(name)
             if isinstance(value, list):
-                place = None if filter is None else filter.position(document, path[: depth + 1], context)
-                if place is None:
+                offset = None if filter is None else filter.position(document, path[: depth + 1], context)
+                if offset is None:
                     raise self._no_position("no condition of the filter names an element of the array", 51246)
-                if place >= len(value):
+                if offset >= len(value):
                     raise self._no_position("the element that matched is not in this array", 51247)
-                parent[name] = [value[place]]
-                return _Element(place, value[place])
+                parent[name] = [value[offset]]
+                return _Element(offset, value[offset])
             if not isinstance(value, dict) or tag_of(value) is not None:
                 break
             parent[name] = parent = dict(value)

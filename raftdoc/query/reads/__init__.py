@@ -1,1 +1,19 @@
-"""The read requests find, count, distinct and aggregate: from a body to an answer in steps."""
+"""The read requests find, count, distinct and aggregate: from a request body to a result, in steps.
+
+    requests      parses the bodies
+    prepared      a request as plain values, for another node
+    answers       the work of each request
+    selection     the documents that a request selects
+    find          a page of documents; `sorted_rows` and `long_finds` sort where no index does
+    count         the number of documents
+    distinct      the different values at a path
+    head          the first stages of a pipeline, as a query; `group_ends` and `sample` are its fast paths
+    by_index      the documents that a join needs
+    paging        results that are computed once and read in pages
+    advice        the index that would help a query
+
+Where it is decided:
+- which plan a request uses: `find.choose`
+- which stages of a pipeline the planner does: `head.head_of`
+- which index `explain` advises: `advice.advise`
+"""

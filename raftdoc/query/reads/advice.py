@@ -1,6 +1,6 @@
 """The index that would help a query: worked out from its filter and its order, and tried on a sample.
 
-The planner itself judges: it is shown the index as if it were there, with the entries that the documents of the sample
+The planner itself decides: it is shown the index as if it were there, with the entries that the documents of the sample
 would have. So an advice is never an index that the query would not use.
 """
 
@@ -27,11 +27,11 @@ from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.query.reader import DocumentReader
 
 SAMPLE: Final = 1024
-PLACES: Final = 16
-"""A sample is taken from so many places of a collection: documents that came together are alike."""
+SAMPLE_STARTS: Final = 16
+"""A sample is taken from so many positions of a collection: documents that came together are alike."""
 SAMPLE_BYTES_MAX: Final = 8 * MIB
 PASSED_OVER_MAX: Final = 32
-"""Behind each place, this many documents more are passed over than behind the one before: values may repeat with the
+"""Behind each position, this many documents more are passed over than behind the one before: values may repeat with the
 ids."""
 FEW: Final = 5
 """Where the sample has one document or none, there are rarely more than this many times what one of it stands for."""
@@ -40,8 +40,8 @@ EXAMINED_MIN: Final = 100
 GAIN_MIN: Final = 3
 """An index is worth its place if the query examines at most this part of the documents with it."""
 RANGES_TRIED_MAX: Final = 3
-PLACE_BYTES: Final = 8
-"""Behind what all ids begin with: so much of them says where a place is."""
+SAMPLE_START_BYTES: Final = 8
+"""Behind what all ids begin with: so much of them says where a position is."""
 
 Fields = dict[str, int]
 Documents = Sequence[dict[str, Any]]
@@ -98,9 +98,9 @@ def advise(wanted: PlanRequirements, reader: DocumentReader, examined: int) -> G
 
 
 def advice_for_all(advices: Iterable[Advice | None], examined: int) -> Advice | None:
-    """Return the advice for a collection in several parts, each of which has looked among its own documents.
+    """Return the advice for a collection in several shards, each of which has looked among its own documents.
 
-    It is the one that saves most, as if all parts were like that one. `examined`: by all of them.
+    It is the one that saves most, as if all shards were like that one. `examined`: by all of them.
     """
     found = [advice for advice in advices if advice is not None]
     if not found:
@@ -182,8 +182,8 @@ def _sample(reader: DocumentReader) -> Generator[None, None, Documents]:
     """Return documents from all over a collection. Yields None as pauses."""
     starts = [b""]
     if reader.document_count > SAMPLE:
-        starts = yield from _places(reader)
-    passed_over = min(PASSED_OVER_MAX, reader.document_count // PLACES**2)
+        starts = yield from _sample_starts(reader)
+    passed_over = min(PASSED_OVER_MAX, reader.document_count // SAMPLE_STARTS**2)
     found: dict[bytes, dict[str, Any]] = {}
     byte_count = 0
     for number, start in enumerate(starts):
@@ -191,7 +191,7 @@ def _sample(reader: DocumentReader) -> Generator[None, None, Documents]:
         passed_bytes = 0
         for _, body in islice(documents, number * passed_over):
             passed_bytes += len(body)
-            if passed_bytes > SAMPLE_BYTES_MAX // PLACES:
+            if passed_bytes > SAMPLE_BYTES_MAX // SAMPLE_STARTS:
                 break
         for key, body in islice(documents, SAMPLE // len(starts)):
             found[key] = orjson.loads(body)
@@ -202,27 +202,27 @@ def _sample(reader: DocumentReader) -> Generator[None, None, Documents]:
     return list(found.values())
 
 
-def _places(reader: DocumentReader) -> Generator[None, None, list[bytes]]:
+def _sample_starts(reader: DocumentReader) -> Generator[None, None, list[bytes]]:
     """Return the id keys of some documents from all over a collection. Yields None as pauses.
 
     The part with most documents is cut in two again and again. Ids use few of all bytes, such as digits, so what is
     above the middle may be empty: then a cut is looked for below.
     """
     first, last = (next(iter(reader.scan(b"", None, reverse=reverse)))[0] for reverse in (False, True))
-    same = next((place for place, byte in enumerate(first) if byte != last[place]), len(first))
+    same = next((position for position, byte in enumerate(first) if byte != last[position]), len(first))
 
     def number_of(key: bytes) -> int:
-        return int.from_bytes(key[same : same + PLACE_BYTES].ljust(PLACE_BYTES, b"\0"), "big")
+        return int.from_bytes(key[same : same + SAMPLE_START_BYTES].ljust(SAMPLE_START_BYTES, b"\0"), "big")
 
     def key_of(number: int) -> bytes:
-        return first[:same] + number.to_bytes(PLACE_BYTES, "big")
+        return first[:same] + number.to_bytes(SAMPLE_START_BYTES, "big")
 
     def part(low: int, high: int) -> tuple[int, int, int]:
         return reader.estimate(None, key_of(low), key_of(high)), low, high
 
     found = {number_of(first): first}
     parts = [part(number_of(first), number_of(last))]
-    while parts and len(found) < PLACES:
+    while parts and len(found) < SAMPLE_STARTS:
         _, low, high = most = max(parts)
         parts.remove(most)
         while high - low > 1:

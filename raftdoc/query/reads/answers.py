@@ -40,7 +40,7 @@ Work: TypeAlias = Callable[[DocumentReader, Context], Steps[Answer]]
 """The steps of an answer. A caller that gives up early closes them."""
 
 COUNTED: Final = Paging(0, 0)
-"""Of a result that only `explain` looks at: its documents are empty."""
+"""The limit for a result that only `explain` looks at: its documents are empty."""
 
 
 class Stats(NamedTuple):
@@ -85,7 +85,7 @@ def find_work(query: FindQuery) -> Work[FindAnswer]:
 
 
 def violations_work(query: ViolationsQuery) -> Work[FindAnswer]:
-    """Return the work for a page of documents that break the rules, in the order of their ids, with the reason for
+    """Return the work for a page of documents that violate the schema, in the order of their ids, with the reason for
     each.
 
     A page also ends after VIOLATIONS_EXAMINED_MAX documents, so it never takes long.
@@ -149,7 +149,7 @@ def get_many_work(query: GetManyQuery) -> Work[FindAnswer]:
 
 
 def collect_found(rows: Iterable[Sequence[Any] | None]) -> Generator[None, None, list[bytes]]:
-    """Return the documents that were found by their ids. Each row is a place and a document; None is a pause.
+    """Return the documents that were found by their ids. Each row is a position and a document; None is a pause.
 
     Raises:
         QueryOverBudget: there are several, and they are larger than LIST_BYTES_MAX together.
@@ -169,12 +169,12 @@ def collect_found(rows: Iterable[Sequence[Any] | None]) -> Generator[None, None,
 
 
 def get_each(query: GetManyQuery, reader: DocumentReader, context: Context) -> Iterator[tuple[int, bytes] | None]:
-    """Yield the documents that there are, each with its place in the list of ids, and None as pauses."""
+    """Yield the documents that there are, each with its position in the list of ids, and None as pauses."""
     everything, row_filter = parse_filter({}), reader.row_filter
     is_parsed = row_filter is not None or query.projection is not None
     slice_bytes = 0
-    for place, key in enumerate(query.keys):
-        if place % 16 == 15 or slice_bytes >= SCAN_SLICE_BYTES:
+    for position, key in enumerate(query.keys):
+        if position % 16 == 15 or slice_bytes >= SCAN_SLICE_BYTES:
             slice_bytes = 0
             yield None
         body = reader.get(key)
@@ -190,7 +190,7 @@ def get_each(query: GetManyQuery, reader: DocumentReader, context: Context) -> I
             body = encode_result(query.projection.apply(orjson.loads(body), everything, context))
             if context.budget.rest():
                 yield None
-        yield place, body
+        yield position, body
 
 
 def aggregate_work(query: AggregateQuery, paging: Paging | None = None) -> Work[FindAnswer]:

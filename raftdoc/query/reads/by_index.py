@@ -61,7 +61,7 @@ class ByIndex:
         if equality is not None:
             head = head.narrowed(In(equality.path, tuple(equality.values)))
         run = HeadRun(head, _ANY_PLAN, self._reader, context)
-        # The plan that is told of a request is the one for its own collection.
+        # The plan that is reported for a request is the one for its own collection.
         run.counters.plan = run.plan
         rows, rest = run.output()
         documents = self._decoded(rows, run, context)
@@ -72,7 +72,7 @@ class ByIndex:
         if run.plan.index_name is not None:
             budget.joined_by.add((self._reader.epoch, run.plan.index_name))
         for row in rows:
-            # Only what the reader may see is counted, because he is told the number.
+            # Only what the user may see is counted, because the response has the number.
             budget.joined_count += row is not None
             yield None if row is None else row.decoded()
         self._examined += run.counters.documents_examined

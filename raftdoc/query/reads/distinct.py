@@ -76,9 +76,9 @@ def _add_entries(
     values: DistinctValues, plan: Plan, path: Path, reader: DocumentReader, counters: Counters
 ) -> Iterator[None]:
     """Add the values of a plan's `values_field`."""
-    place = plan.values_field
+    position = plan.values_field
     assert plan.index is not None, plan.name
-    assert place is not None, plan.name
+    assert position is not None, plan.name
     counters.begin(plan)
     scan = EntryScan(plan, reader, counters, 2)
     done: bytes | None = None
@@ -88,13 +88,13 @@ def _add_entries(
             is_repeated = done is not None and key.startswith(done)
             if is_repeated:
                 continue
-            value, start = decode_values(key, exact)[place], len(first_fields(key, place))
+            value, start = decode_values(key, exact)[position], len(first_fields(key, position))
             if key[start : start + 1] in (EMPTY_ARRAY_KEY, EMPTY_ARRAY_KEY_DESCENDING):
                 done = key[: start + 1]
             elif _is_shortest(value):
                 values.add_all([value])
                 done = first_fields(key, 1, start)
-            elif plan.index.multikey_paths[place] and (value is not MISSING or len(path) > 1):
+            elif plan.index.multikey_paths[position] and (value is not MISSING or len(path) > 1):
                 # Equal elements of an array have one entry, with the form of the first.
                 yield from _add_document(values, id_key, path, reader, counters)
             elif value is not MISSING:

@@ -204,7 +204,7 @@ def check_origin(after: Position | None, epoch: int) -> None:
 
 
 def with_origin(position: Position, epoch: int) -> Position:
-    """Return the end of a page as a cursor has it: it goes on in this collection, and in no later one of its name."""
+    """Return the end of a page as a cursor has it: it is valid for this collection, not for a later one of its name."""
     return position if position.kind in KINDS_OF_INDEXES else position._replace(origin=epoch)
 
 

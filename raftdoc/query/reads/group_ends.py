@@ -1,4 +1,4 @@
-"""A `$group` with only `$first` and `$last` needs the two ends of each group. An index finds them by a jump.
+"""Seeks the two ends of each group in an index, for a `$group` with only `$first` and `$last`.
 
 The stage itself stays as it is, and gets fewer documents. Behind a `$sort`, its key must be the first field of the sort
 that has several values. Without one, the ends by id are found in the order of the key, and then put in that of ids.
@@ -32,7 +32,7 @@ class Ends(NamedTuple):
     """What a `$group` needs."""
 
     path: Path | None
-    """Of its key. None: there is one group."""
+    """The path of the group's key. None: there is one group."""
     sort: Sort
     """In this order, the documents of a group are together."""
     is_sorted: bool

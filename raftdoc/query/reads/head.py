@@ -60,21 +60,21 @@ def head_of(stages: Sequence[Stage]) -> Head:
         if not isinstance(stage, plain.Match):
             break
         filters.append(stage.filter)
-    place = filter_count = len(filters)
-    filters += map(Filter, implied_conditions(stages[place:]))
-    first = stages[place] if place < len(stages) else None
+    position = filter_count = len(filters)
+    filters += map(Filter, implied_conditions(stages[position:]))
+    first = stages[position] if position < len(stages) else None
     sort = first.sort if isinstance(first, SortStage) else None
-    place += sort is not None
+    position += sort is not None
     skip, limit = 0, None
-    for stage in stages[place:]:
+    for stage in stages[position:]:
         if isinstance(stage, plain.Limit):
             limit = stage.count if limit is None else min(limit, stage.count)
         elif isinstance(stage, plain.Skip) and (limit is None or stage.count < limit):
             skip, limit = skip + stage.count, None if limit is None else limit - stage.count
         else:
             break
-        place += 1
-    return Head(_all_of(filters), filter_count, sort, skip, limit, Pipeline(tuple(stages[place:])))
+        position += 1
+    return Head(_all_of(filters), filter_count, sort, skip, limit, Pipeline(tuple(stages[position:])))
 
 
 def _all_of(filters: list[Filter]) -> Filter:

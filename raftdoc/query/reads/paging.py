@@ -15,7 +15,7 @@ from raftdoc.query.plans.position_token import Position
 from raftdoc.query.spool import Spool
 
 KEPT_SINCE: Final = 3
-"""From this level of the cluster on, nodes keep results, and ask each other for their pages."""
+"""From this cluster version on, nodes keep results, and ask each other for their pages."""
 NO_LIMIT: Final = 1 << 60
 
 
@@ -35,7 +35,7 @@ class Rest(NamedTuple):
     spool: Spool
     """Each row is a document, its sort key and its id key."""
     epoch: int | None = None
-    """Of a find: see `DocumentReader`. None: the rows have no keys, so nothing can continue from one of them."""
+    """The epoch of a find's collection. None: the rows have no keys, so no cursor can continue from one of them."""
     is_end: bool = True
     """False: the find has more documents than were computed."""
 
@@ -55,7 +55,7 @@ class Pager:
         self.documents: list[bytes] = []
         """The first page."""
         self.last_keys = b"", b""
-        """Of its last document."""
+        """The position of its last document."""
         self._limit = paging.limit
         self._bytes_left = paging.bytes_max
         self._budget = budget

@@ -66,7 +66,7 @@ class PreparedRead(Generic[Answer]):
         return cls(work(query), ReadSpec(request.kind, request.body, page, request.pending), query)
 
     def paged(self, paging: Paging, level: int = KEPT_SINCE) -> PreparedRead[Any]:
-        """Return the same find or pipeline for a caller who can read a kept result, if the cluster's level has them."""
+        """Return the same find or pipeline for a caller that can read a kept result, if the cluster version allows."""
         if level < KEPT_SINCE:
             return self
         make = long_find_work if self.value.kind == "find" else answers.aggregate_work

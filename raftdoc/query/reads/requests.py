@@ -202,7 +202,7 @@ def parse_get_many(body: Body) -> ReadRequest[GetManyQuery]:
     projection = parse_projection(body["projection"], "/projection") if body.get("projection") is not None else None
     if projection is not None:
         projection.check_filter(parse_filter({}))
-    known = tuple([_id(value, f"/ids/{place}") for place, value in enumerate(ids)])
+    known = tuple([_id(value, f"/ids/{position}") for position, value in enumerate(ids)])
     query = GetManyQuery(known, tuple([id_key(id) for id in known]), projection)
     return ReadRequest(query, _time(body), None, "get_many", body)
 

@@ -1,4 +1,4 @@
-"""Some documents of a large collection by chance, without reading the others.
+"""Takes a random sample of a large collection, without reading the other documents.
 
 The range of ids is halved again and again, and the draws are shared between the halves by estimates of their sizes. In
 a range with few ids for each draw, all have the same chance. So each document can be drawn, and its chance is as even
@@ -72,15 +72,15 @@ def _drawn(
     kept: list[bytes] = []
     weight = exp(log(_uniform(context)) / count)
     # The place of the next id to take, among those that are still to be read.
-    place = count + _gap(weight, context)
+    position = count + _gap(weight, context)
     while keys := reader.keys(None, start, stop, KEYS_PER_DRAW):
         counters.keys_examined += len(keys)
         kept += keys[: count - len(kept)]
-        while place < len(keys):
-            kept[context.draw() % count] = keys[place]
+        while position < len(keys):
+            kept[context.draw() % count] = keys[position]
             weight *= exp(log(_uniform(context)) / count)
-            place += 1 + _gap(weight, context)
-        start, place = keys[-1] + b"\0", place - len(keys)
+            position += 1 + _gap(weight, context)
+        start, position = keys[-1] + b"\0", position - len(keys)
         yield
     return kept
 

@@ -19,7 +19,7 @@ BODY_BYTES_MAX: Final = 16 * KIB
 """A long sort reads a larger document again. That costs no more than to spill it."""
 BATCH_ROWS: Final = 64
 BATCH_BYTES: Final = 32 * KIB
-"""Of the rows whose keys are made together."""
+"""The size of a batch of rows whose keys are made together."""
 
 
 class Ordered(Protocol):
@@ -42,7 +42,7 @@ def sorted_rows(rows: Rows, query: Ordered, reader: DocumentReader, context: Con
     """Yield the rows in the requested order, beginning after the cursor's position."""
     assert query.sort is not None
     after = None if query.after is None else query.after.first + query.after.id_key
-    # One more row than the page holds tells whether there is another page.
+    # One more row than the page holds shows whether there is another page.
     row_count = query.limit + 1 + (query.skip if after is None else 0)
     sorter = ExternalSorter(row_count if row_count < reader.document_count else None, "/sort", context)
     # A document above its share of the memory is read again: a page of large ones ends long before its limit.

@@ -1,13 +1,13 @@
 """Pages of the documents that match a filter.
 
-A part answers about its share of the rows (see `portions`). If it has to be asked again, its new answer replaces the
-first one, so everything that a page has of a part is of one moment.
+A shard answers about its share of the rows (see `portions`). If it has to be asked again, its new answer replaces the
+first one, so all rows of a shard in a page come from one snapshot.
 
-**Documents that are skipped** are not sent. A part passes over nearly its share of them, and answers how many they
-were, and the place of the last one. If this is beyond the beginning of the page, the part is asked again for all.
+**Documents that are skipped** are not sent. A shard passes over nearly its share of them, and answers how many they
+were, and the merge key of the last one. If this is beyond the beginning of the page, the shard is asked again for all.
 
-**A part that has to sort** does that once: if the caller reads further pages, it sends the rows for all of them. Then
-the other parts are asked for as many, and the merge keeps what follows the first page.
+**A shard that has to sort** does that once: if the caller reads further pages, it sends the rows for all of them. Then
+the other shards are asked for as many, and the merge keeps what follows the first page.
 """
 
 from __future__ import annotations
@@ -44,20 +44,20 @@ from raftdoc.query.sharded.share import (
 from raftdoc.query.sharded.targets import shards_for
 
 
-def split_find(query: FindQuery, parts: Shards, paging: Paging | None = None) -> ShardedQuery[FindAnswer]:
-    """Return a page over many parts."""
-    return split_page(query, shards_for(query.filter, parts), paging)
+def split_find(query: FindQuery, shards: Shards, paging: Paging | None = None) -> ShardedQuery[FindAnswer]:
+    """Return a page over many shards."""
+    return split_page(query, shards_for(query.filter, shards), paging)
 
 
 def split_page(query: FindQuery, targets: list[int], paging: Paging | None = None) -> ShardedQuery[FindAnswer]:
-    """Return a page over some parts, which have all documents that match."""
+    """Return a page over some shards, which have all documents that match."""
     passed = least(_skip(query), len(targets))
     limit = most(_skip(query) + query.limit, len(targets)) - passed
     terms = _terms(query, passed, limit, most(_skip(query), len(targets)), len(targets))
     if paging is not None and (paging.row_count > query.limit or query.after is not None):
         terms = *terms, paging.row_count + _skip(query)
-    told = {"parts_send": "documents", "order": "ids" if query.sort is None else "sort"}
-    return ShardedQuery(dict.fromkeys(targets, terms), partial(_merge, query, paging), told=told)
+    report = {"parts_send": "documents", "order": "ids" if query.sort is None else "sort"}
+    return ShardedQuery(dict.fromkeys(targets, terms), partial(_merge, query, paging), report=report)
 
 
 def _skip(query: FindQuery) -> int:
@@ -65,14 +65,14 @@ def _skip(query: FindQuery) -> int:
 
 
 def _terms(query: FindQuery, passed: int, limit: int, skipped: int, shard_count: int = 1) -> Terms:
-    """`skipped`: how many of the part's documents may be skipped. These do not count for the size of a page.
-    `shard_count`: how many parts share the bytes of the page."""
+    """`skipped`: how many of the shard's documents may be skipped. These do not count for the size of a page.
+    `shard_count`: how many shards share the bytes of the page."""
     after = None if query.after is None else query.after.encode()
     return after, passed, limit, query.bytes_max, skipped - passed, shard_count
 
 
 class Sent(NamedTuple):
-    """What a part tells of its rows."""
+    """What a shard reports besides its rows."""
 
     row_count: int
     examined: int
@@ -80,11 +80,11 @@ class Sent(NamedTuple):
     passed: int
     """The number of documents before the first row that were passed over."""
     last_passed: bytes
-    """The place of the last of them."""
+    """The merge key of the last of them."""
     epoch: int
     """See `DocumentReader`."""
     is_long: bool = False
-    """Whether the rows are those of all pages. It is sent only if so, because nodes of level 2 do not take it."""
+    """Whether the rows are those of all pages. It is sent only if so, because nodes of version 2 do not accept it."""
 
 
 def find_share(
@@ -98,12 +98,12 @@ def find_share(
     long_count: int = 0,
     is_long: bool = False,
 ) -> ShareWork:
-    """Return the work of one part: `limit` rows after a position and `passed` documents, or less if they are more than
+    """Return the work of one shard: `limit` rows after a position and `passed` documents, or less if they are more than
     its share of `bytes_max`. The size of the first `uncounted` ones does not count.
 
-    If the part has to sort, or if the merge says `is_long`, it goes through `long_count` documents instead. 0: never.
+    If the shard has to sort, or if the merge says `is_long`, it goes through `long_count` documents instead. 0: never.
 
-    A row is its place (the sort key and the id key), the length of the sort key, and the document.
+    A row is its merge key (the sort key and the id key), the length of the sort key, and the document.
     """
     position = None if after is None else decode_position(after)
     query = replace(query, after=position, skip=passed, limit=limit, bytes_max=bytes_max // shard_count)
@@ -125,7 +125,7 @@ def find_share(
             if row is None:
                 yield None
                 continue
-            sort_key, id_key = _place(row, query)
+            sort_key, id_key = _merge_key(row, query)
             document = projected(row, query, context)
             packer.add((sort_key + id_key, len(sort_key), document))
             row_count += 1
@@ -138,7 +138,7 @@ def find_share(
             is_full = row_count >= selected.limit or (byte_count >= share_bytes and not sends_all)
             if is_full:
                 break
-        passed_to = b"" if skip.last_id_key is None else _place_of_id(skip.last_id_key, query, reader)
+        passed_to = b"" if skip.last_id_key is None else _merge_key_of_id(skip.last_id_key, query, reader)
         sent = Sent(row_count, counters.documents_examined, passed - skip.left, passed_to, reader.epoch, sends_all)
         # Documents that are examined from here on do not count for the query.
         counters.documents_max = None
@@ -150,7 +150,7 @@ def find_share(
     return work
 
 
-def _place(row: Found, query: FindQuery) -> tuple[bytes, bytes]:
+def _merge_key(row: Found, query: FindQuery) -> tuple[bytes, bytes]:
     """Return the sort key and the id key of a row, whichever plan found it."""
     position = row.position
     if query.sort is None:
@@ -158,13 +158,13 @@ def _place(row: Found, query: FindQuery) -> tuple[bytes, bytes]:
     return position.first if position.kind == "s" else query.sort.key(row.decoded()), position.id_key
 
 
-def _place_of_id(id_key: bytes, query: FindQuery, reader: DocumentReader) -> bytes:
-    """Return the place of a document that was skipped, and perhaps not fetched."""
-    return b"".join(_place(Found(Position("p", 0, b"", id_key), reader.get(id_key), None), query))
+def _merge_key_of_id(id_key: bytes, query: FindQuery, reader: DocumentReader) -> bytes:
+    """Return the merge key of a document that was skipped, and perhaps not fetched."""
+    return b"".join(_merge_key(Found(Position("p", 0, b"", id_key), reader.get(id_key), None), query))
 
 
 def _merge(query: FindQuery, paging: Paging | None, answers: Answers, context: Context) -> Steps[FindAnswer | Again]:
-    sent = {part: Sent(*answer.rest) for part, answer in answers.items()}
+    sent = {shard: Sent(*answer.rest) for shard, answer in answers.items()}
     pager = Pager(Paging(query.limit, query.bytes_max), context.budget)
     is_long = any(each.is_long for each in sent.values())
     if is_long:
@@ -172,20 +172,20 @@ def _merge(query: FindQuery, paging: Paging | None, answers: Answers, context: C
         query = replace(query, limit=paging.row_count, bytes_max=NO_LIMIT)
     to_skip = _skip(query) - sum(each.passed for each in sent.values())
     lacking = {
-        part: each.passed for part, each in sent.items() if is_long and not each.is_long and not answers[part].is_end
+        shard: each.passed for shard, each in sent.items() if is_long and not each.is_long and not answers[shard].is_end
     }
-    """The parts that have to be asked again, and how many documents they may pass over."""
+    """The shards that have to be asked again, and how many documents they may pass over."""
     count = byte_count = used = 0
-    rows = merged(rows_and_gap(part, answer) for part, answer in answers.items())
+    rows = merged(rows_and_gap(shard, answer) for shard, answer in answers.items())
     for row in rows:
         if is_long and lacking:
             break
         if row is None:
             yield None
             continue
-        place, document = row[0], row[-1]
+        merge_key, document = row[0], row[-1]
         if type(document) is int:
-            # Going on without this part shows which others may have sent too few as well.
+            # Continuing without this shard shows which others may have sent too few as well.
             lacking[document] = sent[document].passed
             continue
         used += 1
@@ -193,15 +193,15 @@ def _merge(query: FindQuery, paging: Paging | None, answers: Answers, context: C
             to_skip -= 1
             continue
         if not count:
-            lacking |= {part: 0 for part, each in sent.items() if each.last_passed > place}
+            lacking |= {shard: 0 for shard, each in sent.items() if each.last_passed > merge_key}
         count += 1
         byte_count += len(document)
-        if pager.add(document, place[: row[1]], place[row[1] :]):
+        if pager.add(document, merge_key[: row[1]], merge_key[row[1] :]):
             yield None
         if count >= query.limit or byte_count >= query.bytes_max:
             break
     if lacking:
-        yield Again({part: _terms_for_all(query, passed, is_long=is_long) for part, passed in lacking.items()})
+        yield Again({shard: _terms_for_all(query, passed, is_long=is_long) for shard, passed in lacking.items()})
         return
     unused = sum(each.row_count for each in sent.values()) - used
     check_examined(sum(each.examined for each in sent.values()) - unused, query.documents_max)
@@ -214,7 +214,7 @@ def _merge(query: FindQuery, paging: Paging | None, answers: Answers, context: C
 
 
 def _terms_for_all(query: FindQuery, passed: int, *, is_long: bool) -> Terms:
-    """Return the terms of a part that may have all wanted documents."""
+    """Return the terms of a shard that may have all wanted documents."""
     wanted = _skip(query) + query.limit
     terms = _terms(query, passed, wanted - passed, _skip(query))
     return (*terms, wanted, True) if is_long else terms

@@ -1,11 +1,12 @@
 """`$group`, `$sortByCount` and `$bucket` in two halves.
 
-A part folds its documents into groups, and sends each group with the partial states of its accumulators. Groups come in
-the order of their first documents, so a group has the place of that document. Where a state depends on which document
-came first or last (`$first`, `$last`, `$top`, and `$min` for 1 and 1.0), it has a place too. A part whose groups exceed
-the budget of memory sends them and begins anew, so the merge may get several states of a group from one part.
+A shard folds its documents into groups, and sends each group with the partial states of its accumulators. Groups come
+in the order of their first documents, so a group has the merge key of that document. Where a state depends on which
+document came first or last (`$first`, `$last`, `$top`, and `$min` for 1 and 1.0), it has a merge key too. A shard whose
+groups exceed the budget of memory sends them and begins anew, so the merge may get several states of a group from one
+shard.
 
-Accumulators that keep many values, such as `$push`, need them in the order of all documents. Then a part sends the
+Accumulators that keep many values, such as `$push`, need them in the order of all documents. Then a shard sends the
 values of each document, and the merge folds them.
 """
 
@@ -42,26 +43,26 @@ def keeps_many(stage: Grouping) -> bool:
 # Groups -------------------------------------------------------------------------------------------
 
 
-class _ByPlace:
+class _ByMergeKey:
     """An accumulator that is merged in the order of the documents that its values are of."""
 
-    __slots__ = ("_found", "_passing", "_place", "_room", "_state")
+    __slots__ = ("_found", "_merge_key", "_passing", "_room", "_state")
 
     def __init__(self, state: Accumulator, passing: Passing, room: Room) -> None:
         self._state = state
         self._room = room
         self._passing = passing
-        self._place: bytes | None = None
+        self._merge_key: bytes | None = None
         self._found: list[tuple[bytes, Value]] = []
 
     def add(self, value: Value) -> None:
         before = self._state.partial()
         self._state.add(value)
-        if self._place is None or self._state.partial() is not before:
-            self._place = self._passing.place
+        if self._merge_key is None or self._state.partial() is not before:
+            self._merge_key = self._passing.merge_key
 
     def partial(self) -> Value:
-        return [self._place, self._state.partial()]
+        return [self._merge_key, self._state.partial()]
 
     def merge(self, partial: Value) -> None:
         self._room.hold_bytes(size_in_memory(partial[1]))
@@ -76,47 +77,47 @@ class _ByPlace:
 
 
 class _ShardFolder(Folder):
-    """The groups of one part."""
+    """The groups of one shard."""
 
     def __init__(self, stage: Grouping, passing: Passing, context: Context) -> None:
         super().__init__(stage.fields, stage.pointer, context, stage.key)
         self._passing = passing
-        self._places: list[bytes] = []
+        self._merge_keys: list[bytes] = []
 
     def new_group(self, id: Value) -> Group:
-        self._places.append(self._passing.place)
+        self._merge_keys.append(self._passing.merge_key)
         return super().new_group(id)
 
     def rows(self) -> Iterator[Row]:
         """Yield the groups in the order of their first documents."""
-        for place, partial in zip(self._places, self.partials(), strict=True):
-            yield [place, *partial]
+        for merge_key, partial in zip(self._merge_keys, self.partials(), strict=True):
+            yield [merge_key, *partial]
 
 
-def _placed(stage: Grouping, passing: Passing, context: Context) -> Grouping:
-    """Return the stage with accumulators that know places, where these matter."""
-    return replace(stage, fields=tuple([_placed_field(field, passing, context) for field in stage.fields]))
+def _keyed(stage: Grouping, passing: Passing, context: Context) -> Grouping:
+    """Return the stage with accumulators that know merge keys, where these matter."""
+    return replace(stage, fields=tuple([_keyed_field(field, passing, context) for field in stage.fields]))
 
 
-def _placed_field(field: Field, passing: Passing, context: Context) -> Field:
+def _keyed_field(field: Field, passing: Passing, context: Context) -> Field:
     state = field.make(None, context, Meter(""))
     if isinstance(state, Extreme | First | Last):
         make = field.make
-        return field._replace(make=lambda id, context, room: _ByPlace(make(id, context, room), passing, room))
+        return field._replace(make=lambda id, context, room: _ByMergeKey(make(id, context, room), passing, room))
     if isinstance(state, Ranked):
         run = field.expression.run
 
         def ranked(frame: Frame) -> Value:
             key, output = run(frame)
-            return key + passing.place, output
+            return key + passing.merge_key, output
 
         return field._replace(expression=field.expression._replace(run=ranked))
     return field
 
 
 def groups_of_shard(stage: Grouping, documents: Items, passing: Passing, context: Context) -> Iterator[Row | None]:
-    """Yield one row for each group: its place, its id and its states. None is a pause."""
-    stage = _placed(stage, passing, context)
+    """Yield one row for each group: its merge key, its id and its states. None is a pause."""
+    stage = _keyed(stage, passing, context)
     left = iter(documents)
     while True:
         folder = _ShardFolder(stage, passing, context)
@@ -137,8 +138,8 @@ def _until_full(documents: Items, folder: Folder) -> Items:
 
 
 def merged_groups(stage: Grouping, rows: Iterable[Row | None], context: Context) -> Items:
-    """Return the output of the stage for the groups of all parts."""
-    stage = _placed(stage, Passing(), context)
+    """Return the output of the stage for the groups of all shards."""
+    stage = _keyed(stage, Passing(), context)
     folder = stage.folder(context)
     for row in rows:
         if row is None:
@@ -151,8 +152,8 @@ def merged_groups(stage: Grouping, rows: Iterable[Row | None], context: Context)
 # Values -------------------------------------------------------------------------------------------
 
 
-def values_of_part(stage: Grouping, documents: Items, passing: Passing, context: Context) -> Iterator[Row | None]:
-    """Yield one row for each document: its place, and the values that the stage needs of it. None is a pause."""
+def values_of_shard(stage: Grouping, documents: Items, passing: Passing, context: Context) -> Iterator[Row | None]:
+    """Yield one row for each document: its merge key, and the values that the stage needs of it. None is a pause."""
     expressions = [stage.key, *(field.expression for field in stage.fields)]
     runs = [expression.run for expression in expressions]
     frame = frame_of(context, *expressions)
@@ -161,7 +162,7 @@ def values_of_part(stage: Grouping, documents: Items, passing: Passing, context:
             yield None
             continue
         frame[0] = document
-        yield [passing.place, *(_sent(run(frame)) for run in runs)]
+        yield [passing.merge_key, *(_sent(run(frame)) for run in runs)]
 
 
 def _sent(value: Value) -> list[Any]:
@@ -184,10 +185,10 @@ def _received(sent: list[Any]) -> Value:
 
 def merged_values(stage: Grouping, rows: Iterable[Any], context: Context) -> Items:
     """Return the output of the stage for the documents whose values these are."""
-    fields = [field._replace(expression=_column(place)) for place, field in enumerate(stage.fields, 2)]
+    fields = [field._replace(expression=_column(merge_key)) for merge_key, field in enumerate(stage.fields, 2)]
     return replace(stage, key=_column(1), fields=tuple(fields)).run(rows, context)
 
 
-def _column(place: int) -> Expression:
+def _column(merge_key: int) -> Expression:
     """Return the expression for one value of a row."""
-    return Expression(lambda frame: _received(frame[0][place]), VARIES, [])
+    return Expression(lambda frame: _received(frame[0][merge_key]), VARIES, [])

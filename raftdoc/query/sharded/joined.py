@@ -1,8 +1,8 @@
-"""Joins over many parts: the stages after the merge read other collections through the parts that have them.
+"""Joins over many shards: the stages after the merge read other collections through the shards that have them.
 
 A stage that needs documents leaves a request here and pauses. The pause reaches the merge, which hands the request on
-as a `Needed`, and goes on when the parts have answered. So a join reads as it does in one group: batch by batch, or for
-each document with its variables filled in.
+as a `Needed`, and continues when the shards have answered. So a join reads as it does in one group: batch by batch, or
+for each document with its variables filled in.
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ from raftdoc.query.values.extent import encode_result
 from raftdoc.query.values.regex import PATTERN
 
 VALUES_MAX: Final = 2000
-"""Of a batch: nodes of every level take a list of this length."""
+"""The most values in a batch: nodes of every version accept a list of this length."""
 FILTER_BYTES_MAX: Final = 4 * MIB
-"""Of the values or variables that are sent to the parts."""
+"""The most bytes of values or variables that are sent to the shards."""
 COST_OF_REQUEST: Final = 100
-"""One request to the parts takes as long as they need to send this many documents."""
+"""One request to the shards takes as long as they need to send this many documents."""
 REQUESTS_BEFORE_WHOLE: Final = 16
 SMALL_COLLECTION: Final = 1000
 """After REQUESTS_BEFORE_WHOLE requests, a collection of up to this many documents is read once for all later ones."""
@@ -77,7 +77,7 @@ class Joins:
 
 
 class _InShards:
-    """One collection. See `stage.Finder`. What the parts send may be more than was asked for."""
+    """One collection. See `stage.Finder`. What the shards send may be more than was asked for."""
 
     values_max: Final = VALUES_MAX
 
@@ -89,12 +89,12 @@ class _InShards:
         """The last request, and its answers."""
         self._whole: Sequence[ShareAnswer] | None = None
         self._document_count: int | None = None
-        """It is asked for when the parts have scanned twice."""
+        """It is asked for when the shards have scanned twice."""
         self._sent_count, self._sent_bytes = 1, DOCUMENT_BYTES_GUESS
 
     @property
     def prefers_whole(self) -> bool:
-        # The parts would send all of a large collection before the table is seen to overflow.
+        # The shards would send all of a large collection before the table is seen to overflow.
         count = self._document_count
         return self._whole is not None or (count is not None and count < self._count_in(TABLE_BYTES_MAX))
 
@@ -107,7 +107,7 @@ class _InShards:
         stages, is_whole = _request([*_specs_of(equality), *[_bound(spec, context) for spec in specs]])
         if is_whole and head.limit is not None:
             if head.sort is not None:
-                # The sort is stable, so it leaves what the parts have sorted as it is.
+                # The sort is stable, so it leaves what the shards have sorted as it is.
                 stages.append({"$sort": {".".join(path): -1 if is_down else 1 for path, is_down in head.sort.fields}})
             stages.append({"$limit": min(head.skip + head.limit, INTEGER_MAX)})
         documents = self._counted(self.documents(stages), context)
@@ -123,11 +123,11 @@ class _InShards:
         return self._counted(self.documents([*stages, *limit]), context)
 
     def documents(self, stages: list[JsonValue]) -> Items:
-        """Yield what the parts make of their documents by some stages, or else all documents."""
+        """Yield what the shards make of their documents by some stages, or else all documents."""
         self._request_count += 1
         if self._request_count == REQUESTS_BEFORE_WHOLE:
             count_max = min(SMALL_COLLECTION, self._count_in(SMALL_COLLECTION_BYTES))
-            # For a count behind a limit, the parts send rows without content.
+            # For a count behind a limit, the shards send rows without content.
             first = yield from self._answers([_ALL, {"$limit": count_max}, _COUNT])
             if sum([each.rest[0] for each in first]) < count_max:
                 self._whole = yield from self._answers([_ALL])
@@ -180,7 +180,7 @@ def _specs_of(equality: Equality | None) -> list[JsonValue]:
 
 
 def _request(specs: list[JsonValue]) -> tuple[list[JsonValue], bool]:
-    """Return a `$match` of as many filters as the parts can take, and whether these are all."""
+    """Return a `$match` of as many filters as the shards can take, and whether these are all."""
     taken: list[JsonValue] = []
     is_whole = True
     for spec in specs:

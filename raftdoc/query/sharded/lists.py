@@ -1,4 +1,4 @@
-"""Documents by their ids, and documents that break the rules of their collection."""
+"""Documents by their ids, and documents that violate the schema of their collection."""
 
 from __future__ import annotations
 
@@ -19,21 +19,21 @@ from raftdoc.query.sharded.rows import Packer, merged, rows_of
 from raftdoc.query.sharded.share import Answers, ShardedQuery, Shards, ShareAnswer, ShareWork, total
 
 NOWHERE: Final = b"\x00"
-"""In the place of the last id key of a part that has no more: its answer still says which collection it read."""
+"""Stands for the last id key of a shard that has no more: its answer still says which collection it read."""
 
 
-def split_get_many(query: GetManyQuery, parts: Shards) -> ShardedQuery[FindAnswer]:
-    """Return documents by their ids. Each part is asked for its own."""
-    places = defaultdict[int, list[int]](list)
-    for place, key in enumerate(query.keys):
-        places[parts.shard_of(key)].append(place)
-    # Without ids, a part is asked all the same: it knows whether the collection exists.
-    return ShardedQuery({part: (own,) for part, own in places.items()} or {0: ([],)}, _merge_get_many)
+def split_get_many(query: GetManyQuery, shards: Shards) -> ShardedQuery[FindAnswer]:
+    """Return documents by their ids. Each shard is asked for its own."""
+    positions = defaultdict[int, list[int]](list)
+    for position, key in enumerate(query.keys):
+        positions[shards.shard_of(key)].append(position)
+    # Without ids, a shard is asked all the same: it knows whether the collection exists.
+    return ShardedQuery({shard: (own,) for shard, own in positions.items()} or {0: ([],)}, _merge_get_many)
 
 
-def get_many_share(query: GetManyQuery, places: list[int]) -> ShareWork:
-    """Return the work of one part. `places` are those of its ids in the list."""
-    own = replace(query, keys=tuple([query.keys[place] for place in places]))
+def get_many_share(query: GetManyQuery, positions: list[int]) -> ShareWork:
+    """Return the work of one shard. `positions` are those of its ids in the list."""
+    own = replace(query, keys=tuple([query.keys[position] for position in positions]))
 
     def work(reader: DocumentReader, context: Context) -> Steps[ShareAnswer]:
         packer, count = Packer("/ids"), 0
@@ -41,12 +41,12 @@ def get_many_share(query: GetManyQuery, places: list[int]) -> ShareWork:
             if found is None:
                 yield None
                 continue
-            place, document = found
+            position, document = found
             # One document alone may be larger than the limit.
             if context.gathered.byte_count:
                 check_size(context.gathered.byte_count + len(document), "/ids")
             context.gathered.byte_count += len(document)
-            packer.add((places[place].to_bytes(4, "big"), document))
+            packer.add((positions[position].to_bytes(4, "big"), document))
             count += 1
         yield ShareAnswer(packer.chunks(), Stats(count, 0, None))
 
@@ -58,15 +58,15 @@ def _merge_get_many(answers: Answers, context: Context) -> Steps[FindAnswer]:
     yield FindAnswer(documents, None, total(answers.values()))
 
 
-def split_violations(query: ViolationsQuery, parts: Shards) -> ShardedQuery[FindAnswer]:
-    """Return a page of documents that break the rules."""
+def split_violations(query: ViolationsQuery, shards: Shards) -> ShardedQuery[FindAnswer]:
+    """Return a page of documents that violate the schema."""
     after = None if query.after is None else query.after.encode()
-    first = dict.fromkeys(range(parts.count), (query.limit, after))
+    first = dict.fromkeys(range(shards.count), (query.limit, after))
     return ShardedQuery(first, partial(_merge_violations, query.limit))
 
 
 def violations_share(_: ViolationsQuery, limit: int, after: bytes | None) -> ShareWork:
-    """Return the work of one part. It also answers how far it came."""
+    """Return the work of one shard. It also answers how far it came."""
     run = violations_work(ViolationsQuery(limit, None if after is None else decode_position(after)))
 
     def work(reader: DocumentReader, context: Context) -> Steps[ShareAnswer]:
@@ -84,7 +84,7 @@ def violations_share(_: ViolationsQuery, limit: int, after: bytes | None) -> Sha
 
 
 def _merge_violations(limit: int, answers: Answers, context: Context) -> Steps[FindAnswer]:
-    # Beyond the place that the slowest part has reached, documents may be missing.
+    # Beyond the id that the slowest shard has reached, documents may be missing.
     positions = [(decode_position(answer.rest), answer.is_end) for answer in answers.values()]
     reached = min((position.id_key for position, is_end in positions if not is_end), default=None)
     documents: list[bytes] = []
@@ -93,11 +93,11 @@ def _merge_violations(limit: int, answers: Answers, context: Context) -> Steps[F
         if row is None:
             yield None
             continue
-        place, document = row
-        if len(documents) >= limit or (reached is not None and place > reached):
+        id_key, document = row
+        if len(documents) >= limit or (reached is not None and id_key > reached):
             break
         documents.append(document)
         if len(documents) == limit:
-            after = place
+            after = id_key
     epoch = positions[0][0].origin
     yield FindAnswer(documents, None if after is None else Position("p", epoch, b"", after), total(answers.values()))

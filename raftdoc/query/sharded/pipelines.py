@@ -1,15 +1,15 @@
-"""Pipelines in two halves.
+"""Divides a pipeline into a half for the shards and a half for the merge.
 
-The node with the request rewrites the stages, and tells the parts their order. The first stages work on one document
-at a time, so each part does them for its own documents. The next stage, the *turn*, needs the documents of all parts.
-Often a part can do some of its work:
+The node with the request rewrites the stages, and sends the shards their order. The first stages work on one document
+at a time, so each shard does them for its own documents. The next stage, the *turn*, needs the documents of all shards.
+Often a shard can do some of its work:
 
-    form      what a part sends                         the turn
+    form      what a shard sends                        the turn
     all       all documents                             the end of the pipeline; or a join, a facet, ...
     first     its first documents                       `$limit`, also after `$skip`
     sorted    its documents in order, or the first      `$sort`, alone or with a `$limit` after it
     page      about its share of a page: see `finds`    a long `$skip` and a short `$limit`, also after `$sort`
-    sample    some, each with a random place            `$sample`
+    sample    some, each with a random merge key        `$sample`
     count     their number                              `$count`
     groups    its groups                                `$group`, `$sortByCount`, `$bucket`
     values    a few values of each document             the same, if they keep many values: see `groups`
@@ -47,7 +47,7 @@ from raftdoc.query.sharded.groups import (
     keeps_many,
     merged_groups,
     merged_values,
-    values_of_part,
+    values_of_shard,
 )
 from raftdoc.query.sharded.joined import Joins, joined_by
 from raftdoc.query.sharded.portions import most, rows_and_gap
@@ -82,28 +82,28 @@ PAGE_SKIP_MIN: Final = 100
 PAGE_LIMIT_MAX: Final = 200
 """The merge holds a whole page in memory."""
 PLACES: Final = 1 << 64
-"""Of the documents in a sample."""
+"""A bound on the documents in a sample."""
 REWRITES_SINCE: Final = 3
-"""The level from which on all parts can be told an order of the stages."""
+"""From this cluster version on, all shards accept an order of the stages."""
 
 
 class SplitPoint(NamedTuple):
-    """Where a pipeline is cut."""
+    """Where a pipeline is split between the shards and the merge."""
 
-    place: int
+    stage_count: int
     """The number of stages before the turn."""
     form: str
 
 
-def cut_of(pipeline: Pipeline) -> SplitPoint:
-    """Return where a pipeline is cut."""
+def split_point_of(pipeline: Pipeline) -> SplitPoint:
+    """Return where a pipeline is split between the shards and the merge."""
     if pipeline.is_source:
         return SplitPoint(0, "nothing")
     stages = pipeline.stages
-    place = 0
-    while place < len(stages) and isinstance(stages[place], OF_ONE_DOCUMENT):
-        place += 1
-    return SplitPoint(place, _form_of(stages[place:]))
+    stage_count = 0
+    while stage_count < len(stages) and isinstance(stages[stage_count], OF_ONE_DOCUMENT):
+        stage_count += 1
+    return SplitPoint(stage_count, _form_of(stages[stage_count:]))
 
 
 def _form_of(rest: tuple[Stage, ...]) -> str:
@@ -117,27 +117,27 @@ def _form_of(rest: tuple[Stage, ...]) -> str:
 
 
 def _rows_needed(rest: tuple[Stage, ...], form: str) -> int | None:
-    """Return how many of the first rows of all parts the merge needs. None: all."""
+    """Return how many of the first rows of all shards the merge needs. None: all."""
     return needed(_after(rest)) if form in ("first", "sorted", "sample") else None
 
 
 def split_aggregate(
-    query: AggregateQuery, parts: Shards, paging: Paging | None = None, level: int = LEVEL_MAX
+    query: AggregateQuery, shards: Shards, paging: Paging | None = None, level: int = LEVEL_MAX
 ) -> ShardedQuery[FindAnswer]:
-    """Return a pipeline over many parts."""
+    """Return a pipeline over many shards."""
     written = query.pipeline.stages
     skips_many = any(isinstance(stage, Skip) and stage.count >= PAGE_SKIP_MIN for stage in written)
-    # A projection makes what the parts send smaller. That is given up only for an index that can sort or skip.
+    # A projection makes what the shards send smaller. That is given up only for an index that can sort or skip.
     projects_first = not skips_many and not any(isinstance(stage, SortStage) for stage in written)
     order = best_order(written, projects_first=projects_first) if level >= REWRITES_SINCE else []
     if order == sorted(order):
         order = []
     stages = in_order(written, order) if order else written
-    cut = cut_of(Pipeline(stages))
-    # Safety: a transaction checks the parts that the written filter names.
-    targets = [0] if cut.form == "nothing" else shards_for(query.selection.filter, parts)
-    rest = stages[cut.place :]
-    count = _rows_needed(rest, cut.form)
+    split_point = split_point_of(Pipeline(stages))
+    # Safety: a transaction checks the shards that the written filter names.
+    targets = [0] if split_point.form == "nothing" else shards_for(query.selection.filter, shards)
+    rest = stages[split_point.stage_count :]
+    count = _rows_needed(rest, split_point.form)
 
     if skips_many and level >= REWRITES_SINCE:
         head = head_of(stages)
@@ -145,12 +145,16 @@ def split_aggregate(
             return _split_page(head, split_page(_page_of(head, query), targets), order, paging)
 
     def terms(row_count: int | None) -> Terms:
-        return (*cut, row_count, order) if order else (*cut, row_count)
+        return (*split_point, row_count, order) if order else (*split_point, row_count)
 
     first = dict.fromkeys(targets, terms(None if count is None else most(count, len(targets))))
-    told = {"parts_send": cut.form, "stages_before": cut.place, "stages_after": len(_after(rest))}
-    merge = partial(_merge, query, cut, rest, terms(count), paging)
-    return ShardedQuery(first, merge, told=told, joined=joined_by(rest))
+    report = {
+        "parts_send": split_point.form,
+        "stages_before": split_point.stage_count,
+        "stages_after": len(_after(rest)),
+    }
+    merge = partial(_merge, query, split_point, rest, terms(count), paging)
+    return ShardedQuery(first, merge, report=report, joined=joined_by(rest))
 
 
 def _page_of(head: Head, query: AggregateQuery) -> FindQuery:
@@ -171,10 +175,10 @@ def _page_of(head: Head, query: AggregateQuery) -> FindQuery:
 def _split_page(
     head: Head, page: ShardedQuery[FindAnswer], order: list[int], paging: Paging | None
 ) -> ShardedQuery[FindAnswer]:
-    """Return a pipeline whose head is a page, so that the parts do not send what is skipped."""
+    """Return a pipeline whose head is a page, so that the shards do not send what is skipped."""
 
     def of_pipeline(terms: Mapping[int, Terms]) -> dict[int, Terms]:
-        return {part: (0, "page", None, order, each) for part, each in terms.items()}
+        return {shard: (0, "page", None, order, each) for shard, each in terms.items()}
 
     def merge(answers: Answers, context: Context) -> Steps[FindAnswer | Again | Needed]:
         for step in page.merge(answers, context):
@@ -184,15 +188,15 @@ def _split_page(
             else:
                 yield Again(of_pipeline(step.terms)) if isinstance(step, Again) else step
 
-    told = {"parts_send": "page", "stages_before": head.filter_count, "stages_after": len(head.rest.stages)}
-    return ShardedQuery(of_pipeline(page.first), merge, told=told, joined=joined_by(head.rest.stages))
+    report = {"parts_send": "page", "stages_before": head.filter_count, "stages_after": len(head.rest.stages)}
+    return ShardedQuery(of_pipeline(page.first), merge, report=report, joined=joined_by(head.rest.stages))
 
 
-def split_join(query: AggregateQuery, parts: Shards) -> ShardedQuery[FindAnswer]:
-    """Return the request of a join, which asks each part once, and so for all rows that it may need."""
-    cut = cut_of(query.pipeline)
-    terms = *cut, _rows_needed(query.pipeline.stages[cut.place :], cut.form)
-    spread = split_aggregate(query, parts)
+def split_join(query: AggregateQuery, shards: Shards) -> ShardedQuery[FindAnswer]:
+    """Return the request of a join, which asks each shard once, and so for all rows that it may need."""
+    split_point = split_point_of(query.pipeline)
+    terms = *split_point, _rows_needed(query.pipeline.stages[split_point.stage_count :], split_point.form)
+    spread = split_aggregate(query, shards)
     return replace(spread, first=dict.fromkeys(spread.first, terms))
 
 
@@ -201,7 +205,7 @@ def split_join(query: AggregateQuery, parts: Shards) -> ShardedQuery[FindAnswer]
 
 def aggregate_share(
     query: AggregateQuery,
-    place: int,
+    stage_count: int,
     form: str,
     row_count: int | None,
     order: Sequence[int] = (),
@@ -209,13 +213,13 @@ def aggregate_share(
     *,
     is_joined: bool = False,
 ) -> ShareWork:
-    """Return the work of one part: `row_count` rows, or all. The row of a document has it as JSON.
+    """Return the work of one shard: `row_count` rows, or all. The row of a document has it as JSON.
 
     `order`: that of the stages, if it is not the written one. `page`: the terms of that form. `is_joined`: the
     documents go to a join, so the limit of an answer does not hold for them.
     """
     stages = in_order(query.pipeline.stages, order) if order else query.pipeline.stages
-    rest = stages[place:]
+    rest = stages[stage_count:]
     if form == "page":
         return find_share(_page_of(head_of(stages), query), *page)
 
@@ -229,17 +233,17 @@ def aggregate_share(
             following = Pipeline(rest if form in ("all", "first") else ())
             head = replace(head, skip=0, limit=row_count, rest=following)
         elif form in ("sorted", "groups", "values") and only_counts(head.rest.stages):
-            # The merge needs rows in their order, so the part cannot just count.
+            # The merge needs rows in their order, so the shard cannot just count.
             head = replace(head, rest=Pipeline(()))
         run = HeadRun(head, query.selection, reader, context)
-        counters, between = run.counters, Pipeline(stages[head.filter_count : place])
+        counters, between = run.counters, Pipeline(stages[head.filter_count : stage_count])
         sent = None if between.stages else _planned(run, head, form, rest, reader, context)
         if sent is None:
             passing = Passing()
             sent = FORMS[form](rest, between.run(passing.documents(run.rows(SkippedRows())), context), passing, context)
         if form in ("all", "first") and only_counts(rest):
             sent = _without_content(sent)
-        packer, count, byte_count = Packer(_pointer(place, rest), context.gathered, context.budget), 0, 0
+        packer, count, byte_count = Packer(_pointer(stage_count, rest), context.gathered, context.budget), 0, 0
         for row in sent:
             if row is None:
                 yield None
@@ -260,15 +264,15 @@ def aggregate_share(
     return work
 
 
-def _pointer(place: int, rest: tuple[Stage, ...]) -> str:
-    """Return the pointer of the stage for which the parts send their rows."""
-    return f"/pipeline/{place}" if rest else "/pipeline"
+def _pointer(stage_count: int, rest: tuple[Stage, ...]) -> str:
+    """Return the pointer of the stage for which the shards send their rows."""
+    return f"/pipeline/{stage_count}" if rest else "/pipeline"
 
 
 def _planned(
     run: HeadRun, head: Head, form: str, rest: tuple[Stage, ...], reader: DocumentReader, context: Context
 ) -> Iterator[Row | None] | None:
-    """Return the rows of a part whose only stages before the turn are filters. None: the plan does not do the turn."""
+    """Return the rows of a shard whose only stages before the turn are filters. None: the plan does not do the turn."""
     turn = rest[0] if rest else None
     if form in ("all", "first"):
         return (None if row is None else [row.position.id_key, row.body] for row in run.rows(SkippedRows()))
@@ -277,7 +281,7 @@ def _planned(
     if isinstance(turn, Count):
         return _number(run)
     sample = run.sample(turn.size) if isinstance(turn, Sample) else None
-    return None if sample is None else _with_lowest_places(sample, reader.document_count, context)
+    return None if sample is None else _with_lowest_keys(sample, reader.document_count, context)
 
 
 def _in_sorted_order(rows: Rows, sort: Sort) -> Iterator[Row | None]:
@@ -289,8 +293,8 @@ def _number(run: HeadRun) -> Iterator[Row | None]:
     yield [b"", (yield from run.count())]
 
 
-def _with_lowest_places(sample: Rows, document_count: int, context: Context) -> Iterator[Row | None]:
-    """Yield a sample with the places that the lowest ones of `_sampled` would have, among so many documents."""
+def _with_lowest_keys(sample: Rows, document_count: int, context: Context) -> Iterator[Row | None]:
+    """Yield a sample with the merge keys that the lowest ones of `_sampled` would have, among so many documents."""
     log_above = 0.0
     for row in sample:
         if row is None:
@@ -309,11 +313,11 @@ def _without_content(rows: Iterator[Row | None]) -> Iterator[Row | None]:
 
 def _documents(_: tuple[Stage, ...], documents: Items, passing: Passing, __: Context) -> Iterator[Row | None]:
     for document in documents:
-        yield None if document is None else [passing.place, encode_result(document)]
+        yield None if document is None else [passing.merge_key, encode_result(document)]
 
 
 def _sorted(rest: tuple[Stage, ...], documents: Items, passing: Passing, context: Context) -> Iterator[Row | None]:
-    """Yield the documents in their order, which is their place."""
+    """Yield the documents in their order, which is their merge key."""
     stage = rest[0]
     assert isinstance(stage, SortStage), stage
     sorter, key_of = ExternalSorter(stage.limit, stage.pointer, context), stage.sort.key
@@ -324,13 +328,13 @@ def _sorted(rest: tuple[Stage, ...], documents: Items, passing: Passing, context
         key = key_of(document)
         if sorter.takes(key):
             body = encode_result(document)
-            if sorter.add(key, (passing.place, body), len(body)):
+            if sorter.add(key, (passing.merge_key, body), len(body)):
                 yield from sorter.settle()
     yield from _in_order(sorter)
 
 
 def _sampled(rest: tuple[Stage, ...], documents: Items, _: Passing, context: Context) -> Iterator[Row | None]:
-    """Yield documents with random places. The lowest ones of all parts are a sample of all documents."""
+    """Yield documents with random merge keys. The lowest ones of all shards are a sample of all documents."""
     stage = rest[0]
     assert isinstance(stage, Sample), stage
     sorter = ExternalSorter(stage.size, stage.pointer, context)
@@ -351,8 +355,8 @@ def _in_order(sorter: ExternalSorter) -> Iterator[Row | None]:
         if entry is None:
             yield None
         else:
-            key, (place, body) = entry
-            yield [key + place, body]
+            key, (merge_key, body) = entry
+            yield [key + merge_key, body]
 
 
 def _counted(_: tuple[Stage, ...], documents: Items, __: Passing, ___: Context) -> Iterator[Row | None]:
@@ -374,7 +378,7 @@ def _grouped(rest: tuple[Stage, ...], documents: Items, passing: Passing, contex
 def _valued(rest: tuple[Stage, ...], documents: Items, passing: Passing, context: Context) -> Iterator[Row | None]:
     stage = rest[0]
     assert isinstance(stage, GROUPING), stage
-    return values_of_part(stage, documents, passing, context)
+    return values_of_shard(stage, documents, passing, context)
 
 
 FORMS: Final[Mapping[str, Callable[[tuple[Stage, ...], Items, Passing, Context], Iterator[Row | None]]]] = {
@@ -386,7 +390,7 @@ FORMS: Final[Mapping[str, Callable[[tuple[Stage, ...], Items, Passing, Context],
     "groups": _grouped,
     "values": _valued,
 }
-"""The functions that make the rows of a part from what comes out of the stages before the turn."""
+"""The functions that make the rows of a shard from what comes out of the stages before the turn."""
 
 OF_DOCUMENTS: Final = frozenset({"all", "first", "sorted", "sample", "nothing"})
 """The forms whose rows have documents."""
@@ -397,33 +401,35 @@ OF_DOCUMENTS: Final = frozenset({"all", "first", "sorted", "sample", "nothing"})
 
 def _merge(
     query: AggregateQuery,
-    cut: SplitPoint,
+    split_point: SplitPoint,
     rest: tuple[Stage, ...],
     terms_for_all: Terms,
     paging: Paging | None,
     answers: Answers,
     context: Context,
 ) -> Steps[FindAnswer | Again | Needed]:
-    check_memory(answers.values(), _pointer(cut.place, rest))
+    check_memory(answers.values(), _pointer(split_point.stage_count, rest))
     ahead = 0
-    count = _rows_needed(rest, cut.form)
+    count = _rows_needed(rest, split_point.form)
     if count is not None:
         lacking = yield from _lacking(answers, count)
         if lacking:
             yield Again(dict.fromkeys(lacking, terms_for_all))
             return
-        if cut.form == "first" or all(sent >= examined for sent, examined in (each.rest for each in answers.values())):
+        if split_point.form == "first" or all(
+            sent >= examined for sent, examined in (each.rest for each in answers.values())
+        ):
             # A sort in memory examines the same documents, however many it sends.
             ahead = max(0, sum(answer.rest[0] for answer in answers.values()) - count)
     examined = sum(answer.rest[1] for answer in answers.values())
     check_examined(examined - ahead, query.selection.documents_max)
-    yield from _finish(rest, cut.form, paging, answers, context)
+    yield from _finish(rest, split_point.form, paging, answers, context)
 
 
 def _lacking(answers: Answers, count: int) -> Generator[None, None, list[int]]:
-    """Return the parts that may have more of the first rows of all. Yields pauses."""
+    """Return the shards that may have more of the first rows of all. Yields pauses."""
     lacking: list[int] = []
-    for row in merged(rows_and_gap(part, answer) for part, answer in answers.items()):
+    for row in merged(rows_and_gap(shard, answer) for shard, answer in answers.items()):
         if row is None:
             yield None
         elif type(row[-1]) is int:
@@ -467,7 +473,7 @@ def _answer(
 
 
 def _after(rest: tuple[Stage, ...]) -> tuple[Stage, ...]:
-    """Return the stages that are left when the rows of the parts are in order."""
+    """Return the stages that are left when the rows of the shards are in order."""
     turn = rest[0] if rest else None
     if isinstance(turn, Sample):
         return Limit(turn.size), *rest[1:]
@@ -475,7 +481,7 @@ def _after(rest: tuple[Stage, ...]) -> tuple[Stage, ...]:
 
 
 def _turned(form: str, turn: Stage, rows: Iterator[Row | None], context: Context) -> Items:
-    """Return the output of the turn for what the parts have worked out."""
+    """Return the output of the turn for what the shards have worked out."""
     if isinstance(turn, Count):
         return _sum(turn.name, rows)
     assert isinstance(turn, GROUPING), turn

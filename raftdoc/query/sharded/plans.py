@@ -1,6 +1,6 @@
-"""The plans of one request for several parts.
+"""The plans of one request for several shards.
 
-To choose a plan takes as long as to read some ten documents. Parts on one node are usually alike: they have the same
+To choose a plan takes as long as to read some ten documents. Shards on one node are usually alike: they have the same
 indexes, and about as many documents. Then a plan for one of them is right for the others, and nearly the cheapest.
 """
 
@@ -17,7 +17,7 @@ from raftdoc.query.reads.find import choose
 from raftdoc.query.reads.selection import Plans, Selection
 
 SIZE_RATIO_MAX: Final = 2
-"""Parts are alike up to this ratio of their numbers of documents."""
+"""Shards are alike up to this ratio of their numbers of documents."""
 
 
 class _Known(NamedTuple):
@@ -27,7 +27,7 @@ class _Known(NamedTuple):
     document_count: int
 
     def is_for(self, reader: DocumentReader) -> bool:
-        """Return whether a part is like the one for which the plans were chosen."""
+        """Return whether a shard is like the one for which the plans were chosen."""
         least, most = sorted((self.document_count, reader.document_count))
         return (
             most <= SIZE_RATIO_MAX * least and self.row_filter is reader.row_filter and self.indexes == reader.indexes
@@ -35,7 +35,7 @@ class _Known(NamedTuple):
 
 
 class ShardPlans:
-    """Chooses the plans of one query, for one part after the other, or for several at once in threads."""
+    """Chooses the plans of one query, for one shard after the other, or for several at once in threads."""
 
     __slots__ = ("_known",)
 
@@ -45,7 +45,7 @@ class ShardPlans:
     def choose(
         self, query: Selection, reader: DocumentReader, paths: tuple[Path, ...] | None, context: Context
     ) -> Plans:
-        """Return the plans for a part. Raises as `find.choose` does."""
+        """Return the plans for a shard. Raises as `find.choose` does."""
         known = self._known
         if known is None or not known.is_for(reader):
             plans = choose(query, reader, paths, context)

@@ -1,8 +1,8 @@
-"""How many of the first documents a part has.
+"""Estimates how many of the first documents of a result one shard has.
 
-Hashes spread documents so evenly that a part rarely has more, or fewer, than its share by three standard deviations. So
-each part is asked for its share and some more. One that had to give more still is asked again, for as many as can be
-needed of it.
+Hashes spread documents so evenly that a shard rarely has more, or fewer, than its share by three standard deviations.
+So each shard is asked for its share and some more. One that had to give more still is asked again, for as many as can
+be needed of it.
 """
 
 from __future__ import annotations
@@ -18,27 +18,27 @@ DEVIATIONS: Final = 3
 
 
 def least(count: int, shard_count: int) -> int:
-    """Return how many of the first `count` documents a part has, or some less."""
+    """Return how many of the first `count` documents a shard has, or some less."""
     share = count / shard_count
     return count if shard_count == 1 else max(0, math.floor(share - DEVIATIONS * math.sqrt(share)) - 1)
 
 
 def most(count: int, shard_count: int) -> int:
-    """Return how many of the first `count` documents a part has, or some more."""
+    """Return how many of the first `count` documents a shard has, or some more."""
     share = count / shard_count
     return min(count, math.ceil(share + DEVIATIONS * math.sqrt(share)) + 1)
 
 
 def most_bytes(byte_count: int, largest: int, shard_count: int) -> int:
-    """Return how many of the first bytes a part has, or some more, if no document has more than `largest`."""
+    """Return how many of the first bytes a shard has, or some more, if no document has more than `largest`."""
     return min(byte_count, largest * most(math.ceil(byte_count / largest), shard_count))
 
 
-def rows_and_gap(part: int, answer: ShareAnswer) -> Iterator[Row]:
-    """Yield the rows of a part. If it has more of them, a row that ends in its number marks where they are missing."""
-    place = b""
+def rows_and_gap(shard: int, answer: ShareAnswer) -> Iterator[Row]:
+    """Yield the rows of a shard. If it has more of them, a row that ends in its number marks where they are missing."""
+    merge_key = b""
     for row in rows_of(answer):
-        place = row[0]
+        merge_key = row[0]
         yield row
     if not answer.is_end:
-        yield [place, part]
+        yield [merge_key, shard]

@@ -1,4 +1,4 @@
-"""Documents that pass through the stages of one part, and where each result comes from."""
+"""Tracks which document each result of a shard's stages comes from."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ from raftdoc.query.stages.stage import Items
 
 
 class Passing:
-    """Hands on the documents of rows, and knows the place of the one that is under way.
+    """Yields the documents of rows, and remembers the merge key of the current one.
 
     Stages that work on one document at a time ask for the next one only when nothing more follows from the last.
     """
 
-    __slots__ = ("place",)
+    __slots__ = ("merge_key",)
 
     def __init__(self) -> None:
-        self.place = b""
+        self.merge_key = b""
         """The id key of the last document that was handed on."""
 
     def documents(self, rows: Rows) -> Items:
@@ -24,5 +24,5 @@ class Passing:
             if row is None:
                 yield None
             else:
-                self.place = row.position.id_key
+                self.merge_key = row.position.id_key
                 yield row.decoded()

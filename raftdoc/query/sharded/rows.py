@@ -1,8 +1,8 @@
-"""Rows on their way from the parts to the merge.
+"""Rows on their way from the shards to the merge.
 
-A row is an array. First comes its *place*: bytes in whose order the rows are merged, and in which a part answers them.
-Rows are packed in chunks, each of which takes less than a millisecond, so that long answers are packed and unpacked in
-steps. What exceeds a node's budget of memory goes to a temporary file, from which the merge fetches it.
+A row is an array. First comes its *merge key*: bytes in whose order the rows are merged, and in which a shard answers
+them. Rows are packed in chunks, each of which takes less than a millisecond, so that long answers are packed and
+unpacked in steps. What exceeds a node's budget of memory goes to a temporary file, from which the merge fetches it.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ Row: TypeAlias = list[Any]
 CHUNK_BYTES: Final = 64 * 1024
 PAUSE_ROWS: Final = 64
 SENT_SHARE: Final = 4
-"""The answers of a node's parts have one part in this many of what a sort may hold."""
-_PLACE: Final = itemgetter(0)
+"""The answers of a node's shards may hold the memory of a sort divided by this number."""
+_MERGE_KEY: Final = itemgetter(0)
 
 
 class Packer:
-    """Packs the rows of one part."""
+    """Packs the rows of one shard."""
 
     def __init__(self, pointer: str, gathered: Gathered | None = None, budget: Budget | None = None) -> None:
         """`pointer` is that of what needs the rows. Packers with the same `gathered` share one limit.
@@ -99,7 +99,7 @@ def check_memory(answers: Iterable[ShareAnswer], pointer: str) -> None:
 
 def _over_memory(pointer: str) -> QueryOverBudget:
     return QueryOverBudget(
-        f"the parts of the database would send more than {PIPELINE_BYTES_MAX} bytes to the node that merges them: "
+        f"the shards of the database would send more than {PIPELINE_BYTES_MAX} bytes to the node that merges them: "
         "select fewer documents or fields before this, for example with $match or $project",
         pointer=pointer,
         mongo_code=NO_DISK_USE_ALLOWED,
@@ -107,18 +107,18 @@ def _over_memory(pointer: str) -> QueryOverBudget:
 
 
 def rows_of(answer: ShareAnswer) -> Iterator[Row]:
-    """Iterate over the rows of one part."""
+    """Iterate over the rows of one shard."""
     assert not isinstance(answer.more, Bookmark), answer.more
-    more = () if answer.more is None else map(_PLACE, answer.more.spool.rows())
+    more = () if answer.more is None else map(_MERGE_KEY, answer.more.spool.rows())
     for chunk in chain(answer.chunks, more):
         unpacker = msgpack.Unpacker(strict_map_key=False, max_buffer_size=len(chunk))
         unpacker.feed(chunk)
         yield from unpacker
 
 
-def merged(parts: Iterable[Iterator[Row]]) -> Iterator[Row | None]:
-    """Iterate over the rows of many parts in the order of their places, with None as pauses."""
-    for count, row in enumerate(heapq.merge(*parts, key=_PLACE), 1):
+def merged(shards: Iterable[Iterator[Row]]) -> Iterator[Row | None]:
+    """Iterate over the rows of many shards in the order of their merge keys, with None as pauses."""
+    for count, row in enumerate(heapq.merge(*shards, key=_MERGE_KEY), 1):
         yield row
         if not count % PAUSE_ROWS:
             yield None

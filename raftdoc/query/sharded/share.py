@@ -1,4 +1,4 @@
-"""The share of one part in a query, and its answer, as values that a call can carry."""
+"""The share of one shard in a query, and its answer, as values that an RPC can carry."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ class ShareContext(NamedTuple):
 
 
 Terms: TypeAlias = Sequence[Any]
-"""What a part needs to know for its share besides the request, in msgpack's own types. Each kind has its own."""
+"""What a shard needs to know for its share besides the request, in msgpack's own types. Each kind has its own."""
 
 
 class SharedValue(NamedTuple):
-    """What all parts are asked."""
+    """What all shards are asked."""
 
     kind: str
     """One of `split.WAYS`."""
@@ -52,11 +52,11 @@ class ShareAnswer(NamedTuple):
     plans: Body | None = None
     """See `SharedValue.explains`."""
     more: Rest | Bookmark | None = None
-    """The chunks after `chunks`, in place of documents. The merge needs them on its own node."""
+    """The chunks after `chunks`, instead of documents. The merge needs them on its own node."""
 
 
 def plain_answer(answer: ShareAnswer) -> Sequence[Any]:
-    """Return an answer for msgpack. Nodes of level 2 take no `more`, and parts have none at that level."""
+    """Return an answer for msgpack. Nodes of version 2 accept no `more`, and shards have none at that version."""
     return answer[:-1] if answer.more is None else answer
 
 
@@ -71,43 +71,43 @@ ShareWork: TypeAlias = Callable[[DocumentReader, Context], Steps[ShareAnswer]]
 
 
 class Again(NamedTuple):
-    """Not an answer yet: the merge needs more rows of some parts, which have to be asked once more."""
+    """Not an answer yet: the merge needs more rows of some shards, which have to be asked once more."""
 
     terms: Mapping[int, Terms]
 
 
 class Needed(NamedTuple):
-    """Not an answer yet: the merge needs documents of another collection before it goes on."""
+    """Not an answer yet: the merge needs documents of another collection before it continues."""
 
     collection: str
     stages: list[JsonValue]
     """A `$match`, and perhaps a `$sort`, a `$limit` and a `$count`."""
     take: Callable[[Sequence[ShareAnswer]], None]
-    """Call this with what the parts send for `split.share_of_join`. A collection that does not exist is empty."""
+    """Call this with what the shards send for `split.share_of_join`. A collection that does not exist is empty."""
 
 
 Answers: TypeAlias = Mapping[int, ShareAnswer]
-"""The last answer of each part that was asked."""
+"""The last answer of each shard that was asked."""
 
 
 @dataclass(frozen=True, slots=True)
 class Shards:
-    """The parts that have documents of a collection. They are numbered from 0."""
+    """The shards that have documents of a collection. They are numbered from 0."""
 
     count: int
     shard_of: Callable[[bytes], int]
-    """Returns the part of a document, by its id key."""
+    """Returns the shard of a document, by its id key."""
 
 
 @dataclass(frozen=True, slots=True)
 class ShardedQuery(Generic[Answer]):
-    """How a request is answered by many parts."""
+    """How a request is answered by many shards."""
 
     first: Mapping[int, Terms]
-    """The parts to ask, each with its terms."""
+    """The shards to ask, each with its terms."""
     merge: Callable[[Answers, Context], Steps[Answer | Again | Needed]]
-    told: Mapping[str, Any] = field(default_factory=dict)
-    """What `explain` tells of the merge."""
+    report: Mapping[str, Any] = field(default_factory=dict)
+    """What `explain` shows of the merge."""
     joined: Collection[str] = ()
     """The other collections that the merge may need: see Needed."""
 
@@ -124,7 +124,7 @@ def total(answers: Iterable[ShareAnswer]) -> Stats:
 
 
 def check_examined(document_count: int, documents_max: int | None) -> None:
-    """Check the number of documents that all parts have examined. Each of them has checked its own.
+    """Check the number of documents that all shards have examined. Each of them has checked its own.
 
     Raises:
         QueryOverBudget: the request allows fewer.

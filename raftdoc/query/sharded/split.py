@@ -1,4 +1,4 @@
-"""From a read request to a Spread, and to the work of its parts."""
+"""Turns a read request into a `Spread`, and into the work of each shard."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Way(NamedTuple):
     parse: Callable[[Body], ReadRequest[Any]]
     split: Callable[[Any, Shards], ShardedQuery[Any]]
     share: Callable[..., ShareWork]
-    """Returns the work of a part for a query and the terms of the part."""
+    """Returns the work of a shard for a query and the terms of the shard."""
 
 
 WAYS: Final[Mapping[str, Way]] = MappingProxyType(
@@ -61,39 +61,39 @@ WAYS: Final[Mapping[str, Way]] = MappingProxyType(
 
 ADVICE: Final = "advice"
 COST_OF_MUCH: Final = 1000
-"""The cost of a plan (see `planner`) that takes as long as some ten calls between nodes."""
+"""The cost of a plan (see `planner`) that takes as long as some ten RPCs."""
 
 
 @dataclass(frozen=True, slots=True)
 class Shared:
-    """What all parts are asked, parsed: it makes the work of each."""
+    """What all shards are asked, parsed: it makes the work of each."""
 
     value: SharedValue
     query: Any
     _works: list[tuple[Terms, ShareWork]] = field(default_factory=list)
 
-    def work(self, part: int, terms: Terms) -> ShareWork:
-        """Return the work of one part."""
+    def work(self, shard: int, terms: Terms) -> ShareWork:
+        """Return the work of one shard."""
         work = self._work(terms)
         now, seed = self.value.moment
 
-        def at_the_moment(reader: DocumentReader, context: Context) -> Steps[ShareAnswer]:
-            # Each part draws other numbers than the others, and than the merge.
-            context.now, context.seed = now, seed + 1 + part
+        def shared_context(reader: DocumentReader, context: Context) -> Steps[ShareAnswer]:
+            # Each shard draws other numbers than the others, and than the merge.
+            context.now, context.seed = now, seed + 1 + shard
             return work(reader, context)
 
-        return at_the_moment
+        return shared_context
 
     @property
     def may_read_all(self) -> bool:
-        """Whether a part may have to read all of its documents. If not, it reads a page."""
+        """Whether a shard may have to read all of its documents. If not, it reads a page."""
         kind = self.value.kind
         return kind in ("aggregate", "join", "distinct") or (
             kind == "count" and not self._selection.filter.is_everything
         )
 
     def reads_much(self, reader: DocumentReader) -> bool:
-        """Return whether a part may read so much for its share that nodes should not do the shares of others."""
+        """Return whether a shard may read so much for its share that nodes should not do the shares of others."""
         if not self.may_read_all:
             return False
         # This runs on the loop, which cannot wait for the ranges of a long `$or`.
@@ -109,7 +109,7 @@ class Shared:
         return selection
 
     def _work(self, terms: Terms) -> ShareWork:
-        """Return the work for these terms. Most parts have the same, and share what it has found out."""
+        """Return the work for these terms. Most shards have the same, and share what it has found out."""
         if self._works and self._works[-1][0] == terms:
             return self._works[-1][1]
         work = WAYS[self.value.kind].share(self.query, *terms)
@@ -120,7 +120,7 @@ class Shared:
 
 
 def share(kind: str, query: Any, body: Body, moment: ShareContext) -> Shared:
-    """Return what the parts are asked for a read request. Its kind is one of `asked.KINDS`."""
+    """Return what the shards are asked for a read request. Its kind is one of `asked.KINDS`."""
     explains = kind == "explain"
     if explains:
         kind = "find" if isinstance(query, FindQuery) else "aggregate"
@@ -128,7 +128,7 @@ def share(kind: str, query: Any, body: Body, moment: ShareContext) -> Shared:
 
 
 def share_of_join(stages: list[JsonValue], moment: ShareContext) -> Shared:
-    """Return what the parts are asked for the documents of a collection that is joined."""
+    """Return what the shards are asked for the documents of a collection that is joined."""
     body: Body = {"pipeline": stages}
     return Shared(SharedValue("join", body, moment, False), requests.parse_aggregate(body).query)
 
@@ -143,16 +143,15 @@ def read_shared(value: Sequence[Any]) -> Shared:
     return Shared(SharedValue(kind, body, ShareContext(*moment), explains), WAYS[kind].parse(body).query)
 
 
-def split(shared: Shared, parts: Shards, paging: Paging | None = None, level: int = LEVEL_MAX) -> ShardedQuery[Any]:
-    """Return how a request is answered by these parts. `paging` is for a find or a pipeline; `level` is the
-    cluster's."""
+def split(shared: Shared, shards: Shards, paging: Paging | None = None, level: int = LEVEL_MAX) -> ShardedQuery[Any]:
+    """Return how these shards answer a request. `paging` is for a find or a pipeline; `level`: the cluster version."""
     kind = shared.value.kind
     if kind == "aggregate":
-        spread = pipelines.split_aggregate(shared.query, parts, COUNTED if shared.value.explains else paging, level)
+        spread = pipelines.split_aggregate(shared.query, shards, COUNTED if shared.value.explains else paging, level)
     elif kind == "find":
-        spread = finds.split_find(shared.query, parts, paging)
+        spread = finds.split_find(shared.query, shards, paging)
     else:
-        spread = WAYS[kind].split(shared.query, parts)
+        spread = WAYS[kind].split(shared.query, shards)
     if not shared.value.explains:
         return spread
     return ShardedQuery(spread.first, partial(_merge_explained, spread))
@@ -164,7 +163,7 @@ def split(shared: Shared, parts: Shards, paging: Paging | None = None, level: in
 def _with_plans(query: FindQuery | AggregateQuery, work: ShareWork) -> ShareWork:
     def explained(reader: DocumentReader, context: Context) -> Steps[ShareAnswer]:
         plans, wanted = explained_plans(query, reader, context)
-        told = {"plan": plans.chosen.describe(), "rejected": [plan.describe() for plan in plans.rejected]}
+        report = {"plan": plans.chosen.describe(), "rejected": [plan.describe() for plan in plans.rejected]}
         for answer in work(reader, context):
             if answer is None:
                 yield None
@@ -173,12 +172,12 @@ def _with_plans(query: FindQuery | AggregateQuery, work: ShareWork) -> ShareWork
             context.budget.on_loop = False
             yield None
             advice = yield from advise(wanted, reader, answer.stats.documents_examined)
-            yield answer._replace(plans={**told, ADVICE: advice})
+            yield answer._replace(plans={**report, ADVICE: advice})
 
     return explained
 
 
-def _told(stats: Stats) -> dict[str, Any]:
+def _reported(stats: Stats) -> dict[str, Any]:
     return {
         "docs_examined": stats.documents_examined,
         "keys_examined": stats.keys_examined,
@@ -193,21 +192,21 @@ def _merge_explained(
         if step is None or isinstance(step, Again | Needed):
             yield step
             continue
-        of_parts = []
+        of_shards = []
         advices = []
-        for part, answer in sorted(answers.items()):
+        for shard, answer in sorted(answers.items()):
             plans = dict(answer.plans or {})
             advice = plans.pop(ADVICE, None)
             advices.append(None if advice is None else Advice(*advice))
-            of_parts.append({"part": part + 1, **plans, "stats": _told(answer.stats)})
-        # Members that every explanation has are those of the first part.
-        first = {name: of_parts[0][name] for name in ("plan", "rejected")}
+            of_shards.append({"part": shard + 1, **plans, "stats": _reported(answer.stats)})
+        # Members that every explanation has are those of the first shard.
+        first = {name: of_shards[0][name] for name in ("plan", "rejected")}
         advice = advice_for_all(advices, step.stats.documents_examined)
         members = {
             **first,
             "returned": len(step.documents),
             "advice": None if advice is None else advice.describe(),
-            "parts": of_parts,
-            "merge": dict(spread.told),
+            "parts": of_shards,
+            "merge": dict(spread.report),
         }
         yield ValuesAnswer(members, step.stats)

@@ -17,13 +17,13 @@ from raftdoc.query.sharded.share import Answers, ShardedQuery, Shards, ShareAnsw
 from raftdoc.query.sharded.targets import shards_for
 
 
-def split_count(query: Selection, parts: Shards) -> ShardedQuery[ValuesAnswer]:
-    """Return a count: the sum of those of the parts."""
-    return ShardedQuery(dict.fromkeys(shards_for(query.filter, parts), ()), partial(_merge_count, query))
+def split_count(query: Selection, shards: Shards) -> ShardedQuery[ValuesAnswer]:
+    """Return a count: the sum of those of the shards."""
+    return ShardedQuery(dict.fromkeys(shards_for(query.filter, shards), ()), partial(_merge_count, query))
 
 
 def count_share(query: Selection) -> ShareWork:
-    """Return the work of one part."""
+    """Return the work of one shard."""
     plans = ShardPlans()
 
     def work(reader: DocumentReader, context: Context) -> Steps[ShareAnswer]:
@@ -39,14 +39,14 @@ def _merge_count(query: Selection, answers: Answers, context: Context) -> Steps[
     yield ValuesAnswer({"count": sum(answer.rest for answer in answers.values())}, stats)
 
 
-def split_distinct(query: DistinctQuery, parts: Shards) -> ShardedQuery[ValuesAnswer]:
-    """Return different values: those of all parts, each once."""
-    targets = shards_for(query.selection.filter, parts)
+def split_distinct(query: DistinctQuery, shards: Shards) -> ShardedQuery[ValuesAnswer]:
+    """Return different values: those of all shards, each once."""
+    targets = shards_for(query.selection.filter, shards)
     return ShardedQuery(dict.fromkeys(targets, ()), partial(_merge_distinct, query.selection))
 
 
 def distinct_share(query: DistinctQuery) -> ShareWork:
-    """Return the work of one part. A row has one value, and no place: the merge puts them in order."""
+    """Return the work of one shard. A row has one value, and no merge key: the merge puts them in order."""
 
     def work(reader: DocumentReader, context: Context) -> Steps[ShareAnswer]:
         for step in distinct(seen(query.selection, reader), query.path, reader, context):
@@ -55,9 +55,9 @@ def distinct_share(query: DistinctQuery) -> ShareWork:
                 continue
             values, plan, counters = step
             packer = Packer("/field")
-            for place, value in enumerate(values, 1):
+            for merge_key, value in enumerate(values, 1):
                 packer.add((b"", value))
-                if not place % PAUSE_ROWS:
+                if not merge_key % PAUSE_ROWS:
                     yield None
             yield ShareAnswer(packer.chunks(), Stats.of(plan, counters))
 

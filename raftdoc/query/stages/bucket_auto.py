@@ -76,7 +76,7 @@ class BucketAuto:
         yield from entries.advance()
         if entries.entry is None:
             return
-        # Half a document counts as one, because the dialect rounds this way.
+        # Half a document counts as one, because MongoDB rounds this way.
         size = max(1, int(document_count / self.count + 0.5))
         low = entries.entry[0] if self.granularity is None else self.granularity.down(as_float(entries.entry[0]))
         made = 0

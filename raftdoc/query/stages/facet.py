@@ -83,8 +83,8 @@ class Facet:
 
 
 def _feed_all(branches: list[_Branch], batch: list[Document] | None) -> Iterator[None]:
-    for place, branch in enumerate(branches):
-        if place:
+    for position, branch in enumerate(branches):
+        if position:
             # The pipeline before may have examined as many documents as fit between two pauses.
             yield None
         yield from branch.feed(batch)
@@ -102,8 +102,8 @@ def build_facet(spec: Value, pointer: str, setting: Setting) -> Facet:
         check_field_name(name, below)
         if not isinstance(stages, list):
             raise fault(f"a pipeline must be an array, not {type_name(stages)}", below, 40170)
-        for place, stage in enumerate(stages):
+        for position, stage in enumerate(stages):
             if not isinstance(stage, dict):
-                raise fault(f"a stage must be an object, not {type_name(stage)}", f"{below}/{place}", 40171)
+                raise fault(f"a stage must be an object, not {type_name(stage)}", f"{below}/{position}", 40171)
         pipelines.append((name, setting.parse(stages, below, setting.below("$facet", below))))
     return Facet(tuple(pipelines), pointer)

@@ -114,12 +114,12 @@ def build_unset(spec: Value, pointer: str, setting: Setting) -> Project:
         raise fault(f"$unset needs a path or an array of paths, not {type_name(spec)}", pointer, 31002)
     if not spec:
         raise fault("$unset needs at least one path", pointer, 31119)
-    for place, name in enumerate(spec):
+    for position, name in enumerate(spec):
         if not isinstance(name, str):
-            raise fault(f"a path must be a string, not {type_name(name)}", f"{pointer}/{place}", 31120)
-    for place, name in enumerate(spec):
+            raise fault(f"a path must be a string, not {type_name(name)}", f"{pointer}/{position}", 31120)
+    for position, name in enumerate(spec):
         if "\0" in name:
-            raise fault("a path cannot contain a NUL character", f"{pointer}/{place}", 9527900)
+            raise fault("a path cannot contain a NUL character", f"{pointer}/{position}", 9527900)
     if len(set(spec)) < len(spec):
         raise fault("$unset names a path twice", pointer, 31250)
     return Project(stage_projection(dict.fromkeys(spec, 0), pointer, setting))

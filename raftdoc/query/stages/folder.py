@@ -53,7 +53,7 @@ class Folder:
             self._meter.fill_at(context.budget.spill.after_bytes)
         self._spilled: ExternalSorter | None = None
         self._count = 0
-        """Of the groups in memory and the rows that were spilled."""
+        """The total of the groups in memory and the rows that were spilled."""
         self._runs = [field.expression.run for field in fields]
         self._holds = [self._hold_of(field) for field in fields]
         self._grows = any(field.grows for field in fields)

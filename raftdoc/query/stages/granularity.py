@@ -1,6 +1,6 @@
 """Series of preferred numbers, to which `$bucketAuto` rounds its boundaries.
 
-Source: ISO 3 (Renard), IEC 60063 (E), as the dialect scales them.
+Source: ISO 3 (Renard), IEC 60063 (E), as MongoDB scales them.
 """
 
 from __future__ import annotations

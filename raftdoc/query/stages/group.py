@@ -47,7 +47,7 @@ class GroupStage:
     by_count: bool = False
     """Whether the largest groups come first, as in `$sortByCount`."""
     spec: Value = None
-    """Of a `$group`, for the planner."""
+    """The specification of a `$group`, for the planner."""
 
     def folder(self, context: Context) -> Folder:
         """Return an empty set of groups."""
@@ -182,9 +182,9 @@ class Bucket:
         keys = [order_key(boundary) for boundary in self.boundaries]
 
         def find(value: Value) -> Value:
-            place = bisect_right(keys, order_key(value))
-            if 0 < place < len(keys):
-                return self.boundaries[place - 1]
+            position = bisect_right(keys, order_key(value))
+            if 0 < position < len(keys):
+                return self.boundaries[position - 1]
             if self.default is MISSING:
                 raise fault("a value is outside the boundaries, and there is no default", self.pointer, 40066)
             return self.default
@@ -239,17 +239,17 @@ def _boundaries(spec: Value, pointer: str, setting: Setting) -> list[Value]:
         raise fault(f"boundaries must be an array, not {type_name(spec)}", pointer, 40200)
     if len(spec) < 2:
         raise fault(f"boundaries must have at least two values, not {len(spec)}", pointer, 40192)
-    values = [_constant(element, f"{pointer}/{place}", setting, 40191) for place, element in enumerate(spec)]
+    values = [_constant(element, f"{pointer}/{position}", setting, 40191) for position, element in enumerate(spec)]
     keys = [order_key(value) for value in values]
-    for place, (low, high) in enumerate(pairwise(keys)):
+    for position, (low, high) in enumerate(pairwise(keys)):
         if low[0] != high[0]:
             detail = (
-                f"the boundaries must have the same type, not {type_name(values[place])} and "
-                f"{type_name(values[place + 1])}"
+                f"the boundaries must have the same type, not {type_name(values[position])} and "
+                f"{type_name(values[position + 1])}"
             )
-            raise fault(detail, f"{pointer}/{place + 1}", 40193)
+            raise fault(detail, f"{pointer}/{position + 1}", 40193)
         if low >= high:
-            raise fault("the boundaries must ascend", f"{pointer}/{place + 1}", 40194)
+            raise fault("the boundaries must ascend", f"{pointer}/{position + 1}", 40194)
     return values
 
 

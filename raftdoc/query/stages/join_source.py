@@ -37,7 +37,7 @@ BATCH_FIRST: Final = 128
 """The documents in the first batch, if an index finds their matches. Each later one has four times as many."""
 BATCH_BYTES_MAX: Final = 8 * MIB
 TABLE_BYTES_MAX: Final = 32 * MIB
-"""Of the matches of a batch, or of a whole collection, as JSON."""
+"""The most bytes of JSON for the matches of a batch, or for a whole collection."""
 ON_LOOP_VALUES_MAX: Final = 256
 """To plan for more values takes too long for the loop."""
 
@@ -264,11 +264,11 @@ class _ByEquality:
             count = len(batch) if table is not None else min(len(batch), self._size)
             if table is None and count > 1 and (table := (yield from self._table_of(count))) is None:
                 continue
-            for place in range(1, count + 1):
+            for position in range(1, count + 1):
                 each = batch.popleft()
                 is_measured = table is not None and self._join.pipeline is None
                 yield Joined(each.document, self._others(each, table), is_measured)
-                if count > 1 and (self._context.budget.rest() or not place % (PAUSE_DOCUMENTS // 4)):
+                if count > 1 and (self._context.budget.rest() or not position % (PAUSE_DOCUMENTS // 4)):
                     yield None
             if table is not None and table is not self._whole:
                 yield from table.clear()

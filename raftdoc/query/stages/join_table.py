@@ -84,16 +84,16 @@ class JoinTable:
             else:
                 found.update(entries)
         sorter = Sorter(None, self._pointer)
-        for place, ordinal in enumerate(found, 1):
+        for position, ordinal in enumerate(found, 1):
             sorter.add(ordinal.to_bytes(8, "big"), found[ordinal], 0)
-            if not place % PAUSE_DOCUMENTS:
+            if not position % PAUSE_DOCUMENTS:
                 yield None
         yield from paced((document for _, document in sorter.rows()), self._context)
 
     def _pieces(self, values: list[Value]) -> Iterator[Sequence[tuple[int, Document]] | None]:
-        """Yield the table's documents for each different value, in parts, with pauses."""
+        """Yield the table's documents for each different value, in batches, with pauses."""
         asked: set[Hashable] = set()
-        for place, value in enumerate(values, 1):
+        for position, value in enumerate(values, 1):
             key = identity_key(value)
             if key not in asked:
                 asked.add(key)
@@ -102,5 +102,5 @@ class JoinTable:
                 for start in range(PAUSE_DOCUMENTS, len(entries), PAUSE_DOCUMENTS):
                     yield None
                     yield entries[start : start + PAUSE_DOCUMENTS]
-            if not place % PAUSE_DOCUMENTS:
+            if not position % PAUSE_DOCUMENTS:
                 yield None

@@ -14,7 +14,7 @@ from raftdoc.query.expressions.compile import check_outer
 from raftdoc.query.expressions.expression import Expression
 from raftdoc.query.expressions.scope import Value
 from raftdoc.query.stages.join_source import Join, JoinSource, correlation_of, run_over
-from raftdoc.query.stages.stage import Document, Items, Meter, Runnable, Setting, eased
+from raftdoc.query.stages.stage import Document, Items, Meter, Runnable, Setting, with_yield_points
 from raftdoc.query.stages.unwind import Unwind, with_value
 from raftdoc.query.values.extent import encode_result
 from raftdoc.query.values.literals import fault
@@ -32,7 +32,7 @@ class Lookup:
 
     def run(self, documents: Iterable[Document | None], context: Context) -> Items:
         made = self._made(documents, context)
-        return made if self.unwind is None else eased(made, context)
+        return made if self.unwind is None else with_yield_points(made, context)
 
     def _made(self, documents: Iterable[Document | None], context: Context) -> Items:
         for joined in JoinSource(self.join, context).joined(documents):

@@ -34,18 +34,18 @@ def rewritten(stages: Sequence[Stage]) -> tuple[Stage, ...]:
 
 
 def best_order(stages: Sequence[Stage], *, projects_first: bool = False) -> list[int]:
-    """Return the places of the stages, in the order in which to do them. None of them may be fused.
+    """Return the positions of the stages, in the order in which to do them. None of them may be fused.
 
     `projects_first`: only a filter passes a projection, because documents are sent elsewhere for the other stages.
     """
     order: list[int] = []
-    for place, stage in enumerate(stages):
+    for position, stage in enumerate(stages):
         at = len(order)
-        if 0 < place < MOVED_MAX:
+        if 0 < position < MOVED_MAX:
             # Without a limit, it may be cheaper to sort what a projection leaves.
-            is_whole_sort = isinstance(stage, SortStage) and needed(stages[place + 1 :]) is None
+            is_whole_sort = isinstance(stage, SortStage) and needed(stages[position + 1 :]) is None
             # Behind a sort, a limit keeps a filter from the later documents. Before the sort, it would see all.
-            stays_sorted = isinstance(stage, Match) and _is_limited(stages[place:]) and may_fail(stage.filter.root)
+            stays_sorted = isinstance(stage, Match) and _is_limited(stages[position:]) and may_fail(stage.filter.root)
             while at and _may_pass(stage, stages[order[at - 1]], projects_first=projects_first or is_whole_sort):
                 if stays_sorted and isinstance(stages[order[at - 1]], SortStage):
                     break
@@ -53,13 +53,13 @@ def best_order(stages: Sequence[Stage], *, projects_first: bool = False) -> list
             # Filters that meet stay in their written order.
             while at < len(order) and isinstance(stages[order[at]], Match):
                 at += 1
-        order.insert(at, place)
+        order.insert(at, position)
     return order
 
 
 def in_order(stages: Sequence[Stage], order: Iterable[int]) -> tuple[Stage, ...]:
     """Return the stages in an order of `best_order`."""
-    return with_limits([stages[place] for place in order])
+    return with_limits([stages[position] for position in order])
 
 
 def fused(stages: Sequence[Stage]) -> tuple[Stage, ...]:
@@ -83,8 +83,8 @@ def with_limits(stages: Sequence[Stage]) -> tuple[Stage, ...]:
     """Tell each sort how many documents the skips and the limit after it need."""
     return tuple(
         [
-            replace(stage, limit=needed(stages[place + 1 :])) if isinstance(stage, SortStage) else stage
-            for place, stage in enumerate(stages)
+            replace(stage, limit=needed(stages[position + 1 :])) if isinstance(stage, SortStage) else stage
+            for position, stage in enumerate(stages)
         ]
     )
 
@@ -107,13 +107,13 @@ def implied_conditions(stages: Sequence[Stage]) -> Iterator[Node]:
 
     They are those of a `$match` that cannot move as a whole, because it also reads what a stage before it has made.
     """
-    for place, stage in enumerate(stages[:MOVED_MAX]):
+    for position, stage in enumerate(stages[:MOVED_MAX]):
         if isinstance(stage, Match):
             for whole in flattened(stage.filter.root):
                 # An expression could raise an error at a document that never comes to it.
                 for node in whole.implied if isinstance(whole, ExprMatch) else (whole,):
                     fields = fields_of_filter(node)
-                    if not _has_expression(node) and all(_keeps(before, fields) for before in stages[:place]):
+                    if not _has_expression(node) and all(_keeps(before, fields) for before in stages[:position]):
                         yield node
         elif not _keeps(stage, frozenset()):
             return

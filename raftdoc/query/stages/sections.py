@@ -1,7 +1,7 @@
 """Sections of a long pipeline, one after another without nested calls.
 
 A stage asks the one before it for a document, so a thousand stages would be a thousand calls deep. Between two
-sections, there is a place for one document instead. A section that finds the place empty stops, and then the section
+sections, there is a slot for one document instead. A section that finds the slot empty stops, and then the section
 before it runs. The caller only sees the pauses that are meant for it.
 """
 
@@ -14,7 +14,7 @@ from raftdoc.query.stages.stage import Document, Items
 
 
 @dataclass(slots=True)
-class _Place:
+class _Slot:
     """The document that one section passes to the next."""
 
     source: Items
@@ -46,21 +46,21 @@ class _Place:
 
 def run_sections(first: Items, others: Sequence[Callable[[Iterator[Document | None]], Items]]) -> Items:
     """Yield the results of the last section. Each section but the first gets the results of the one before it."""
-    places: list[_Place] = []
+    slots: list[_Slot] = []
     last = first
     for section in others:
-        places.append(_Place(last))
-        last = section(places[-1].taken())
+        slots.append(_Slot(last))
+        last = section(slots[-1].taken())
     for document in last:
-        if document is not None or not _advance(places):
+        if document is not None or not _advance(slots):
             yield document
 
 
-def _advance(places: Sequence[_Place]) -> bool:
+def _advance(slots: Sequence[_Slot]) -> bool:
     """Move a document one section further. Return False if a section has paused by itself."""
-    for place in reversed(places):
-        if not place.is_asked:
+    for slot in reversed(slots):
+        if not slot.is_asked:
             return False
-        if place.fill():
+        if slot.fill():
             return True
     return False

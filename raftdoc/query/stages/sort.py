@@ -12,7 +12,7 @@ from raftdoc.query.context import Context
 from raftdoc.query.expressions.scope import Value
 from raftdoc.query.external_sort import ExternalSorter
 from raftdoc.query.sort import Sort, parse_sort
-from raftdoc.query.stages.stage import Document, Items, Setting, eased
+from raftdoc.query.stages.stage import Document, Items, Setting, with_yield_points
 from raftdoc.query.values.extent import encode_result
 from raftdoc.query.values.literals import fault
 from raftdoc.query.values.type_names import type_name
@@ -45,7 +45,7 @@ def add_document(sorter: ExternalSorter, key: bytes, document: Value) -> bool:
 
 def sorted_documents(sorter: ExternalSorter, context: Context) -> Items:
     """Return what `add_document` was given, in order, with pauses."""
-    return eased((None if entry is None else orjson.loads(entry[1]) for entry in sorter.rows()), context)
+    return with_yield_points((None if entry is None else orjson.loads(entry[1]) for entry in sorter.rows()), context)
 
 
 def build_sort(spec: Value, pointer: str, setting: Setting) -> SortStage:
@@ -55,5 +55,5 @@ def build_sort(spec: Value, pointer: str, setting: Setting) -> SortStage:
     if not spec:
         raise fault("$sort needs at least one path", pointer, 15976)
     sort = parse_sort(spec, pointer)
-    # As in the dialect, a sort by `_id` alone puts the groups of `["$year", "$month"]` in the order of both.
+    # As in MongoDB, a sort by `_id` alone puts the groups of `["$year", "$month"]` in the order of both.
     return SortStage(sort._replace(takes_arrays_whole=list(spec) == ["_id"]), pointer)

@@ -153,17 +153,17 @@ StageBuilder: TypeAlias = "Callable[[Value, str, Setting], Stage]"
 
 
 def paced(documents: Iterable[Document | None], context: Context) -> Items:
-    """Return the documents with pauses between them, for a source without its own pauses. See also `eased`."""
+    """Return the documents with pauses between them, for a source that has none. See also `with_yield_points`."""
     budget = context.budget
-    for place, document in enumerate(documents, 1):
+    for position, document in enumerate(documents, 1):
         yield document
         if budget.burst_left < BURST_STEPS_MAX and budget.rest():
             yield None
-        if not place % PAUSE_DOCUMENTS:
+        if not position % PAUSE_DOCUMENTS:
             yield None
 
 
-def eased(documents: Iterable[Document | None], context: Context) -> Items:
+def with_yield_points(documents: Iterable[Document | None], context: Context) -> Items:
     """Return the documents, each with its own number of loop steps, and pauses after long loops of expressions."""
     budget = context.budget
     for document in documents:

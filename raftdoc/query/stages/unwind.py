@@ -64,10 +64,10 @@ class Unwind:
             if isinstance(value, list) and value:
                 # Each element comes with a copy of the whole rest.
                 is_slow = len(value) > _FEW and is_large(with_value(document, path, None))
-                for place, element in enumerate(value):
+                for position, element in enumerate(value):
                     if is_slow:
                         yield None
-                    yield self._numbered(with_value(document, path, element), place)
+                    yield self._numbered(with_value(document, path, element), position)
             elif value is not MISSING and value is not None and value != []:
                 yield self._numbered(document, None)
             elif self.preserves:
@@ -76,19 +76,19 @@ class Unwind:
 
     def each_of(self, document: Document, elements: Iterable[Document | None]) -> Items:
         """Yield the output for a document as if it had these elements at the path. None among them is a pause."""
-        place, is_slow = 0, False
+        position, is_slow = 0, False
         for element in elements:
-            is_slow = is_slow or (place == _FEW and is_large(document))
+            is_slow = is_slow or (position == _FEW and is_large(document))
             if element is None or is_slow:
                 yield None
             if element is not None:
-                yield self._numbered(with_value(document, self.path, element), place)
-                place += 1
-        if not place:
+                yield self._numbered(with_value(document, self.path, element), position)
+                position += 1
+        if not position:
             yield from self._unwound([with_value(document, self.path, [])])
 
-    def _numbered(self, document: Document, place: int | None) -> Document:
-        return document if self.index_path is None else with_value(document, self.index_path, place)
+    def _numbered(self, document: Document, position: int | None) -> Document:
+        return document if self.index_path is None else with_value(document, self.index_path, position)
 
 
 def build_unwind(spec: Value, pointer: str, setting: Setting) -> Unwind:

@@ -24,8 +24,8 @@ from raftdoc.query.values.type_names import type_name
 _CLAUSES: Final = frozenset({"$each", "$position", "$slice", "$sort"})
 
 SAME_ELEMENTS_LEVEL: Final = 2
-"""From this level on, a `$push` changes nothing if it leaves elements that are stored as the same bytes. Below it, they
-have to be the same objects, which depends on the version of Python."""
+"""From this cluster version on, a `$push` changes nothing if it leaves elements that are stored as the same bytes.
+Below it, they have to be the same objects, which depends on the version of Python."""
 
 Check = Callable[[JsonValue, str], None]
 IsUnwanted = Callable[[JsonValue, UpdateContext], bool]
@@ -80,7 +80,7 @@ def parse_push(argument: JsonValue, pointer: str, check: Check) -> Act:
         rearrange.append(_parse_sort(argument["$sort"], f"{pointer}/$sort"))
     length = _clause(argument, "$slice", pointer)
     if length is not None:
-        rearrange.append(lambda array, _moment: array[:length] if length >= 0 else array[length:])
+        rearrange.append(lambda array, _application: array[:length] if length >= 0 else array[length:])
     return _push(each, position, rearrange, pointer)
 
 
@@ -94,14 +94,14 @@ def _clause(argument: dict[str, JsonValue], name: str, pointer: str) -> int | No
 
 
 def _push(each: list[JsonValue], position: int | None, rearrange: Sequence[Rearrange], pointer: str) -> Act:
-    def act(value: Reached, moment: UpdateContext) -> Reached:
+    def act(value: Reached, application: UpdateContext) -> Reached:
         old: list[JsonValue] = [] if value is MISSING else _array("$push", value, pointer)
         new = list(old)
         at = len(new) if position is None else position
         new[at:at] = each
         for step in rearrange:
-            new = step(new, moment)
-        same = _is_same if moment.level >= SAME_ELEMENTS_LEVEL else is_
+            new = step(new, application)
+        same = _is_same if application.level >= SAME_ELEMENTS_LEVEL else is_
         is_same = value is not MISSING and len(new) == len(old) and all(map(same, new, old))
         return value if is_same else new
 
@@ -116,7 +116,7 @@ def _parse_sort(argument: JsonValue, pointer: str) -> Rearrange:
     """Return the function for `$sort`: by whole elements (1, -1), or by paths in them."""
     if not isinstance(argument, dict):
         direction = _direction(argument, pointer)
-        return lambda array, _moment: sorted(array, key=sorting_key, reverse=direction < 0)
+        return lambda array, _application: sorted(array, key=sorting_key, reverse=direction < 0)
     if not argument:
         raise _fault("$sort needs at least one path", pointer)
     if len(argument) > SORT_FIELDS_MAX:
@@ -129,11 +129,11 @@ def _parse_sort(argument: JsonValue, pointer: str) -> Rearrange:
         steps.append((path, _direction(value, f"{pointer}/{text}") < 0))
     steps.reverse()
 
-    def rearrange(array: list[JsonValue], moment: UpdateContext) -> list[JsonValue]:
+    def rearrange(array: list[JsonValue], application: UpdateContext) -> list[JsonValue]:
         new = list(array)
         for path, is_descending in steps:
             found = [_value_at(element, path) for element in new]
-            moment.charge(sum(map(value_count, found)), pointer)
+            application.charge(sum(map(value_count, found)), pointer)
             new = _sorted_by(new, found, is_descending=is_descending)
         return new
 
@@ -151,7 +151,7 @@ def _sorted_by(array: list[JsonValue], values: list[JsonValue], *, is_descending
     """Return an array in the order that these values of its elements give."""
     keys = list(map(sorting_key, values))
     # The sort is stable, also in reverse, so the later paths decide among equal elements.
-    return [array[place] for place in sorted(range(len(array)), key=keys.__getitem__, reverse=is_descending)]
+    return [array[offset] for offset in sorted(range(len(array)), key=keys.__getitem__, reverse=is_descending)]
 
 
 def _value_at(element: JsonValue, path: tuple[str, ...]) -> JsonValue:
@@ -178,7 +178,7 @@ def parse_add_to_set(argument: JsonValue, pointer: str, check: Check) -> Act:
         each = given
     check(each, pointer)
 
-    def act(value: Reached, moment: UpdateContext) -> Reached:
+    def act(value: Reached, application: UpdateContext) -> Reached:
         old: list[JsonValue] = [] if value is MISSING else _array("$addToSet", value, pointer)
         known = {member_key(element) for element in old}
         new = list(old)
@@ -205,7 +205,7 @@ def parse_pop(argument: JsonValue, pointer: str) -> Act:
         raise _fault(f"$pop needs 1 or -1, not {shown(argument)}", pointer, FAILED_TO_PARSE)
     takes_last = argument == 1
 
-    def act(value: Reached, moment: UpdateContext) -> Reached:
+    def act(value: Reached, application: UpdateContext) -> Reached:
         if value is MISSING:
             return value
         array = _array("$pop", value, pointer, TYPE_MISMATCH)
@@ -242,14 +242,14 @@ def parse_pull(argument: JsonValue, pointer: str, limits: SizeLimits) -> tuple[A
         return _cull("$pull", pointer, _meets_as_value(condition, pointer), condition), condition
     condition = parse_filter(argument, pointer, limits=limits)
 
-    def is_unwanted(element: JsonValue, moment: UpdateContext) -> bool:
-        return isinstance(element, dict) and is_object(element) and moment.meets(element, condition, pointer)
+    def is_unwanted(element: JsonValue, application: UpdateContext) -> bool:
+        return isinstance(element, dict) and is_object(element) and application.meets(element, condition, pointer)
 
     return _cull("$pull", pointer, is_unwanted, condition), condition
 
 
 def _meets_as_value(condition: Filter, pointer: str) -> IsUnwanted:
-    return lambda element, moment: moment.meets({"element": element}, condition, pointer)
+    return lambda element, application: application.meets({"element": element}, condition, pointer)
 
 
 def _is_logic(argument: dict[str, JsonValue]) -> bool:
@@ -259,12 +259,12 @@ def _is_logic(argument: dict[str, JsonValue]) -> bool:
 def _cull(operator: str, pointer: str, is_unwanted: IsUnwanted, condition: Filter | None = None) -> Act:
     tests = 1 if condition is None else condition.condition_count
 
-    def act(value: Reached, moment: UpdateContext) -> Reached:
+    def act(value: Reached, application: UpdateContext) -> Reached:
         if value is MISSING:
             return value
         array = _array(operator, value, pointer)
-        moment.charge(tests * len(array), pointer)
-        left = [element for element in array if not is_unwanted(element, moment)]
+        application.charge(tests * len(array), pointer)
+        left = [element for element in array if not is_unwanted(element, application)]
         return value if len(left) == len(array) else left
 
     return act

@@ -13,7 +13,7 @@ from raftdoc.limits import UPDATE_TESTS_MAX
 from raftdoc.query.context import Context
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.filters.matcher import Predicate
-from raftdoc.query.filters.position import Places, place_at
+from raftdoc.query.filters.position import ArrayPositions, position_at
 
 PADDING_MAX: Final = 100_000
 """The maximal number of nulls that one update may insert before elements far after the end of an array."""
@@ -32,14 +32,14 @@ class UpdateContext:
     bytes_max: int
     """The maximal size of the document."""
     level: int
-    """The level of the cluster at which the update is done."""
+    """The cluster version at which the update is done."""
     bytes_made: int = 0
     """The size of new elements, as JSON."""
     padding_left: int = PADDING_MAX
     tests_left: int = UPDATE_TESTS_MAX
     bound: dict[int, Predicate] = field(default_factory=dict)
     """Conditions with expressions, by identity, bound to the context."""
-    places: Places | None = None
+    array_positions: ArrayPositions | None = None
     """The positions of the elements by which the filter matched, after they were needed once."""
 
     def charge(self, tests: int, leaf_pointer: str) -> None:
@@ -60,12 +60,14 @@ class UpdateContext:
         """
         if self.filter is None:
             return None
-        if self.places is None:
+        if self.array_positions is None:
             try:
-                self.places = self.filter.places(self.root, lambda tests: self.charge(tests, leaf_pointer))
+                self.array_positions = self.filter.array_positions(
+                    self.root, lambda tests: self.charge(tests, leaf_pointer)
+                )
             except QueryOverBudget:
                 raise _too_many(leaf_pointer) from None
-        return place_at(self.places, path)
+        return position_at(self.array_positions, path)
 
     def _bound(self, condition: Filter) -> Predicate:
         predicate = self.bound.get(id(condition))
@@ -92,7 +94,7 @@ class UpdateContext:
         if condition.uses_expressions:
             return self._bound(condition)(subject)
         try:
-            is_met, tests = condition.judge(subject)
+            is_met, tests = condition.match_with_cost(subject)
         except QueryOverBudget as error:
             raise UpdateRefused(error.detail, pointer=leaf_pointer, mongo_code=BAD_VALUE) from None
         if tests:

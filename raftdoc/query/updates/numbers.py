@@ -75,7 +75,7 @@ def parse_arithmetic(operator: str, argument: JsonValue, pointer: str) -> Act:
         )
     is_sum = operator == "$inc"
 
-    def act(value: Reached, moment: UpdateContext) -> Reached:
+    def act(value: Reached, application: UpdateContext) -> Reached:
         if value is MISSING:
             return argument if is_sum else _stored(_calculated(operand, 0, is_sum=False), pointer)
         number = number_of(value)
@@ -126,7 +126,7 @@ def parse_extreme(operator: str, argument: JsonValue, pointer: str, check: Calla
     """Return the change for `$min` or `$max`, in the order of all values. `check` refuses what cannot be stored."""
     wanted = -1 if operator == "$min" else 1
 
-    def act(value: Reached, moment: UpdateContext) -> Reached:
+    def act(value: Reached, application: UpdateContext) -> Reached:
         if value is MISSING or compare(argument, value) == wanted:
             check(argument, pointer)
             return argument
@@ -155,7 +155,7 @@ def parse_bit(argument: JsonValue, pointer: str) -> Act:
             )
         steps.append((_BIT_ACTS[name], operand))
 
-    def act(value: Reached, moment: UpdateContext) -> Reached:
+    def act(value: Reached, application: UpdateContext) -> Reached:
         number: Reached = 0 if value is MISSING else value
         if isinstance(number, bool) or not isinstance(number, int):
             detail = "$bit needs an integer, and another value stands there"
@@ -178,7 +178,7 @@ def parse_current_date(argument: JsonValue, pointer: str) -> Act:
         detail = f'$currentDate needs true or {{"$type": "date"}}, not {shown(argument)}'
         raise InvalidQuery(detail, pointer=pointer, mongo_code=BAD_VALUE)
 
-    def act(value: Reached, moment: UpdateContext) -> Reached:
-        return kept(value, moment.context.now)
+    def act(value: Reached, application: UpdateContext) -> Reached:
+        return kept(value, application.context.now)
 
     return act

@@ -1,6 +1,6 @@
 """Paths of updates, and the array filters that they name.
 
-a.b.0           one place
+a.b.0           one location
 a.$             the element that the filter matched
 a.$[].b         every element
 a.$[x].b        those that the array filter of x matches
@@ -21,7 +21,7 @@ from raftdoc.query.spec_size import SizeLimits
 from raftdoc.query.updates.tree import DOLLAR_NAME, EMPTY_NAME, EVERY, POSITIONAL, is_array_step
 
 NOT_ALLOWED: Final = 224
-"""The dialect's number for a feature that is not possible there."""
+"""MongoDB's number for a feature that is not possible there."""
 
 _IDENTIFIER: Final = re.compile(r"[a-z][a-zA-Z0-9]*", re.ASCII)
 _LOGIC: Final = frozenset({"$and", "$or", "$nor"})
@@ -56,7 +56,7 @@ def parse_update_path(text: str, pointer: str, filters: dict[str, Filter]) -> Pa
 
 
 def is_dynamic(path: Path) -> bool:
-    """Return whether the place depends on the document: the path has `$`, `$[]` or `$[x]`."""
+    """Return whether the location depends on the document: the path has `$`, `$[]` or `$[x]`."""
     return any(name == POSITIONAL or is_array_step(name) for name in path)
 
 
@@ -64,7 +64,7 @@ def parse_array_filters(value: JsonValue, pointer: str, limits: SizeLimits) -> d
     """Return the array filters by their identifiers.
 
     Raises:
-        InvalidQuery: with the numbers 9 and 2, as in the dialect.
+        InvalidQuery: with the numbers 9 and 2, as in MongoDB.
     """
     if value is None:
         return {}
@@ -74,19 +74,21 @@ def parse_array_filters(value: JsonValue, pointer: str, limits: SizeLimits) -> d
         )
     filters: dict[str, Filter] = {}
     for position, spec in enumerate(value):
-        place = f"{pointer}/{position}"
+        filter_pointer = f"{pointer}/{position}"
         if not isinstance(spec, dict):
             raise InvalidQuery(
-                f"an array filter must be an object, not {shown(spec)}", pointer=place, mongo_code=TYPE_MISMATCH
+                f"an array filter must be an object, not {shown(spec)}",
+                pointer=filter_pointer,
+                mongo_code=TYPE_MISMATCH,
             )
         # Errors of the filter itself are reported before errors of the array filter.
-        filter = parse_filter(spec, place, limits=limits)
+        filter = parse_filter(spec, filter_pointer, limits=limits)
         if filter.uses_expressions:
-            raise InvalidQuery("an array filter cannot use $expr", pointer=place, mongo_code=NOT_ALLOWED)
-        identifier = _identifier(spec, place)
+            raise InvalidQuery("an array filter cannot use $expr", pointer=filter_pointer, mongo_code=NOT_ALLOWED)
+        identifier = _identifier(spec, filter_pointer)
         if identifier in filters:
             detail = f"there are two array filters for {shown(identifier)}"
-            raise InvalidQuery(detail, pointer=place, mongo_code=FAILED_TO_PARSE)
+            raise InvalidQuery(detail, pointer=filter_pointer, mongo_code=FAILED_TO_PARSE)
         filters[identifier] = filter
     return filters
 

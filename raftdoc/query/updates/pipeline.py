@@ -27,11 +27,11 @@ def parse_update_pipeline(spec: list[JsonValue], pointer: str, *, variables: fro
 
 
 def _check_stages(spec: list[JsonValue], pointer: str, refused: frozenset[str]) -> None:
-    for place, stage in enumerate(spec):
+    for position, stage in enumerate(spec):
         name = next(iter(stage), "") if isinstance(stage, dict) and len(stage) == 1 else ""
         if name in refused:
             detail = f"an update cannot have the stage {shown(name)}, only {', '.join(sorted(STAGES))}"
-            raise InvalidQuery(detail, pointer=f"{pointer}/{place}", mongo_code=INVALID_OPTIONS)
+            raise InvalidQuery(detail, pointer=f"{pointer}/{position}", mongo_code=INVALID_OPTIONS)
 
 
 def run_update_pipeline(pipeline: Pipeline, document: dict[str, JsonValue], context: Context) -> dict[str, JsonValue]:

@@ -3,11 +3,11 @@
     {"$set": {"a.b": 1, "a.c.$[x]": 2}}          a ─ b: leaf
                                                    └ c ─ $[x]: leaf
 
-It is one tree because two paths may not change the same place, and because every object and array on the way is copied
-only once. Unchanged parts are not copied: the same object is returned. Names are visited in their order, with those
-made of digits first, by their value. So the order of new members does not depend on how the update was written.
+It is one tree because two paths may not change the same location, and because every object and array on the way is
+copied only once. Unchanged parts are not copied: the same object is returned. Names are visited in their order, with
+those made of digits first, by their value. So the order of new members does not depend on how the update was written.
 
-Source: the update nodes of the dialect's own implementation, as its recorded cases show them.
+Source: the update nodes of MongoDB, as its recorded cases show them.
 """
 
 from __future__ import annotations
@@ -35,17 +35,17 @@ EVERY: Final = "$[]"
 
 
 class Effect(Enum):
-    """The effect of an operator on a place without a value."""
+    """The effect of an operator on a location without a value."""
 
     CREATES = "creates"
     EXPECTS = "expects"
-    """None, but the place must be possible."""
+    """None, but the location must be possible."""
     LENIENT = "lenient"
     """None."""
 
 
 Act: TypeAlias = Callable[[Reached, UpdateContext], Reached]
-"""Returns the new value for the value at a place. The same object: nothing changes. MISSING removes the value."""
+"""Returns the new value for the value at a location. The same object: nothing changes. MISSING removes the value."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,12 +57,12 @@ class Leaf:
     source: Path | None = None
     """For `$rename`, at its target."""
     weight: int = 1
-    """The number of values that the operator examines, besides the value at the place."""
+    """The number of values that the operator examines, besides the value at the location."""
 
-    def is_active(self, moment: UpdateContext) -> bool:
+    def is_active(self, application: UpdateContext) -> bool:
         if self.operator == "$setOnInsert":
-            return moment.is_insert
-        return self.source is None or self._has_source(moment.root)
+            return application.is_insert
+        return self.source is None or self._has_source(application.root)
 
     def _has_source(self, root: dict[str, JsonValue]) -> bool:
         """Return whether `$rename` has a value to move.
@@ -112,7 +112,7 @@ def add_leaf(root: ObjectNode, path: Path, leaf: Leaf, filters: dict[str, Filter
     """Add a leaf to the tree.
 
     Raises:
-        InvalidQuery: another path changes the same place.
+        InvalidQuery: another path changes the same location.
     """
     node: ObjectNode | ArrayNode = root
     for depth, name in enumerate(path):
@@ -203,50 +203,50 @@ def _weight(node: Node) -> int:
 # Applying -----------------------------------------------------------------------------------------
 
 
-def apply_node(node: Node, value: Reached, path: Path, moment: UpdateContext) -> Reached:
+def apply_node(node: Node, value: Reached, path: Path, application: UpdateContext) -> Reached:
     """Return the new value for the value at path. The same object: nothing changes.
 
     Raises:
         UpdateRefused: an operator is not possible here.
     """
     if isinstance(node, Leaf):
-        return node.act(value, moment) if node.is_active(moment) else value
+        return node.act(value, application) if node.is_active(application) else value
     if isinstance(node, ArrayNode):
-        return _apply_to_elements(node, value, path, moment)
+        return _apply_to_elements(node, value, path, application)
     if isinstance(value, list):
-        return _apply_to_list(node, value, path, moment)
+        return _apply_to_list(node, value, path, application)
     if value is MISSING or is_object(value):
-        return _apply_to_members(node, value, path, moment)
-    return _leave(node, value, path, moment)
+        return _apply_to_members(node, value, path, application)
+    return _leave(node, value, path, application)
 
 
-def _apply_below(child: Node, value: Reached, path: Path, name: str, moment: UpdateContext) -> Reached:
-    """Apply children to names or positions in the value at path. Only nodes need to know their place."""
-    return apply_node(child, value, path if isinstance(child, Leaf) else (*path, name), moment)
+def _apply_below(child: Node, value: Reached, path: Path, name: str, application: UpdateContext) -> Reached:
+    """Apply children to names or positions in the value at path. Only nodes need to know their location."""
+    return apply_node(child, value, path if isinstance(child, Leaf) else (*path, name), application)
 
 
-def _children(node: ObjectNode, path: Path, moment: UpdateContext) -> list[tuple[str, Node]]:
+def _children(node: ObjectNode, path: Path, application: UpdateContext) -> list[tuple[str, Node]]:
     if node.positional is not None:
-        index = _position(node.positional, path, moment)
-        return _sorted(_merged_children(node.children, {str(index): node.positional}, path), moment)
+        index = _position(node.positional, path, application)
+        return _sorted(_merged_children(node.children, {str(index): node.positional}, path), application)
     if node.ordered is None:
-        node.ordered = _sorted(node.children, moment)
+        node.ordered = _sorted(node.children, application)
     return node.ordered
 
 
-def _sorted(children: dict[str, Node], moment: UpdateContext) -> list[tuple[str, Node]]:
-    order = member_order if moment.level >= 2 else _order_of_level_1
+def _sorted(children: dict[str, Node], application: UpdateContext) -> list[tuple[str, Node]]:
+    order = member_order if application.level >= 2 else _order_of_level_1
     return [(name, children[name]) for name in sorted(children, key=order)]
 
 
-def _position(node: Node, path: Path, moment: UpdateContext) -> int:
+def _position(node: Node, path: Path, application: UpdateContext) -> int:
     """Return the position for `$`.
 
     Raises:
         UpdateRefused: the filter matched no element.
     """
     pointer = first_leaf(node).pointer
-    index = moment.position(path, pointer)
+    index = application.position(path, pointer)
     if index is None:
         detail = f"the filter matched no element of {'.'.join(path)!r}, which $ stands for"
         raise UpdateRefused(detail, pointer=pointer, mongo_code=BAD_VALUE)
@@ -267,12 +267,12 @@ def _order_of_level_1(name: str) -> tuple[int, int, str]:
     return (0, int(name), name) if is_index(name) and len(name) < 10 else (1, 0, name)
 
 
-def _apply_to_members(node: ObjectNode, value: Reached, path: Path, moment: UpdateContext) -> Reached:
+def _apply_to_members(node: ObjectNode, value: Reached, path: Path, application: UpdateContext) -> Reached:
     members: dict[str, JsonValue] = value if isinstance(value, dict) else {}
     changed: dict[str, JsonValue] | None = None
-    for name, child in _children(node, path, moment):
+    for name, child in _children(node, path, application):
         old: Reached = members.get(name, MISSING)
-        new = _apply_below(child, old, path, name, moment)
+        new = _apply_below(child, old, path, name, application)
         if new is old:
             continue
         if changed is None:
@@ -284,16 +284,16 @@ def _apply_to_members(node: ObjectNode, value: Reached, path: Path, moment: Upda
     return value if changed is None else changed
 
 
-def _apply_to_list(node: ObjectNode, value: list[JsonValue], path: Path, moment: UpdateContext) -> Reached:
+def _apply_to_list(node: ObjectNode, value: list[JsonValue], path: Path, application: UpdateContext) -> Reached:
     changed: list[JsonValue] | None = None
-    for name, child in _children(node, path, moment):
+    for name, child in _children(node, path, application):
         if not is_index(name) or len(name) > 9:
-            _leave(child, value, (*path, name), moment)
+            _leave(child, value, (*path, name), application)
             continue
-        _check_no_rename(child, moment)
+        _check_no_rename(child, application)
         array, index = value if changed is None else changed, int(name)
         old: Reached = array[index] if index < len(array) else MISSING
-        new = _apply_below(child, old, path, name, moment)
+        new = _apply_below(child, old, path, name, application)
         if old is not MISSING:
             new = _in_place(new)
         if new is old:
@@ -301,7 +301,7 @@ def _apply_to_list(node: ObjectNode, value: list[JsonValue], path: Path, moment:
         if changed is None:
             changed = list(value)
         if index >= len(changed):
-            _pad(changed, index, first_leaf(child), moment)
+            _pad(changed, index, first_leaf(child), application)
             changed.append(None)
         changed[index] = _in_place(new)
     return value if changed is None else changed
@@ -312,44 +312,44 @@ def _in_place(new: Reached) -> JsonValue:
     return None if new is MISSING else new
 
 
-def _pad(array: list[JsonValue], length: int, leaf: Leaf, moment: UpdateContext) -> None:
-    moment.padding_left -= length - len(array)
-    if moment.padding_left < 0:
+def _pad(array: list[JsonValue], length: int, leaf: Leaf, application: UpdateContext) -> None:
+    application.padding_left -= length - len(array)
+    if application.padding_left < 0:
         detail = f"an update puts at most {PADDING_MAX} nulls before new elements"
         raise UpdateRefused(detail, pointer=leaf.pointer, mongo_code=BAD_VALUE)
     array.extend([None] * (length - len(array)))
 
 
-def _check_no_rename(node: Node, moment: UpdateContext) -> None:
+def _check_no_rename(node: Node, application: UpdateContext) -> None:
     for leaf in leaves(node):
-        if leaf.operator == "$rename" and leaf.source is not None and leaf.is_active(moment):
+        if leaf.operator == "$rename" and leaf.source is not None and leaf.is_active(application):
             raise UpdateRefused("the target of $rename is in an array", pointer=leaf.pointer, mongo_code=BAD_VALUE)
 
 
-def _apply_to_elements(node: ArrayNode, value: Reached, path: Path, moment: UpdateContext) -> Reached:
-    active = next((leaf for leaf in leaves(node) if leaf.is_active(moment)), None)
+def _apply_to_elements(node: ArrayNode, value: Reached, path: Path, application: UpdateContext) -> Reached:
+    active = next((leaf for leaf in leaves(node) if leaf.is_active(application)), None)
     if active is None:
         return value
     if not isinstance(value, list):
         what = "there is nothing" if value is MISSING else "there is no array"
         detail = f"{what} at {'.'.join(path)!r}, whose elements are to be updated"
         raise UpdateRefused(detail, pointer=active.pointer, mongo_code=BAD_VALUE)
-    return _apply_to_each(_Meant(node, path, moment, active.pointer), value)
+    return _apply_to_each(_Meant(node, path, application, active.pointer), value)
 
 
 def _apply_to_each(meant: _Meant, array: list[JsonValue]) -> list[JsonValue]:
-    moment, bytes_made = meant.moment, meant.moment.bytes_made
-    moment.charge(len(array) * meant.test_count, meant.pointer)
+    application, bytes_made = meant.application, meant.application.bytes_made
+    application.charge(len(array) * meant.test_count, meant.pointer)
     changed: list[JsonValue] | None = None
     for index, element in enumerate(array):
         child = meant.child(element)
         if child is None:
             continue
-        new = _in_place(_apply_below(child, element, meant.path, str(index), moment))
+        new = _in_place(_apply_below(child, element, meant.path, str(index), application))
         if new is not element:
             # The work in arrays within this element is part of it.
             bytes_made += len(encode_value(new))
-            moment.hold(bytes_made)
+            application.hold(bytes_made)
             changed = list(array) if changed is None else changed
             changed[index] = new
     return array if changed is None else changed
@@ -358,11 +358,11 @@ def _apply_to_each(meant: _Meant, array: list[JsonValue]) -> list[JsonValue]:
 class _Meant:
     """The part of the tree for one element: the changes of all identifiers that match it."""
 
-    __slots__ = ("_known", "_names", "_node", "moment", "path", "pointer", "test_count")
+    __slots__ = ("_known", "_names", "_node", "application", "path", "pointer", "test_count")
 
-    def __init__(self, node: ArrayNode, path: Path, moment: UpdateContext, pointer: str) -> None:
+    def __init__(self, node: ArrayNode, path: Path, application: UpdateContext, pointer: str) -> None:
         self.path = path
-        self.moment = moment
+        self.application = application
         self.pointer = pointer
         self.test_count = sum(node.filters[name].condition_count for name in node.children if name)
         """The number of tests for each element."""
@@ -373,21 +373,21 @@ class _Meant:
     def child(self, element: JsonValue) -> Node | None:
         """Return the node for an element, and count its work."""
         matching = tuple(
-            [name for name in self._names if _is_meant(self._node, name, element, self.moment, self.pointer)]
+            [name for name in self._names if _is_meant(self._node, name, element, self.application, self.pointer)]
         )
         if not matching:
             return None
         known = self._known.get(matching)
         if known is None:
             child = _union([self._node.children[name] for name in matching], self.path)
-            _check_no_rename(child, self.moment)
+            _check_no_rename(child, self.application)
             known = self._known[matching] = child, _weight(child)
-        self.moment.charge(known[1], self.pointer)
+        self.application.charge(known[1], self.pointer)
         return known[0]
 
 
-def _is_meant(node: ArrayNode, identifier: str, element: JsonValue, moment: UpdateContext, pointer: str) -> bool:
-    return not identifier or moment.meets({identifier: element}, node.filters[identifier], pointer)
+def _is_meant(node: ArrayNode, identifier: str, element: JsonValue, application: UpdateContext, pointer: str) -> bool:
+    return not identifier or application.meets({identifier: element}, node.filters[identifier], pointer)
 
 
 def _union(nodes: list[Node], path: Path) -> Node:
@@ -397,16 +397,16 @@ def _union(nodes: list[Node], path: Path) -> Node:
     return union
 
 
-def _leave(node: Node, value: Reached, path: Path, moment: UpdateContext) -> Reached:
+def _leave(node: Node, value: Reached, path: Path, application: UpdateContext) -> Reached:
     """Return the value, which has no place for the changes below the node.
 
     Raises:
         UpdateRefused: an operator below needs one.
     """
     if isinstance(node, ObjectNode) and node.positional is not None:
-        _position(node.positional, path, moment)
+        _position(node.positional, path, application)
     for leaf in leaves(node):
-        if leaf.effect is not Effect.LENIENT and leaf.is_active(moment):
+        if leaf.effect is not Effect.LENIENT and leaf.is_active(application):
             raise _not_viable(leaf, path, value)
     return value
 
@@ -417,9 +417,9 @@ def _not_viable(leaf: Leaf, path: Path, value: Reached) -> UpdateRefused:
     return UpdateRefused(detail, pointer=leaf.pointer, mongo_code=PATH_NOT_VIABLE)
 
 
-def value_at_source(leaf: Leaf, moment: UpdateContext) -> JsonValue:
+def value_at_source(leaf: Leaf, application: UpdateContext) -> JsonValue:
     """Return the value that `$rename` moves. It exists."""
     assert leaf.source is not None
-    value = get_path(moment.root, leaf.source)
+    value = get_path(application.root, leaf.source)
     assert value is not MISSING, leaf.source
     return value

@@ -4,7 +4,7 @@
     changed = update.apply(document, filter=filter, context=context, is_insert=False)
     changed is document                           # nothing changed
 
-The time comes from the context, and an update makes no other choice. `is_portable` tells whether it may run inside
+The time comes from the context, and an update makes no other choice. `is_portable` says whether it may run inside
 apply. If the update itself is wrong, parsing raises InvalidQuery. If it cannot be applied to a document, this raises
 UpdateRefused.
 """
@@ -46,10 +46,10 @@ from raftdoc.query.updates.pipeline import parse_update_pipeline, run_update_pip
 from raftdoc.query.updates.tree import DOLLAR_NAME, Act, Effect, Leaf, ObjectNode, add_leaf, apply_node, value_at_source
 
 CHECKED_LEVEL: Final = 2
-"""From this level on, an update cannot compare with a value that no document has, such as a regular expression."""
+"""From this cluster version on, an update cannot compare with a value that no document has, such as a pattern."""
 KEPT_UPDATES_MAX: Final = 256
 KEPT_BYTES_MAX: Final = 256
-"""Of the JSON of an update that is kept parsed."""
+"""The longest JSON of an update that is cached in parsed form."""
 _EFFECTS: Final = {
     "$pop": Effect.EXPECTS,
     "$pull": Effect.EXPECTS,
@@ -112,8 +112,10 @@ class Update:
         elif isinstance(content, Pipeline):
             changed = _run(content, document, context)
         else:
-            moment = UpdateContext(document, is_insert, context, None if is_insert else filter, bytes_max, self._level)
-            result = apply_node(content, document, (), moment)
+            application = UpdateContext(
+                document, is_insert, context, None if is_insert else filter, bytes_max, self._level
+            )
+            result = apply_node(content, document, (), application)
             assert isinstance(result, dict), type(result)
             changed = result
         return _with_same_id(document, changed)
@@ -127,7 +129,7 @@ def parse_update(
     *,
     limits: SizeLimits = LONG,
 ) -> Update:
-    """Return the update of a request, for a level of the cluster. One that is too long for apply is not portable.
+    """Return the update of a request, for a cluster version. One that is too long for apply is not portable.
 
     Raises:
         InvalidQuery: the update is not valid; the pointer leads to the fault. `array_filters` is next to the update.
@@ -212,15 +214,15 @@ def _parse_operators(
 ) -> Update:
     parser = _Parser(filters, limits)
     for operator, arguments in spec.items():
-        place = f"{pointer}/{escaped(operator)}"
+        operator_pointer = f"{pointer}/{escaped(operator)}"
         if operator not in OPERATORS:
             detail = f"there is no update operator {shown(operator)}; there are {', '.join(sorted(OPERATORS))}"
-            raise InvalidQuery(detail, pointer=place, mongo_code=FAILED_TO_PARSE)
+            raise InvalidQuery(detail, pointer=operator_pointer, mongo_code=FAILED_TO_PARSE)
         if not isinstance(arguments, dict):
             detail = f"{operator} needs an object of paths, not {shown(arguments)}"
-            raise InvalidQuery(detail, pointer=place, mongo_code=FAILED_TO_PARSE)
+            raise InvalidQuery(detail, pointer=operator_pointer, mongo_code=FAILED_TO_PARSE)
         for text, argument in arguments.items():
-            at = f"{place}/{escaped(text)}"
+            at = f"{operator_pointer}/{escaped(text)}"
             parser.add(operator, text, argument, at)
             if level >= CHECKED_LEVEL and (operator in _EXTREMES or (operator in _READ and isinstance(argument, list))):
                 # A value such as `{"$numberLong": "5"}` would be compared as an object, and silently change nothing.
@@ -262,7 +264,7 @@ class _Parser:
     def _act(self, operator: str, argument: JsonValue, pointer: str) -> Act:
         if operator in _WRITES:
             check_storable(argument, pointer)
-            return lambda value, moment: kept(value, argument)
+            return lambda value, application: kept(value, argument)
         if operator in _ARITHMETIC:
             return parse_arithmetic(operator, argument, pointer)
         if operator in _EXTREMES:
@@ -305,18 +307,18 @@ class _Parser:
             raise InvalidQuery(detail, pointer=pointer, mongo_code=BAD_VALUE)
         moved = Leaf("$rename", pointer, _ignored, source=source)
 
-        def move(value: Reached, moment: UpdateContext) -> Reached:
-            return value_at_source(moved, moment)
+        def move(value: Reached, application: UpdateContext) -> Reached:
+            return value_at_source(moved, application)
 
         add_leaf(self.root, target, Leaf("$rename", pointer, move, source=source), self._filters)
         add_leaf(self.root, source, Leaf("$rename", pointer, _removed, Effect.LENIENT), self._filters)
 
 
-def _removed(value: Reached, moment: UpdateContext) -> Reached:
+def _removed(value: Reached, application: UpdateContext) -> Reached:
     return MISSING
 
 
-def _ignored(value: Reached, moment: UpdateContext) -> Reached:
+def _ignored(value: Reached, application: UpdateContext) -> Reached:
     return value
 
 

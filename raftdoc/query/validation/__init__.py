@@ -1,13 +1,14 @@
-"""The rules for documents of a collection: JSON Schema, with the same result on every replica, whatever release it
-runs.
+"""Validates documents against the JSON Schema of their collection, with the same result on every replica and release.
 
-    patterns · formats      of strings
-    keywords · applicators  the check of each keyword
-    schema                  a whole schema, compiled
-    rules                   the options of a collection
-    fault                   a fault of a value, and the limit for the work of finding it
+    rules         the options of a collection, with its schema: the entry point
+    schema        a whole schema, compiled
+    keywords      the keywords about one value
+    applicators   the keywords that contain schemas
+    patterns      `pattern`; it decides which regular expressions a schema may have
+    formats       `format`
+    fault         a violation, and the limit for the work of finding it
 
 The checks run inside apply. So nothing here depends on a library that could decide differently in another version: no
 tables of Unicode, and no regular expressions except those that every engine understands alike. The meaning of a schema,
-and the number of steps of a check, only change with a level (`raftdoc.levels`).
+and the number of steps of a check, only change with the cluster version (`raftdoc.levels`).
 """

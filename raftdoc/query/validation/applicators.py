@@ -21,7 +21,7 @@ class Inner(Protocol):
 
 
 Read: TypeAlias = Callable[[JsonValue, str], Inner]
-"""Makes a check from a schema and its place."""
+"""Makes a check from a schema and its location."""
 
 
 def _members(value: JsonValue, at: str) -> dict[str, JsonValue]:
@@ -105,11 +105,11 @@ def dependencies_check(value: JsonValue, at: str, read: Read) -> Check:
     """Return the check of dependencies, dependentRequired or dependentSchemas: names or a schema for each member."""
     needed: dict[str, Check] = {}
     for name, wanted in _members(value, at).items():
-        place = child_pointer(at, name)
+        member_at = child_pointer(at, name)
         if isinstance(wanted, list):
-            needed[name] = required_check(wanted, place)
+            needed[name] = required_check(wanted, member_at)
         else:
-            needed[name] = read(wanted, place).fault
+            needed[name] = read(wanted, member_at).fault
 
     def check(value: dict[str, JsonValue], meter: Meter) -> Fault | None:
         for name, inner in needed.items():
@@ -135,17 +135,17 @@ def elements_check(siblings: Siblings, at: str, read: Read) -> Check:
         first = listed(siblings["prefixItems"], first_at, "prefixItems") if "prefixItems" in siblings else []
         if "additionalItems" in siblings:
             refuse("additionalItems needs items to be a list", child_pointer(at, "additionalItems"))
-    schemas = [read(inner, child_pointer(first_at, str(place))) for place, inner in enumerate(first)]
+    schemas = [read(inner, child_pointer(first_at, str(position))) for position, inner in enumerate(first)]
     rest = _inner(siblings, rest_keyword, at, read)
 
     def check(value: list[JsonValue], meter: Meter) -> Fault | None:
-        for place, element in enumerate(value):
-            schema = schemas[place] if place < len(schemas) else rest
+        for position, element in enumerate(value):
+            schema = schemas[position] if position < len(schemas) else rest
             if schema is None:
                 return None
             fault = schema.fault(element, meter)
             if fault is not None:
-                return fault.below(str(place))
+                return fault.below(str(position))
         return None
 
     return check
@@ -176,7 +176,7 @@ def contains_check(siblings: Siblings, at: str, read: Read) -> Check:
 
 def _schemas(value: JsonValue, at: str, read: Read) -> Sequence[Inner]:
     schemas = listed(value, at, "a list of schemas")
-    return [read(inner, child_pointer(at, str(place))) for place, inner in enumerate(schemas)]
+    return [read(inner, child_pointer(at, str(position))) for position, inner in enumerate(schemas)]
 
 
 def all_check(value: JsonValue, at: str, read: Read) -> Check:
@@ -223,8 +223,8 @@ def _nearest(faults: Sequence[Fault]) -> Fault:
 
     If none matched at all, return a fault with all of them.
     """
-    deepest = max(faults, key=lambda fault: len(fault.place))
-    if deepest.place or len(faults) == 1:
+    deepest = max(faults, key=lambda fault: len(fault.location))
+    if deepest.location or len(faults) == 1:
         return deepest
     details = list(dict.fromkeys([fault.detail for fault in faults]))
     return deepest._replace(detail=", or ".join(details)[:400])

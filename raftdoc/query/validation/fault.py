@@ -20,21 +20,21 @@ class Fault(NamedTuple):
     """One rule that a value breaks."""
 
     detail: str
-    """`must be a string, not 12`: the message without the place."""
+    """`must be a string, not 12`: the message without the location."""
     rule: str
     """The keyword of the rule, as a JSON Pointer into the schema."""
-    place: tuple[str, ...] = ()
-    """The place of the value, seen from the checked one."""
+    location: tuple[str, ...] = ()
+    """The location of the value, seen from the checked one."""
 
     def below(self, name: str) -> Fault:
         """Return the fault as seen from the object or array that has the value under this name."""
-        return self._replace(place=(name, *self.place))
+        return self._replace(location=(name, *self.location))
 
     @property
     def pointer(self) -> str:
-        """The place as a JSON Pointer."""
+        """The location as a JSON Pointer."""
         pointer = ""
-        for name in self.place:
+        for name in self.location:
             pointer = child_pointer(pointer, name)
         return pointer
 

@@ -1,6 +1,6 @@
 """Keywords about one value: its type, the value itself, its size.
 
-Each function takes the value of the keyword and its place in the schema, and returns the check.
+Each function takes the value of the keyword and its location in the schema, and returns the check.
 """
 
 from __future__ import annotations
@@ -209,10 +209,10 @@ def unique_check(value: JsonValue, at: str) -> Check | None:
     def check(value: list[JsonValue], meter: Meter) -> Fault | None:
         meter.spend(_size(value))
         seen = set()
-        for place, element in enumerate(value):
+        for position, element in enumerate(value):
             seen.add(unordered_key(element))
-            if len(seen) == place:
-                return Fault(f"must have no element twice, and {as_text(element)} at {place} is one", at)
+            if len(seen) == position:
+                return Fault(f"must have no element twice, and {as_text(element)} at {position} is one", at)
         return None
 
     return check if value else None

@@ -80,15 +80,15 @@ class _Translation:
     def __init__(self, source: str, pointer: str) -> None:
         self._source = source
         self._pointer = pointer
-        self._place = 0
+        self._position = 0
         self._parts: list[str] = []
         self._open_groups = 0
         self._may_repeat = False
         """Whether the last part can have a quantifier."""
 
     def run(self) -> str:
-        while self._place < len(self._source):
-            self._step(self._source[self._place])
+        while self._position < len(self._source):
+            self._step(self._source[self._position])
         if self._open_groups:
             raise self._fault("a group has no end")
         return "".join(self._parts)
@@ -98,7 +98,7 @@ class _Translation:
 
     def _emit(self, text: str, length: int, *, may_repeat: bool = True) -> None:
         self._parts.append(text)
-        self._place += length
+        self._position += length
         self._may_repeat = may_repeat
 
     def _step(self, char: str) -> None:
@@ -125,15 +125,15 @@ class _Translation:
             self._emit(_literal(ord(char)), 1)
 
     def _group(self) -> None:
-        group = _GROUP.match(self._source, self._place)
-        assert group is not None, self._place
-        if group[0] == "(" and self._source.startswith("(?", self._place):
-            raise self._fault(f"{self._source[self._place : self._place + 3]!r} looks around, or sets a flag")
+        group = _GROUP.match(self._source, self._position)
+        assert group is not None, self._position
+        if group[0] == "(" and self._source.startswith("(?", self._position):
+            raise self._fault(f"{self._source[self._position : self._position + 3]!r} looks around, or sets a flag")
         self._open_groups += 1
         self._emit("(?:", len(group[0]), may_repeat=False)
 
     def _quantifier(self) -> None:
-        quantifier = _QUANTIFIER.match(self._source, self._place)
+        quantifier = _QUANTIFIER.match(self._source, self._position)
         if quantifier is None:
             raise self._fault(r"a { that begins no repeat is written \{")
         if not self._may_repeat:
@@ -144,7 +144,7 @@ class _Translation:
         self._emit(quantifier[0], len(quantifier[0]), may_repeat=False)
 
     def _escape(self) -> None:
-        char = self._source[self._place + 1 : self._place + 2]
+        char = self._source[self._position + 1 : self._position + 2]
         if char in ("b", "B"):
             self._emit("\\" + char, 2, may_repeat=False)
         elif char in _CLASSES and char:
@@ -155,17 +155,17 @@ class _Translation:
 
     def _character(self) -> tuple[int, int]:
         """Return the code point that begins here, escaped or not, and the number of characters for it."""
-        source, place = self._source, self._place
-        if source[place] != "\\":
-            return ord(source[place]), 1
-        char = source[place + 1 : place + 2]
-        coded = _CODE.match(source, place)
+        source, position = self._source, self._position
+        if source[position] != "\\":
+            return ord(source[position]), 1
+        char = source[position + 1 : position + 2]
+        coded = _CODE.match(source, position)
         if coded is not None:
             code = int(coded[1] or coded[2] or coded[3], 16)
             if 0xD800 <= code <= 0xDFFF or code > _LAST:
                 raise self._fault(f"{coded[0]} is no character")
             return code, len(coded[0])
-        if char in _CONTROLS and not _OCTAL.match(source, place):
+        if char in _CONTROLS and not _OCTAL.match(source, position):
             return _CONTROLS[char], 2
         if char in _SYNTAX and char:
             return ord(char), 2
@@ -175,11 +175,11 @@ class _Translation:
 
     def _class(self) -> None:
         parts = ["["]
-        self._place += 1
-        if self._source.startswith("^", self._place):
+        self._position += 1
+        if self._source.startswith("^", self._position):
             parts.append("^")
-            self._place += 1
-        while not self._source.startswith("]", self._place):
+            self._position += 1
+        while not self._source.startswith("]", self._position):
             parts.append(self._member())
         if parts[-1] in ("[", "^"):
             raise self._fault("a class has no character")
@@ -187,23 +187,23 @@ class _Translation:
 
     def _member(self) -> str:
         """Read a character of a class, a range or a short class."""
-        short = self._source[self._place + 1 : self._place + 2]
-        if self._source.startswith("\\", self._place) and short in _CLASSES:
-            self._place += 2
+        short = self._source[self._position + 1 : self._position + 2]
+        if self._source.startswith("\\", self._position) and short in _CLASSES:
+            self._position += 2
             return _CLASSES[short]
         first = last = self._read_character()
-        if self._source.startswith("-", self._place) and not self._source.startswith("-]", self._place):
-            self._place += 1
+        if self._source.startswith("-", self._position) and not self._source.startswith("-]", self._position):
+            self._position += 1
             last = self._read_character()
             if last < first:
                 raise self._fault("a range in a class has to go up")
         return _ranges(((first, last),))
 
     def _read_character(self) -> int:
-        if self._place >= len(self._source):
+        if self._position >= len(self._source):
             raise self._fault("a class has no end")
         code, length = self._character()
-        self._place += length
+        self._position += length
         return code
 
 

@@ -1,6 +1,6 @@
 """The options of a collection: its schema, what happens to a document that breaks it, and how documents are spread.
 
-`near` and `whole` only matter in a database with parts. They decide where each document is, so they never change.
+`near` and `whole` only matter in a sharded database. They decide where each document is, so they never change.
 """
 
 from __future__ import annotations
@@ -145,5 +145,5 @@ def merged_options(options: Mapping[str, Any], changes: Mapping[str, Any]) -> di
 
 
 def needs_whole(indexes: Iterable[Mapping[str, Any]]) -> bool:
-    """Return whether a collection with these indexes has to be `whole` in a database with parts."""
+    """Return whether a collection with these indexes has to be `whole` in a sharded database."""
     return any(index.get("unique") for index in indexes)

@@ -85,7 +85,7 @@ _DESCRIPTIONS: Final = frozenset(
 )
 _DEFINITIONS: Final = frozenset({"$defs", "definitions"})
 _OF_THE_ROOT: Final = frozenset({"$schema", "$id"})
-_NOT_JUDGED: Final = frozenset(
+_NOT_VALIDATED: Final = frozenset(
     {
         "$anchor",
         "$dynamicAnchor",
@@ -176,7 +176,7 @@ class _Compiler:
         self._spec = spec
         self._pointer = pointer
         self._schemas: dict[str, Schema] = {}
-        """The schemas by place, so that a schema may contain itself."""
+        """The schemas by location, so that a schema may contain itself."""
         self._left: deque[tuple[Schema, JsonValue, str]] = deque()
         """The schemas that have no checks yet."""
         self._same_value: dict[str, set[str]] = {}
@@ -203,7 +203,7 @@ class _Compiler:
         self._hides_siblings = name in OLD_DRAFTS
 
     def schema(self, spec: JsonValue, at: str) -> Schema:
-        """Return the schema at a place. It gets its checks later, because chains of references may be long."""
+        """Return the schema at a location. It gets its checks later, because chains of references may be long."""
         schema = self._schemas.get(at)
         if schema is None:
             schema = self._schemas[at] = Schema()
@@ -224,12 +224,12 @@ class _Compiler:
 
     def _check_names(self, spec: dict[str, JsonValue], at: str) -> None:
         for name in spec:
-            place = child_pointer(at, name)
-            if name in _NOT_JUDGED:
-                refuse(f"the keyword {name} is not judged here", place)
+            keyword_at = child_pointer(at, name)
+            if name in _NOT_VALIDATED:
+                refuse(f"the keyword {name} is not judged here", keyword_at)
             if name not in _KNOWN or (name in _OF_THE_ROOT and at != self._pointer):
                 error = unknown_member(name, _KNOWN - _OF_THE_ROOT)
-                error.pointer = place
+                error.pointer = keyword_at
                 raise error
 
     def _count_patterns(self, spec: dict[str, JsonValue], at: str) -> None:
@@ -258,24 +258,24 @@ class _Compiler:
             if not spec.keys().isdisjoint(names):
                 schema.add(kinds, combine(spec, at, same_value if names[0] == "if" else self.schema))
         for name in _DEFINITIONS & spec.keys():
-            definitions, place = spec[name], child_pointer(at, name)
+            definitions, keyword_at = spec[name], child_pointer(at, name)
             if not isinstance(definitions, dict):
-                refuse(f"{name} is an object of schemas, not {as_text(definitions)}", place)
+                refuse(f"{name} is an object of schemas, not {as_text(definitions)}", keyword_at)
             for key, inner in definitions.items():
-                self.schema(inner, child_pointer(place, key))
+                self.schema(inner, child_pointer(keyword_at, key))
 
-    def _same(self, at: str, spec: JsonValue, place: str) -> Schema:
+    def _same(self, at: str, spec: JsonValue, keyword_at: str) -> Schema:
         """Return a schema that checks the same value as the one around it."""
-        self._same_value.setdefault(at, set()).add(place)
-        return self.schema(spec, place)
+        self._same_value.setdefault(at, set()).add(keyword_at)
+        return self.schema(spec, keyword_at)
 
     def _reference(self, spec: dict[str, JsonValue], at: str) -> Schema:
         """Return the schema within this one that a `$ref` names."""
-        reference, place = spec["$ref"], child_pointer(at, "$ref")
+        reference, keyword_at = spec["$ref"], child_pointer(at, "$ref")
         if not isinstance(reference, str) or not (reference == "#" or reference.startswith("#/")):
-            refuse(f"a $ref leads into the same schema, like #/$defs/name, not to {as_text(reference)}", place)
+            refuse(f"a $ref leads into the same schema, like #/$defs/name, not to {as_text(reference)}", keyword_at)
         if self._hides_siblings and spec.keys() - _DESCRIPTIONS - _DEFINITIONS - _OF_THE_ROOT != {"$ref"}:
-            refuse("in this draft a $ref hides what stands beside it: put it into allOf", place)
+            refuse("in this draft a $ref hides what stands beside it: put it into allOf", keyword_at)
         target, target_at = self._spec, self._pointer
         for part in unquote(reference).split("/")[1:]:
             name = part.replace("~1", "/").replace("~0", "~")
@@ -290,7 +290,7 @@ class _Compiler:
             elif isinstance(target, dict) and name in target:
                 target = target[name]
             else:
-                refuse(f"there is nothing at {reference}", place)
+                refuse(f"there is nothing at {reference}", keyword_at)
             target_at = child_pointer(target_at, name)
         return self._same(at, target, target_at)
 

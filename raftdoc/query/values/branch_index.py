@@ -1,7 +1,7 @@
 """Finds the branches of a long `$or` or `$switch` that can be true, by the equalities that they require.
 
-    index = BranchIndex([{"a": {1}}, {"a": {2, 3}}, {}])        what each branch requires: one of these keys at a place
-    index.candidates(lambda place: [3])                         [1, 2]
+    index = BranchIndex([{"a": {1}}, {"a": {2, 3}}, {}])        what each branch requires: one of these keys at a path
+    index.candidates(lambda path: [3])                         [1, 2]
 
 Libraries write a list of ids, or of composite keys, as one branch each. The caller still evaluates each candidate.
 """
@@ -12,62 +12,62 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from typing import Final, Generic, TypeVar
 
-Place = TypeVar("Place", bound=Hashable)
+BranchPath = TypeVar("BranchPath", bound=Hashable)
 
 BRANCHES_MIN: Final = 8
 """Fewer branches are evaluated one by one in less time."""
 DEPTH_MAX: Final = 4
-"""The number of places by which branches are told apart, as the fields of a composite key."""
+"""The number of paths that distinguish branches, as the fields of a composite key."""
 
 
-class BranchIndex(Generic[Place]):
-    """A hash table of branches for each place. Branches that share a key are divided by their other places."""
+class BranchIndex(Generic[BranchPath]):
+    """A hash table of branches for each path. Branches that share a key are divided by their other paths."""
 
     __slots__ = ("_others", "_tables")
 
     def __init__(
         self,
-        required: Sequence[Mapping[Place, Collection[Hashable]]],
+        required: Sequence[Mapping[BranchPath, Collection[Hashable]]],
         positions: Iterable[int] | None = None,
-        used: frozenset[Place] = frozenset(),
+        used: frozenset[BranchPath] = frozenset(),
     ) -> None:
-        """Index the branches at `positions`, or all. The tables above this one have `used` some places already."""
+        """Index the branches at `positions`, or all. The tables above this one have `used` some paths already."""
         usable = {
-            # With several keys at each of its places, a branch would get as many entries as their product.
+            # With several keys at each of its paths, a branch would get as many entries as their product.
             position: {
-                place: keys
-                for place, keys in required[position].items()
-                if not used or (place not in used and all(len(required[position][each]) == 1 for each in used))
+                path: keys
+                for path, keys in required[position].items()
+                if not used or (path not in used and all(len(required[position][each]) == 1 for each in used))
             }
             for position in (range(len(required)) if positions is None else positions)
         }
-        distinct: defaultdict[Place, set[Hashable]] = defaultdict(set)
-        for places in usable.values():
-            for place, keys in places.items():
-                distinct[place].update(keys)
-        self._others = [position for position, places in usable.items() if not places]
-        self._tables: dict[Place, dict[Hashable, list[int] | BranchIndex[Place]]] = {}
-        sharing: defaultdict[tuple[Place, Hashable], list[int]] = defaultdict(list)
-        for position, places in usable.items():
-            if places:
-                best = max(places, key=lambda place: len(distinct[place]))
-                for key in places[best]:
+        distinct: defaultdict[BranchPath, set[Hashable]] = defaultdict(set)
+        for paths in usable.values():
+            for path, keys in paths.items():
+                distinct[path].update(keys)
+        self._others = [position for position, paths in usable.items() if not paths]
+        self._tables: dict[BranchPath, dict[Hashable, list[int] | BranchIndex[BranchPath]]] = {}
+        sharing: defaultdict[tuple[BranchPath, Hashable], list[int]] = defaultdict(list)
+        for position, paths in usable.items():
+            if paths:
+                best = max(paths, key=lambda path: len(distinct[path]))
+                for key in paths[best]:
                     sharing[best, key].append(position)
-        for (place, key), some in sharing.items():
+        for (path, key), some in sharing.items():
             is_divided = len(some) >= BRANCHES_MIN and len(used) + 1 < DEPTH_MAX
-            below = BranchIndex(required, some, used | {place}) if is_divided else some
-            self._tables.setdefault(place, {})[key] = below
+            below = BranchIndex(required, some, used | {path}) if is_divided else some
+            self._tables.setdefault(path, {})[key] = below
 
     @property
     def is_empty(self) -> bool:
         """Whether every branch is a candidate for everything."""
         return not self._tables
 
-    def candidates(self, keys_at: Callable[[Place], Iterable[Hashable]]) -> Sequence[int]:
-        """Return the positions of the branches that may be true, in their order. `keys_at` tells what is at a place."""
+    def candidates(self, keys_at: Callable[[BranchPath], Iterable[Hashable]]) -> Sequence[int]:
+        """Return the positions of the branches that may be true, in their order. `keys_at` gives the keys at a path."""
         found: list[int] = []
-        for place, table in self._tables.items():
-            for key in keys_at(place):
+        for path, table in self._tables.items():
+            for key in keys_at(path):
                 below = table.get(key)
                 if below is not None:
                     found += below if isinstance(below, list) else below.candidates(keys_at)

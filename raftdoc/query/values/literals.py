@@ -30,9 +30,9 @@ def check_literal(value: JsonValue, pointer: str) -> None:
         InvalidQuery: one of them does not fit its tag.
     """
     if isinstance(value, list):
-        for place, element in enumerate(value):
+        for position, element in enumerate(value):
             if isinstance(element, list | dict):
-                check_literal(element, child_pointer(pointer, str(place)))
+                check_literal(element, child_pointer(pointer, str(position)))
     elif isinstance(value, dict):
         if tag_of(value) is not None:
             try:

@@ -1,7 +1,7 @@
-"""Arithmetic as in the dialect: ints stay ints until int64 overflows, and then become doubles; a decimal gives
+"""Arithmetic as in MongoDB: ints stay ints until int64 overflows, and then become doubles; a decimal gives
 decimals.
 
-If a double is combined with a decimal, it is first rounded to 15 digits, as in the dialect. If a result is not a number
+If a double is combined with a decimal, it is first rounded to 15 digits, as in MongoDB. If a result is not a number
 in JSON (NaN, an infinite double), it is refused, because no document could contain it.
 """
 
@@ -59,7 +59,7 @@ def tagged_decimal(value: Decimal, pointer: str) -> Number:
     """Return a decimal as a tagged scalar, rounded to decimal128.
 
     Raises:
-        InvalidQuery: it is no number.
+        InvalidQuery: it is not a number.
     """
     rounded = DECIMAL128.plus(value)
     if rounded.is_nan():

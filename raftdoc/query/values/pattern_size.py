@@ -47,7 +47,7 @@ def pattern_size(source: str) -> int:
 
 
 def position_count(source: str) -> int:
-    """Return about how many places of a pattern a match may be in at once. Each may cost time at every character."""
+    """Return about how many positions of a pattern a match may be in at once. Each may cost time at every character."""
     return _total(source, lambda token: len(token["quoted"] or " "), 0) + 1
 
 

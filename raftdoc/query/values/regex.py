@@ -1,4 +1,4 @@
-"""Regular expressions in time linear in the text: the dialect's patterns (PCRE) on RE2.
+"""Regular expressions in time linear in the text: MongoDB's patterns (PCRE) on RE2.
 
 Constructs that RE2 writes differently are translated. Constructs that it cannot do in linear time, or would do with
 another result, are refused by name: look-around, back references, atomic groups and possessive quantifiers, conditions,
@@ -38,11 +38,11 @@ INSTRUCTION_BYTES: Final = 64
 READING: Final = 3
 """The approximate cost of a character for any pattern, in places of a pattern."""
 FEW_POSITIONS: Final = 16
-"""Up to this number of places, the automaton of a pattern has so few states that all of them are kept."""
+"""Up to this number of positions, the automaton of a pattern has so few states that all of them are kept."""
 MATCHING: Final = 3
-"""The additional cost of each place above that."""
+"""The additional cost of each position above that."""
 CAPTURING: Final = 12
-"""The cost of a place if captures are needed."""
+"""The cost of a position if captures are needed."""
 _UNBOUNDED: Final = re.compile(r"[*+]|\{\d*,\}")
 _PLAIN_PREFIX: Final = re.compile(r"\^((?:[^\0\\^$.|?*+()\[\]{}\ud800-\udfff]|\\[ -/:-@\[-`{-~]){1,200})")
 """`^` and ordinary characters, or ASCII punctuation behind a backslash."""
@@ -121,13 +121,13 @@ class Pattern:
         return found is not None and (self._may_begin_at_end(text) or found.start() < len(data))
 
     def _may_begin_at_end(self, text: str) -> bool:
-        """Return False if a match there needs a line after the last newline. RE2 has one, but the dialect does not."""
+        """Return False if a match there needs a line after the last newline. RE2 has one, but MongoDB does not."""
         return not text.endswith("\n") or self._matcher.search(b" ", 1) is not None
 
     def find_all(self, text: str) -> Iterator[tuple[tuple[int, int], tuple[str | None, ...]]]:
         """Yield the spans, in code points, and the captures of all matches.
 
-        As in the dialect, only the first search begins at the end of the text, but each one may find a match there.
+        As in MongoDB, only the first search begins at the end of the text, but each one may find a match there.
         """
         finder = self._finder
         assert finder is not None, self.source
@@ -250,16 +250,16 @@ class _Translation:
         """For each open group, `x` and `m` as they were before it: a flag ends with its group."""
         self._is_unicode = False
         self._for_spans = for_spans
-        self._place = 0
+        self._position = 0
         self._parts: list[str] = []
 
     def run(self) -> str:
         source = self._source
-        while verb := _VERB.match(source, self._place):
-            self._place = verb.end()
+        while verb := _VERB.match(source, self._position):
+            self._position = verb.end()
             self._is_unicode = self._is_unicode or verb[1] == "UCP"
-        while self._place < len(source):
-            self._step(source[self._place])
+        while self._position < len(source):
+            self._step(source[self._position])
         return "".join(self._parts)
 
     def _step(self, char: str) -> None:
@@ -277,13 +277,13 @@ class _Translation:
         elif char in "*+?":
             self._quantifier(1)
         elif char == "{":
-            repeat = _REPEAT.match(self._source, self._place)
+            repeat = _REPEAT.match(self._source, self._position)
             if repeat is None:
                 self._emit(r"\{", 1)
             else:
-                self._quantifier(repeat.end() - self._place)
+                self._quantifier(repeat.end() - self._position)
         elif self._is_extended and char in _BLANKS:
-            self._place += 1
+            self._position += 1
         elif self._is_extended and char == "#":
             self._skip_comment("\n")
         else:
@@ -291,32 +291,32 @@ class _Translation:
 
     def _emit(self, text: str, length: int) -> None:
         self._parts.append(text)
-        self._place += length
+        self._position += length
 
     def _end(self) -> str:
         """Return what matches at the end of the text, and before a last newline."""
-        return rf"(?:\z|(?P<{self._place}>\n)\z)" if self._for_spans else r"(?:\n?\z)"
+        return rf"(?:\z|(?P<{self._position}>\n)\z)" if self._for_spans else r"(?:\n?\z)"
 
     def _skip_comment(self, end: str) -> None:
-        stop = self._source.find(end, self._place)
+        stop = self._source.find(end, self._position)
         if stop < 0 and end == ")":
             raise _Refused("a comment without end")
-        self._place = len(self._source) if stop < 0 else stop + 1
+        self._position = len(self._source) if stop < 0 else stop + 1
 
     def _quantifier(self, length: int) -> None:
         # RE2 takes a count with a leading zero for plain text.
-        self._emit(_LEADING_ZEROS.sub("", self._source[self._place : self._place + length]), length)
-        following = self._source[self._place : self._place + 1]
+        self._emit(_LEADING_ZEROS.sub("", self._source[self._position : self._position + length]), length)
+        following = self._source[self._position : self._position + 1]
         if following == "+":
             raise _Refused("a possessive quantifier")
         if following == "?":
             self._emit("?", 1)
 
     def _escape(self) -> None:
-        char = self._source[self._place + 1 : self._place + 2]
+        char = self._source[self._position + 1 : self._position + 2]
         if char in _REFUSED_ESCAPES and char:
             raise _Refused(f"\\{char}")
-        if self._source.startswith(r"\N{", self._place) and not _REPEAT.match(self._source, self._place + 2):
+        if self._source.startswith(r"\N{", self._position) and not _REPEAT.match(self._source, self._position + 2):
             raise _Refused(r"\N{...}; write the character, or its number as \x{...}")
         if char == "Z":
             self._emit(self._end(), 2)
@@ -324,70 +324,70 @@ class _Translation:
             # It moves the start of the match, which has no effect if only the fact of a match counts.
             if self._for_spans:
                 raise _Refused("\\K")
-            self._place += 2
+            self._position += 2
         elif self._is_unicode and char in ("b", "B"):
             raise _Refused("\\b with (*UCP)")
         elif self._is_unicode and char.lower() in _UNICODE_CLASSES and char:
             self._emit(("[^" if char.isupper() else "[") + _UNICODE_CLASSES[char.lower()] + "]", 2)
         elif char in _ESCAPES and char:
             self._emit(_ESCAPES[char], 2)
-        elif self._source.startswith(r"\p{L&}", self._place):
+        elif self._source.startswith(r"\p{L&}", self._position):
             self._emit(f"[{_CASED}]", 6)
         elif char == "Q":
             self._quoted()
         elif char == "E":
-            self._place += 2
+            self._position += 2
         else:
             self._common_escape(char)
 
     def _common_escape(self, char: str) -> None:
         """Escapes that mean the same inside and outside of a class."""
         if char == "c":
-            control = self._source[self._place + 2 : self._place + 3]
+            control = self._source[self._position + 2 : self._position + 3]
             if not control.isascii() or not control:
                 raise _Refused("\\c without an ASCII character")
             self._emit(f"\\x{ord(control.upper()) ^ 64:02x}", 3)
             return
-        octal = _CODE_POINT.match(self._source, self._place + 1)
+        octal = _CODE_POINT.match(self._source, self._position + 1)
         if octal is not None:
-            self._emit(f"\\x{{{int(octal[1], 8):x}}}", octal.end() - self._place)
+            self._emit(f"\\x{{{int(octal[1], 8):x}}}", octal.end() - self._position)
             return
-        braced = _BRACED.match(self._source, self._place)
+        braced = _BRACED.match(self._source, self._position)
         if braced is not None:
             self._emit(braced[0], len(braced[0]))
         else:
             self._emit("\\" + char if char.isascii() else char, 2)
 
     def _quoted(self) -> None:
-        stop = self._source.find("\\E", self._place)
-        text = self._source[self._place + 2 : stop if stop >= 0 else len(self._source)]
+        stop = self._source.find("\\E", self._position)
+        text = self._source[self._position + 2 : stop if stop >= 0 else len(self._source)]
         self._parts.append(re2.escape(text))
-        self._place = len(self._source) if stop < 0 else stop + 2
+        self._position = len(self._source) if stop < 0 else stop + 2
 
     def _class(self) -> None:
         source = self._source
-        if source.startswith(("[[:<:]]", "[[:>:]]"), self._place):
+        if source.startswith(("[[:<:]]", "[[:>:]]"), self._position):
             raise _Refused(r"[[:<:]] or [[:>:]]; use \b")
         self._bracket("[")
-        if source.startswith("^", self._place):
+        if source.startswith("^", self._position):
             self._emit("^", 1)
-        if source.startswith("]", self._place):
+        if source.startswith("]", self._position):
             self._emit(r"\]", 1)
-        while self._place < len(source) and source[self._place] != "]":
-            if source[self._place] == "\\":
-                self._class_escape(source[self._place + 1 : self._place + 2])
-            elif posix := _POSIX.match(source, self._place):
+        while self._position < len(source) and source[self._position] != "]":
+            if source[self._position] == "\\":
+                self._class_escape(source[self._position + 1 : self._position + 2])
+            elif posix := _POSIX.match(source, self._position):
                 self._emit(posix[0], len(posix[0]))
-            elif source[self._place] == "[":
+            elif source[self._position] == "[":
                 self._bracket(r"\[")
             else:
-                self._emit(source[self._place], 1)
-        if self._place >= len(source):
+                self._emit(source[self._position], 1)
+        if self._position >= len(source):
             raise _Refused("a character class without end")
         self._emit("]", 1)
 
     def _bracket(self, text: str) -> None:
-        if form := _POSIX_FORM.match(self._source, self._place):
+        if form := _POSIX_FORM.match(self._source, self._position):
             raise _Refused(f"{form[0]} outside of a class; write [{form[0]}]" if form[1] == ":" else form[0])
         self._emit(text, 1)
 
@@ -396,7 +396,7 @@ class _Translation:
             self._emit_set(_UNICODE_CLASSES[char], 2)
         elif char in _CLASS_SETS:
             self._emit_set(_CLASS_SETS[char], 2)
-        elif self._source.startswith(r"\p{L&}", self._place):
+        elif self._source.startswith(r"\p{L&}", self._position):
             self._emit_set(_CASED, 6)
         elif char in _CLASS_ESCAPES:
             self._emit(_CLASS_ESCAPES[char], 2)
@@ -406,25 +406,25 @@ class _Translation:
     def _emit_set(self, members: str, length: int) -> None:
         """Write several members of a class. A hyphen after them must not begin a range at the last one."""
         self._emit(members, length)
-        if self._source.startswith("-", self._place):
+        if self._source.startswith("-", self._position):
             self._emit(r"\-", 1)
 
     def _group(self) -> None:
-        source, place = self._source, self._place
-        if source.startswith("(*", place):
+        source, position = self._source, self._position
+        if source.startswith("(*", position):
             raise _Refused("a verb (*...)")
-        if not source.startswith("(?", place):
+        if not source.startswith("(?", position):
             self._open_group()
             self._emit("(", 1)
-        elif source.startswith("(?#", place):
+        elif source.startswith("(?#", position):
             self._skip_comment(")")
-        elif named := _NAMED.match(source, place):
+        elif named := _NAMED.match(source, position):
             self._open_group()
-            self._emit(f"(?P<{named[1] or named[2]}>", named.end() - place)
-        elif flags := _FLAGS.match(source, place):
+            self._emit(f"(?P<{named[1] or named[2]}>", named.end() - position)
+        elif flags := _FLAGS.match(source, position):
             self._flags(flags)
         else:
-            raise _Refused(f"the group {source[place : place + 4]!r}")
+            raise _Refused(f"the group {source[position : position + 4]!r}")
 
     def _open_group(self) -> None:
         self._outer_flags.append((self._is_extended, self._is_multiline))
@@ -439,4 +439,4 @@ class _Translation:
         self._is_multiline = ("m" in on or self._is_multiline) and "m" not in off
         on, off = on.replace("x", ""), off.replace("x", "")
         text = f"(?{on}-{off}{end}" if off else f"(?{on}{end}"
-        self._emit("" if text in ("(?)", "(?-)") else text, flags.end() - self._place)
+        self._emit("" if text in ("(?)", "(?-)") else text, flags.end() - self._position)

@@ -1,4 +1,4 @@
-"""The dialect's names and numbers of types, and the type of a JSON value.
+"""MongoDB's names and numbers of types, and the type of a JSON value.
 
 JSON has one integer type: a value within 32 bits is an `int`, any other a `long`. As an alias in `$type` and in a
 schema, `long` matches integers that do not fit in an `int`, and `number` matches all of int, long, double and decimal.
@@ -37,7 +37,7 @@ _TAG_NAMES: Final = {tag: each.name for tag, each in TYPES_BY_TAG.items()}
 
 
 def type_name(value: JsonValue | Missing) -> str:
-    """Return the dialect's name of a value's type; `missing` for MISSING."""
+    """Return MongoDB's name of a value's type; `missing` for MISSING."""
     if isinstance(value, str):
         return "string"
     if isinstance(value, bool):
