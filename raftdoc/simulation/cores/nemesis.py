@@ -5,20 +5,41 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from random import Random
-from typing import TYPE_CHECKING, Final
+from typing import Any, Final, Protocol
 
 from raftdoc.ids import NodeId
 from raftdoc.raft import CatchUp, MembershipChange, Rejection, Role
 from raftdoc.simulation.cores.host import Host
-from raftdoc.simulation.cores.plan import MS
-
-if TYPE_CHECKING:
-    from raftdoc.simulation.cores.world import World
+from raftdoc.simulation.cores.network import Network
+from raftdoc.simulation.cores.plan import MS, Plan
+from raftdoc.simulation.cores.streams import Streams
 
 DECISION_FACTOR: Final = 1_000_003
 LEADER_SHARE: Final = 0.6
 MEND_SHARE: Final = 0.4
 POWER_LOST_SHARE: Final = 0.7
+
+
+class World(Protocol):
+    """What `Nemesis` needs from the world that owns it."""
+
+    plan: Plan
+    now_ns: int
+    is_calm: bool
+    loses_answers: bool
+    network: Network
+    hosts: dict[NodeId, Host]
+    streams: Streams
+
+    def schedule(self, delay_ns: int, act: Callable[..., None], *arguments: Any) -> None: ...
+
+    def count(self, name: str) -> None: ...
+
+    def note(self, kind: str, sender: str, peer: str, text: str) -> None: ...
+
+    def crash(self, host: Host, down_ns: int, *, loses_power: bool = True) -> None: ...
+
+    def wake(self, host: Host, boot: int) -> None: ...
 
 
 class Nemesis:

@@ -6,22 +6,21 @@ protocol of windows and retransmissions (`raftdoc.node.snapshot_stream`) is not 
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from random import Random
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 from raftdoc.ids import BootId, Incarnation, NodeId
 from raftdoc.raft import SnapshotMeta, SnapshotOffer, SnapshotVerdict
 from raftdoc.raft.invariants import require
 from raftdoc.simulation.cores.disk import GROUP
 from raftdoc.simulation.cores.host import Host
-from raftdoc.simulation.cores.plan import MS
+from raftdoc.simulation.cores.network import Network
+from raftdoc.simulation.cores.plan import MS, Plan
 from raftdoc.statemachine.digest import StoredDigest, differing
 from raftdoc.storage.engine import EngineBusy
 from raftdoc.storage.keyspace import GroupKeys
 from raftdoc.storage.snapshot import SCOPE_BYTES, Chunk, ChunkDamaged, ChunkReader, ChunkWriter
-
-if TYPE_CHECKING:
-    from raftdoc.simulation.cores.world import World
 
 REMEMBERED_MAX: Final = 10
 DAMAGE_SHARE: Final = 0.05
@@ -36,6 +35,22 @@ class Stream(NamedTuple):
     meta: SnapshotMeta
     chunks: tuple[Chunk, ...]
     digest: dict[str, str]
+
+
+class World(Protocol):
+    """What `Streams` needs from the world that owns it."""
+
+    plan: Plan
+    now_ns: int
+    is_calm: bool
+    network: Network
+    hosts: dict[NodeId, Host]
+
+    def schedule(self, delay_ns: int, act: Callable[..., None], *arguments: Any) -> None: ...
+
+    def count(self, name: str) -> None: ...
+
+    def note(self, kind: str, sender: str, peer: str, text: str) -> None: ...
 
 
 class Streams:

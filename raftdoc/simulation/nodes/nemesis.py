@@ -6,15 +6,16 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from random import Random
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
-from raftdoc.ids import CATALOG_GROUP, NodeId
+from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
 from raftdoc.raft.quorum import has_quorum
-from raftdoc.simulation.nodes.plan import MS
-from raftdoc.simulation.nodes.process import Process
-
-if TYPE_CHECKING:
-    from raftdoc.simulation.nodes.world import World
+from raftdoc.simulation.nodes.event_loop import VirtualLoop
+from raftdoc.simulation.nodes.gateway import Gateway
+from raftdoc.simulation.nodes.members import Members
+from raftdoc.simulation.nodes.network import Network
+from raftdoc.simulation.nodes.plan import MS, Plan
+from raftdoc.simulation.nodes.process import Machine, Process
 
 DECISION_FACTOR: Final = 1_000_003
 LEADER_SHARE: Final = 0.6
@@ -24,6 +25,33 @@ CUT_BEFORE_NS: Final = 200 * MS
 FOR_GOOD_NS: Final = 3_600_000 * MS
 LASTING_DECISIONS: Final = 4
 LASTING_PAUSES_S: Final = (0.01, 0.3, 1.5)
+
+
+class World(Protocol):
+    """What `Nemesis` needs from the world that owns it."""
+
+    plan: Plan
+    loop: VirtualLoop
+    is_calm: bool
+    machines: dict[NodeId, Machine]
+    processes: dict[NodeId, Process]
+    network: Network
+    gateway: Gateway
+    members: Members
+
+    def crash(self, process: Process, down_ns: int, *, is_noticed: bool, loses_power: bool = True) -> None: ...
+
+    def stop(self, process: Process, down_ns: int | None) -> None: ...
+
+    def pause(self, process: Process, duration_ns: int) -> None: ...
+
+    def transfer(self, process: Process, group: GroupId, target: NodeId | None) -> None: ...
+
+    def addresses(self) -> list[NodeId]: ...
+
+    def count(self, name: str) -> None: ...
+
+    def note(self, kind: str, sender: str, peer: str, text: str) -> None: ...
 
 
 class Nemesis:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import msgpack
 
@@ -13,8 +14,11 @@ from raftdoc.raft.invariants import require
 from raftdoc.raft.messages import Entry, EntryKind
 from raftdoc.routing.fingerprints import NO_FINGERPRINT
 from raftdoc.simulation.history import RaftPosition
-from raftdoc.simulation.nodes.ledger import GROUP
-from raftdoc.simulation.nodes.process import Process
+from raftdoc.simulation.nodes.acknowledged import Acknowledged
+from raftdoc.simulation.nodes.event_loop import VirtualLoop
+from raftdoc.simulation.nodes.ledger import GROUP, Ledger
+from raftdoc.simulation.nodes.plan import Plan
+from raftdoc.simulation.nodes.process import Machine, Process
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import differing, recompute_digest
 from raftdoc.statemachine.outcome import OK, Outcome
@@ -23,10 +27,27 @@ from raftdoc.statemachine.shards.service import MOVED, is_claim
 from raftdoc.statemachine.transactions.prepare import ABORTED
 from raftdoc.storage.keyspace import GroupKeys
 
-if TYPE_CHECKING:
-    from raftdoc.simulation.nodes.world import World
-
 UNDECIDED = frozenset(("key_expired", "key_ahead", "key_reused", MOVED, LOCKED, ABORTED))
+
+
+class World(Protocol):
+    """What `Watch` needs from the world that owns it."""
+
+    plan: Plan
+    loop: VirtualLoop
+    counts: Counter[str]
+    acknowledged: Acknowledged
+    ledger: Ledger
+    machines: dict[NodeId, Machine]
+    processes: dict[NodeId, Process]
+
+    def ledger_of(self, group: GroupId) -> Ledger: ...
+
+    def reached(self, process: Process, point: str) -> None: ...
+
+    def count(self, name: str) -> None: ...
+
+    def note(self, kind: str, sender: str, peer: str, text: str) -> None: ...
 
 
 class Watch:
