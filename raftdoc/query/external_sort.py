@@ -29,7 +29,7 @@ _KEY: Final = itemgetter(0)
 
 
 class ExternalSorter:
-    """Rows consist of msgpack's own types, and tuples may come back as lists.
+    """Sorts rows beyond a budget of memory. Rows consist of msgpack's own types; tuples may come back as lists.
 
     If the request has no `spill`, it sorts in memory, up to the limit of a `Sorter`.
     """

@@ -25,7 +25,7 @@ class IndexEntry(NamedTuple):
 
 
 class Estimates(Protocol):
-    """What a plan is chosen by."""
+    """The statistics by which the planner chooses a plan."""
 
     @property
     def indexes(self) -> tuple[IndexDefinition, ...]:

@@ -27,7 +27,7 @@ _KEY = itemgetter(0)
 
 
 class Sorter:
-    """Call `add` for each row, `settle` now and then, and `rows` at the end."""
+    """Sorts rows in memory. Call `add` for each row, `settle` now and then, and `rows` at the end."""
 
     def __init__(self, row_count: int | None, pointer: str = "/sort", *, is_bounded: bool = True) -> None:
         """Keep the first row_count rows. None: all. Unless it `is_bounded`, the caller watches `byte_count`."""

@@ -17,7 +17,7 @@ ROW_BYTES: Final = 128
 
 
 class Spool:
-    """Call `add` for each row, then `flush`. Rows consist of msgpack's own types; tuples come back as lists."""
+    """Rows in a temporary file: `add` each, then `flush`. Rows are msgpack's own types; tuples come back as lists."""
 
     def __init__(self, budget: Budget) -> None:
         """`budget` is that of the request that writes."""

@@ -133,7 +133,7 @@ def test_integers_reach_to_the_ends_of_int64(limit) -> None:
         (b'{"a":01}', "line 1, column 7"),
     ],
 )
-def test_refused_json_names_its_place(body, place) -> None:
+def test_refused_json_names_its_position(body, place) -> None:
     with pytest.raises(MalformedJson, match=place):
         parse_document(body)
     with pytest.raises(MalformedJson, match=place):
@@ -227,7 +227,7 @@ def test_a_hundred_levels_are_allowed_and_no_more() -> None:
         parse_json(b"[" * 101 + b"]" * 101)
 
 
-def test_very_deep_nesting_is_refused_with_its_place() -> None:
+def test_very_deep_nesting_is_refused_with_its_position() -> None:
     for levels in (300, 900, 2_000, 100_000):
         with pytest.raises((InvalidDocument, MalformedJson), match="line 1, column 501: more than 100 levels"):
             parse_document(_nested(levels))
@@ -279,7 +279,7 @@ def test_tagged_scalars_are_kept_as_written() -> None:
     assert parse_document(body).normal == body
 
 
-def test_tagged_scalar_with_wrong_content_is_refused_with_its_place() -> None:
+def test_tagged_scalar_with_wrong_content_is_refused_with_its_pointer() -> None:
     with pytest.raises(InvalidDocument, match=r"\$date") as caught:
         parse_document(b'{"a":[{"$date":"yesterday"}]}')
     assert caught.value.pointer == "/a/0"
@@ -356,7 +356,7 @@ def test_names_of_other_forms_are_refused(name) -> None:
         (b'{"a":[0,{"$date":"never"}]}', "/a/1"),
     ],
 )
-def test_a_fault_in_a_name_has_its_place(body: bytes, pointer: str) -> None:
+def test_a_fault_in_a_name_has_its_pointer(body: bytes, pointer: str) -> None:
     with pytest.raises((InvalidName, InvalidDocument)) as caught:
         parse_document(body)
     assert caught.value.pointer == pointer

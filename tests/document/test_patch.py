@@ -95,7 +95,7 @@ def test_a_merge_patch_replaces_dates_and_their_like(old: Any, new: Any) -> None
         ([{"op": "move", "from": "/a", "path": "/a/b"}], "/0/path"),
     ],
 )
-def test_what_is_no_patch_is_refused_with_its_place(patch: Any, pointer: str) -> None:
+def test_an_invalid_patch_is_refused_with_its_pointer(patch: Any, pointer: str) -> None:
     with pytest.raises(InvalidPatch) as refused:
         parse_json_patch(patch)
     assert refused.value.pointer == pointer
@@ -131,7 +131,7 @@ def test_one_is_equal_to_one_point_zero_and_not_to_true() -> None:
         ([{"a": {"$oid": "65F0C0FFEE65F0C0FFEE65F0"}}], [{"a": {"$oid": "65f0c0ffee65f0c0ffee65f0"}}]),
     ],
 )
-def test_a_test_compares_by_value_from_level_2_on(left: Any, right: Any) -> None:
+def test_a_test_compares_by_value_from_cluster_version_2_on(left: Any, right: Any) -> None:
     operations = parse_json_patch([{"op": "test", "path": "/v", "value": right}])
     assert apply_json_patch({"v": left}, operations, bytes_max=MIB) == {"v": left}
     with pytest.raises(PatchConflict):

@@ -1,7 +1,7 @@
 """A list while documents and indexes change between its pages: each page is what follows the last document then.
 
 So what does not change is neither left out nor repeated, whatever index comes, is being built or goes. That holds with
-parts, too.
+shards, too.
 """
 
 from __future__ import annotations
@@ -112,7 +112,7 @@ def test_a_page_is_what_follows_the_last_document_whatever_has_changed(part_coun
 @pytest.mark.usual_cases(3)
 @pytest.mark.parametrize("fields", [{"a": 1}, {"a": 1, "b": 1}, {"a": -1, "b": 1, "c": 1}])
 @pytest.mark.parametrize("names", ["a", "ab", "ba"])
-def test_a_part_without_arrays_goes_on_after_the_array_of_another_part(fields: dict[str, int], names: str) -> None:
+def test_a_shard_without_arrays_continues_after_the_array_of_another_shard(fields: dict[str, int], names: str) -> None:
     """The array matches by 5, but sorts by 1 or 9."""
     documents: list[dict[str, Any]] = [{"_id": n, "a": [1, 5, 9] if n == 7 else 5, "b": n % 3} for n in range(15)]
     database = PartedDatabase(3)

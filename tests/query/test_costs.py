@@ -124,7 +124,7 @@ def examined(database: Database, kind: str, body: Body) -> tuple[int, int]:
 def test_a_query_reads_in_proportion_to_its_answer(part_count: int, name: str) -> None:
     request, documents_max, keys_max = CASES[name]
     if part_count > 1:
-        # Each part reads its share of a page and some more: more still, if it has to guess its share of a long skip.
+        # Each shard reads its share of a page and some more: more still, if it has to guess its share of a long skip.
         documents_max, keys_max = 3 * documents_max + (600 if "long skip" in name else 50), 3 * keys_max + 50
     documents, keys = examined(filled(part_count), *request)
     assert documents <= documents_max

@@ -1,4 +1,4 @@
-"""The standard deviation of values that several parts have seen."""
+"""The standard deviation of values that several shards have seen."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from raftdoc.query.accumulators.totals import Deviation
 
 
 @pytest.mark.parametrize("value", [0.1, 1e200])
-def test_equal_values_do_not_deviate_when_parts_are_merged(value: float) -> None:
+def test_equal_values_do_not_deviate_when_shards_are_merged(value: float) -> None:
     whole = Deviation("", is_sample=False)
     for count in (3, 0, 5):
         part = Deviation("", is_sample=False)

@@ -197,7 +197,7 @@ def test_filter_does_not_match(filter: Any, document: Any) -> None:
         ({"$jsonSchema": {"nothing": 1}}, "/filter/$jsonSchema/nothing", 9),
     ],
 )
-def test_filter_is_refused_at_its_place_with_its_number(filter: Any, pointer: str, code: int) -> None:
+def test_filter_is_refused_at_its_pointer_with_its_number(filter: Any, pointer: str, code: int) -> None:
     with pytest.raises(InvalidQuery) as caught:
         parse_filter(filter, "/filter")
     assert (caught.value.pointer, caught.value.mongo_code) == (pointer, code)

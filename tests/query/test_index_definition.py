@@ -68,7 +68,7 @@ def test_sameness_is_of_fields_and_options(one, other, is_same) -> None:
         ({"fields": {"a": 1}, "partial": {"$and": [{"a": {"$ne": 1}}]}}, "/partial"),
     ],
 )
-def test_definition_that_cannot_be_is_refused_with_its_place(specification, pointer) -> None:
+def test_definition_that_cannot_be_is_refused_with_its_pointer(specification, pointer) -> None:
     with pytest.raises(InvalidQuery) as caught:
         parse_index_definition(specification)
     assert (caught.value.pointer, caught.value.mongo_code) == (pointer, 67)
@@ -81,7 +81,7 @@ def test_path_that_cannot_be_is_refused(path, mongo_code) -> None:
     assert (caught.value.pointer, caught.value.mongo_code) == (f"/x/fields/{path}", mongo_code)
 
 
-def test_fault_in_the_partial_filter_has_its_own_place() -> None:
+def test_fault_in_the_partial_filter_has_its_own_pointer() -> None:
     with pytest.raises(InvalidQuery) as caught:
         parse_index_definition({"fields": {"a": 1}, "partial": {"a": {"$nope": 1}}})
     assert caught.value.pointer == "/partial/a/$nope"

@@ -180,10 +180,10 @@ def test_a_join_stops_scanning_for_each_document_if_the_index_of_its_field_is_of
 
 
 @pytest.mark.parametrize("has_index", [False, True])
-def test_parts_do_not_send_a_large_collection_to_a_join_that_needs_little_of_it(
+def test_shards_do_not_send_a_large_collection_to_a_join_that_needs_little_of_it(
     monkeypatch: pytest.MonkeyPatch, has_index: bool
 ) -> None:
-    # Without an index, the parts scan for each batch. With one, they are asked for many batches.
+    # Without an index, the shards scan for each batch. With one, they are asked for many batches.
     sizes = {"spread.joined.SMALL_COLLECTION": 200 if has_index else 10, "spread.joined._InShards.values_max": 2}
     sizes |= {"spread.joined.SMALL_COLLECTION_BYTES": 100_000, "spread.joined.TABLE_BYTES_MAX": 100_000}
     for name, size in sizes.items():

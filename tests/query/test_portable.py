@@ -46,10 +46,10 @@ def test_what_a_library_decides_stays_out_of_apply(query: Any, portable: bool) -
         ({"_id": {"$eq": 1, "$comment": "one"}, "a": {"$regex": "x"}}, {"$and": [{"_id": {"$eq": 1}}]}),
     ],
 )
-def test_apply_can_judge_the_conditions_that_no_library_decides(query: Any, judged: Any) -> None:
+def test_apply_can_evaluate_the_conditions_that_no_library_decides(query: Any, judged: Any) -> None:
     assert portable_part(query) == judged
 
 
-def test_every_operator_that_apply_judges_is_known_to_all_releases_that_a_cluster_may_have() -> None:
-    """Older nodes refuse a write with a condition that they cannot read, and newer ones do it: replicas part."""
+def test_every_operator_that_apply_evaluates_is_known_to_all_releases_that_a_cluster_may_have() -> None:
+    """Older nodes refuse a write with a condition that they cannot read, and newer ones do it: replicas diverge."""
     assert READERS.keys() == OF_THE_FIRST_RELEASE

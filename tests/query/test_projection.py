@@ -124,7 +124,7 @@ def test_positional_shows_the_element_that_matched() -> None:
     assert project({"parts.$": 1, "name": 1}, {"parts.n": 3}) == {"_id": 1, "name": "ink", "parts": [{"n": 3}]}
 
 
-def test_positional_without_a_place_is_refused() -> None:
+def test_positional_without_a_position_is_refused() -> None:
     with pytest.raises(InvalidQuery) as caught:
         project({"tags.$": 1}, {"tags": {"$size": 4}})
     assert caught.value.mongo_code == 51246
@@ -165,7 +165,7 @@ def test_document_is_not_changed() -> None:
         ({"a": {"$nothing": 1}}, "/a/$nothing", 31325),
     ],
 )
-def test_projection_is_refused_at_its_place_with_its_number(projection: Any, pointer: str, code: int) -> None:
+def test_projection_is_refused_at_its_pointer_with_its_number(projection: Any, pointer: str, code: int) -> None:
     with pytest.raises(InvalidQuery) as caught:
         parse_projection(projection, "/projection")
     assert (caught.value.pointer, caught.value.mongo_code) == (f"/projection{pointer}", code)

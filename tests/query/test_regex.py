@@ -84,7 +84,7 @@ def test_pattern_that_is_wrong_or_not_linear_is_refused(pattern: str) -> None:
     assert (caught.value.mongo_code, caught.value.pointer) == (51091, "/filter/a/$regex")
 
 
-def test_find_tells_spans_in_code_points_and_captures() -> None:
+def test_find_gives_spans_in_code_points_and_captures() -> None:
     pattern = compile_pattern("(é)(x)?", "", "")
     assert list(pattern.find_all("日é")) == [((1, 2), ("é", None))]
     assert list(pattern.find_all("éé"))[1:] == [((1, 2), ("é", None))]

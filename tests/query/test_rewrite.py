@@ -1,4 +1,4 @@
-"""A pipeline that is rewritten and planned gives what its plain evaluation gives, in one group and over parts."""
+"""A pipeline that is rewritten and planned gives what its plain evaluation gives, in one group and over shards."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A query over many parts gives what one part with all the documents gives."""
+"""A query over many shards gives what one shard with all the documents gives."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ SOME_INDEXES = st.lists(st.sampled_from(some.INDEXES), max_size=3, unique_by=lam
 
 
 class Pair:
-    """The same documents in one part and in three."""
+    """The same documents in one shard and in three."""
 
     def __init__(self, documents: list[Body], indexes: list[Body] = [], shard_count: int = 3) -> None:  # noqa: B006
         self.one, self.many = Database(), PartedDatabase(shard_count)
@@ -46,7 +46,7 @@ class Pair:
                     database.insert("c", [{"_id": f"d{number}" if number % 3 else number, **document}])
 
     def check(self, kind: str, body: Body) -> Any:
-        """Return the answer of the parts; it is that of one."""
+        """Return the answer of the shards; it is that of one."""
         one, many = (outcome(database, kind, body) for database in (self.one, self.many))
         assert many == one, (kind, body)
         return many
@@ -93,13 +93,13 @@ def pages(database: Database, body: Body) -> Iterator[list[bytes]]:
         optional={"skip": st.integers(0, 12), "max_docs_examined": st.just(1000)},
     ),
 )
-def test_pages_are_those_of_one_part(documents: list[Body], indexes: list[Body], body: Body) -> None:
+def test_pages_are_those_of_one_shard(documents: list[Body], indexes: list[Body], body: Body) -> None:
     Pair(documents, indexes).check("find", body)
 
 
 @settings(max_examples=60, deadline=None)
 @given(st.lists(some.documents, max_size=14), SOME_INDEXES, some.filters, st.sampled_from(["a", "b", "a.b", "_id"]))
-def test_counts_and_different_values_are_those_of_one_part(
+def test_counts_and_different_values_are_those_of_one_shard(
     documents: list[Body], indexes: list[Body], filter: Any, field: str
 ) -> None:
     pair = Pair(documents, indexes)
@@ -168,7 +168,7 @@ _stages: st.SearchStrategy[Body] = st.one_of(
 
 @settings(max_examples=examples(150), deadline=None)
 @given(st.lists(some.documents, max_size=14), SOME_INDEXES, st.lists(_stages, max_size=4))
-def test_pipelines_are_those_of_one_part(documents: list[Body], indexes: list[Body], pipeline: list[Body]) -> None:
+def test_pipelines_are_those_of_one_shard(documents: list[Body], indexes: list[Body], pipeline: list[Body]) -> None:
     Pair(documents, indexes).check("aggregate", {"pipeline": pipeline})
 
 
@@ -201,8 +201,8 @@ def test_documents_that_are_skipped_are_not_sent(numbers: Pair) -> None:
 
 @pytest.mark.parametrize("skip", [0, 1, 20, 700])
 @pytest.mark.parametrize("sort", [None, {"b": 1}])
-def test_parts_send_little_more_than_a_page_of_large_documents(numbers: Pair, skip: int, sort: Any) -> None:
-    """Else they would send too much, and a page that one part answers would be refused."""
+def test_shards_send_little_more_than_a_page_of_large_documents(numbers: Pair, skip: int, sort: Any) -> None:
+    """Else they would send too much, and a page that one shard answers would be refused."""
     body = {"sort": sort, "skip": skip, "limit": 500}
     query = with_page_bytes(parse_find(body).query, 1000)
     numbers.many.sent_bytes = 0
@@ -212,7 +212,7 @@ def test_parts_send_little_more_than_a_page_of_large_documents(numbers: Pair, sk
     assert numbers.many.sent_bytes < 50_000
 
 
-def test_a_part_sends_about_its_share_of_a_page_that_ends_by_its_size() -> None:
+def test_a_shard_sends_about_its_share_of_a_page_that_ends_by_its_size() -> None:
     pair = Pair([{"text": "x" * 1000}] * 1600, shard_count=4)
     body = {"limit": 10_000}
     query = with_page_bytes(parse_find(body).query, 400_000)
@@ -222,7 +222,7 @@ def test_a_part_sends_about_its_share_of_a_page_that_ends_by_its_size() -> None:
 
 
 @pytest.mark.parametrize("skip", [0, 3, 100])
-def test_a_part_that_has_more_than_its_share_of_the_bytes_is_asked_again(skip: int) -> None:
+def test_a_shard_that_has_more_than_its_share_of_the_bytes_is_asked_again(skip: int) -> None:
     pair = Pair([])
     pair.many.number_of = lambda key: OF_ONE_PART  # type: ignore[method-assign]
     for database in (pair.one, pair.many):
@@ -234,7 +234,7 @@ def test_a_part_that_has_more_than_its_share_of_the_bytes_is_asked_again(skip: i
 
 
 @pytest.mark.parametrize("body", [{"limit": 30}, {"limit": 30, "skip": 100}, {"sort": {"a": -1}, "skip": 50}])
-def test_a_part_that_has_more_than_its_share_is_asked_again(body: Body) -> None:
+def test_a_shard_that_has_more_than_its_share_is_asked_again(body: Body) -> None:
     pair = Pair([])
     pair.many.number_of = lambda key: OF_ONE_PART  # type: ignore[method-assign]
     for database in (pair.one, pair.many):
@@ -257,7 +257,7 @@ def test_a_part_that_has_more_than_its_share_is_asked_again(body: Body) -> None:
     ],
 )
 @pytest.mark.parametrize("kind", ["find", "count", "distinct", "aggregate"])
-def test_only_the_parts_of_fixed_ids_are_asked(numbers: Pair, kind: str, filter: Body, shard_count: int) -> None:
+def test_only_the_shards_of_fixed_ids_are_asked(numbers: Pair, kind: str, filter: Body, shard_count: int) -> None:
     bodies = {
         "find": {"filter": filter},
         "count": {"filter": filter},
@@ -319,7 +319,7 @@ def test_pages_of_violations_are_complete() -> None:
         found = listed
 
 
-def test_a_sample_is_of_all_parts_and_has_its_size(numbers: Pair) -> None:
+def test_a_sample_is_of_all_shards_and_has_its_size(numbers: Pair) -> None:
     page = ask(numbers.many, "aggregate", {"pipeline": [{"$sample": {"size": 200}}]})
     ids = [orjson.loads(document)["_id"] for document in page.documents]
     assert len(set(map(str, ids))) == 200
@@ -327,7 +327,7 @@ def test_a_sample_is_of_all_parts_and_has_its_size(numbers: Pair) -> None:
     assert sorted(map(str, ids)) != list(map(str, ids))
 
 
-def test_the_budget_for_documents_is_that_of_all_parts(numbers: Pair) -> None:
+def test_the_budget_for_documents_is_that_of_all_shards(numbers: Pair) -> None:
     for kind, body in [("count", {"filter": {"a": {"$gte": 0}}}), ("distinct", {"field": "a"})]:
         with pytest.raises(QueryOverBudget):
             ask(numbers.many, kind, {**body, "max_docs_examined": 799})
@@ -346,7 +346,7 @@ def test_an_explanation_has_both_halves(numbers: Pair) -> None:
     assert (told["merge"], told["returned"]) == ({"parts_send": "documents", "order": "sort"}, 7)
 
 
-def test_the_index_that_would_help_is_worked_out_by_the_parts(numbers: Pair) -> None:
+def test_the_index_that_would_help_is_worked_out_by_the_shards(numbers: Pair) -> None:
     body = {"filter": {"a": 3}, "limit": 1000}
     told, alone = (ask(one, "explain", body).members["advice"] for one in (numbers.many, numbers.one))
     assert told["index"] == alone["index"] == {"fields": {"a": 1}}
@@ -355,14 +355,14 @@ def test_the_index_that_would_help_is_worked_out_by_the_parts(numbers: Pair) -> 
     assert ask(numbers.many, "explain", {"filter": {"b": 3}, "limit": 1000}).members["advice"] is None
 
 
-def test_what_the_parts_send_has_a_limit(monkeypatch: pytest.MonkeyPatch, numbers: Pair) -> None:
+def test_what_the_shards_send_has_a_limit(monkeypatch: pytest.MonkeyPatch, numbers: Pair) -> None:
     monkeypatch.setattr("raftdoc.query.sharded.rows.PIPELINE_BYTES_MAX", 20_000)
     with pytest.raises(QueryOverBudget) as caught:
         ask(numbers.many, "aggregate", {"pipeline": [{"$set": {"c": 1}}, {"$facet": {"n": [{"$count": "n"}]}}]})
     assert (caught.value.pointer, caught.value.mongo_code) == ("/pipeline/1", 292)
 
 
-def test_a_join_has_the_limit_of_what_parts_send_not_that_of_an_answer(
+def test_a_join_has_the_limit_of_what_shards_send_not_that_of_an_answer(
     monkeypatch: pytest.MonkeyPatch, numbers: Pair
 ) -> None:
     body: Body = {"pipeline": [{"$match": {"_id": 3}}, {"$unionWith": "c"}, {"$count": "n"}]}
@@ -389,7 +389,7 @@ def test_a_pipeline_with_a_limit_reads_little_more_than_it_needs(numbers: Pair) 
 @pytest.mark.parametrize(
     "stages", [[{"$sort": {"a": -1}}, {"$limit": 100}], [{"$sample": {"size": 100}}]], ids=["sort", "sample"]
 )
-def test_a_part_sends_about_its_share_of_a_limited_sort_or_a_sample(
+def test_a_shard_sends_about_its_share_of_a_limited_sort_or_a_sample(
     monkeypatch: pytest.MonkeyPatch, numbers: Pair, stages: list[Body]
 ) -> None:
     monkeypatch.setattr("raftdoc.query.sharded.rows.PIPELINE_BYTES_MAX", 400_000)
@@ -404,7 +404,7 @@ def test_a_part_sends_about_its_share_of_a_limited_sort_or_a_sample(
     [[{"$sort": {"a": 1}}, {"$skip": 10}, {"$limit": 50}], [{"$match": {"a": 3}}, {"$sample": {"size": 50}}]],
     ids=["sort", "sample"],
 )
-def test_one_part_can_have_all_of_a_limited_sort_or_a_sample(stages: list[Body]) -> None:
+def test_one_shard_can_have_all_of_a_limited_sort_or_a_sample(stages: list[Body]) -> None:
     pair = Pair([{"a": number, "b": [0] * 70} for number in range(16)], shard_count=8)
     assert len(pair.check("aggregate", {"pipeline": [{"$unwind": "$b"}, *stages]})) == 50
 
@@ -448,7 +448,7 @@ def test_what_reads_much_is_known_by_the_plan() -> None:
     reader.close()
 
 
-def test_a_join_by_id_asks_only_the_parts_of_the_ids(numbers: Pair) -> None:
+def test_a_join_by_id_asks_only_the_shards_of_the_ids(numbers: Pair) -> None:
     join = {"$lookup": {"from": "c", "localField": "_id", "foreignField": "_id", "as": "j"}}
     numbers.many.asked_count = 0
     assert len(numbers.check("aggregate", {"pipeline": [{"$match": {"_id": 3}}, join]})) == 1
@@ -495,7 +495,7 @@ def test_a_join_by_chance_draws_again_for_each_document(numbers: Pair, stage: Bo
         assert first["j"] != second["j"]
 
 
-def test_the_merge_draws_other_numbers_than_the_parts(numbers: Pair) -> None:
+def test_the_merge_draws_other_numbers_than_the_shards(numbers: Pair) -> None:
     found = results(numbers.many, {"$set": {"a": RAND}}, {"$skip": 0}, {"$set": {"b": RAND}})
     assert len({document[name] for document in found for name in "ab"}) == 1600
 
@@ -529,7 +529,7 @@ def test_a_sorted_page_that_ends_by_its_bytes_is_read_by_the_index(shard_count: 
 
 
 @pytest.mark.parametrize("first", [[{"$limit": 30}], [{"$skip": 30}, {"$limit": 1}]])
-def test_the_advice_for_parts_that_send_too_much_helps_a_pipeline_with_a_limit(
+def test_the_advice_for_shards_that_send_too_much_helps_a_pipeline_with_a_limit(
     monkeypatch: pytest.MonkeyPatch, first: list[Body]
 ) -> None:
     monkeypatch.setattr("raftdoc.query.sharded.rows.PIPELINE_BYTES_MAX", 20_000)

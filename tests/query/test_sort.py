@@ -91,7 +91,7 @@ def test_one_field_goes_through_an_array_of_any_length() -> None:
         ({str(n): 1 for n in range(33)}, "/sort", 13103),
     ],
 )
-def test_sort_is_refused_at_its_place_with_its_number(sort: Any, pointer: str, code: int) -> None:
+def test_sort_is_refused_at_its_pointer_with_its_number(sort: Any, pointer: str, code: int) -> None:
     with pytest.raises(InvalidQuery) as caught:
         parse_sort(sort, "/sort")
     assert (caught.value.pointer, caught.value.mongo_code) == (pointer, code)

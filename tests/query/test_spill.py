@@ -82,7 +82,7 @@ def test_the_pipelines_of_a_facet_give_what_they_give_alone(documents: list[Any]
 
 @settings(max_examples=60, deadline=None)
 @given(st.lists(some.documents, max_size=20), _STAGES, st.sampled_from([0, 700]))
-def test_parts_that_spill_give_what_one_part_gives(documents: list[Any], stages: Any, budget: int) -> None:
+def test_shards_that_spill_give_what_one_shard_gives(documents: list[Any], stages: Any, budget: int) -> None:
     assume("$sample" not in stages[0])
     pair, body = Pair(documents), {"pipeline": stages}
     expected = pair.check("aggregate", body)
@@ -104,7 +104,7 @@ def test_a_find_that_is_sorted_ahead_has_the_documents_of_one_long_page(
 ) -> None:
     skip, limit, row_count = numbers
     pair, body = Pair(documents), {"sort": sort, "skip": skip, "limit": limit}
-    # Only one part can answer by an index.
+    # Only one shard can answer by an index.
     for specification in indexes:
         pair.many.parts[0].add_index("c", specification)
     pair.many.paging = paging = Paging(limit, MIB, row_count)

@@ -125,7 +125,7 @@ INVALID = [
 
 
 @pytest.mark.parametrize(("update", "array_filters", "number", "pointer"), INVALID)
-def test_fault_of_an_update_has_its_number_and_its_place(
+def test_fault_of_an_update_has_its_number_and_its_pointer(
     update: Any, array_filters: Any, number: int, pointer: str
 ) -> None:
     with pytest.raises(InvalidQuery) as refused:
@@ -140,7 +140,7 @@ def test_positional_operator_takes_the_element_that_the_filter_matched() -> None
     assert changed == {"_id": 1, "grades": [80, 0, 85]}
 
 
-def test_all_positional_paths_of_an_update_look_for_the_place_once() -> None:
+def test_all_positional_paths_of_an_update_look_for_the_position_once() -> None:
     paths = [f"b{number}.$" for number in range(100)]
     document = {"a": [0] * 100_000 + [1]}
     query = {"$and": [{"a": {"$mod": [7, 1]}}, {"a": 1}]}
@@ -162,7 +162,7 @@ def test_array_filters_choose_the_elements() -> None:
     assert changed == {"a": [{"x": 1}, {"x": 6}, {"y": 1}]}
 
 
-def test_elements_are_not_compared_with_a_pattern_from_level_2_on() -> None:
+def test_elements_are_not_compared_with_a_pattern_from_cluster_version_2_on() -> None:
     pattern = {"$ne": {"$regularExpression": {"pattern": "^a", "options": ""}}}
     for update, filters in (({"$pull": {"a": pattern}}, None), ({"$unset": {"a.$[x]": 1}}, [{"x": pattern}])):
         with pytest.raises(InvalidQuery, match="regular expression"):
@@ -181,7 +181,7 @@ def test_elements_are_not_compared_with_a_pattern_from_level_2_on() -> None:
         {"$pull": {"a": [{"$numberLong": "5"}]}},
     ],
 )
-def test_an_update_does_not_compare_with_what_no_document_has_from_level_2_on(update: Any) -> None:
+def test_an_update_does_not_compare_with_what_no_document_has_from_cluster_version_2_on(update: Any) -> None:
     with pytest.raises(InvalidQuery, match=r"\$number"):
         parse_update(update)
     # It may be in a log.

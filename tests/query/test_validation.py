@@ -76,7 +76,7 @@ TREE = {
         (False, {}, "the document must not be there"),
     ],
 )
-def test_a_fault_names_the_place_the_rule_and_the_value(schema: Any, document: Any, text: str | None) -> None:
+def test_a_fault_names_the_pointer_the_rule_and_the_value(schema: Any, document: Any, text: str | None) -> None:
     found = told(schema, document)
     assert (found is None) if text is None else (found is not None and found.startswith(text)), found
 
@@ -105,7 +105,7 @@ def test_a_fault_names_the_place_the_rule_and_the_value(schema: Any, document: A
         ([], "/schema", "a schema is an object, true or false, not an array"),
     ],
 )
-def test_what_is_not_judged_is_refused_with_its_name_and_place(schema: Any, pointer: str, detail: str) -> None:
+def test_what_is_not_validated_is_refused_with_its_name_and_pointer(schema: Any, pointer: str, detail: str) -> None:
     with pytest.raises(InvalidRequest) as caught:
         check_options({"schema": schema})
     assert caught.value.pointer == pointer

@@ -164,7 +164,7 @@ class Mod:
 
 @dataclass(frozen=True, slots=True)
 class Bits:
-    """mask is never negative. A value has its two's complement, extended without end."""
+    """A test of bits. `mask` is never negative. A value has its two's complement, extended without end."""
 
     path: Path
     op: BitsOp

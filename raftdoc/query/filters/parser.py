@@ -26,7 +26,7 @@ _SERVER_CODE: Final = frozenset({"$where", "$function", "$accumulator"})
 
 
 class FilterParser:
-    """One parse. `variables` are the names that `$expr` may use as `$$name`."""
+    """Parses one filter. `variables` are the names that `$expr` may use as `$$name`."""
 
     def __init__(self, variables: frozenset[str], reading: Reading | None, listed_max: int) -> None:
         self._variables = variables

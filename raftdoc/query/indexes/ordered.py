@@ -36,7 +36,7 @@ _Path = tuple[str, ...]
 
 
 class OrderedKind:
-    """See `IndexKind`."""
+    """The `IndexKind` of the usual index, which serves equalities, ranges and sorts."""
 
     option_names = frozenset({"unique", "sparse", "partial", "expire_after_s"})
     keys_are_values = True

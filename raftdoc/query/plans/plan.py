@@ -22,7 +22,7 @@ SHOWN_KEY_BYTES_MAX: Final = 200
 
 @dataclass(slots=True)
 class Plan:
-    """Only the planner changes a plan, when it adds the estimates."""
+    """One way to read the documents of a query. Only the planner changes a plan, when it adds the estimates."""
 
     index: IndexDefinition | None
     """The index. None: the documents themselves are read in the order of their ids, or the plan has branches."""

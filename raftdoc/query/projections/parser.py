@@ -36,7 +36,7 @@ def _fail(detail: str, pointer: str, mongo_code: int) -> NoReturn:
 
 
 class ProjectionParser:
-    """One parse. With is_stage, it is that of a pipeline: there is no positional `$`, and `$slice` is an expression."""
+    """Parses one projection. With `is_stage`, there is no positional `$`, and `$slice` is an expression."""
 
     def __init__(self, variables: frozenset[str], reading: Reading, *, is_stage: bool) -> None:
         self._variables = variables

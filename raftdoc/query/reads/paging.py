@@ -30,7 +30,7 @@ class Paging(NamedTuple):
 
 
 class Rest(NamedTuple):
-    """What follows the first page."""
+    """The rows of a result after its first page."""
 
     spool: Spool
     """Each row is a document, its sort key and its id key."""

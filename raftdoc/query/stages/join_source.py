@@ -43,7 +43,7 @@ ON_LOOP_VALUES_MAX: Final = 256
 
 
 class Correlation(NamedTuple):
-    """A pipeline drops the documents that do not have the value of an expression over its variables at a path."""
+    """An equality in a join's pipeline: between the value at a path and an expression over the join's variables."""
 
     path: Path
     value: Expression

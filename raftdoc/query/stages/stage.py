@@ -111,7 +111,7 @@ class Finder(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """The place of a stage."""
+    """What the builder of a stage knows about its surroundings in the pipeline."""
 
     parse: Callable[[Value, str, Setting], Runnable]
     """Parses a pipeline inside a stage."""
