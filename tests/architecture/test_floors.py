@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import ast
 import subprocess
 import sys
+from graphlib import CycleError, TopologicalSorter
+from importlib.util import resolve_name
 from pathlib import Path
 
 import pytest
 
-from .source_tree import PACKAGE, PURE_PACKAGES, REPOSITORY
+from .source_tree import PACKAGE, PURE_PACKAGES, REPOSITORY, product
 
 LOADED_BY_NO_PURE_FLOOR = (
     "aiohttp",
@@ -49,3 +52,24 @@ def test_a_node_starts_without_the_http_client_that_hardly_any_needs() -> None:
     program = "import sys, raftdoc.server.server; print('aiohttp' in sys.modules)"
     run = subprocess.run([sys.executable, "-c", program], cwd=REPOSITORY, capture_output=True, text=True, check=True)
     assert run.stdout.split() == ["False"]
+
+
+def test_no_modules_import_each_other_in_a_circle() -> None:
+    """Imports inside functions and under TYPE_CHECKING count too: they hide a circle from Python, not from a reader."""
+    by_name = {
+        source.name.removesuffix(".py").removesuffix("/__init__").replace("/", "."): source for source in product()
+    }
+    imported: dict[str, set[str]] = {name: set() for name in by_name}
+    for name, source in by_name.items():
+        for node in source.nodes:
+            if isinstance(node, ast.Import):
+                imported[name].update(alias.name for alias in node.names)
+            elif isinstance(node, ast.ImportFrom):
+                package = name if source.path.stem == "__init__" else name.rpartition(".")[0]
+                module = resolve_name("." * node.level + (node.module or ""), package)
+                members = [f"{module}.{alias.name}" for alias in node.names]
+                imported[name].update(member if member in by_name else module for member in members)
+    try:
+        TopologicalSorter(imported).prepare()
+    except CycleError as error:
+        pytest.fail(" imports ".join(reversed(error.args[1])))
