@@ -184,8 +184,8 @@ def test_shards_do_not_send_a_large_collection_to_a_join_that_needs_little_of_it
     monkeypatch: pytest.MonkeyPatch, has_index: bool
 ) -> None:
     # Without an index, the shards scan for each batch. With one, they are asked for many batches.
-    sizes = {"spread.joined.SMALL_COLLECTION": 200 if has_index else 10, "spread.joined._InShards.values_max": 2}
-    sizes |= {"spread.joined.SMALL_COLLECTION_BYTES": 100_000, "spread.joined.TABLE_BYTES_MAX": 100_000}
+    sizes = {"sharded.joined.SMALL_COLLECTION": 200 if has_index else 10, "sharded.joined._InShards.values_max": 2}
+    sizes |= {"sharded.joined.SMALL_COLLECTION_BYTES": 100_000, "sharded.joined.TABLE_BYTES_MAX": 100_000}
     for name, size in sizes.items():
         monkeypatch.setattr(f"raftdoc.query.{name}", size)
     database = PartedDatabase(2)

@@ -136,7 +136,7 @@ def test_a_sort_that_decodes_one_end_of_documents_has_the_order_of_whole_ones(
 ) -> None:
     rest = {"text": "x" * 300, "inner": {"z": 0, "a": 7, "b": 7, "text": 7}}
     usual = [{"a": n % 3, "b": n % 5} for n in range(BATCH_ROWS + 1)]
-    pair = Pair([each | rest if is_at_head else rest | each for each in usual + documents], part_count=1)
+    pair = Pair([each | rest if is_at_head else rest | each for each in usual + documents], shard_count=1)
     found = ask(pair.one, "find", {"sort": sort, "limit": 100}).documents
     assert [*map(orjson.loads, found)] == sorted(pair.one.documents("c"), key=parse_sort(sort, "").key)
 

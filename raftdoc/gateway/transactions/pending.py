@@ -141,11 +141,11 @@ def _matching(written: WriteSet, keys: Collection[bytes], filter: JsonValue) -> 
         return
     kept, tests_left = [], TESTS_MAX
     try:
-        judge = parse_filter(judged).judge
+        match = parse_filter(judged).match_with_cost
         for key in keys:
             document = written.documents[key]
             for text in [text for text in (document.stored, document.text) if text is not None]:
-                may_match, test_count = judge(orjson.loads(text)) if tests_left > 0 else (True, 0)
+                may_match, test_count = match(orjson.loads(text)) if tests_left > 0 else (True, 0)
                 tests_left -= test_count
                 if may_match:
                     kept.append(key)

@@ -14,7 +14,7 @@ Execution, from ranges to rows:
 - `inline_cost`                                       whether all this may run on the event loop
 
 Where it is decided:
-- which conditions give ranges of an index: `conjuncts.conjuncts_of`, `access.AccessPaths.by_index`
+- which conditions give ranges of an index: `conjuncts.conjuncts_of`, `by_index` in `access`
 - whether an index gives an order: `orders.order_of`
 - which index a query uses: `planner.best`, called by `reads.find.choose`
 """

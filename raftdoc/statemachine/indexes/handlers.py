@@ -19,7 +19,7 @@ from raftdoc.document.json_writer import encode_json
 from raftdoc.document.tagged import date_value
 from raftdoc.document.types import KEY_DATE
 from raftdoc.limits import EXPIRE_BYTES_MAX, INDEXES_MAX
-from raftdoc.query.indexes.definition import IndexDefinition, IndexState
+from raftdoc.query.indexes.definition import IndexDefinition, IndexFields, IndexState
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine.changes.log import CREATE_INDEX, DROP_INDEX
 from raftdoc.statemachine.collection import Collection
@@ -85,7 +85,7 @@ def drop_index(target: DatabaseSlice, command: Command) -> Outcome:
     return Outcome(OK, time_ms=time_ms)
 
 
-def _is_meant(index: CollectionIndex, condition: tuple[tuple[str, int], ...] | str | None) -> bool:
+def _is_meant(index: CollectionIndex, condition: IndexFields | str | None) -> bool:
     """Return whether an index has the fields that a drop names, or is still failed after the request that it names."""
     if isinstance(condition, tuple):
         return index.definition.fields == condition
