@@ -78,6 +78,8 @@ nav:
       - Query language differences: reference/mongodb-differences.md
   - Internals:
       - internals/architecture.md
+      - internals/mechanisms.md
+      - internals/scheduling.md
       - internals/consensus.md
       - internals/storage.md
       - internals/testing.md
