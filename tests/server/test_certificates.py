@@ -194,7 +194,7 @@ async def test_a_key_that_is_gone_while_it_is_loaded_ends_no_node(
 ) -> None:
     """A renewal may delete a file before it writes the new one."""
 
-    def read_and_lose(path: Path) -> bytes:
+    def read_and_lose(path: Path, _setting: str) -> bytes:
         text = path.read_bytes()
         if path.name == "http.key":
             path.unlink()
