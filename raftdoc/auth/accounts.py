@@ -104,7 +104,7 @@ class Accounts:
         if change.password is not None:
             check_new_password(change.password)
             keys = await finished(
-                self._node.beside.hash(derive_keys, change.password, self._random.randbytes(SALT_BYTES))
+                self._node.executors.hash(derive_keys, change.password, self._random.randbytes(SALT_BYTES))
             )
         command = commands.set_user(
             name,

@@ -351,7 +351,7 @@ class Authenticator:
     async def _hash_now(self, access: AccessState, name: str, password: str, address: str, mark: bytes) -> Caller:
         user = access.users.get(name)
         keys = (None if user is None else user.password_keys) or self._nobody
-        is_right = await finished(self._node.beside.hash(fits, password, keys))
+        is_right = await finished(self._node.executors.hash(fits, password, keys))
         caller = self.finish_login(name, keys, address, is_right=is_right)
         self._remember(mark, caller, self._now_ns() + PASSWORD_KEPT_MS * NS_PER_MS)
         return caller

@@ -138,7 +138,7 @@ class Node:
         self._on_fatal = on_fatal
         self._on_applied = on_applied
         self._loop = asyncio.get_running_loop()
-        self.beside = Executors(self._loop)
+        self.executors = Executors(self._loop)
         self._is_scheduled = False
         self._is_closed = False
         self._inbox: list[tuple[NodeId, list[tuple[GroupId, Any]]]] = []
@@ -473,7 +473,7 @@ class Node:
         self._forwarding.close(error)
         for companion in self._companions:
             companion.close()
-        self.beside.close()
+        self.executors.close()
 
     # The turn -------------------------------------------------------------------------------------
 
@@ -767,7 +767,7 @@ class Node:
         """Compute the next entry of a replica in a thread, if it would take too long on the loop."""
         self.metrics.entries_beside.value += 1
         machine = replica.machine
-        future = self.beside.apply(machine.work_out, replica.to_apply[0])
+        future = self.executors.apply(machine.work_out, replica.to_apply[0])
         future.add_done_callback(partial(self._worked_out, replica, machine))
 
     def _worked_out(self, replica: Replica, machine: StateMachine, future: asyncio.Future[None]) -> None:

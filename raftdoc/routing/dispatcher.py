@@ -74,7 +74,7 @@ class RpcDispatcher:
         self._is_up = node.answers
         self._callers = callers
         self._me = node.node
-        self._beside = node.beside
+        self._beside = node.executors
         self._kinds: dict[str, Kind[Any]] = {}
         self._here: dict[str, Handler] = {}
         self._for_peers: dict[str, Handler] = {}

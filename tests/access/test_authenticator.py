@@ -18,13 +18,13 @@ from .conftest import PASSWORD, Ask
 
 async def test_requests_that_bring_one_password_at_once_need_one_hash(locked: Ask, world: World) -> None:
     gate, node, hashed = world.database("n1").access, world.node("n1"), []
-    hash = node.beside.hash
+    hash = node.executors.hash
 
     def counted(work: Any, *arguments: Any) -> asyncio.Future[Any]:
         hashed.append(work)
         return hash(work, *arguments)
 
-    node.beside.hash = counted  # type: ignore[method-assign]
+    node.executors.hash = counted  # type: ignore[method-assign]
 
     async def admitted() -> Caller | None:
         caller = gate.admit(Credential(user="ada", password=PASSWORD), "127.0.0.1", node.clock.now_ns() + 10**10)

@@ -87,7 +87,7 @@ class IndexOverview:
                     continue
                 applied_index = machine.applied_index
                 with closing(machine.reader()) as reader:
-                    weighing = self._node.beside.query(_weighed, reader, record.name, group, request.caller)
+                    weighing = self._node.executors.query(_weighed, reader, record.name, group, request.caller)
                     rows_by_group.append((group, applied_index, await finished(weighing)))
         uses = [(*name, *use) for name, use in self.uses.known.items() if name[0] in groups]
         return {

@@ -180,7 +180,7 @@ class Reads:
             return match()
         # One batch can bring hundreds. A query waits behind one of them at most.
         async with self._turn:
-            return await self._node.beside.query(match)
+            return await self._node.executors.query(match)
 
     def _reset_filtered_bytes(self) -> None:
         self._filtered_bytes = 0

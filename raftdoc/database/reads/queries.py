@@ -66,7 +66,7 @@ class Queries:
         self._now_ns = node.clock.now_ns
         self._wall_ms = node.time_ms
         self._turns = asyncio.Lock()
-        self._beside = node.beside
+        self._beside = node.executors
         self._fail = node.fail
         self._slices_beside = node.metrics.query_slices
 

@@ -27,7 +27,7 @@ TASKS_KEPT_MAX: Final = 4096
 """The number of tasks that are kept before finished ones are released."""
 
 
-class Life(Protocol):
+class Owner(Protocol):
     """The attributes that the loop needs of the process to which a handle belongs."""
 
     is_dead: bool
@@ -38,7 +38,7 @@ class Life(Protocol):
     """The handles that were due while it was paused."""
 
 
-OWNER: ContextVar[Life | None] = ContextVar("owner", default=None)
+OWNER: ContextVar[Owner | None] = ContextVar("owner", default=None)
 
 
 class Stuck(RuntimeError):
@@ -59,7 +59,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._handles: deque[Any] = deque()
         self._timers: list[tuple[int, int, Any]] = []
         self._sequence = 0
-        self._tasks: list[tuple[asyncio.Task[Any], Life | None]] = []
+        self._tasks: list[tuple[asyncio.Task[Any], Owner | None]] = []
         """All unfinished tasks, and some finished ones. So garbage collection has no influence."""
         self._dropped: list[Any] = []
         """The handles of dead processes, only for `bury`."""
@@ -73,7 +73,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         """Let time pass for the running code."""
         self.now_ns += duration_ns
 
-    def resume(self, epoch: Life) -> None:
+    def resume(self, epoch: Owner) -> None:
         """Run the handles that a paused process has missed."""
         held, epoch.held = epoch.held, []
         self._handles.extend(held)
@@ -83,7 +83,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._is_ending = True
         self._handles.extend(self._dropped)
 
-    def unfinished(self) -> list[tuple[asyncio.Task[Any], Life | None]]:
+    def unfinished(self) -> list[tuple[asyncio.Task[Any], Owner | None]]:
         """Return the unfinished tasks and their owners, oldest first."""
         self._tasks = [(task, owner) for task, owner in self._tasks if not task.done()]
         return self._tasks.copy()
