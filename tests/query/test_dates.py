@@ -8,7 +8,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftdoc.errors import InvalidQuery
 from raftdoc.query.context import Context
 from raftdoc.query.expressions import calendar as dates
 from raftdoc.query.expressions.date_text import format_date, parse_by_format, parse_date
@@ -100,12 +99,6 @@ def test_the_bins_of_truncation_hold_what_falls_into_them(at: datetime, unit: st
     start = value_of({"$dateTrunc": {"date": "$d", "unit": unit, "binSize": size}}, d=date)
     following = value_of({"$dateAdd": {"startDate": "$d", "unit": unit, "amount": size}}, d=start)
     assert dates.date_ms_of(start) <= ms_of(at) < dates.date_ms_of(following)
-
-
-def test_a_zone_by_name_is_refused_with_the_reason() -> None:
-    with pytest.raises(InvalidQuery, match=r"does not support names of time zones.*summer time") as caught:
-        value_of({"$hour": {"date": "$d", "timezone": "Europe/Paris"}}, d={"$date": "2024-05-15T13:14:15Z"})
-    assert (caught.value.mongo_code, caught.value.pointer) == (40485, "/e/$hour/timezone")
 
 
 def test_a_date_beyond_four_digits_is_written_as_its_milliseconds() -> None:

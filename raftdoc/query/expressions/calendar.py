@@ -1,4 +1,4 @@
-"""Dates of the proleptic Gregorian calendar, in milliseconds, at a fixed offset from UTC.
+"""Dates of the proleptic Gregorian calendar, in milliseconds. It knows no time zones: see `zones`.
 
 A date is its milliseconds since 1970. `fields_of` splits it into fields, and `ms_of` combines them, for any year that
 int64 milliseconds can represent. Months and days out of range are normalised as in MongoDB.
@@ -9,12 +9,10 @@ Source: days-from-civil of Howard Hinnant; week numbers of ISO 8601.
 from __future__ import annotations
 
 import math
-import re
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 from raftdoc.document.tagged import date_ms_of, date_value
-from raftdoc.errors import shown
 from raftdoc.errors.mongo_codes import OVERFLOW
 from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
 from raftdoc.query.values.literals import fault
@@ -26,8 +24,6 @@ MS_PER_MINUTE: Final = 60 * MS_PER_SECOND
 MS_PER_HOUR: Final = 60 * MS_PER_MINUTE
 MS_PER_DAY: Final = 24 * MS_PER_HOUR
 
-_OFFSET = re.compile(r"([+-])(\d\d)(?::?(\d\d))?", re.ASCII)
-_ZONES_OF_UTC: Final = frozenset({"UTC", "GMT", "Z", "Etc/UTC", "Etc/GMT", "Zulu", "Etc/Zulu", "Universal", "UCT"})
 _FOUR_DIGIT_YEAR_FIRST: Final = -62_135_596_800_000
 _FOUR_DIGIT_YEAR_LAST: Final = 253_402_300_799_999
 
@@ -148,23 +144,3 @@ def week_of_year(ms: int) -> int:
     """Return the week of the year, 0 to 53. Weeks begin on Sunday; week 0 is before the first Sunday."""
     weekday = iso_weekday(ms) % 7
     return (day_of_year(ms) - 1 + 7 - weekday) // 7
-
-
-def offset_ms_of(zone: str, pointer: str) -> int:
-    """Return the offset of a zone from UTC: `UTC` and its other names, or `+05:30`, `+0530`, `+05`.
-
-    Raises:
-        InvalidQuery: it is another zone. Names such as `Europe/Paris` come from a database whose versions differ
-            between nodes, so the same query could have different results.
-    """
-    if zone in _ZONES_OF_UTC:
-        return 0
-    match = _OFFSET.fullmatch(zone)
-    if match is None:
-        detail = (
-            f"timezone must be UTC or an offset such as +05:30, not {shown(zone)}. "
-            "raftdoc does not support names of time zones, and an offset does not follow summer time"
-        )
-        raise fault(detail, pointer, 40485)
-    offset_ms = int(match[2]) * MS_PER_HOUR + int(match[3] or 0) * MS_PER_MINUTE
-    return -offset_ms if match[1] == "-" else offset_ms

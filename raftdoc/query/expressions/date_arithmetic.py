@@ -22,6 +22,7 @@ from raftdoc.query.expressions.calendar import (
 from raftdoc.query.expressions.dates import ms_of_value, zone_of
 from raftdoc.query.expressions.operands import is_nullish, named
 from raftdoc.query.expressions.scope import Builder, Value
+from raftdoc.query.expressions.zones import UTC, Zone
 from raftdoc.query.values.literals import fault
 from raftdoc.query.values.numbers import as_whole, fitted, is_number
 from raftdoc.query.values.type_names import type_name
@@ -35,6 +36,8 @@ _FIXED_MS: Final = {
     "day": MS_PER_DAY,
     "week": 7 * MS_PER_DAY,
 }
+_DAYS: Final = ("day", "week")
+"""Like months, these follow the zone's clocks, so a day can have 23 or 25 hours. Shorter units are elapsed time."""
 _WEEKDAYS: Final = ("monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday")
 _REFERENCE_DAY: Final = days_from_civil(2000, 1, 1)
 """The time from which the bins of `$dateTrunc` are counted, a Saturday."""
@@ -60,6 +63,18 @@ def _add_months(ms: int, months: int) -> int:
     return ms_of(at._replace(year=year, month=month, day=min(at.day, length)))
 
 
+def _add_units(ms: int, unit: str, amount: int, zone: Zone) -> int:
+    """Return a date moved by units. If the clocks show the resulting time twice, the date keeps its offset."""
+    if unit not in _MONTHS and unit not in _DAYS:
+        return ms + amount * _FIXED_MS[unit]
+    offset_ms = zone.offset_ms_at(ms)
+    if unit in _MONTHS:
+        local_ms = _add_months(ms + offset_ms, amount * _MONTHS[unit])
+    else:
+        local_ms = ms + offset_ms + amount * _FIXED_MS[unit]
+    return local_ms - offset_ms if zone.offset_ms_at(local_ms - offset_ms) == offset_ms else zone.utc_ms(local_ms)
+
+
 def _adder(sign: int) -> Builder:
     def add(members: dict[str, Value], pointer: str) -> Value:
         if any(map(is_nullish, members.values())):
@@ -71,12 +86,8 @@ def _adder(sign: int) -> Builder:
             raise fault("amount must be a whole number", f"{pointer}/amount", 5166405)
         if abs(amount) * (_FIXED_MS.get(unit) or _MONTHS[unit] * _MONTH_MS) > _SPAN_MS_MAX:
             raise fault("the amount leads beyond the last date that can be stored", f"{pointer}/amount", 5976500)
-        offset_ms = zone_of(members, pointer) or 0
-        if unit in _MONTHS:
-            moved = _add_months(ms + offset_ms, sign * amount * _MONTHS[unit]) - offset_ms
-        else:
-            moved = ms + sign * amount * _FIXED_MS[unit]
-        return tagged_date(moved, pointer)
+        zone = zone_of(members, pointer) or UTC
+        return tagged_date(_add_units(ms, unit, sign * amount, zone), pointer)
 
     names = {"startDate": 5166402, "unit": 5166402, "amount": 5166402, "timezone": None}
     return named(add, names=names, not_object=5166400, unknown=5166401)
@@ -117,9 +128,14 @@ def _difference(members: dict[str, Value], pointer: str) -> Value:
     start = ms_of_value(members["startDate"], f"{pointer}/startDate", 5166307)
     end = ms_of_value(members["endDate"], f"{pointer}/endDate", 5166307)
     unit = _unit(members["unit"], pointer, 5439013)
-    offset_ms = zone_of(members, pointer) or 0
+    zone = zone_of(members, pointer) or UTC
     weekday = _weekday(members, pointer) if unit == "week" else 0
-    return fitted(_count_of(end + offset_ms, unit, weekday) - _count_of(start + offset_ms, unit, weekday))
+    start_offset_ms, end_offset_ms = zone.offset_ms_at(start), zone.offset_ms_at(end)
+    count = _count_of(end + end_offset_ms, unit, weekday) - _count_of(start + start_offset_ms, unit, weekday)
+    if unit not in _MONTHS and unit not in _DAYS:
+        # Whole units that the clocks have skipped did not elapse.
+        count -= int((end_offset_ms - start_offset_ms) / _FIXED_MS[unit])
+    return fitted(count)
 
 
 def _truncated(members: dict[str, Value], pointer: str) -> Value:
@@ -128,9 +144,9 @@ def _truncated(members: dict[str, Value], pointer: str) -> Value:
     ms = ms_of_value(members["date"], f"{pointer}/date", 5166307)
     unit = _unit(members["unit"], pointer, 5439013)
     size = _bin_size(members.get("binSize", 1), f"{pointer}/binSize")
-    offset_ms = zone_of(members, pointer) or 0
+    zone = zone_of(members, pointer) or UTC
     weekday = _weekday(members, pointer) if unit == "week" else 0
-    return tagged_date(_bin_start(ms + offset_ms, unit, size, weekday) - offset_ms, pointer)
+    return tagged_date(_bin_start(ms, unit, size, weekday, zone), pointer)
 
 
 def _bin_size(value: Value, pointer: str) -> int:
@@ -142,7 +158,13 @@ def _bin_size(value: Value, pointer: str) -> int:
     return whole
 
 
-def _bin_start(ms: int, unit: str, size: int, weekday: int) -> int:
+def _bin_start(ms: int, unit: str, size: int, weekday: int, zone: Zone) -> int:
+    if unit in _MONTHS or unit in _DAYS:
+        return zone.utc_ms(_local_bin_start(zone.local_ms(ms), unit, size, weekday))
+    return ms - (ms - zone.utc_ms(_REFERENCE_DAY * MS_PER_DAY)) % (size * _FIXED_MS[unit])
+
+
+def _local_bin_start(ms: int, unit: str, size: int, weekday: int) -> int:
     if unit in _MONTHS:
         at = fields_of(ms)
         step = size * _MONTHS[unit]

@@ -21,6 +21,7 @@ from raftdoc.query.expressions.calendar import (
     ms_of,
     week_of_year,
 )
+from raftdoc.query.expressions.zones import Zone
 from raftdoc.query.values.literals import fault
 
 CUT_FORMAT: Final = 18535
@@ -58,20 +59,20 @@ _PARSERS: Final = {
 }
 
 
-def parse_date(text: str, offset_ms: int | None = None) -> int | None:
+def parse_date(text: str, zone: Zone | None = None) -> int | None:
     """Return the milliseconds of an ISO 8601 date, or None if the text is not one.
 
-    offset_ms is the zone for a text that names none. If the text names one as well, it is refused.
+    `zone` is the zone for a text that names none. If the text names one as well, it is refused.
     """
     match = _ISO.fullmatch(text)
-    if match is None or (match[8] is not None and offset_ms is not None):
+    if match is None or (match[8] is not None and zone is not None):
         return None
     year, month, day, hour, minute, second = (
         int(part or default) for part, default in zip(match.groups()[:6], (0, 1, 1, 0, 0, 0), strict=True)
     )
     at = DateFields(year, month, day, hour, minute, second, int((match[7] or "").ljust(3, "0")[:3]))
-    zone_ms = _zone_ms(match[8]) if match[8] else offset_ms or 0
-    return ms_of(at) - zone_ms if _is_real(at) else None
+    zone = zone or Zone(_zone_ms(match[8] or "Z"))
+    return zone.utc_ms(ms_of(at)) if _is_real(at) else None
 
 
 def _is_real(at: DateFields) -> bool:
@@ -115,7 +116,7 @@ def check_format(pattern: str, allowed: str, pointer: str) -> None:
         position = pattern.find("%", position + 2)
 
 
-def parse_by_format(text: str, pattern: str, offset_ms: int | None, pointer: str) -> int | None:
+def parse_by_format(text: str, pattern: str, zone: Zone | None, pointer: str) -> int | None:
     """Return the milliseconds of a text in a format, or None if the text does not have it.
 
     Raises:
@@ -130,7 +131,7 @@ def parse_by_format(text: str, pattern: str, offset_ms: int | None, pointer: str
     if match is None:
         return None
     found = {letter: part for letter, part in match.groupdict().items() if part is not None}
-    if offset_ms is not None and ("z" in found or "Z" in found):
+    if zone is not None and ("z" in found or "Z" in found):
         return None
     moved = _zone_ms(found["z"]) if "z" in found else int(found.get("Z", "0")) * MS_PER_MINUTE
     days = _days_of(found)
@@ -140,7 +141,7 @@ def parse_by_format(text: str, pattern: str, offset_ms: int | None, pointer: str
     if clock[0] > 23 or clock[1] > 59 or clock[2] > 59:
         return None
     ms = days * MS_PER_DAY + ((clock[0] * 60 + clock[1]) * 60 + clock[2]) * 1000
-    return ms + int(found.get("L", "0").ljust(3, "0")) - (moved if offset_ms is None else offset_ms)
+    return (zone or Zone(moved)).utc_ms(ms + int(found.get("L", "0").ljust(3, "0")))
 
 
 def _days_of(found: dict[str, str]) -> int | None:

@@ -1,4 +1,4 @@
-"""Operators on dates. A time zone is UTC or an offset; `calendar.offset_ms_of` explains why it is not a name."""
+"""Operators that take dates apart, put them together, and convert them from and to text."""
 
 from __future__ import annotations
 
@@ -19,7 +19,6 @@ from raftdoc.query.expressions.calendar import (
     iso_week,
     iso_weekday,
     ms_of,
-    offset_ms_of,
     tagged_date,
     week_of_year,
 )
@@ -27,6 +26,7 @@ from raftdoc.query.expressions.compile import compile_operand
 from raftdoc.query.expressions.date_text import format_date, parse_by_format, parse_date
 from raftdoc.query.expressions.operands import compile_members, is_nullish, named
 from raftdoc.query.expressions.scope import Builder, Code, Frame, Scope, Value, fold
+from raftdoc.query.expressions.zones import UTC, Zone, parse_zone
 from raftdoc.query.values.literals import fault
 from raftdoc.query.values.numbers import as_whole, is_number
 from raftdoc.query.values.type_names import type_name
@@ -63,20 +63,20 @@ def ms_of_value(value: Value, pointer: str, mongo_code: int = NO_DATE) -> int:
     raise fault(f"this operator needs a date, not {type_name(value)}", pointer, mongo_code)
 
 
-def zone_of(members: Mapping[str, Value], pointer: str, mongo_code: int = 40517) -> int | None:
-    """Return the offset of the `timezone` from UTC, or None if it is null.
+def zone_of(members: Mapping[str, Value], pointer: str, mongo_code: int = 40517) -> Zone | None:
+    """Return the zone of the member `timezone`, or None if it is null.
 
     Raises:
         InvalidQuery: the value is not a time zone.
     """
     if "timezone" not in members:
-        return 0
+        return UTC
     zone = members["timezone"]
     if is_nullish(zone):
         return None
     if not isinstance(zone, str):
         raise fault(f"timezone must be a string, not {type_name(zone)}", f"{pointer}/timezone", mongo_code)
-    return offset_ms_of(zone, f"{pointer}/timezone")
+    return parse_zone(zone, f"{pointer}/timezone")
 
 
 def _part(component_of: Callable[[int], int]) -> Builder:
@@ -88,8 +88,8 @@ def _part(component_of: Callable[[int], int]) -> Builder:
             members = {name: run_member(frame) for name, run_member in runs}
             if is_nullish(members["date"]):
                 return None
-            offset_ms = zone_of(members, pointer, 40533)
-            return None if offset_ms is None else component_of(ms_of_value(members["date"], pointer) + offset_ms)
+            zone = zone_of(members, pointer, 40533)
+            return None if zone is None else component_of(zone.local_ms(ms_of_value(members["date"], pointer)))
 
         return fold(run, list(codes.values()), scope)
 
@@ -113,10 +113,10 @@ def _to_parts(members: dict[str, Value], pointer: str) -> Value:
         return None
     if not isinstance(is_iso, bool):
         raise fault(f"iso8601 must be true or false, not {type_name(is_iso)}", f"{pointer}/iso8601", 40521)
-    offset_ms = zone_of(members, pointer)
-    if offset_ms is None:
+    zone = zone_of(members, pointer)
+    if zone is None:
         return None
-    ms = ms_of_value(members["date"], pointer) + offset_ms
+    ms = zone.local_ms(ms_of_value(members["date"], pointer))
     at, (week_year, week) = fields_of(ms), iso_week(ms)
     clock = {"hour": at.hour, "minute": at.minute, "second": at.second, "millisecond": at.millisecond}
     if is_iso:
@@ -144,11 +144,11 @@ def _build_from_parts(spec: Value, scope: Scope, pointer: str) -> Code:
     def run(frame: Frame) -> Value:
         members = {name: run_member(frame) for name, run_member in runs}
         parts = {name: _whole(value, f"{pointer}/{name}") for name, value in members.items() if name != "timezone"}
-        offset_ms = zone_of(members, pointer)
-        if offset_ms is None or None in parts.values():
+        zone = zone_of(members, pointer)
+        if zone is None or None in parts.values():
             return None
         whole = {name: part for name, part in parts.items() if part is not None}
-        return tagged_date(_from_parts(whole, pointer) - offset_ms, pointer)
+        return tagged_date(zone.utc_ms(_from_parts(whole, pointer)), pointer)
 
     return fold(run, list(codes.values()), scope)
 
@@ -189,12 +189,12 @@ def _build_from_string(spec: Value, scope: Scope, pointer: str) -> Code:
         pattern, text = members.get("format"), members["dateString"]
         if not is_nullish(pattern) and not isinstance(pattern, str):
             raise fault(f"format must be a string, not {type_name(pattern)}", f"{pointer}/format", 40684)
-        offset_ms = zone_of(members, pointer) if "timezone" in members else None
+        zone = zone_of(members, pointer) if "timezone" in members else None
         if is_nullish(text):
             return lazy["onNull"](frame) if "onNull" in lazy else None
         if is_nullish(members.get("timezone", "")) or is_nullish(members.get("format", "")):
             return None
-        ms = _parsed(text, pattern, offset_ms, pointer)
+        ms = _parsed(text, pattern, zone, pointer)
         if ms is not None:
             return tagged_date(ms, pointer)
         if "onError" in lazy:
@@ -204,12 +204,12 @@ def _build_from_string(spec: Value, scope: Scope, pointer: str) -> Code:
     return Code(run)
 
 
-def _parsed(text: Value, pattern: str | None, offset_ms: int | None, pointer: str) -> int | None:
+def _parsed(text: Value, pattern: str | None, zone: Zone | None, pointer: str) -> int | None:
     if not isinstance(text, str):
         return None
     if isinstance(pattern, str):
-        return parse_by_format(text, pattern, offset_ms, f"{pointer}/format")
-    return parse_date(text, offset_ms)
+        return parse_by_format(text, pattern, zone, f"{pointer}/format")
+    return parse_date(text, zone)
 
 
 _ISO_FORMAT: Final = "%Y-%m-%dT%H:%M:%S.%L"
@@ -227,14 +227,15 @@ def _build_to_string(spec: Value, scope: Scope, pointer: str) -> Code:
         pattern = members.get("format", _ISO_FORMAT)
         if not is_nullish(pattern) and not isinstance(pattern, str):
             raise fault(f"format must be a string, not {type_name(pattern)}", f"{pointer}/format", 18533)
-        offset_ms = zone_of(members, pointer)
-        if "format" not in members and not offset_ms:
+        zone = zone_of(members, pointer)
+        if "format" not in members and zone == UTC:
             pattern += "Z"
         if is_nullish(members["date"]):
             return on_null(frame) if on_null is not None else None
-        if offset_ms is None or is_nullish(pattern):
+        if zone is None or is_nullish(pattern):
             return None
-        return format_date(ms_of_value(members["date"], pointer), pattern, offset_ms, f"{pointer}/format")
+        ms = ms_of_value(members["date"], pointer)
+        return format_date(ms, pattern, zone.offset_ms_at(ms), f"{pointer}/format")
 
     return Code(run)
 

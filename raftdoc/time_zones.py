@@ -1,0 +1,29 @@
+"""The door to the tables of named time zones: those of the package `tzdata`, never those of the system.
+
+The package is pinned, so all nodes of a release have the same tables. Releases differ, so apply must not use them.
+A table is read when it is first needed, and kept: there are some 600, of about a kilobyte each.
+"""
+
+from __future__ import annotations
+
+from datetime import tzinfo
+from functools import cache
+from importlib.resources import files
+from zoneinfo import ZoneInfo
+
+
+def find_zone_table(name: str) -> tzinfo | None:
+    """Return the table of a zone such as `Europe/Berlin`, or None if no zone has exactly this name."""
+    # Safety: the name comes from a request, and becomes a path only if it is in the list.
+    return _read_table(name) if name in _names() else None
+
+
+@cache
+def _names() -> frozenset[str]:
+    return frozenset(files("tzdata").joinpath("zones").read_text(encoding="ascii").split())
+
+
+@cache
+def _read_table(name: str) -> tzinfo:
+    with files("tzdata").joinpath(f"zoneinfo/{name}").open("rb") as file:
+        return ZoneInfo.from_file(file, key=name)
