@@ -99,7 +99,7 @@ async def test_an_update_is_tried_only_if_an_index_or_a_schema_may_refuse_it(
 async def test_a_costly_filter_tests_few_held_documents_and_leaves_the_parser_free(
     orders: Any, client: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    threads, judge = [], Filter.judge
+    threads, judge = [], Filter.match_with_cost
 
     def watched(filter: Filter, document: Any) -> tuple[bool, int]:
         threads.append(threading.current_thread().name)
@@ -109,7 +109,7 @@ async def test_a_costly_filter_tests_few_held_documents_and_leaves_the_parser_fr
     await orders.create_index("number")
     async with client.start_session() as session, await session.start_transaction():
         await orders.insert_many([{"_id": n, "number": n, "lines": [1] * 5000} for n in range(40)], session=session)
-        monkeypatch.setattr(Filter, "judge", watched)
+        monkeypatch.setattr(Filter, "match_with_cost", watched)
         assert await orders.find_one(costly, ["_id"], session=session) == {"_id": 39}
         assert 0 < len(threads) < 20
         assert not [name for name in threads if name.startswith(("parser", "MainThread"))]

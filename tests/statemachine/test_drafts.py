@@ -133,13 +133,13 @@ def test_members_come_in_the_order_that_the_commit_gives_them() -> None:
 def test_a_draft_validates_documents_with_filters_of_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
     """It works in a thread while the node applies writes, and a filter counts the tests of one document in itself."""
     judges: list[Filter] = []
-    judge = Filter.judge
+    judge = Filter.match_with_cost
 
     def noted(filter_: Filter, document: dict[str, Any]) -> tuple[bool, int]:
         judges.append(filter_)
         return judge(filter_, document)
 
-    monkeypatch.setattr(Filter, "judge", noted)
+    monkeypatch.setattr(Filter, "match_with_cost", noted)
     runner = Runner()
     runner.one(commands.create_index("c", parse_index_definition({"fields": {"a": 1}, "partial": {"n": {"$gt": 0}}})))
     runner.one(commands.put("c", "a", b'{"_id":"a","n":1}'))

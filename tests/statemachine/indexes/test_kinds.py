@@ -22,10 +22,9 @@ from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import recompute_digest
+from tests.statemachine.histories import KEYS, Runner
+from tests.statemachine.index_histories import finish_builds
 from tests.statemachine.indexes.test_plans import check, collection, plans
-
-from .histories import KEYS, Runner
-from .index_histories import finish_builds
 
 LOWER: dict[str, Any] = {"name": "i", "fields": {"tag": "lower"}, "length": 3}
 
