@@ -81,7 +81,7 @@ OF_ONE_DOCUMENT: Final = (Match, Project, Set, Replace, Unwind, Redact)
 PAGE_SKIP_MIN: Final = 100
 PAGE_LIMIT_MAX: Final = 200
 """The merge holds a whole page in memory."""
-PLACES: Final = 1 << 64
+KEY_COUNT: Final = 1 << 64
 """A bound on the documents in a sample."""
 REWRITES_SINCE: Final = 3
 """From this cluster version on, all shards accept an order of the stages."""
@@ -301,9 +301,9 @@ def _with_lowest_keys(sample: Rows, document_count: int, context: Context) -> It
             yield None
             continue
         # The least of n even draws leaves the n-th root of one draw above it.
-        log_above += log((context.draw() + 1) / PLACES) / document_count
+        log_above += log((context.draw() + 1) / KEY_COUNT) / document_count
         document_count -= 1
-        yield [min(int(-expm1(log_above) * PLACES), PLACES - 1).to_bytes(8, "big"), row.body]
+        yield [min(int(-expm1(log_above) * KEY_COUNT), KEY_COUNT - 1).to_bytes(8, "big"), row.body]
 
 
 def _without_content(rows: Iterator[Row | None]) -> Iterator[Row | None]:
