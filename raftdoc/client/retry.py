@@ -401,7 +401,7 @@ class InFlightCall(Generic[T]):
             error, was_unknown=was_unknown, is_write=call.is_write, has_own_key=has_own_key
         ) from error.__cause__
 
-    # What a vigil asks ------------------------------------------------------------------------------
+    # For hedged requests ----------------------------------------------------------------------------
 
     async def silence(self, lease: Checkout) -> None:
         """Return when the node of an attempt seems dead, and another may be asked."""

@@ -1,6 +1,6 @@
 """Puts a whole node together, up to the database that HTTP stands on.
 
-    platform -> node, directory, replicas -> database -> caretakers
+    platform -> node, directory, replicas -> database -> workers
 
 The server, the simulation and the tests use the same components in the same order. What differs is the platform: clock,
 disk, network and randomness. A new component of a node belongs here, so that the simulation has it too.
@@ -42,7 +42,7 @@ class Assembly:
 
     1. `host_groups` once, before anything else.
     2. `connect`. If the node does not host the catalog then, `create_catalog`.
-    3. `reconciler.run()`, then run all `caretakers` until the node stops.
+    3. `reconciler.run()`, then run all `workers` until the node stops.
     4. `close`. It does not close the engine, which belongs to the platform.
     """
 
@@ -105,7 +105,7 @@ class Assembly:
         self._build_database(platform, settings)
 
     def _build_database(self, platform: Platform, settings: NodeSettings) -> None:
-        """Build the database on top of the node, and its caretakers."""
+        """Build the database on top of the node, and its workers."""
         node, directory = self.node, self.directory
         the = Components(platform, settings, node, directory, self.leaders, self.releases)
         the.dispatcher.serve(rpc_handlers(the))
@@ -114,7 +114,7 @@ class Assembly:
         self.background_tasks = tasks = the.background_tasks
         readiness = Readiness(directory, node.clock.now_ns, the.dispatcher.own_request, self.database.list_indexes)
         self._index_driver = IndexDriver(node, directory, tasks, readiness)
-        self.caretakers = (
+        self.workers = (
             Janitor(
                 node,
                 directory,

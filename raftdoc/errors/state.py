@@ -161,7 +161,7 @@ class UpgradeUnfinished(Conflict):
 
     def __init__(self, needed: int, level: int) -> None:
         super().__init__(
-            f"this needs level {needed}, and the cluster is at level {level}: finish the upgrade with `raftdoc "
+            f"this needs cluster version {needed}, and the cluster has {level}: finish the upgrade with `raftdoc "
             "cluster finish-upgrade`"
         )
         self.needed = needed

@@ -115,7 +115,7 @@ async def _level(settings: Settings, tls: ssl.SSLContext | None) -> int:
     level = int(answer.body.get("level", LEVEL_MIN))
     if level > LEVEL_MAX:
         raise JoinRefused(
-            f"the cluster is at level {level}, but this release only knows levels up to {LEVEL_MAX}: run the release "
+            f"the cluster version is {level}, but this release only knows those up to {LEVEL_MAX}: run the release "
             "of the other nodes"
         )
     return level

@@ -141,7 +141,7 @@ class Runtime:
         # Near 1, the first few writes would be flushed, and gone from the log that `raftdoc inspect` shows.
         self._assembly = Assembly(platform, _node_settings(settings, data, flush_phase=random.uniform(0, 0.9)))
         self.node = self._assembly.node
-        self.caretakers = self._assembly.caretakers
+        self.workers = self._assembly.workers
         self._directory = self._assembly.directory
         watch_disk(self._registry, self._log, self._engine, filesystem_of(data.path))
         watch_node(self._registry, self.node)
@@ -365,7 +365,7 @@ class Runtime:
             release = LEVELS[level].release
             return Refusal(
                 WIRE_VERSION,
-                f"this cluster is at level {level}: node {peer.node} has to run raftdoc {release} or later",
+                f"the cluster version is {level}: node {peer.node} has to run raftdoc {release} or later",
             )
         detail = self._admission.admit(peer.node, peer.store_id, self._directory.store_of(peer.node))
         if detail is not None:

@@ -88,8 +88,8 @@ async def _live(runtime: Runtime, settings: Settings) -> None:
         if is_unoptimised():
             log.info("%s", REMEDY)
         log.info("node serves node=%s http=%s peer=%s", settings.node, settings.http_advertise, settings.peer)
-        for caretaker in runtime.caretakers:
-            tasks.create_task(caretaker.run())
+        for worker in runtime.workers:
+            tasks.create_task(worker.run())
         tasks.create_task(runtime.watch_copies())
         tasks.create_task(runtime.outlast_promises())
         tasks.create_task(runtime.seek_peers())

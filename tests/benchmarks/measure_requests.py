@@ -135,7 +135,7 @@ async def main() -> None:
             load_settings({**settings, "http": http, "peer": peer, "peers": f"n1={peer}"}), on_fatal=_end
         )
         await runtime.start()
-        tasks = [asyncio.create_task(caretaker.run()) for caretaker in runtime.caretakers]
+        tasks = [asyncio.create_task(worker.run()) for worker in runtime.workers]
         load = Load(runtime)
         await load.one(request("PUT", "/v1/dbs/bench", JSON, "{}"))
         for number in range(IDS):

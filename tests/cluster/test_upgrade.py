@@ -111,7 +111,9 @@ async def test_upgrade_waits_for_a_node_whose_disk_does_not_take_the_new_format(
         await restart(world, "n3", is_old=False)
         await world.until("all are known", lambda: world.database("n1").cluster_status().upgrade == (LEVEL_MAX, ()))
         world.members[NodeId(full)].is_full = True
-        with pytest.raises(NodeUnreachable, match=f"node {full} did not get ready for level {LEVEL_MAX}: read its log"):
+        with pytest.raises(
+            NodeUnreachable, match=f"node {full} did not get ready for version {LEVEL_MAX}: read its log"
+        ):
             await world.database("n1").finish_upgrade(world.request())
         assert levels_of(world) == {LEVEL_MIN}
         world.members[NodeId(full)].is_full = False
@@ -138,7 +140,7 @@ async def test_upgrade_that_was_broken_off_is_finished_by_the_next_try() -> None
 async def test_older_node_is_not_let_in_after_the_upgrade_and_is_told_what_to_run(level: int) -> None:
     async with World() as world:
         joining = JoiningNode(NodeId("n9"), StoreId("s"), ClusterId("test"), "http://n9", "n9:1", "n9", level)
-        with pytest.raises(NodeTooOld, match=f"at level {LEVEL_MAX}: node n9 has to run raftdoc {RELEASE} or later"):
+        with pytest.raises(NodeTooOld, match=f"version is {LEVEL_MAX}: node n9 has to run raftdoc {RELEASE} or later"):
             await world.database("n1").add_member(world.request(), joining)
 
 

@@ -363,7 +363,7 @@ class Process:
         self.maintenance = self._assembly.maintenance
         self.snapshots = self._assembly.snapshots
         self.database = self._assembly.database
-        self.file_keeper = next(one for one in self._assembly.caretakers if isinstance(one, ChunkCollector))
+        self.file_keeper = next(one for one in self._assembly.workers if isinstance(one, ChunkCollector))
         self._fatal = member.fatal
         self._assembly.host_groups()
         if CATALOG_GROUP not in self.node.replicas:
@@ -376,21 +376,21 @@ class Process:
     async def start(self) -> None:
         await self._assembly.connect()
         self._assembly.reconciler.run()
-        self._tasks = [asyncio.ensure_future(caretaker.run()) for caretaker in self._assembly.caretakers]
+        self._tasks = [asyncio.ensure_future(worker.run()) for worker in self._assembly.workers]
 
     async def stop(self) -> None:
         """End this life; what is in the engine and in the log's files stays."""
-        await self._end_caretakers()
+        await self._end_workers()
         await self._assembly.close()
 
     async def kill(self) -> None:
         """End this life without a word to anybody, and without a flush."""
-        await self._end_caretakers()
+        await self._end_workers()
         self._assembly.halt()
         await self.transport.close()
         await self.maintenance.close(is_flushing=False)
 
-    async def _end_caretakers(self) -> None:
+    async def _end_workers(self) -> None:
         """End those who look after things. One that ended by itself would have ended the server."""
         for task in self._tasks:
             task.cancel()

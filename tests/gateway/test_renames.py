@@ -89,7 +89,7 @@ async def test_before_the_end_of_an_upgrade_the_reason_is_reported() -> None:
         await server.start("127.0.0.1", 0)
         try:
             async with AsyncMongoClient("127.0.0.1", server.port, serverSelectionTimeoutMS=10_000) as client:
-                with pytest.raises(OperationFailure, match=r"^this needs level 2"):
+                with pytest.raises(OperationFailure, match=r"^this needs cluster version 2"):
                     await client.shop.orders.rename("old")
         finally:
             await server.close(drain_s=5)

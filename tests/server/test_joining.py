@@ -54,7 +54,7 @@ async def test_node_that_asks_while_the_upgrade_is_finished_is_let_in_at_the_new
 
 
 async def test_node_that_is_too_old_for_the_cluster_is_told_so(monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(JoinRefused, match=f"the cluster is at level {LEVEL_MAX + 1}, but this release only knows"):
+    with pytest.raises(JoinRefused, match=f"the cluster version is {LEVEL_MAX + 1}, but this release only knows"):
         await join(monkeypatch, Cluster(LEVEL_MIN, LEVEL_MAX + 1))
 
 

@@ -260,7 +260,7 @@ def test_command_that_needs_a_higher_level_is_refused_below_it_and_says_what_to_
     assert msgpack.unpackb(command) == [33, LEVEL_MAX, None, "c"]
     assert commands.at_least(LEVEL_MIN, command) == command
     commands.refuse_early(command, LEVEL_MAX)
-    told = f"needs level {LEVEL_MAX}, .* at level {LEVEL_MAX - 1}: .* `raftdoc cluster finish-upgrade`"
+    told = f"needs cluster version {LEVEL_MAX}, .* has {LEVEL_MAX - 1}: .* `raftdoc cluster finish-upgrade`"
     with pytest.raises(UpgradeUnfinished, match=told):
         commands.refuse_early(command, LEVEL_MAX - 1)
 

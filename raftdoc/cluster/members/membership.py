@@ -100,8 +100,7 @@ class Membership:
         level = self._directory.level
         if joining.level_max < level:
             raise NodeTooOld(
-                f"this cluster is at level {level}: node {joining.id} has to run raftdoc {LEVELS[level].release} or "
-                "later"
+                f"the cluster version is {level}: node {joining.id} has to run raftdoc {LEVELS[level].release} or later"
             )
         if not await self._reaches(joining.peer):
             raise NodeUnreachable(

@@ -87,4 +87,4 @@ class Upgrade:
         answers = await asyncio.gather(*(self._releases.ask(node, level) for node in nodes))
         for node, answer in zip(nodes, answers, strict=True):
             if answer is None or answer.disk_format < LEVELS[level].disk_format:
-                raise NodeUnreachable(f"node {node} did not get ready for level {level}: read its log, then try again")
+                raise NodeUnreachable(f"node {node} did not get ready for version {level}: read its log, and try again")

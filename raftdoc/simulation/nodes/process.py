@@ -203,8 +203,8 @@ class Process:
         self._assembly.reconciler.run()
         self.is_serving = True
         async with asyncio.TaskGroup() as tasks:
-            for caretaker in self._assembly.caretakers:
-                tasks.create_task(caretaker.run())
+            for worker in self._assembly.workers:
+                tasks.create_task(worker.run())
 
     async def stop(self) -> None:
         """End this epoch cleanly."""

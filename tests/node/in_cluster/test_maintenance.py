@@ -116,9 +116,9 @@ async def test_damage_that_a_flush_finds_stops_the_node() -> None:
     async with World(1) as world:
         process = world.processes[world.ids[0]]
         fatal: list[BaseException] = []
-        caretaker = Maintenance(process.node, process.log, DamagedEngine(), fatal.append, flush_keys=0)
-        caretaker.tick()
-        await caretaker.close(is_flushing=False)
+        worker = Maintenance(process.node, process.log, DamagedEngine(), fatal.append, flush_keys=0)
+        worker.tick()
+        await worker.close(is_flushing=False)
         assert [type(error) for error in fatal] == [StateCorrupt]
 
 
@@ -153,11 +153,11 @@ async def test_nodes_flush_at_different_times_though_they_apply_the_same() -> No
             bounds = {"flush_bytes": 2 * applied_bytes, "flush_keys": 2 * member.engine.unflushed_key_count()}
             flushes.value = 0
             for phase, expected in ((0.4, 0), (0.6, 1)):
-                caretaker = Maintenance(
+                worker = Maintenance(
                     process.node, process.log, member.engine, member.fatal.append, phase=phase, **{bound: bounds[bound]}
                 )
-                caretaker.tick()
-                await caretaker.close(is_flushing=False)
+                worker.tick()
+                await worker.close(is_flushing=False)
                 assert flushes.value == expected
 
 
@@ -170,9 +170,9 @@ async def test_deletions_are_flushed_sooner_as_searches_go_over_them() -> None:
             engine.write(last)
             flushes.value, bound = 0, 9 + FLUSH_DELETION_WEIGHT
             fatal = world.members[world.ids[0]].fatal.append
-            caretaker = Maintenance(process.node, process.log, engine, fatal, flush_keys=bound)
-            caretaker.tick()
-            await caretaker.close(is_flushing=False)
+            worker = Maintenance(process.node, process.log, engine, fatal, flush_keys=bound)
+            worker.tick()
+            await worker.close(is_flushing=False)
             assert flushes.value == expected
 
 
@@ -201,11 +201,11 @@ async def test_a_few_deletions_are_flushed_if_searches_would_read_many_bytes_und
             member.files.capacity_bytes = COMPACTION_ROOM_BYTES
         flushes = process.node.metrics.flushes
         flushes.value = 0
-        caretaker = Maintenance(process.node, process.log, member.engine, member.fatal.append, flush_bytes=100 * KIB)
+        worker = Maintenance(process.node, process.log, member.engine, member.fatal.append, flush_bytes=100 * KIB)
         for _ in range(2):
-            caretaker.tick()
-            await world.until("the flush has ended", lambda: caretaker._running is None)
-        await caretaker.close(is_flushing=False)
+            worker.tick()
+            await world.until("the flush has ended", lambda: worker._running is None)
+        await worker.close(is_flushing=False)
         assert flushes.value == expected
 
 
@@ -216,31 +216,29 @@ async def test_scattered_deletions_do_not_rewrite_a_large_state_again_and_again(
         process, engine = world.processes[world.ids[0]], LargeEngine()
         flushes, start_ns = process.node.metrics.flushes, process.node.clock.now_ns()
         flushes.value = 0
-        caretaker = Maintenance(process.node, process.log, engine, world.members[world.ids[0]].fatal.append)
+        worker = Maintenance(process.node, process.log, engine, world.members[world.ids[0]].fatal.append)
         for at_s, freed_mib, expected in [(0, 40, 1), (10, 40, 1), (20, 210, 2), (30, 40, 2), (300, 0, 3), (900, 1, 3)]:
             engine.freed_bytes += freed_mib * MIB
             with monkeypatch.context() as patch:
                 patch.setattr(SteadyClock, "now_ns", lambda _, at_s=at_s: start_ns + at_s * NS_PER_S)
-                caretaker.tick()
-            await world.until("the flush has ended", lambda: caretaker._running is None)
+                worker.tick()
+            await world.until("the flush has ended", lambda: worker._running is None)
             assert flushes.value == expected, at_s
-        await caretaker.close(is_flushing=False)
+        await worker.close(is_flushing=False)
 
 
 async def test_a_flush_that_finds_no_space_is_tried_again_after_as_many_keys() -> None:
     async with World(1) as world:
         process, engine = world.processes[world.ids[0]], FullEngine()
-        caretaker = Maintenance(
-            process.node, process.log, engine, world.members[world.ids[0]].fatal.append, flush_keys=8
-        )
+        worker = Maintenance(process.node, process.log, engine, world.members[world.ids[0]].fatal.append, flush_keys=8)
         for write_count, expected in ((8, 1), (7, 1), (1, 2)):
             for number in range(write_count):
                 engine.write({b"key%d" % number: b"value"})
             for _ in range(3):
-                caretaker.tick()
+                worker.tick()
                 # One thread flushes: what the tick began has ended when this has.
                 with pytest.raises(DiskFull):
-                    await caretaker.flush()
+                    await worker.flush()
                 engine.flush_count -= 1
             assert engine.flush_count == expected
-        await caretaker.close()
+        await worker.close()
