@@ -130,7 +130,7 @@ def _only_ends_cells(rows: Sequence[Row]) -> bool:
 
 
 def _is_one_name(line: str, found: Sequence[str], default: str) -> bool:
-    """Return whether a first line names the only column, and is not a title: it is `_id`, or the file is to have tabs."""
+    """Return whether a first line names the only column, and is no title: it is `_id`, or tabs are expected."""
     return line.strip() == "_id" or (default == "\t" and not any(delimiter in line for delimiter in found))
 
 
