@@ -55,7 +55,7 @@ def test_dates_survive_their_text(at: datetime) -> None:
     assert parse_by_format(format_date(ms, weeks, 0, ""), weeks, None, "") == ms // dates.MS_PER_DAY * dates.MS_PER_DAY
 
 
-@pytest.mark.parametrize("text", ["2024-02-30", "2024-13-01", "2024-01-01T24:00:00Z", "01/02/2024", " 2024-01-01", ""])
+@pytest.mark.parametrize("text", ["2024-02-30", "2024-13-01", "2024-01-01T24:00:00Z", "13/02/2024", "2024-01-01 x", ""])
 def test_text_that_is_no_date_is_none(text: str) -> None:
     assert parse_date(text) is None
 

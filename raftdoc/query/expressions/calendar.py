@@ -23,6 +23,11 @@ MS_PER_SECOND: Final = 1000
 MS_PER_MINUTE: Final = 60 * MS_PER_SECOND
 MS_PER_HOUR: Final = 60 * MS_PER_MINUTE
 MS_PER_DAY: Final = 24 * MS_PER_HOUR
+MONTH_NAMES: Final = (
+    "January", "February", "March", "April", "May", "June", "July", "August", "September", "October", "November",
+    "December",
+)  # fmt: skip
+WEEKDAY_NAMES: Final = ("monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday")
 
 _FOUR_DIGIT_YEAR_FIRST: Final = -62_135_596_800_000
 _FOUR_DIGIT_YEAR_LAST: Final = 253_402_300_799_999
@@ -113,6 +118,18 @@ def ms_of(at: DateFields) -> int:
     """Combine fields into a date. Fields out of range carry over."""
     days = days_from_civil(at.year, at.month, at.day)
     return ((days * 24 + at.hour) * 60 + at.minute) * MS_PER_MINUTE + at.second * MS_PER_SECOND + at.millisecond
+
+
+def is_real(at: DateFields) -> bool:
+    """Return whether the calendar has this day, and the clock this time."""
+    return (
+        1 <= at.month <= 12
+        and at.day >= 1
+        and civil_from_days(days_from_civil(at.year, at.month, at.day)) == at[:3]
+        and at.hour <= 23
+        and at.minute <= 59
+        and at.second <= 59
+    )
 
 
 def day_of_year(ms: int) -> int:

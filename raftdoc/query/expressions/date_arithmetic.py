@@ -12,6 +12,7 @@ from raftdoc.query.expressions.calendar import (
     MS_PER_HOUR,
     MS_PER_MINUTE,
     MS_PER_SECOND,
+    WEEKDAY_NAMES,
     DateFields,
     civil_from_days,
     days_from_civil,
@@ -38,7 +39,6 @@ _FIXED_MS: Final = {
 }
 _DAYS: Final = ("day", "week")
 """Like months, these follow the zone's clocks, so a day can have 23 or 25 hours. Shorter units are elapsed time."""
-_WEEKDAYS: Final = ("monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday")
 _REFERENCE_DAY: Final = days_from_civil(2000, 1, 1)
 """The time from which the bins of `$dateTrunc` are counted, a Saturday."""
 _MONTH_MS: Final = 2_629_746_000
@@ -99,10 +99,10 @@ def _weekday(members: Mapping[str, Value], pointer: str) -> int:
     below = f"{pointer}/startOfWeek"
     if not isinstance(value, str):
         raise fault(f"startOfWeek must be a string, not {type_name(value)}", below, 5439015)
-    names = [name for name in _WEEKDAYS if value.lower() in (name, name[:3])]
+    names = [name for name in WEEKDAY_NAMES if value.lower() in (name, name[:3])]
     if not names:
         raise fault(f"startOfWeek must be a day of the week, not {shown(value)}", below, 5439016)
-    return _WEEKDAYS.index(names[0])
+    return WEEKDAY_NAMES.index(names[0])
 
 
 def _count_of(ms: int, unit: str, weekday: int) -> int:

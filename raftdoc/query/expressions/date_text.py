@@ -1,4 +1,4 @@
-"""Dates as text: parsed freely as ISO 8601 or by a format, and written by a format."""
+"""Dates as text: parsed freely or by a format, and written by a format."""
 
 from __future__ import annotations
 
@@ -7,20 +7,21 @@ from typing import Final
 
 from raftdoc.errors.mongo_codes import EXCEEDED_MEMORY_LIMIT
 from raftdoc.query.expressions.calendar import (
+    MONTH_NAMES,
     MS_PER_DAY,
-    MS_PER_HOUR,
     MS_PER_MINUTE,
     DateFields,
-    civil_from_days,
     day_of_year,
     days_from_civil,
     days_from_iso_week,
     fields_of,
+    is_real,
     iso_week,
     iso_weekday,
     ms_of,
     week_of_year,
 )
+from raftdoc.query.expressions.date_forms import MONTH_NUMBERS, ZONE_FORM, fraction_ms, parse_written_date, written_zone
 from raftdoc.query.expressions.zones import Zone
 from raftdoc.query.values.literals import fault
 
@@ -28,10 +29,6 @@ CUT_FORMAT: Final = 18535
 BAD_FORMAT: Final = 18536
 FORMAT_LENGTH_MAX: Final = 1000
 
-_MONTHS: Final = (
-    "January", "February", "March", "April", "May", "June", "July", "August", "September", "October", "November",
-    "December",
-)  # fmt: skip
 # In "2024-02-03 10-30", the end is more likely minutes than a zone. So this form is refused.
 _ISO = re.compile(
     r"(-?\d{4})-(\d\d?)(?:-(\d\d?)(?:(?! \d\d?-\d\d$)[T ](\d\d?)(?::(\d\d)(?::(\d\d)(?:[.,](\d{1,9}))?)?)?"
@@ -51,47 +48,30 @@ _PARSERS: Final = {
     "G": r"(?P<G>\d{4})",
     "V": r"(?P<V>\d\d?+)",
     "u": r"(?P<u>[1-7])",
-    "z": r"(?P<z>Z|UTC|GMT|[+-]\d\d:?(?:\d\d)?)",
+    "z": rf"[ \t]*(?P<z>[+-]\d\d:?(?:\d\d)?|(?i:{ZONE_FORM}))",
     "Z": r"(?P<Z>[+-]?\d{1,4})",
-    "b": "(?P<b>" + "|".join(name[:3] for name in _MONTHS) + ")",
-    "B": "(?P<B>" + "|".join(_MONTHS) + ")",
+    "b": f"(?P<b>(?i:{'|'.join(MONTH_NUMBERS)}))",
+    "B": f"(?P<B>(?i:{'|'.join(MONTH_NUMBERS)}))",
     "%": "%",
 }
 
 
 def parse_date(text: str, zone: Zone | None = None) -> int | None:
-    """Return the milliseconds of an ISO 8601 date, or None if the text is not one.
+    """Return the milliseconds of a date in ISO 8601 or one of the `date_forms`, or None if the text is not one.
 
     `zone` is the zone for a text that names none. If the text names one as well, it is refused.
     """
     match = _ISO.fullmatch(text)
-    if match is None or (match[8] is not None and zone is not None):
+    if match is None:
+        return parse_written_date(text, zone)
+    if match[8] is not None and zone is not None:
         return None
     year, month, day, hour, minute, second = (
         int(part or default) for part, default in zip(match.groups()[:6], (0, 1, 1, 0, 0, 0), strict=True)
     )
-    at = DateFields(year, month, day, hour, minute, second, int((match[7] or "").ljust(3, "0")[:3]))
-    zone = zone or Zone(_zone_ms(match[8] or "Z"))
-    return zone.utc_ms(ms_of(at)) if _is_real(at) else None
-
-
-def _is_real(at: DateFields) -> bool:
-    return (
-        1 <= at.month <= 12
-        and at.day >= 1
-        and civil_from_days(days_from_civil(at.year, at.month, at.day)) == at[:3]
-        and at.hour <= 23
-        and at.minute <= 59
-        and at.second <= 59
-    )
-
-
-def _zone_ms(text: str) -> int:
-    if text[0] not in "+-":
-        return 0
-    digits = text[1:].replace(":", "").ljust(4, "0")
-    size = int(digits[:2]) * MS_PER_HOUR + int(digits[2:]) * MS_PER_MINUTE
-    return -size if text[0] == "-" else size
+    at = DateFields(year, month, day, hour, minute, second, fraction_ms(match[7] or ""))
+    zone = zone or written_zone((match[8] or "z").lower())
+    return zone.utc_ms(ms_of(at)) if is_real(at) else None
 
 
 def check_format(pattern: str, allowed: str, pointer: str) -> None:
@@ -133,7 +113,7 @@ def parse_by_format(text: str, pattern: str, zone: Zone | None, pointer: str) ->
     found = {letter: part for letter, part in match.groupdict().items() if part is not None}
     if zone is not None and ("z" in found or "Z" in found):
         return None
-    moved = _zone_ms(found["z"]) if "z" in found else int(found.get("Z", "0")) * MS_PER_MINUTE
+    own = written_zone(found["z"].lower()) if "z" in found else Zone(int(found.get("Z", "0")) * MS_PER_MINUTE)
     days = _days_of(found)
     if days is None:
         return None
@@ -141,7 +121,7 @@ def parse_by_format(text: str, pattern: str, zone: Zone | None, pointer: str) ->
     if clock[0] > 23 or clock[1] > 59 or clock[2] > 59:
         return None
     ms = days * MS_PER_DAY + ((clock[0] * 60 + clock[1]) * 60 + clock[2]) * 1000
-    return (zone or Zone(moved)).utc_ms(ms + int(found.get("L", "0").ljust(3, "0")))
+    return (zone or own).utc_ms(ms + fraction_ms(found.get("L", "")))
 
 
 def _days_of(found: dict[str, str]) -> int | None:
@@ -157,9 +137,9 @@ def _days_of(found: dict[str, str]) -> int | None:
         return days_from_civil(year, 1, 1) + int(found["j"]) - 1
     month = int(found.get("m", "1"))
     if "b" in found or "B" in found:
-        month = [name[:3] for name in _MONTHS].index((found.get("b") or found["B"])[:3]) + 1
+        month = MONTH_NUMBERS[(found.get("b") or found["B"]).lower()]
     at = DateFields(year, month, int(found.get("d", "1")), 0, 0, 0, 0)
-    return days_from_civil(*at[:3]) if _is_real(at) else None
+    return days_from_civil(*at[:3]) if is_real(at) else None
 
 
 def format_date(ms: int, pattern: str, offset_ms: int, pointer: str) -> str:
@@ -188,8 +168,8 @@ def format_date(ms: int, pattern: str, offset_ms: int, pointer: str) -> str:
         "V": f"{week:02}",
         "z": f"{sign}{minutes // 60:02}{minutes % 60:02}",
         "Z": f"{sign}{minutes}",
-        "b": _MONTHS[at.month - 1][:3],
-        "B": _MONTHS[at.month - 1],
+        "b": MONTH_NAMES[at.month - 1][:3],
+        "B": MONTH_NAMES[at.month - 1],
         "%": "%",
     }
     return re.sub("%(.)", lambda match: values[match[1]], pattern, flags=re.DOTALL)

@@ -1,0 +1,190 @@
+"""Dates in the usual written forms: `02/03/2024 4:05 pm`, `Sat, 03 Feb 2024 10:11:12 GMT`, `20240203T101112Z`.
+
+A text is a sequence of pieces in any order: a day, a time, a zone, a weekday. At each position the longest piece
+counts, as in MongoDB. The text must name a whole day, and no field twice. Relative dates such as `+1 day` are not read.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Final
+
+from raftdoc.query.expressions.calendar import (
+    MONTH_NAMES,
+    MS_PER_DAY,
+    MS_PER_HOUR,
+    MS_PER_MINUTE,
+    MS_PER_SECOND,
+    WEEKDAY_NAMES,
+    DateFields,
+    days_from_iso_week,
+    is_real,
+    iso_weekday,
+    ms_of,
+)
+from raftdoc.query.expressions.zones import Zone
+
+TEXT_LENGTH_MAX: Final = 100
+"""In characters. It bounds the work for one text."""
+
+_ROMAN: Final = ("i", "ii", "iii", "iv", "v", "vi", "vii", "viii", "ix", "x", "xi", "xii")
+MONTH_NUMBERS: Final[Mapping[str, int]] = {
+    "sept": 9,
+    **{
+        name: number
+        for number, (month, roman) in enumerate(zip(MONTH_NAMES, _ROMAN, strict=True), 1)
+        for name in (month.lower(), month[:3].lower(), roman)
+    },
+}
+_ZONE_HOURS: Final[Mapping[str, float]] = {
+    "z": 0, "utc": 0, "gmt": 0, "wet": 0, "west": 1, "bst": 1, "cet": 1, "cest": 2, "met": 1, "mest": 2, "eet": 2,
+    "eest": 3, "msk": 3, "wat": 1, "cat": 2, "sast": 2, "eat": 3, "ist": 2, "idt": 3, "pkt": 5, "wib": 7, "hkt": 8,
+    "jst": 9, "kst": 8.5, "awst": 8, "acst": 9.5, "acdt": 10.5, "aest": 10, "aedt": 11, "nzst": 12, "nzdt": 13,
+    "nst": -3.5, "ndt": -2.5, "ast": -4, "adt": -3, "est": -5, "edt": -4, "cst": -6, "cdt": -5, "mst": -7, "mdt": -6,
+    "pst": -8, "pdt": -7, "akst": -9, "akdt": -8, "hst": -10,
+}  # fmt: skip
+"""The offsets that MongoDB gives to common abbreviations."""
+
+
+def _any_of(names: Mapping[str, object]) -> str:
+    return "|".join(sorted(names, key=len, reverse=True))
+
+
+_YEAR: Final = r"(?P<year>\d{1,4})"
+_YEAR_4: Final = r"(?P<year>\d{4})"
+_MONTH: Final = r"(?P<month>1[0-2]|0?\d)"
+_MONTH_2: Final = r"(?P<month>1[0-2]|0\d)"
+_NAME: Final = f"(?P<month>{_any_of(MONTH_NUMBERS)})"
+_DAY: Final = r"(?P<day>3[01]|[0-2]?\d)(?:st|nd|rd|th)?"
+_DAY_2: Final = r"(?P<day>3[01]|[0-2]\d)"
+_HOUR: Final = r"(?P<hour>2[0-4]|[01]?\d)"
+_HOUR_2: Final = r"(?P<hour>2[0-4]|[01]\d)"
+_FRACTION: Final = r"(?:\.(?P<fraction>\d+))?"
+_CLOCK: Final = rf"{_HOUR}[:.](?P<minute>[0-5]?\d)(?:[:.](?P<second>60|[0-5]?\d){_FRACTION})?"
+_PACKED_CLOCK: Final = rf"{_HOUR_2}(?P<minute>[0-5]\d)(?P<second>[0-5]\d)"
+_GAP: Final = r"[ \t.-]*"
+_OFFSET_DIGITS: Final = r"\d\d:[0-5]\d:[0-5]\d|(?:2[0-4]|[01]?\d):?[0-5]\d(?!\d)|2[0-4]|[01]?\d"
+ZONE_FORM: Final = rf"(?:gmt)?[+-](?:{_OFFSET_DIGITS})|(?:{_any_of(_ZONE_HOURS)})(?![a-z])"
+"""The pattern of a zone within a text, in lower case."""
+
+_FORMS: Final = (
+    r"(?P<hour>1[0-2]|0?[1-9])(?:[:.](?P<minute>[0-5]\d)(?:[:.](?P<second>[0-5]\d))?)?[ \t]*"
+    r"(?P<half>[ap])\.?m\.?(?![^ \t])",
+    rf"t?{_CLOCK}",
+    rf"t?{_PACKED_CLOCK}",
+    rf"t{_HOUR_2}(?P<minute>[0-5]\d)",
+    rf"t{_HOUR}",
+    r"(?P<hour>noon|midnight)",
+    rf"{_MONTH}/{_DAY}/{_YEAR}",
+    rf"{_YEAR_4}/{_MONTH}/{_DAY}/?",
+    rf"(?P<year>[+-]\d{{4,9}})-{_MONTH_2}-{_DAY_2}",
+    rf"{_YEAR}-{_MONTH}-{_DAY}",
+    rf"{_YEAR_4}-{_MONTH}(?P<day>)",
+    rf"{_DAY}[.\t-]{_MONTH}[.-]{_YEAR_4}",
+    rf"{_DAY}[.\t]{_MONTH}\.(?P<year>\d\d)",
+    rf"{_YEAR_4}{_MONTH_2}{_DAY_2}(?:t?{_PACKED_CLOCK})?",
+    rf"{_YEAR_4}:{_MONTH_2}:{_DAY_2} {_CLOCK}",
+    rf"{_YEAR_4}-?w(?P<week>0[1-9]|[1-4]\d|5[0-3])(?:-?(?P<day>[0-7]))?",
+    rf"{_YEAR_4}[.-]?(?P<month>)(?P<day>00[1-9]|0[1-9]\d|[1-3]\d\d)",
+    rf"{_DAY}{_GAP}{_NAME}{_GAP}{_YEAR}",
+    rf"{_DAY}/{_NAME}/{_YEAR_4}:{_CLOCK}",
+    rf"{_NAME}{_GAP}{_YEAR_4}(?P<day>)",
+    rf"{_YEAR_4}{_GAP}{_NAME}(?P<day>)",
+    rf"{_NAME}{_GAP}{_DAY}[,.\t ]+{_YEAR}",
+    rf"{_NAME}-{_DAY_2}-{_YEAR}",
+    rf"{_YEAR}-{_NAME}-{_DAY_2}",
+    rf"{_NAME}{_GAP}{_DAY}[,.\t ]+{_CLOCK}",
+    rf"{_NAME}{_GAP}{_DAY}(?![^,.\t ])",
+    rf"{_DAY}{_GAP}{_NAME}",
+    r"(?P<digits>\d{4})(?!\d)",
+    f"(?P<weekday>{'|'.join(WEEKDAY_NAMES)}|tues|wednes|thurs?|{'|'.join(name[:3] for name in WEEKDAY_NAMES)})",
+    rf"\(?(?P<zone>{ZONE_FORM})\)?",
+)
+"""Of two pieces of the same length, the earlier one counts. An empty month or day is the first."""
+_PIECES: Final = tuple(re.compile(form, re.ASCII) for form in _FORMS)
+_SEPARATORS: Final = " \t\n\0,.\xa0\u202f"
+_SPACES: Final = " \t\n\r\v\f"
+_UNIX_TIME: Final = re.compile(r"@(-?)(\d{1,15})(?:\.(\d{0,6}))?", re.ASCII)
+_CENTURY_TURN: Final = 70
+"""A short year below this one is in the 2000s, and any other in the 1900s."""
+
+
+def parse_written_date(text: str, zone: Zone | None) -> int | None:
+    """Return the milliseconds of a date in one of the forms, or None if the text is not one.
+
+    `zone` is the zone for a text that names none. If the text names one as well, it is refused.
+    """
+    if len(text) > TEXT_LENGTH_MAX:
+        return None
+    text = text.strip(_SPACES).lower()
+    if unix := _UNIX_TIME.fullmatch(text):
+        ms = int(unix[2]) * MS_PER_SECOND + fraction_ms(unix[3] or "")
+        return None if zone is not None else -ms if unix[1] else ms
+    fields = _scan(text)
+    if fields is None or (zone is not None and "zone" in fields):
+        return None
+    local_ms = _local_ms(fields)
+    return None if local_ms is None else (zone or written_zone(fields.get("zone", "z"))).utc_ms(local_ms)
+
+
+def fraction_ms(digits: str) -> int:
+    """Return the whole milliseconds in the digits behind the point of a second."""
+    return int(digits[:3].ljust(3, "0"))
+
+
+def written_zone(text: str) -> Zone:
+    """Return the zone for an abbreviation or an offset: a text of ZONE_FORM."""
+    if text in _ZONE_HOURS:
+        return Zone(int(_ZONE_HOURS[text] * MS_PER_HOUR))
+    digits = text.removeprefix("gmt")[1:]
+    numbers = digits.split(":") if ":" in digits or len(digits) <= 2 else [digits[:-2], digits[-2:]]
+    units_ms = MS_PER_HOUR, MS_PER_MINUTE, MS_PER_SECOND
+    offset_ms = sum(int(number or 0) * unit_ms for number, unit_ms in zip(numbers, units_ms, strict=False))
+    return Zone(-offset_ms if "-" in text else offset_ms)
+
+
+def _scan(text: str) -> dict[str, str] | None:
+    """Return the fields of all pieces, or None if something is not a piece, or a field comes twice."""
+    fields: dict[str, str] = {}
+    while text := text.lstrip(_SEPARATORS):
+        matches = [match for piece in _PIECES if (match := piece.match(text))]
+        if not matches:
+            return None
+        longest = max(matches, key=lambda match: match.end())
+        found = {name: value for name, value in longest.groupdict().items() if value is not None}
+        if digits := found.get("digits"):
+            found = {"year": digits} if "hour" in fields else {"hour": digits[:2], "minute": digits[2:]}
+        if found.keys() & fields.keys():
+            return None
+        fields |= found
+        text = text[longest.end() :]
+    return fields
+
+
+def _local_ms(fields: Mapping[str, str]) -> int | None:
+    if "year" not in fields or not fields.keys() & {"month", "week"}:
+        return None
+    year = int(fields["year"])
+    if len(fields["year"]) < 4 and year < 100:
+        year += 2000 if year < _CENTURY_TURN else 1900
+    minute, second = int(fields.get("minute", 0)), int(fields.get("second", 0))
+    clock = _hour(fields), minute, second, fraction_ms(fields.get("fraction", ""))
+    day = int(fields.get("day") or 1)
+    if "week" in fields:
+        at = DateFields(1970, 1, 1, *clock)
+        ms = ms_of(at) + days_from_iso_week(year, int(fields["week"]), day) * MS_PER_DAY
+    else:
+        at = DateFields(year, MONTH_NUMBERS.get(fields["month"]) or int(fields["month"] or 1), day, *clock)
+        ms = ms_of(at)
+    if "weekday" in fields:
+        # As in MongoDB, a weekday that does not fit the date moves it forward.
+        wanted = [name[:3] for name in WEEKDAY_NAMES].index(fields["weekday"][:3]) + 1
+        ms += (wanted - iso_weekday(ms)) % 7 * MS_PER_DAY
+    return ms if is_real(at) else None
+
+
+def _hour(fields: Mapping[str, str]) -> int:
+    text = fields.get("hour", "midnight")
+    hour = int({"midnight": "0", "noon": "12"}.get(text, text))
+    return hour % 12 + 12 * (fields["half"] == "p") if "half" in fields else hour
