@@ -83,3 +83,8 @@ def test_timezone_is_only_for_a_text_without_a_zone(text: str, result: object) -
 def test_a_format_takes_any_spelling_of_a_month_and_a_zone(text: str) -> None:
     spec = {"$dateFromString": {"dateString": text, "format": "%d %b %Y %H%z"}}
     assert value_of(spec) == {"$date": "2024-02-03T15:00:00Z"}
+
+
+def test_the_timezone_utc_yields_to_a_zone_in_the_text() -> None:
+    spec = {"$dateFromString": {"dateString": "2024-02-03T12:00+05:00", "timezone": "UTC"}}
+    assert value_of(spec) == {"$date": "2024-02-03T07:00:00Z"}

@@ -63,7 +63,7 @@ def ms_of_value(value: Value, pointer: str, mongo_code: int = NO_DATE) -> int:
     raise fault(f"this operator needs a date, not {type_name(value)}", pointer, mongo_code)
 
 
-def zone_of(members: Mapping[str, Value], pointer: str, mongo_code: int = 40517) -> Zone | None:
+def zone_of(members: Mapping[str, Value], pointer: str) -> Zone | None:
     """Return the zone of the member `timezone`, or None if it is null.
 
     Raises:
@@ -75,7 +75,7 @@ def zone_of(members: Mapping[str, Value], pointer: str, mongo_code: int = 40517)
     if is_nullish(zone):
         return None
     if not isinstance(zone, str):
-        raise fault(f"timezone must be a string, not {type_name(zone)}", f"{pointer}/timezone", mongo_code)
+        raise fault(f"timezone must be a string, not {type_name(zone)}", f"{pointer}/timezone", 40517)
     return parse_zone(zone, f"{pointer}/timezone")
 
 
@@ -88,7 +88,7 @@ def _part(component_of: Callable[[int], int]) -> Builder:
             members = {name: run_member(frame) for name, run_member in runs}
             if is_nullish(members["date"]):
                 return None
-            zone = zone_of(members, pointer, 40533)
+            zone = zone_of(members, pointer)
             return None if zone is None else component_of(zone.local_ms(ms_of_value(members["date"], pointer)))
 
         return fold(run, list(codes.values()), scope)
@@ -207,6 +207,8 @@ def _build_from_string(spec: Value, scope: Scope, pointer: str) -> Code:
 def _parsed(text: Value, pattern: str | None, zone: Zone | None, pointer: str) -> int | None:
     if not isinstance(text, str):
         return None
+    # As in MongoDB, only UTC yields to a zone in the text.
+    zone = None if zone == UTC else zone
     if isinstance(pattern, str):
         return parse_by_format(text, pattern, zone, f"{pointer}/format")
     return parse_date(text, zone)
