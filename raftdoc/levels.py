@@ -132,6 +132,7 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
                 "updates: a command does the statements of a driver up to the first that is refused (`Mode.PREFIX`)",
                 "peers: the RPCs by which a node has the leader hold back the other writes of a busy document",
                 "queries: nodes keep long results, and ask each other for their pages; cursors name such a result",
+                "access: the command CHANGE_ROLES",
                 "idempotency: the command PUT_MANY, whose puts share one record",
                 "transactions: they may have 100,000 writes and 200,000 checks, more bytes and more entries of indexes",
                 "transactions: short ones share an entry, which leaves them to later ones when it has changed much",

@@ -2,24 +2,31 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable, Sequence
 from random import Random
 from typing import Final, Literal, NamedTuple, TypeVar
 
-from raftdoc.access.grants import Grant, shown_grants
+from raftdoc.access.caller import Caller
+from raftdoc.access.grants import Grant, Verb, shown_grants
 from raftdoc.access.passwords import SALT_BYTES, PasswordKeys, check_new_password, derive_keys
+from raftdoc.access.roles import ROLES_MAX
 from raftdoc.access.tokens import SECRET_BYTES, token_hash, token_text
 from raftdoc.document import encode_json
 from raftdoc.errors import (
+    AccessDenied,
     Conflict,
     DeadlineExceeded,
+    InvalidName,
     InvalidQuery,
+    LimitReached,
     LoginRequired,
     NotFound,
     PreconditionFailed,
     TooLarge,
     Unavailable,
     UpgradeUnfinished,
+    shown,
 )
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.ids import CATALOG_GROUP, Index, NodeId
@@ -39,8 +46,11 @@ from raftdoc.threads import finished
 
 ACCESS_SINCE: Final = 2
 """The cluster version from which on there are users."""
+ROLE_CHANGES_SINCE: Final = 3
+"""The cluster version from which on single roles of a user can be granted and revoked."""
 DISK_LOOK_MS: Final = 2_000
 """A node that has waited this long for its own copy of a change checks whether its disk hangs."""
+_USER: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.@+-]{0,119}")
 
 Record = TypeVar("Record")
 
@@ -118,6 +128,25 @@ class Accounts:
         )
         return await self._set(request, command, "user", name, must_be_new=must_be_new)
 
+    async def change_roles(
+        self, request: Request, name: str, *, granted: Sequence[str] = (), revoked: Sequence[str] = ()
+    ) -> AccessChange:
+        """Grant and revoke roles of a user. Its other roles stay, also those that another request changes meanwhile.
+
+        Raises:
+            LastAdministrator: nobody could administrate the cluster then.
+            LimitReached: the user would have too many roles.
+            NotFound: the user, or a role.
+        """
+        self._check_level(ROLE_CHANGES_SINCE)
+        key = self._router.own_key(CATALOG_GROUP)
+        command = commands.change_roles(name, granted=granted, revoked=revoked, idempotency=key)
+        try:
+            return await self._change(request, command, {"user": name})
+        except LimitReached as error:
+            error.detail = f"a user can have at most {ROLES_MAX} roles"
+            raise
+
     async def drop_user(self, request: Request, name: str) -> AccessChange:
         return await self._drop(request, AccessKind.USER, {"user": name})
 
@@ -187,9 +216,9 @@ class Accounts:
 
     # Inside -----------------------------------------------------------------------------------------
 
-    def _check_level(self) -> None:
-        if self._directory.level < ACCESS_SINCE:
-            raise UpgradeUnfinished(ACCESS_SINCE, self._directory.level)
+    def _check_level(self, needed: int = ACCESS_SINCE) -> None:
+        if self._directory.level < needed:
+            raise UpgradeUnfinished(needed, self._directory.level)
 
     async def _barrier(self, request: Request) -> None:
         await self._router.read_barrier(CATALOG_GROUP, request.deadline_ns)
@@ -256,6 +285,32 @@ class Accounts:
         if record is None:
             raise NotFound(what, name)
         return record
+
+
+def parse_user_name(text: str) -> str:
+    """Return text if it can be the name of a user.
+
+    Raises:
+        InvalidName: it cannot.
+    """
+    if _USER.fullmatch(text) is None:
+        raise InvalidName(f"the name of a user must match {_USER.pattern}, and {shown(text)} does not")
+    return text
+
+
+def check_may_change(caller: Caller | None, name: str, change: UserChange) -> None:
+    """Refuse a change of a user, unless the caller is an administrator or only sets its own password.
+
+    Raises:
+        AccessDenied: the caller may not make this change.
+    """
+    if caller is None or caller.rights.may(Verb.ADMIN):
+        return
+    is_own = caller.name == name and change.roles is None and change.grants is None
+    if not is_own or caller.identity.credential != "password":
+        raise AccessDenied(
+            "without the right admin one can only change one's own password, and has to log in with the old one"
+        )
 
 
 def _own_epoch(request: Request, user: str) -> int | bytes | None:

@@ -13,6 +13,8 @@ from raftdoc.access.grants import Verb
 from raftdoc.auth.audit import Audit
 from raftdoc.database.database import Database
 from raftdoc.errors import AccessDenied, Cancelled, DeadlineExceeded, LoginRequired, RaftdocError
+from raftdoc.gateway.accounts.roles import Roles
+from raftdoc.gateway.accounts.users import Users
 from raftdoc.gateway.commands.bulk_writes import BulkWrites, namespaces_of
 from raftdoc.gateway.commands.catalog import Catalog
 from raftdoc.gateway.commands.commits import TOKEN, Commits
@@ -43,7 +45,7 @@ from raftdoc.gateway.request.retries import check_key
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions.open_transactions import Transaction, Transactions
 from raftdoc.gateway.transactions.write_conflicts import back_off, check_conflicts
-from raftdoc.limits import NS_PER_S
+from raftdoc.limits import NAME_LENGTH_MAX, NS_PER_S
 from raftdoc.node.parser import Parser
 from raftdoc.query.aggregate import is_writing
 from raftdoc.routing.cancellation import WHY, Cancellation
@@ -72,7 +74,7 @@ TOO_FEW_NODES: Final = {
     "codeName": name_of(UNSATISFIABLE),
     "errmsg": "Not enough data-bearing nodes",
 }
-CHANGES: Final = frozenset({Verb.WRITE, Verb.SCHEMA})
+CHANGES: Final = frozenset({Verb.WRITE, Verb.SCHEMA, Verb.ADMIN})
 ALWAYS_NOTED: Final = frozenset({Verb.SCHEMA, Verb.ADMIN})
 """The audit categories of commands that touch no documents."""
 IN_STEPS: Final = frozenset({"bulkWrite", "insert", "update", "delete", "findAndModify", "findandmodify", "aggregate"})
@@ -102,6 +104,8 @@ class Dispatcher:
             **BulkWrites(database, settings, self.cursors, parser, self.transactions).rows(),
             **Explains(database).rows(),
             **Operations(database).rows(),
+            **Users(database, settings).rows(),
+            **Roles(database, settings).rows(),
             **self._commits.rows(),
             **Catalog(database, self.transactions).rows(),
             **Indexes(database, self.transactions).rows(),
@@ -142,6 +146,7 @@ class Dispatcher:
             instead = INSTEAD.get(command.name)
             more = "" if instead is None else f"; {instead}"
             raise CommandRefused(f"no such command: '{command.name}'{more}", COMMAND_NOT_FOUND)
+        command.is_of_account = row.is_of_account
         try:
             command.check_fields(row.fields | command.body.keys() if row.has_filter else row.fields)
         except RaftdocError:
@@ -330,6 +335,7 @@ class Dispatcher:
                     collection=collection,
                     status=status,
                     **({"to": command.to} if command.to else {}),
+                    **({"account": _account_of(command)} if row.is_of_account else {}),
                 )
 
     def _check_rights(self, command: Command, row: Row) -> None:
@@ -352,14 +358,14 @@ class Dispatcher:
             command.session.lockout = f"the login of {caller.name} has ended: {error.detail}"
             raise
         named = command.body[command.name]
-        collection = named if isinstance(named, str) and not row.is_of_database else ""
+        collection = named if isinstance(named, str) and not (row.is_of_database or row.is_of_account) else ""
         for verb in (Verb.MONITOR,) if lists_operations(command.body) else row.needs:
             caller.rights.require(verb, command.database, collection)
 
 
 def _verbs(row: Row, body: Body) -> tuple[Verb, ...]:
     """Return what a command does: an aggregation may write as well."""
-    done = (*row.needs, *row.does)
+    done = () if row.only_looks else (*row.needs, *row.does)
     return (*done, Verb.WRITE) if is_writing(body.get("pipeline")) else done
 
 
@@ -368,8 +374,16 @@ def _has_denied_write(command: Command, answer: Body) -> bool:
     return command.has_denied_write or any(error["code"] == UNAUTHORIZED for error in answer.get("writeErrors", ()))
 
 
+def _account_of(command: Command) -> str | None:
+    """Return the user or the role that a command names. A longer name than this is not valid."""
+    named = command.body[command.name]
+    return named[: NAME_LENGTH_MAX + 1] if isinstance(named, str) else None
+
+
 def _audited_namespaces(command: Command) -> list[tuple[str, str | None]]:
     """Return the namespaces of a command. The audit log has a line for each."""
+    if command.is_of_account:
+        return [(command.database, None)]
     if command.name == "bulkWrite":
         with suppress(CommandRefused):
             return [*dict.fromkeys(namespaces_of(command))]

@@ -68,7 +68,7 @@ class InFlight:
     def end(self, session: Session, message_id: int, answer: Body, now_ns: int) -> None:
         """Record that the command of a connection is answered. One that waits for changes is not slow."""
         command, session.command = session.command, None
-        if command is None or command.is_feed or command.name == EXPLAINING:
+        if command is None or command.is_feed or command.is_of_account or command.name == EXPLAINING:
             return
         took_ns = now_ns - command.started_ns
         if took_ns >= self._slow.after_ns:
@@ -81,11 +81,13 @@ class InFlight:
 def _doing_of(command: Command) -> InFlightRequest:
     body = command.body
     named = body.get("collection") if command.name == "getMore" else body[command.name]
+    # Only administrators may know the names of users and roles.
+    is_collection = not command.is_of_account
     return InFlightRequest(
         operation=command.name,
         address=command.session.address,
         database=command.database,
-        collection=named if isinstance(named, str) else None,
+        collection=named if is_collection and isinstance(named, str) else None,
         started_ns=command.started_ns,
         request=command.request,
     )

@@ -160,6 +160,7 @@ CATALOG_HANDLERS: Final[Mapping[int, Handler[CatalogSlice]]] = {
     Op.KEEP_LEADER: catalog.keep_leader,
     Op.RAISE_LEVEL: catalog.raise_level,
     Op.SET_USER: access_handlers.set_user,
+    Op.CHANGE_ROLES: access_handlers.change_roles,
     Op.SET_ROLE: access_handlers.set_role,
     Op.ADD_TOKEN: access_handlers.add_token,
     Op.DROP_ACCESS: access_handlers.drop_access,

@@ -23,3 +23,9 @@ async def test_a_transaction_refuses_a_stage_that_its_commit_cannot_check(
             await session.commit_transaction()
         await (await orders.aggregate([stage], session=session)).close()
     assert await orders.count_documents({}) == 1
+
+
+@pytest.mark.parametrize("command", [{"find": "oplog.rs"}, {"count": "oplog.rs"}, {"find": "oplog.$main"}])
+async def test_the_oplog_is_an_error_and_not_an_empty_collection(client: Any, command: dict[str, Any]) -> None:
+    with pytest.raises(OperationFailure, match="there is no oplog"):
+        await client.local.command(command)

@@ -173,6 +173,7 @@ EXAMPLES = [
         commands.set_user("u", keys=PasswordKeys(b"s", 9, b"k", b"v"), roles=["root"], grants=b"[]", must_exist=False),
         [76, 2, None, "u", [b"s", 9, b"k", b"v"], ["root"], b"[]", False, False],
     ),
+    (commands.change_roles("u", granted=["a"], revoked=["b"]), [86, 3, None, "u", ["a"], ["b"]]),
     (commands.set_role("r", b"[]"), [77, 2, None, "r", b"[]", False]),
     (commands.add_token("t", "u", b"h", roles=None, expires_ms=9), [78, 2, None, "t", "u", b"h", None, 9]),
     (commands.drop_access(AccessKind.TOKEN, "t"), [79, 2, None, 2, "t"]),

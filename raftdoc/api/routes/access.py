@@ -20,16 +20,15 @@ from raftdoc.api.protocol.sessions import begin_session, end_session, is_of_page
 from raftdoc.api.routes.dependencies import Dependencies
 from raftdoc.api.routes.documents import checked_name
 from raftdoc.api.routes.shapes import TEXT, TIME_MS, Schema, array_of, object_of, ref
-from raftdoc.auth.accounts import AccessChange, UserChange, check_filters
+from raftdoc.auth.accounts import AccessChange, UserChange, check_filters, check_may_change, parse_user_name
 from raftdoc.auth.authenticator import SESSION_MS
-from raftdoc.errors import AccessDenied, Conflict, InvalidName, InvalidRequest, NotFound, shown
+from raftdoc.errors import AccessDenied, Conflict, InvalidRequest, NotFound, shown
 from raftdoc.statemachine.catalog.access_records import RoleRecord, TokenRecord, UserRecord
 
 TOKEN_MS: Final = 90 * 24 * 3600 * 1000
 """How long a token is valid by default."""
 TOKEN_MS_MAX: Final = 100 * 365 * 24 * 3600 * 1000
 _HASH: Final = re.compile(r"[0-9a-f]{64}")
-_USER: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.@+-]{0,119}")
 
 
 USERS: Final = "/v1/users"
@@ -251,7 +250,7 @@ class Users:
         responses=(ResponseSpec(200, "The user.", "User"),),
     )
     async def get_user(self, call: Call) -> Response:
-        return json_response(_user(await self._accounts.user(call.request, _user_name(call.parameters[0]))))
+        return json_response(_user(await self._accounts.user(call.request, parse_user_name(call.parameters[0]))))
 
     @Operation(
         id="put_user",
@@ -271,7 +270,7 @@ class Users:
         level=2,
     )
     async def put_user(self, call: Call) -> Response:
-        name, change = _user_name(call.parameters[0]), _user_change(call, "keys")
+        name, change = parse_user_name(call.parameters[0]), _user_change(call, "keys")
         if not call.body.strip():
             # Safety: a forgotten body would take all rights from a user who exists.
             raise InvalidRequest("the body is missing: send the settings of the user, or {} for a user without rights")
@@ -293,14 +292,8 @@ class Users:
         level=2,
     )
     async def patch_user(self, call: Call) -> Response:
-        name, change = _user_name(call.parameters[0]), _user_change(call)
-        caller = call.request.caller
-        if caller is not None and not caller.rights.may(Verb.ADMIN):
-            is_own = caller.name == name and change.roles is None and change.grants is None
-            if not is_own or caller.identity.credential != "password":
-                raise AccessDenied(
-                    "without the right admin one can only change one's own password, and has to log in with the old one"
-                )
+        name, change = parse_user_name(call.parameters[0]), _user_change(call)
+        check_may_change(call.request.caller, name, change)
         return _changed(await self._accounts.set_user(call.request, name, change, must_exist=True))
 
     @Operation(
@@ -314,7 +307,7 @@ class Users:
         level=2,
     )
     async def delete_user(self, call: Call) -> Response:
-        return _changed(await self._accounts.drop_user(call.request, _user_name(call.parameters[0])))
+        return _changed(await self._accounts.drop_user(call.request, parse_user_name(call.parameters[0])))
 
     # Roles ------------------------------------------------------------------------------------------
 
@@ -432,7 +425,7 @@ class Users:
         if hash is not None and caller is not None:
             caller.rights.require(Verb.ADMIN)
         token, change = await self._accounts.add_token(
-            call.request, name, _user_name(user), roles=roles, expires_ms=expires_ms, hash=hash
+            call.request, name, parse_user_name(user), roles=roles, expires_ms=expires_ms, hash=hash
         )
         shown_token = {"name": name, "user": user, "token": token, "expires_ms": expires_ms}
         return json_response(shown_token | {"pending": change.pending}, 201)
@@ -479,12 +472,6 @@ class Users:
             if caller.is_narrowed and name != caller.identity.token:
                 raise AccessDenied(f"the token {caller.identity.token} may do less than its user: it deletes no others")
         return _changed(await self._accounts.drop_token(call.request, name, hash))
-
-
-def _user_name(text: str) -> str:
-    if _USER.fullmatch(text) is None:
-        raise InvalidName(f"the name of a user must match {_USER.pattern}, and {shown(text)} does not")
-    return text
 
 
 def _user_change(call: Call, *more: str) -> UserChange:

@@ -41,6 +41,13 @@ ABSENT: Final = (
         "there are no tailable cursors: follow the collection with `watch`",
     ),
     Absent("aggregate", ("explain",), "send the pipeline with the command `explain`"),
+    *(Absent(name, ("customData",), "a user has no custom data") for name in ("createUser", "updateUser")),
+    *(
+        Absent(name, ("authenticationRestrictions",), "logins are not restricted by address: use a firewall")
+        for name in ("createUser", "updateUser", "createRole", "updateRole")
+    ),
+    Absent("usersInfo", ("showCredentials",), "only an encrypted backup has the keys of passwords"),
+    Absent("usersInfo", ("filter",), "list the users, and filter them in your program"),
 )
 
 _REASONS: Final[Mapping[tuple[str, str], str]] = MappingProxyType(
@@ -50,9 +57,10 @@ _REASONS: Final[Mapping[tuple[str, str], str]] = MappingProxyType(
 INSTEAD: Final[Mapping[str, str]] = MappingProxyType(
     {
         "mapReduce": "use aggregate",
-        "createUser": "users are made with raftdoc user",
-        "updateUser": "users are changed with raftdoc user",
-        "dropUser": "users are removed with raftdoc user",
+        "dropAllUsersFromDatabase": "users belong to the whole cluster: drop each with dropUser",
+        "dropAllRolesFromDatabase": "drop each with dropRole",
+        **dict.fromkeys(("grantPrivilegesToRole", "revokePrivilegesFromRole"), "set all privileges with updateRole"),
+        **dict.fromkeys(("grantRolesToRole", "revokeRolesFromRole"), "a role cannot inherit from other roles"),
         "shardCollection": "a database is sharded when it is created, with the option parts",
     }
 )

@@ -32,6 +32,7 @@ from raftdoc.errors import (
     KeyExpired,
     KeyReused,
     KeysFull,
+    LastAdministrator,
     LimitReached,
     LoginRequired,
     LoginSlowed,
@@ -40,11 +41,13 @@ from raftdoc.errors import (
     OutcomeUnknown,
     OverBudget,
     RaftdocError,
+    RoleInUse,
     SchemaViolation,
     TooLarge,
     Unavailable,
     UnfinishedOutput,
     UnknownOption,
+    UpgradeUnfinished,
 )
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.gateway.codec.values import bson_of
@@ -59,6 +62,7 @@ AUTHENTICATION_FAILED: Final = 18
 ILLEGAL_OPERATION: Final = 20
 NAMESPACE_NOT_FOUND: Final = 26
 INDEX_NOT_FOUND: Final = 27
+ROLE_NOT_FOUND: Final = 31
 CURSOR_NOT_FOUND: Final = 43
 COMMAND_NOT_FOUND: Final = 59
 UNKNOWN_WRITE_CONCERN: Final = 79
@@ -98,6 +102,7 @@ NAMES: Final[Mapping[int, str]] = MappingProxyType(
         26: "NamespaceNotFound",
         27: "IndexNotFound",
         28: "PathNotViable",
+        31: "RoleNotFound",
         40: "ConflictingUpdateOperators",
         43: "CursorNotFound",
         48: "NamespaceExists",
@@ -171,13 +176,16 @@ _CODES: Final[tuple[tuple[type[RaftdocError], int], ...]] = (
     (KeysFull, OPERATION_FAILED),
     (OnePartOnly, NOT_SUPPORTED),
     (UnfinishedOutput, ILLEGAL_OPERATION),
+    (LastAdministrator, ILLEGAL_OPERATION),
+    (RoleInUse, ILLEGAL_OPERATION),
+    (UpgradeUnfinished, NOT_SUPPORTED),
     (InvalidCursor, INVALID_TOKEN),
     (InvalidRequest, BAD_VALUE),
 )
 """The first class that fits decides."""
 
 _KEY: Final = re.compile(r"the key (\{.*\}) of the unique index ", re.DOTALL)
-_MISSING: Final[Mapping[str, int]] = MappingProxyType({"index": INDEX_NOT_FOUND, "user": 11})
+_MISSING: Final[Mapping[str, int]] = MappingProxyType({"index": INDEX_NOT_FOUND, "user": 11, "role": ROLE_NOT_FOUND})
 
 
 TRANSIENT: Final = "TransientTransactionError"
@@ -188,6 +196,8 @@ WRITES: Final = ("documents", "updates", "deletes", "ops", "index")
 """The fields that hold the list of writes of a command."""
 OF_CATALOG: Final = frozenset(
     {"create", "collMod", "drop", "renameCollection", "createIndexes", "dropIndexes", "deleteIndexes", "dropDatabase"}
+    | {"createUser", "updateUser", "dropUser", "grantRolesToUser", "revokeRolesFromUser"}
+    | {"createRole", "updateRole", "dropRole"}
 )
 """Commands that no driver sends again after a lost answer. Only the text of their error can tell its outcome."""
 OUTCOMES: Final[Mapping[str, str]] = MappingProxyType(

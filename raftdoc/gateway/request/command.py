@@ -24,7 +24,13 @@ from raftdoc.gateway.options.collations import AS_STORED, Collation
 from raftdoc.gateway.options.drivers import Driver
 from raftdoc.gateway.options.unsupported import reason_for
 from raftdoc.gateway.options.variables import Variables
-from raftdoc.gateway.protocol.failures import UNKNOWN_FIELD, UNKNOWN_WRITE_CONCERN, CommandRefused
+from raftdoc.gateway.protocol.failures import (
+    MISSING_FIELD,
+    NOT_SUPPORTED,
+    UNKNOWN_FIELD,
+    UNKNOWN_WRITE_CONCERN,
+    CommandRefused,
+)
 from raftdoc.gateway.protocol.framing import Body, Converted
 from raftdoc.limits import NS_PER_MS, REQUEST_TIMEOUT_MS_MAX
 from raftdoc.query.context import EPOCH, Context
@@ -34,6 +40,7 @@ from raftdoc.routing.requests import Request
 WRITES_MAX: Final = 10_000
 """The limit of writes in one command. Drivers split longer lists."""
 INVALID_LENGTH: Final = 16
+ADMIN_DATABASE: Final = "admin"
 NO_VARIABLES: Final = Variables({}, Context(now=EPOCH))
 
 EVERYWHERE: Final = frozenset(
@@ -111,6 +118,7 @@ class Command:
         "database",
         "has_denied_write",
         "is_feed",
+        "is_of_account",
         "limit_ns",
         "makes_database",
         "name",
@@ -142,6 +150,8 @@ class Command:
         """When `maxTimeMS` expires, or None without it."""
         self.is_feed = False
         """The command waits for changes, so a long duration is normal."""
+        self.is_of_account = False
+        """See `Row.is_of_account`."""
         self.has_denied_write = False
         """One write of a `bulkWrite` was denied. The response may report that only in a later batch."""
         self.to = ""
@@ -299,6 +309,8 @@ class Command:
 
     def list_of(self, name: str) -> list[Any]:
         value = self.body.get(name)
+        if value is None:
+            raise CommandRefused(f"BSON field '{self.name}.{name}' is missing but a required field", MISSING_FIELD)
         if not isinstance(value, list):
             raise CommandRefused(f"{self.name}.{name} must be an array, not {shown_bson(value)}", TYPE_MISMATCH)
         return value
@@ -378,8 +390,11 @@ def checked_namespace(database: str, collection: str | None = None) -> str:
     """Validate both names, and return that of the collection, or None if the command names none.
 
     Raises:
-        CommandRefused: a name is not valid.
+        CommandRefused: a name is not valid, or is that of MongoDB's oplog.
     """
+    if database == "local" and collection is not None and collection.startswith("oplog."):
+        # Safety: a program that tails the oplog would take an empty collection for a cluster without writes.
+        raise CommandRefused("there is no oplog: follow the changes with a change stream", NOT_SUPPORTED)
     try:
         parse_name(database)
         if collection is not None:
@@ -429,3 +444,7 @@ class Row:
     """Whether its other fields are a filter."""
     is_of_database: bool = False
     """Whether it is about the whole database, whatever value its name has."""
+    is_of_account: bool = False
+    """Whether it names a user or a role. Diagnostics show nothing but the name of such a command."""
+    only_looks: bool = False
+    """Whether it changes nothing, although it needs the right `admin`."""

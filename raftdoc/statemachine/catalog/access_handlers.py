@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from heapq import nsmallest
 from typing import Any, Final, TypeVar
 
+from raftdoc.access.roles import ROLES_MAX as USER_ROLES_MAX
 from raftdoc.access.roles import grants_of_role, may_administrate
 from raftdoc.limits import ROLES_MAX, TOKENS_MAX, USERS_MAX
 from raftdoc.statemachine.catalog.access_records import (
@@ -59,6 +60,21 @@ def set_user(target: CatalogSlice, command: Command) -> Outcome:
         return Outcome("last_administrator", time_ms=time_ms)
     target.set_access(changed, AccessKind.USER, name, record)
     return Outcome(OK, created=known is None, data=number, time_ms=time_ms)
+
+
+def change_roles(target: CatalogSlice, command: Command) -> Outcome:
+    _, _, _, name, granted, revoked = command
+    known, time_ms = target.access.users.get(name), target.staged.time_ms
+    if known is None:
+        return Outcome("user_not_found", time_ms=time_ms)
+    # A misspelt role must not pass for a revoked one.
+    missing = _missing_role(target.access, revoked)
+    if missing is not None:
+        return Outcome("role_not_found", data=missing, time_ms=time_ms)
+    roles = tuple([role for role in dict.fromkeys((*known.roles, *granted)) if role not in revoked])
+    if len(roles) > USER_ROLES_MAX:
+        return Outcome("limit_reached", time_ms=time_ms)
+    return set_user(target, (*command[:3], name, None, roles, None, True, False))
 
 
 def set_role(target: CatalogSlice, command: Command) -> Outcome:

@@ -33,7 +33,7 @@ To add an operation:
 4. Add a line to the unreleased version in `raftdoc.levels`, and an example of its bytes to the tests of this package.
 """
 
-from raftdoc.statemachine.commands.access import AccessKind, add_token, drop_access, set_role, set_user
+from raftdoc.statemachine.commands.access import AccessKind, add_token, change_roles, drop_access, set_role, set_user
 from raftdoc.statemachine.commands.catalog import (
     CURSOR_KEY_BYTES,
     add_node,
@@ -138,6 +138,7 @@ __all__ = [
     "build_index",
     "bulk_size",
     "change_count",
+    "change_roles",
     "claim",
     "close_database",
     "create",

@@ -45,6 +45,17 @@ def set_user(
     return encode(Op.SET_USER, idempotency, name, keys, roles, grants, must_exist, must_be_new, *epochs)
 
 
+def change_roles(
+    name: str, *, granted: Sequence[str], revoked: Sequence[str], idempotency: Idempotency | None = None
+) -> bytes:
+    """Grant and revoke roles of a user, and keep its other roles.
+
+    Outcome: ok with data = number of the change; user_not_found; role_not_found with data = the role;
+    last_administrator; limit_reached (the user would have too many roles).
+    """
+    return encode(Op.CHANGE_ROLES, idempotency, name, tuple(granted), tuple(revoked))
+
+
 def set_role(name: str, grants: bytes, *, must_be_new: bool = False, idempotency: Idempotency | None = None) -> bytes:
     """Create or change a role. With `must_be_new`, none is changed.
 

@@ -241,6 +241,8 @@ class Op(IntEnum):
     """database, note (JSON, sorted names); an attempt may follow"""
     KEEP_LEADER = Row(85, level=2, traits=Trait.CATALOG)
     """group, node or nil"""
+    CHANGE_ROLES = Row(86, level=3, traits=Trait.CATALOG)
+    """name of a user, [granted roles], [revoked roles]"""
 
 
 def _ops_with(trait: Trait) -> frozenset[int]:

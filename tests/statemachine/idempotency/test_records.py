@@ -94,6 +94,7 @@ USER = {"keys": PasswordKeys(b"s" * 16, 4096, b"k" * 32, b"v" * 32), "grants": N
 KEYED_BY_A_NODE = [
     (partial(commands.set_user, "bob", roles=["root"], **USER), "ok"),
     (partial(commands.set_user, "bob", roles=["none"], **USER), "role_not_found"),
+    (partial(commands.change_roles, "ada", granted=["read"], revoked=[]), "ok"),
     (partial(commands.set_role, "clerk", b"[]"), "ok"),
     (partial(commands.add_token, "web", "ada", b"h" * 32, roles=None, expires_ms=None), "ok"),
     (partial(commands.add_token, "web", "none", b"h" * 32, roles=None, expires_ms=None), "user_not_found"),

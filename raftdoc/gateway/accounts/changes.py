@@ -1,0 +1,33 @@
+"""What the commands that change a user or a role share: the name, the timeout and the response."""
+
+from __future__ import annotations
+
+from raftdoc.auth.accounts import AccessChange
+from raftdoc.errors.mongo_codes import TYPE_MISMATCH
+from raftdoc.gateway.protocol.failures import CommandRefused
+from raftdoc.gateway.protocol.framing import Body
+from raftdoc.gateway.request.command import Command, shown_bson
+from raftdoc.routing.requests import Request
+
+
+def name_in(command: Command) -> str:
+    """Return the name of the user or the role that a command is about.
+
+    Raises:
+        CommandRefused: it is not a string.
+    """
+    name = command.body[command.name]
+    if not isinstance(name, str):
+        raise CommandRefused(f"{command.name} must be a name, not {shown_bson(name)}", TYPE_MISMATCH)
+    return name
+
+
+def request_of(command: Command, timeout_ms: int) -> Request:
+    """Return the request of a command, with the timeout of a single write."""
+    command.request.deadline_ns = min(command.request.deadline_ns, command.end_ns(timeout_ms))
+    return command.request
+
+
+def changed(change: AccessChange) -> Body:
+    """Return the response to a change. As over HTTP, `pending` lists the nodes that may not know it yet."""
+    return {"pending": [*change.pending], "ok": 1.0} if change.pending else {"ok": 1.0}

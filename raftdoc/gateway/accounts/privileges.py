@@ -1,0 +1,106 @@
+"""MongoDB's privileges as grants, and back.
+
+A verb stands for several actions. A privilege gets the verb only if it names all of them, so that a role for `insert`
+does not silently allow `remove`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from types import MappingProxyType
+from typing import Any, Final
+
+from raftdoc.access.grants import GRANTS_MAX, Grant, Verb, parse_grants
+from raftdoc.document import encode_json
+from raftdoc.errors.mongo_codes import BAD_VALUE
+from raftdoc.gateway.protocol.failures import CommandRefused
+from raftdoc.gateway.protocol.framing import Body
+from raftdoc.gateway.request.command import shown_bson
+
+ACTIONS: Final[Mapping[Verb, tuple[str, ...]]] = MappingProxyType(
+    {
+        Verb.READ: ("find",),
+        Verb.WRITE: ("insert", "update", "remove"),
+        Verb.SCHEMA: ("createCollection", "dropCollection", "createIndex", "dropIndex"),
+        Verb.MONITOR: ("serverStatus", "replSetGetStatus", "inprog"),
+        Verb.ADMIN: ("createUser", "dropUser", "createRole", "dropRole", "grantRole", "revokeRole"),
+    }
+)
+IMPLIED: Final[Mapping[Verb, tuple[str, ...]]] = MappingProxyType(
+    {
+        Verb.READ: ("listCollections", "listIndexes", "collStats", "dbStats", "changeStream", "killCursors"),
+        Verb.SCHEMA: ("collMod", "dropDatabase", "renameCollectionSameDB"),
+        Verb.MONITOR: ("getParameter", "getLog", "getCmdLineOpts", "replSetGetConfig"),
+        Verb.ADMIN: ("viewUser", "viewRole", "changePassword", "killop", "enableProfiler"),
+    }
+)
+"""Further actions that a verb allows. A privilege may name them beside those of the verb."""
+
+
+def grants_of(privileges: list[Any]) -> tuple[Grant, ...]:
+    """Return the grants for the privileges of a role.
+
+    Raises:
+        CommandRefused: a privilege is not valid, or has no equivalent.
+        InvalidRequest: a name is not valid, or an action does not fit its resource.
+    """
+    if len(privileges) > GRANTS_MAX:
+        raise CommandRefused(f"there can be at most {GRANTS_MAX} privileges, not {len(privileges)}", BAD_VALUE)
+    return parse_grants([*map(_grant_of, privileges)], "/privileges")
+
+
+def _grant_of(privilege: object) -> Body:
+    match privilege:
+        case {"resource": dict(resource), "actions": list(actions), **rest} if not rest:
+            return {**_scope_of(resource), "verbs": _verbs_of(actions)}
+    raise CommandRefused("a privilege must be an object with only a resource and an array of actions", BAD_VALUE)
+
+
+def _scope_of(resource: Body) -> Body:
+    match resource:
+        case {"cluster": True, **rest} if not rest:
+            return {}
+        # Safety: a grant would take a * in a name for a pattern.
+        case {"db": str(database), "collection": str(name), **rest} if not rest and "*" not in database + name:
+            return {"database": database or "*", "collection": name or "*"}
+    raise CommandRefused("a resource must be {cluster: true}, or have a db and a collection without *", BAD_VALUE)
+
+
+def _verbs_of(actions: list[Any]) -> list[str]:
+    named = {action for action in actions if type(action) is str}
+    verbs = [verb for verb, needed in ACTIONS.items() if named.issuperset(needed)]
+    covered = [action for verb in verbs for action in (*ACTIONS[verb], *IMPLIED.get(verb, ()))]
+    for action in actions:
+        if action not in covered:
+            raise CommandRefused(f"the action {shown_bson(action)} {_lack_of(action)}", BAD_VALUE)
+    return [*map(str, verbs)]
+
+
+def _lack_of(action: object) -> str:
+    for verb, needed in ACTIONS.items():
+        if action in (*needed, *IMPLIED.get(verb, ())):
+            return f"is a part of the right {verb}: the privilege must have all of {', '.join(needed)}"
+    return "has no equivalent here"
+
+
+def privileges_of(grants: Iterable[Grant]) -> list[Body]:
+    """Return grants as privileges. A row filter is JSON text in `filter`, so that `grants_of` cannot drop it unseen."""
+    privileges: list[Body] = []
+    for grant in grants:
+        resource = _resource_of(grant)
+        whole = [action for verb, filter_ in grant.verbs.items() if filter_ is None for action in ACTIONS[verb]]
+        if whole:
+            privileges.append({"resource": resource, "actions": whole})
+        privileges += [
+            {"resource": resource, "actions": [*ACTIONS[verb]], "filter": encode_json(filter_).decode()}
+            for verb, filter_ in grant.verbs.items()
+            if filter_ is not None
+        ]
+    return privileges
+
+
+def _resource_of(grant: Grant) -> Body:
+    if not grant.database:
+        return {"cluster": True}
+    database, collection = ("" if name == "*" else name for name in (grant.database, grant.collection))
+    return {"db": database, "collection": collection}

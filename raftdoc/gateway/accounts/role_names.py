@@ -1,0 +1,143 @@
+"""MongoDB's role names as the cluster's, and back.
+
+A role of MongoDB belongs to a database, and a role of the cluster does not. So the custom role `clerk` of the database
+`shop` is the cluster's role `shop.clerk`: two databases that choose the same name do not share their rights.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from types import MappingProxyType
+from typing import Final, NamedTuple
+
+from raftdoc.access.roles import ROLES_MAX, parse_roles
+from raftdoc.document import parse_name
+from raftdoc.errors import InvalidName
+from raftdoc.errors.mongo_codes import BAD_VALUE
+from raftdoc.gateway.protocol.failures import ROLE_NOT_FOUND, CommandRefused
+from raftdoc.gateway.protocol.framing import Body
+from raftdoc.gateway.request.command import ADMIN_DATABASE, Command, shown_bson
+
+OF_DATABASE: Final[Mapping[str, str]] = MappingProxyType(
+    {"read": "read", "readWrite": "owner", "dbOwner": "owner", "owner": "owner", "write": "write"}
+)
+"""Built-in roles of any database. `readWrite` creates collections and indexes, which takes the right `schema`."""
+OF_CLUSTER: Final[Mapping[str, str]] = MappingProxyType(
+    {
+        "root": "root",
+        "readAnyDatabase": "read",
+        "readWriteAnyDatabase": "owner",
+        "writeAnyDatabase": "write",
+        "clusterMonitor": "monitor",
+        "monitor": "monitor",
+        "backup": "backup",
+    }
+)
+"""Built-in roles of the database `admin`. In both tables, the first name of a role is the one that clients see."""
+WITHOUT_EQUIVALENT: Final[Mapping[str, str]] = MappingProxyType(
+    {
+        "dbAdmin": "readWrite",
+        "dbAdminAnyDatabase": "readWriteAnyDatabase",
+        **dict.fromkeys(
+            ("userAdmin", "userAdminAnyDatabase", "clusterAdmin", "clusterManager", "hostManager", "restore"), "root"
+        ),
+    }
+)
+"""Built-in roles that allow less than the nearest role of the cluster. They are accepted only beside that role."""
+RESERVED: Final = frozenset({*OF_DATABASE, *OF_CLUSTER, *WITHOUT_EQUIVALENT})
+
+
+class RoleName(NamedTuple):
+    """A role as MongoDB names it."""
+
+    role: str
+    database: str
+
+    def shown(self) -> Body:
+        return {"role": self.role, "db": self.database}
+
+    def own(self) -> str | None:
+        """Return the cluster's name for the role, or None if it has no equivalent."""
+        is_admin = self.database == ADMIN_DATABASE
+        if self.role in OF_DATABASE:
+            return f"{OF_DATABASE[self.role]}@{self.database}"
+        if self.role in RESERVED:
+            return OF_CLUSTER.get(self.role) if is_admin else None
+        # Safety: with an @, the name of a custom role would pass for a built-in role of another database.
+        if "@" in self.role + self.database:
+            return None
+        return self.role if is_admin else f"{self.database}.{self.role}"
+
+
+def role_name_of(own: str) -> RoleName:
+    """Return MongoDB's name for a role of the cluster."""
+    kind, _, database = own.partition("@")
+    for name, mapped in (OF_DATABASE if database else OF_CLUSTER).items():
+        if mapped == kind:
+            return RoleName(name, database or ADMIN_DATABASE)
+    database, _, role = own.partition(".")
+    is_of_database = database and role and database != ADMIN_DATABASE and role not in RESERVED
+    return RoleName(role, database) if is_of_database else RoleName(own, ADMIN_DATABASE)
+
+
+def parse_role_name(value: object, database: str) -> RoleName:
+    """Return the role that a client names. A plain name is a role of `database`.
+
+    Raises:
+        CommandRefused: the value is not a role name.
+    """
+    match value:
+        case str():
+            return RoleName(value, database)
+        case {"role": str(role), "db": str(other), **rest} if not rest:
+            return RoleName(role, other)
+    raise CommandRefused(f"a role must be a name, or an object with role and db, not {shown_bson(value)}", BAD_VALUE)
+
+
+def roles_in(command: Command, *, allows_patterns: bool = False) -> tuple[str, ...]:
+    """Return the cluster's names for the `roles` of a command.
+
+    Raises:
+        CommandRefused: a role is not valid, or has no equivalent.
+        InvalidRequest: a name is not valid.
+    """
+    values = command.list_of("roles")
+    if len(values) > ROLES_MAX:
+        raise CommandRefused(f"there can be at most {ROLES_MAX} roles, not {len(values)}", BAD_VALUE)
+    names = [parse_role_name(value, command.database) for value in values]
+    roles = [own for name in names if (own := name.own()) is not None]
+    for name in names:
+        # Safety: a program that names a database after its user's input does not expect a pattern.
+        if "*" in name.database and not allows_patterns:
+            raise CommandRefused(f"the db of a role must be a name, not {shown_bson(name.database)}", BAD_VALUE)
+        if name.own() is None:
+            _check_covered(name, roles)
+    return parse_roles(roles)
+
+
+def custom_role(name: RoleName) -> str:
+    """Return the cluster's name for a custom role.
+
+    Raises:
+        CommandRefused: the name is that of a built-in role, or is not valid.
+    """
+    if name.role in RESERVED:
+        raise CommandRefused(f"the role {name.role} is built in, and cannot be changed", BAD_VALUE)
+    try:
+        own = RoleName(parse_name(name.role), parse_name(name.database)).own()
+        assert own is not None, name
+        return parse_name(own)
+    except InvalidName as error:
+        raise CommandRefused(f"the name of the role is not valid: {error.detail}", BAD_VALUE) from None
+
+
+def _check_covered(name: RoleName, roles: list[str]) -> None:
+    """Refuse a role without an equivalent, unless one of the other roles allows all that it would."""
+    nearest = WITHOUT_EQUIVALENT.get(name.role)
+    if nearest is None:
+        detail = f"Could not find role: {shown_bson(name.role)} in {shown_bson(name.database)}"
+        raise CommandRefused(detail, ROLE_NOT_FOUND)
+    covering = {"root"} if nearest == "root" else {"root", "owner", RoleName(nearest, name.database).own()}
+    if covering.isdisjoint(roles):
+        detail = f"the role {name.role} has no equivalent here: the nearest is {nearest}, which allows more"
+        raise CommandRefused(detail, ROLE_NOT_FOUND)

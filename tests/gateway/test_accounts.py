@@ -1,0 +1,194 @@
+"""Drivers manage the cluster's users and roles, with the rights, guards and audit records of HTTP."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+from collections.abc import AsyncIterator
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+import pytest_asyncio
+
+from raftdoc.access.grants import Grant, Verb
+from raftdoc.auth.audit import Audit
+from raftdoc.gateway.accounts.privileges import grants_of, privileges_of
+from raftdoc.gateway.accounts.role_names import role_name_of
+from raftdoc.gateway.protocol.failures import CommandRefused
+from raftdoc.gateway.server import GatewayServer
+from raftdoc.gateway.settings import GatewaySettings
+from raftdoc.telemetry.metrics import Registry
+from tests.database.world import World
+
+from .users import PASSWORD, add_user, by_ada
+from .wire import Wire
+
+SECRET = "battery staple"
+READ_ORDERS = {"resource": {"db": "shop", "collection": "orders"}, "actions": ["find"]}
+COMMANDS: list[dict[str, Any]] = [
+    {"createUser": "eve", "pwd": SECRET, "roles": []},
+    {"updateUser": "ada", "pwd": SECRET},
+    {"updateUser": "bob", "roles": ["root"]},
+    {"grantRolesToUser": "bob", "roles": ["root"]},
+    {"revokeRolesFromUser": "ada", "roles": ["root"]},
+    {"dropUser": "ada"},
+    {"usersInfo": 1},
+    {"createRole": "clerk", "privileges": [], "roles": []},
+    {"updateRole": "clerk", "privileges": []},
+    {"dropRole": "clerk"},
+    {"rolesInfo": 1},
+]
+
+
+async def log_in(gateway: GatewayServer, user: str, password: str = PASSWORD) -> Wire:
+    wire = await Wire.open(gateway.port)
+    payload = f"\0{user}\0{password}".encode()
+    assert (await wire.command("$external", saslStart=1, mechanism="PLAIN", payload=payload))["done"]
+    return wire
+
+
+@pytest_asyncio.fixture
+async def ada(world: World, gateway: GatewayServer) -> AsyncIterator[Wire]:
+    await add_user(world, "ada", "root")
+    wire = await log_in(gateway, "ada")
+    yield wire
+    await wire.close()
+
+
+async def roles_of(world: World, user: str) -> tuple[str, ...]:
+    return tuple((await world.database("n1").accounts.user(by_ada(world), user)).roles)
+
+
+async def test_the_first_user_must_be_root_and_locks_the_cluster(gateway: GatewayServer) -> None:
+    wire = await Wire.open(gateway.port)
+    assert (await wire.command("shop", createUser="app", pwd=SECRET, roles=["readWrite"]))["code"] == 20
+    assert (await wire.command("admin", createUser="ada", pwd=SECRET, roles=["root"]))["ok"]
+    assert {(await wire.command("admin", **command))["code"] for command in COMMANDS} == {13}
+    await wire.close()
+
+
+async def test_a_new_user_logs_in_and_has_the_rights_of_its_roles(gateway: GatewayServer, ada: Wire) -> None:
+    assert (await ada.command("shop", createUser="app", pwd=SECRET, roles=["readWrite", "dbAdmin"]))["ok"]
+    assert (await ada.command("bank", createUser="app", pwd=PASSWORD, roles=["read"]))["code"] == 51003
+    app = await log_in(gateway, "app", SECRET)
+    assert (await app.command("shop", createIndexes="orders", indexes=[{"key": {"a": 1}, "name": "a"}]))["ok"]
+    assert (await app.command("bank", find="accounts"))["code"] == 13
+    await app.close()
+    (shown,) = (await ada.command("shop", usersInfo=1))["users"]
+    assert (shown["user"], shown["roles"]) == ("app", [{"role": "readWrite", "db": "shop"}])
+    assert (await ada.command("shop", dropUser="app"))["ok"]
+    assert (await ada.command("shop", usersInfo="app"))["users"] == []
+    assert (await ada.command("shop", dropUser="app"))["code"] == 11
+
+
+async def test_no_role_name_gives_more_than_it_says(world: World, ada: Wire) -> None:
+    await add_user(world, "bob", password=None)
+    for database, role, own in [("admin", "read", "read@admin"), ("shop", "owner", "owner@shop")]:
+        assert (await ada.command(database, updateUser="bob", roles=[role]))["ok"]
+        assert await roles_of(world, "bob") == (own,)
+    for database, role in [
+        ("shop", "root"),
+        ("shop", "monitor"),
+        ("shop", "dbAdmin"),
+        ("admin", "userAdminAnyDatabase"),
+        ("admin", "owner@bank"),
+        ("admin", {"role": "read", "db": "*"}),
+    ]:
+        assert not (await ada.command(database, updateUser="bob", roles=[role]))["ok"], role
+
+
+@pytest.mark.parametrize(
+    "own", ["root", "read", "write", "owner", "monitor", "write@a", "owner@a*", "a", "a.b.c", "admin.a", "a.read"]
+)
+def test_a_shown_role_name_means_the_same_role(own: str) -> None:
+    assert role_name_of(own).own() == own
+
+
+async def test_concurrent_grants_and_revocations_all_hold(world: World, gateway: GatewayServer, ada: Wire) -> None:
+    await add_user(world, "bob", "read@a", "read@b", password=None)
+    other = await log_in(gateway, "ada")
+    await asyncio.gather(
+        ada.command("c", grantRolesToUser="bob", roles=["read"]),
+        other.command("a", revokeRolesFromUser="bob", roles=["read"]),
+    )
+    await other.close()
+    assert await roles_of(world, "bob") == ("read@b", "read@c")
+    assert (await ada.command("b", revokeRolesFromUser="bob", roles=["raed"]))["code"] == 31
+    assert (await ada.command("admin", revokeRolesFromUser="ada", roles=["root"]))["code"] == 20
+    many = [{"role": "read", "db": f"d{number}"} for number in range(99)]
+    assert "at most 100 roles" in (await ada.command("admin", grantRolesToUser="bob", roles=many))["errmsg"]
+
+
+async def test_without_the_right_admin_a_user_changes_only_its_own_password(
+    world: World, gateway: GatewayServer, ada: Wire
+) -> None:
+    await add_user(world, "bob", "owner", "monitor")
+    accounts = world.database("n1").accounts
+    token, _ = await accounts.add_token(by_ada(world), "web", "bob", roles=None, expires_ms=None)
+    bob, program = await log_in(gateway, "bob"), await log_in(gateway, "bob", str(token))
+    assert {(await bob.command("admin", **command))["code"] for command in COMMANDS} == {13}
+    assert (await program.command("admin", updateUser="bob", pwd=SECRET))["code"] == 13
+    assert (await bob.command("admin", updateUser="bob", pwd=SECRET))["ok"]
+    for wire in (bob, program, await log_in(gateway, "bob", SECRET)):
+        await wire.close()
+
+
+async def test_a_custom_role_belongs_to_its_database(world: World, ada: Wire) -> None:
+    assert (await ada.command("shop", updateRole="clerk", privileges=[]))["code"] == 31
+    assert (await ada.command("shop", createRole="clerk", privileges=[], roles=[]))["ok"]
+    assert (await ada.command("shop", createRole="clerk", privileges=[], roles=[]))["code"] == 51002
+    assert (await ada.command("shop", updateRole="clerk", privileges=[READ_ORDERS]))["ok"]
+    (shown,) = (await ada.command("shop", rolesInfo=1, showPrivileges=True))["roles"]
+    assert (shown["role"], shown["db"], shown["privileges"]) == ("clerk", "shop", [READ_ORDERS])
+    await add_user(world, "bob", password=None)
+    assert (await ada.command("bank", grantRolesToUser="bob", roles=["clerk"]))["code"] == 31
+    assert (await ada.command("shop", grantRolesToUser="bob", roles=["clerk"]))["ok"]
+    (bob,) = (await ada.command("shop", usersInfo="bob", showPrivileges=True))["users"]
+    assert bob["inheritedPrivileges"] == [READ_ORDERS]
+    assert (await ada.command("shop", dropRole="clerk"))["code"] == 20
+
+
+@pytest.mark.parametrize(
+    "privilege",
+    [
+        {**READ_ORDERS, "actions": ["find", "insert"]},
+        {**READ_ORDERS, "actions": ["listIndexes"]},
+        {**READ_ORDERS, "resource": {"db": "shop", "collection": "o*"}},
+        *privileges_of([Grant("shop", "orders", {Verb.READ: {"owner": "$user.name"}})]),
+    ],
+)
+def test_a_privilege_is_refused_if_its_grant_would_allow_more(privilege: dict[str, Any]) -> None:
+    with pytest.raises(CommandRefused):
+        grants_of([privilege])
+
+
+async def test_changes_are_audited_and_no_record_has_the_password(
+    world: World, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO)
+    await add_user(world, "ada", "root")
+    database, audit = world.database("n1"), Audit(tmp_path / "audit", frozenset())
+    database.diagnostics.slow.after_ns = 0
+    server = GatewayServer(database, GatewaySettings(), Registry(), Random(1), [].append, audit=audit)
+    await server.start("127.0.0.1", 0)
+    ada = await log_in(server, "ada")
+    creating = asyncio.ensure_future(ada.command("shop", createUser="carol", pwd=SECRET, roles=[]))
+    running: list[Any] = []
+    while not creating.done():
+        running += database.diagnostics.activity.requests_here(by_ada(world))
+        await asyncio.sleep(0)
+    assert "createUser" in str(running)
+    refused = await ada.command("shop", updateUser="carol", pwd=[SECRET])
+    await ada.command("shop", usersInfo="carol")
+    await ada.close()
+    await server.close(drain_s=5)
+    await audit.close()
+    lines = [*map(json.loads, (tmp_path / "audit").read_text().splitlines())]
+    noted = [(line["user"], line["operation"], line["account"], line["status"]) for line in lines]
+    assert noted == [("ada", "createUser", "carol", 0), ("ada", "updateUser", "carol", 14)]
+    diagnostics = str((running, database.diagnostics.slow.slow_here(by_ada(world)), caplog.text))
+    assert SECRET not in str((lines, refused, diagnostics))
+    assert "carol" not in diagnostics
