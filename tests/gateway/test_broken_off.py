@@ -12,6 +12,7 @@ from pymongo import InsertOne, UpdateOne
 from pymongo.errors import BulkWriteError, ClientBulkWriteException, OperationFailure
 
 from raftdoc.database.database import Database
+from raftdoc.database.reads.documents import Reads
 from raftdoc.database.writes.writes import Writes
 from raftdoc.errors import (
     DeadlineExceeded,
@@ -153,9 +154,11 @@ async def test_an_ordered_command_names_no_write_as_its_end_if_later_ones_may_be
 async def test_the_error_of_a_change_of_collections_or_indexes_says_whether_it_was_made(
     client: Any, orders: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def told(command: dict[str, Any], step: str, error: RaftdocError, *, passed: int = 0) -> str:
+    async def told(
+        command: dict[str, Any], step: str, error: RaftdocError, *, passed: int = 0, of: type = Database
+    ) -> str:
         """Return what the answer adds to the error of a step, which fails when it was done `passed` times."""
-        acts = [getattr(Database, step)] * passed
+        acts = [getattr(of, step)] * passed
 
         async def fail(*arguments: Any, **options: Any) -> Any:
             if not acts:
@@ -163,7 +166,7 @@ async def test_the_error_of_a_change_of_collections_or_indexes_says_whether_it_w
             return await acts.pop()(*arguments, **options)
 
         with monkeypatch.context() as patch:
-            patch.setattr(Database, step, fail)
+            patch.setattr(of, step, fail)
             answer = await client[command.pop("$db", "shop")].command(command, check=False)
         return "ok" if answer["ok"] else answer["errmsg"].removeprefix(error.detail)
 
@@ -174,9 +177,9 @@ async def test_the_error_of_a_change_of_collections_or_indexes_says_whether_it_w
     made, maybe = "; the change was made before this error", "; the change, or a part of it, may have been made"
     await orders.insert_one({})
     rename = {"renameCollection": "shop.orders", "to": "shop.old"}
-    assert await told(rename, "collection_info", NoLeader("none")) == made
+    assert await told(rename, "collection", NoLeader("none"), of=Reads) == made
     back = {"renameCollection": "shop.old", "to": "shop.orders"}
-    assert await told(back, "collection_info", NotFound("collection", "orders")) == "ok"
+    assert await told(back, "collection", NotFound("collection", "orders"), of=Reads) == "ok"
     assert await told({"drop": "orders"}, "drop_collection", OutcomeUnknown("lost")) == maybe
     assert await told({"drop": "orders"}, "drop_collection", NoLeader("none")) == ""
     assert await told({"create": "a", "$db": "new"}, "create_database", afterwards(NoLeader("none"))) == ""

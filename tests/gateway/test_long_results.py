@@ -75,7 +75,7 @@ class Shop:
 @pytest_asyncio.fixture
 async def shop(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Shop]:
     """Four nodes, of which three have each group. No answer can have a tenth of the documents."""
-    for module in ("query.reads.answers", "database.database"):
+    for module in ("query.reads.answers", "database.store"):
         monkeypatch.setattr(f"raftdoc.{module}.LIST_BYTES_MAX", 15_000)
     for module in ("gateway.commands.reads", "gateway.commands.batches"):
         monkeypatch.setattr(f"raftdoc.{module}.FIRST_PAGE", Paging(25, 15_000))

@@ -17,5 +17,5 @@ at parse or in a value is an InvalidQuery with the pointer to the operator and M
     fields_read   the members of a document that an expression reads
 
 The operators, by topic: arithmetic, numeric, statistics; logic, branches; arrays, iteration, sets; objects; strings,
-regexes; dates, date_arithmetic, date_text, calendar; convert, binaries.
+regexes; dates, date_arithmetic, date_text, date_forms, calendar, zones; convert, binaries.
 """

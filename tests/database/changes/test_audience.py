@@ -75,8 +75,10 @@ def test_feeds_that_ask_for_a_value_are_not_asked_about_others(monkeypatch: pyte
     for number in range(100):
         audience.add(Scope(Subject("orders", {"customer": f"c{number}", "paid": {"$ne": None}})), number)
     asked: list[bytes] = []
-    tell = Scope.tell
-    monkeypatch.setattr(Scope, "tell", lambda scope, *rest: asked.append(scope.name) or tell(scope, *rest))
+    operation_of = Scope.operation_of
+    monkeypatch.setattr(
+        Scope, "operation_of", lambda scope, *rest: asked.append(scope.name) or operation_of(scope, *rest)
+    )
     found = audience.hear(change_of("update", {"customer": "c7", "paid": 1}, {"customer": "c8"}), Parsed())
     assert [list(interest.waiters) for interest in found] == [[7]]
     assert len(asked) == 2

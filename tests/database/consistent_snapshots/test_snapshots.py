@@ -272,7 +272,7 @@ async def test_a_caller_that_gives_up_while_a_snapshot_is_taken_takes_nobody_els
         await may_go_on[self.taken_count].wait()
         return ()
 
-    monkeypatch.setattr(SnapshotCoordinator, "_cut", slow)
+    monkeypatch.setattr(SnapshotCoordinator, "_pin_all", slow)
     primary = world.processes[NodeId("n1")].directory.catalog.databases["bank"].group
     replicas = {process: process.node.replicas.get(primary) for process in world.processes.values()}
     (cuts,) = [
