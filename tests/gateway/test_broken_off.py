@@ -12,7 +12,6 @@ from pymongo import InsertOne, UpdateOne
 from pymongo.errors import BulkWriteError, ClientBulkWriteException, OperationFailure
 
 from raftdoc.database.database import Database
-from raftdoc.database.reads.documents import Reads
 from raftdoc.database.writes.writes import Writes
 from raftdoc.errors import (
     DeadlineExceeded,
@@ -27,6 +26,7 @@ from raftdoc.errors import (
     RaftdocError,
 )
 from raftdoc.gateway.protocol.failures import describe, describe_write
+from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.outcomes import error_of
 from raftdoc.statemachine.documents.update_steps import STEPS_MAX
 from raftdoc.statemachine.outcome import Outcome
@@ -177,9 +177,9 @@ async def test_the_error_of_a_change_of_collections_or_indexes_says_whether_it_w
     made, maybe = "; the change was made before this error", "; the change, or a part of it, may have been made"
     await orders.insert_one({})
     rename = {"renameCollection": "shop.orders", "to": "shop.old"}
-    assert await told(rename, "collection", NoLeader("none"), of=Reads) == made
+    assert await told(rename, "do", NoLeader("none"), of=RpcDispatcher) == made
     back = {"renameCollection": "shop.old", "to": "shop.orders"}
-    assert await told(back, "collection", NotFound("collection", "orders"), of=Reads) == "ok"
+    assert await told(back, "do", NotFound("collection", "orders"), of=RpcDispatcher) == "ok"
     assert await told({"drop": "orders"}, "drop_collection", OutcomeUnknown("lost")) == maybe
     assert await told({"drop": "orders"}, "drop_collection", NoLeader("none")) == ""
     assert await told({"create": "a", "$db": "new"}, "create_database", afterwards(NoLeader("none"))) == ""
