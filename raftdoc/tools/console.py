@@ -44,9 +44,12 @@ def typed_again(more: Sequence[str], *, without: Sequence[str] = ()) -> str:
     return f"{program()} {shlex.join([*kept, *more])}"
 
 
-def show(text: str, *, to_errors: bool = False) -> None:
-    """Print text at once, as it is. `to_errors` sends it to the standard error."""
-    print(text, file=sys.stderr if to_errors else sys.stdout, flush=True)
+def show(text: str, *, to_errors: bool = False, flush: bool = False) -> None:
+    """Print text as it is. `to_errors` sends it to the standard error.
+
+    Only progress should `flush`: with a closed pipe that raises, before the command has returned its exit code.
+    """
+    print(text, file=sys.stderr if to_errors else sys.stdout, flush=flush)
 
 
 def complain(*lines: str) -> None:

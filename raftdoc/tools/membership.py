@@ -41,7 +41,7 @@ def await_member(control: Control, node: str, wait_s: int, *, must_answer: bool 
         if must_answer and state == "member" and not response.json()["alive"]:
             state = DOWN
         if shown[-1:] != [state]:
-            show(f"node {node} is {state}")
+            show(f"node {node} is {state}", flush=True)
             shown.append(state)
             if state == UNKNOWN:
                 complain(
@@ -94,7 +94,7 @@ def follow(control: Control, operation: str, wait_s: int) -> int:
             return True
         text = str(progress["detail"])
         if shown[-1:] != [text]:
-            show(text)
+            show(text, flush=True)
             shown.append(text)
         if response.status >= HTTPStatus.BAD_REQUEST or progress["state"] != "done":
             return False

@@ -93,7 +93,7 @@ def verify_backups(archives: Iterable[Archive]) -> int:
                 # Verify the other chains too: they may be all that is left.
                 faults.append(f"{error}: the backups {moments} {_verdict_on(archive, chain)}")
                 continue
-            show(f"{archive.database}: {counted(len(chain.backups), 'backup')} verified, {moments}")
+            show(f"{archive.database}: {counted(len(chain.backups), 'backup')} verified, {moments}", flush=True)
     complain(*faults)
     return EXIT_BAD_NEWS if faults else 0
 

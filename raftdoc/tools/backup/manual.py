@@ -129,5 +129,5 @@ def _restore_documents(connect: Connect, archive: Archive, at_ms: int | None, on
     finally:
         # They stay, also if a later one is refused.
         if written:
-            show(f"{archive.database}: {', '.join(written)} as in the backup")
+            show(f"{archive.database}: {', '.join(written)} as in the backup", flush=True)
     return 0

@@ -163,7 +163,7 @@ class DevCluster:
             *([f"  {program()} cluster remove {self._directory.nodes[-1].name} {reached}"] if count > 1 else []),
             "\nCtrl-C stops all.",
         )
-        show("\n".join(lines))
+        show("\n".join(lines), flush=True)
 
     def _stop_asked(self) -> None:
         self._signal_count += 1

@@ -232,4 +232,4 @@ def show_command(options: Sequence[str]) -> None:
     # What came from a pipe has to come again.
     pipe = "... | " if STANDARD in sys.argv else ""
     command = typed_again(options, without=["--keep"] if "--drop" in options else [])
-    show(f"  {pipe}{command}", to_errors=True)
+    show(f"  {pipe}{command}", to_errors=True, flush=True)
