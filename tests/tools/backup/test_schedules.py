@@ -20,7 +20,7 @@ from raftdoc.tools.backup.target import Folder
 from raftdoc.tools.backup.verify import verify
 from tests.cli.dev_process import leader_of, wait_until
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.extended, pytest.mark.processes, pytest.mark.timeout(300)]
 
 
 @pytest.fixture(scope="module")
@@ -55,7 +55,6 @@ def until(client: Client, database: str, holds: Callable[[dict[str, Any]], bool]
     return found
 
 
-@pytest.mark.extended
 def test_the_next_leader_continues_without_a_gap(cluster: LocalCluster, client: Client, folder: Path) -> None:
     shop = client.create_database("shop")
     shop["orders"].insert_many([{"_id": number} for number in range(500)])
@@ -84,7 +83,6 @@ def test_the_next_leader_continues_without_a_gap(cluster: LocalCluster, client: 
     verify(archive, chain)
 
 
-@pytest.mark.extended
 def test_a_database_with_the_longest_name_is_restored_as_a_proof(client: Client, folder: Path) -> None:
     name = "n" * NAME_LENGTH_MAX
     client.create_database(name)["texts"].insert_one({"_id": 1})
@@ -104,7 +102,6 @@ def test_a_place_that_fails_is_told(cluster: LocalCluster, client: Client, folde
     assert "notes" not in [backup["database"] for backup in client.backups()]
 
 
-@pytest.mark.extended
 def test_backups_that_are_gone_do_not_count_while_nothing_changes(client: Client, folder: Path) -> None:
     place = folder / "disk"
     place.mkdir()
@@ -131,7 +128,6 @@ def test_backups_that_are_gone_do_not_count_while_nothing_changes(client: Client
     client.end_backup("quiet")
 
 
-@pytest.mark.extended
 def test_the_backups_of_a_locked_cluster_continue_if_a_node_leads_for_a_year(tmp_path: Path) -> None:
     clock = tmp_path / "clock"
     clock.write_text('{"offset_ms": 0, "rate": 1.0}')

@@ -24,7 +24,7 @@ from raftdoc.tools.backup.take import BackupReader
 from raftdoc.tools.backup.target import Folder
 from tests.cli.dev_process import wait_until
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.extended, pytest.mark.processes, pytest.mark.timeout(300)]
 
 ACCOUNTS = 60
 
@@ -74,7 +74,6 @@ def _contents(database: Any) -> dict[str, list[Any]]:
     return {name: sorted(database[name].find(), key=str) for name in sorted(database.list_collection_names())}
 
 
-@pytest.mark.extended
 def test_what_was_there_comes_back_in_any_number_of_shards(
     client: Client, run: Callable[..., None], tmp_path: Path
 ) -> None:
@@ -98,7 +97,6 @@ def test_what_was_there_comes_back_in_any_number_of_shards(
     assert info.options == {"parts": 4}, "as many as the earlier one had"
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("parts", [1, 2])
 def test_the_token_of_a_renamed_database_serves_backups_copies_and_transactions(
     cluster: LocalCluster, client: Client, run: Callable[..., None], tmp_path: Path, parts: int
@@ -131,7 +129,6 @@ def test_one_shard_becomes_several(client: Client, run: Callable[..., None], tmp
         assert [index["name"] for index in client[name]["texts"].indexes()] == ["name_1"]
 
 
-@pytest.mark.extended
 def test_a_copy_says_that_it_is_neither_backed_up_nor_spread(
     cluster: LocalCluster, client: Client, run: Callable[..., None], folder: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -148,7 +145,6 @@ def test_a_copy_says_that_it_is_neither_backed_up_nor_spread(
     assert found >= {("not_backed_up", "club-2"), ("not_spread", "club-2")}
 
 
-@pytest.mark.extended
 def test_every_moment_is_one_over_all_shards(
     cluster: LocalCluster, run: Callable[..., None], client: Client, folder: Path
 ) -> None:
@@ -193,7 +189,6 @@ def test_every_moment_is_one_over_all_shards(
         assert (len(balances), sum(balances)) == (ACCOUNTS, 100 * ACCOUNTS), name
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("flags", [[], ["--full"]])
 @pytest.mark.parametrize("parts", [1, 3])
 def test_a_manual_backup_comes_back_without_the_migration_that_a_schedule_has_seen(
@@ -223,7 +218,6 @@ def test_a_manual_backup_comes_back_without_the_migration_that_a_schedule_has_se
     assert {index["name"] for index in then["orders"].indexes()} == {"n_1", "late_1"}
 
 
-@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("parts", [1, 2])
 def test_a_manual_backup_has_a_time_of_its_own_while_the_time_stands_still(
     cluster: LocalCluster,
