@@ -6,6 +6,7 @@ import pytest
 
 from raftdoc.ids import NodeId
 from raftdoc.levels import LEVEL_MAX, LEVELS
+from raftdoc.limits import SHARDS_MAX
 from tests.database.world import CLUSTER, World
 
 from .conftest import JSON, Api, serving
@@ -24,6 +25,12 @@ async def test_the_cluster_is_shown_with_its_groups(shop: Api) -> None:
     assert [(group["id"], group["database"]) for group in cluster["groups"]] == [(0, None), (1, "shop")]
     assert cluster["groups"][1]["replicas"][0]["role"] == "leader"
     assert (await shop("GET", "/v1/cluster/groups")).json() == {"groups": cluster["groups"]}
+
+
+async def test_the_limit_of_shards_has_the_name_that_was_released(shop: Api) -> None:
+    limits = (await shop("GET", "/v1/cluster")).json()["limits"]
+    assert limits["parts_max"] == SHARDS_MAX
+    assert "shards_max" not in limits
 
 
 async def test_leadership_is_handed_over(contract: Contract) -> None:

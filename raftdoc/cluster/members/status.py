@@ -54,6 +54,9 @@ SHOWN_LIMITS = (
     "REQUEST_TIMEOUT_MS",
     "REQUEST_TIMEOUT_MS_MAX",
 )
+"""The constants of `limits` that the status shows. Programs read them by these names, in lower case."""
+RELEASED_NAMES = {"SHARDS_MAX": "parts_max"}
+"""The members whose released name differs from that of their constant."""
 
 
 class Status:
@@ -73,7 +76,8 @@ class Status:
         self.cluster_id = cluster_id
         self._is_connected = is_connected
         self._releases = releases
-        self._limits = {name.lower(): int(getattr(limits, name)) for name in SHOWN_LIMITS} | dict(limits_in_force)
+        defaults = {RELEASED_NAMES.get(name, name.lower()): int(getattr(limits, name)) for name in SHOWN_LIMITS}
+        self._limits = defaults | dict(limits_in_force)
 
     def cluster(self) -> ClusterStatus:
         members = tuple(
