@@ -33,5 +33,6 @@ run where the data is, it also needs a `Kind` in `rpcs` and a row in `rpc_handle
 Where it is decided:
 
 - what the lookup of a key reports of a request with several steps: `request_status.RequestStatuses.get`
+- which shards get a query: `query.sharded.targets.shards_for`
 - whether a node forwards a request by HTTP, which it does only at cluster version 1: `Database.elsewhere`
 """

@@ -2,7 +2,8 @@
 
 To add a route, write its handler as a method of the resource's class, and decorate it with an `Operation`. Put new
 schemas into the module's SCHEMAS, and new query parameters into its PARAMETERS. The router, the checks of headers and
-rights, and `/openapi.json` follow from that. A new resource also needs a line in `table.RESOURCES`.
+rights, and `/openapi.json` follow from that. A new resource also needs a line in `table.RESOURCES`. A write that
+a restore or a copy sends also needs its id in `protocol.restores.FENCED_OPERATIONS`.
 
 The resources:
 

@@ -29,6 +29,7 @@ Rules, each with a test:
 Where it is decided:
 
 - what a resume token holds, and which feeds accept it: `token.encode_token`, `_decode`, `Holder`
+- when a token is too old: `ChangeView.read` in `statemachine.changes.log`; `statemachine.changes.retention.forget`
 - where a batch ends: `is_full` in `batches`, and in `audience` for a feed that waits
 - when the drop of a sharded collection is reported: `joining`
 """

@@ -31,6 +31,8 @@ To add an operation:
 2. Write its encoder in the module of its subject, and export it here.
 3. Write its handler in the folder of its feature, and enter it in the table of `statemachine.handlers`.
 4. Add a line to the unreleased version in `raftdoc.levels`, and an example of its bytes to the tests of this package.
+5. If feeds must report it, record it in `statemachine.changes.log`. `statemachine.changes.since` and
+   `database.changes.scope` read that record.
 """
 
 from raftdoc.statemachine.commands.access import AccessKind, add_token, change_roles, drop_access, set_role, set_user
