@@ -12,6 +12,7 @@ From the top down, which is also the path of a command:
     connection      splits bytes into messages; runs the commands of one client in order
     dispatcher      looks the command up; checks its fields and the client's privileges
     commands        the handlers; they call the same `Database` as the HTTP API
+    monitoring      serverStatus, $collStats and the profiler
     accounts        users and roles
     writes          inserts, updates and deletes
     change_streams  change streams

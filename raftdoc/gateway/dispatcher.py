@@ -23,8 +23,13 @@ from raftdoc.gateway.commands.greetings import Greetings
 from raftdoc.gateway.commands.indexes import Indexes
 from raftdoc.gateway.commands.logins import Logins
 from raftdoc.gateway.commands.operations import Operations, lists_operations
+from raftdoc.gateway.commands.profiles import Profiles
 from raftdoc.gateway.commands.reads import Reads
+from raftdoc.gateway.commands.replica_sets import ReplicaSets
 from raftdoc.gateway.commands.writes import Writes
+from raftdoc.gateway.monitoring.profiler import Profiler, is_about_profile
+from raftdoc.gateway.monitoring.server_status import ServerStatus
+from raftdoc.gateway.monitoring.usage import Usage
 from raftdoc.gateway.options.ignored import harmless_for
 from raftdoc.gateway.options.unsupported import INSTEAD
 from raftdoc.gateway.protocol.failures import (
@@ -96,24 +101,29 @@ class Dispatcher:
         self._commits = Commits(database, settings, self.transactions)
         greetings = Greetings(database, settings, logins)
         self.redirect = greetings.redirect
+        self.usage = Usage(database.now_ns())
+        self.profiler = Profiler(database)
         rows = {
             **greetings.rows(),
             **logins.rows(),
-            **Reads(database, settings, self.cursors, parser, self.transactions).rows(),
+            **Reads(database, settings, self.cursors, parser, self.transactions, self.usage).rows(),
             **Writes(database, settings, parser, self.transactions).rows(),
             **BulkWrites(database, settings, self.cursors, parser, self.transactions).rows(),
             **Explains(database).rows(),
             **Operations(database).rows(),
+            **ServerStatus(database, settings, self.usage, self.cursors).rows(),
+            **ReplicaSets(database, settings).rows(),
+            **self.profiler.rows(),
             **Users(database, settings).rows(),
             **Roles(database, settings).rows(),
             **self._commits.rows(),
             **Catalog(database, self.transactions).rows(),
             **Indexes(database, self.transactions).rows(),
         }
-        self._rows: Mapping[str, Row] = {
-            name: replace(row, fields=row.fields | harmless_for(name) | EVERYWHERE | {name})
-            for name, row in rows.items()
-        }
+        self._rows = _with_common_fields(rows)
+        self._profile_rows = _with_common_fields(
+            {**Profiles(database, self.profiler, self.cursors, parser).rows(), **self.profiler.own_rows()}
+        )
         self._reads = frozenset([name for name, row in rows.items() if CHANGES.isdisjoint(_verbs(row, {}))])
 
     def is_read(self, message: Message) -> bool:
@@ -146,6 +156,8 @@ class Dispatcher:
             instead = INSTEAD.get(command.name)
             more = "" if instead is None else f"; {instead}"
             raise CommandRefused(f"no such command: '{command.name}'{more}", COMMAND_NOT_FOUND)
+        if is_about_profile(command):
+            row = self._profile_rows.get(command.name, row)
         command.is_of_account = row.is_of_account
         try:
             command.check_fields(row.fields | command.body.keys() if row.has_filter else row.fields)
@@ -361,6 +373,12 @@ class Dispatcher:
         collection = named if isinstance(named, str) and not (row.is_of_database or row.is_of_account) else ""
         for verb in (Verb.MONITOR,) if lists_operations(command.body) else row.needs:
             caller.rights.require(verb, command.database, collection)
+
+
+def _with_common_fields(rows: Mapping[str, Row]) -> Mapping[str, Row]:
+    return {
+        name: replace(row, fields=row.fields | harmless_for(name) | EVERYWHERE | {name}) for name, row in rows.items()
+    }
 
 
 def _verbs(row: Row, body: Body) -> tuple[Verb, ...]:

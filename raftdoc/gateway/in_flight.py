@@ -11,6 +11,8 @@ from raftdoc.cluster.diagnostics.slow import QUERY_BYTES_MAX, SlowLog
 from raftdoc.errors import Conflict, InvalidRequest
 from raftdoc.gateway.codec.values import json_of
 from raftdoc.gateway.connection import Connection
+from raftdoc.gateway.monitoring.profiler import Profiler
+from raftdoc.gateway.monitoring.usage import NAMESPACE_CHARS_MAX, Usage
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.request.command import Command, CommandResult, Session
 from raftdoc.gateway.request.hints import in_order
@@ -21,6 +23,8 @@ OPTIONS: Final = ("sort", "projection", "limit", "skip")
 """The options that have the same names in an HTTP query, which omits those that are empty or 0."""
 DRIVER_OPTIONS: Final = ("collation", "let")
 """Options that HTTP lacks, but that change the meaning of a filter."""
+PROFILED: Final = ("hint", "comment")
+"""Further options that the profiler shows."""
 STATEMENTS: Final = ("updates", "deletes")
 EXPLAINING: Final = "explain"
 """The caller is already investigating why the query is slow."""
@@ -31,7 +35,9 @@ STATUSES: Final[Mapping[int, int]] = {50: 504, 11601: 409}
 class InFlight:
     """Lists and cancels the commands of drivers. A connection has at most one command in flight."""
 
-    def __init__(self, connections: Collection[Connection], slow: SlowLog) -> None:
+    def __init__(self, connections: Collection[Connection], slow: SlowLog, usage: Usage, profiler: Profiler) -> None:
+        self._usage = usage
+        self._profiler = profiler
         self._connections = connections
         self._slow = slow
 
@@ -68,10 +74,14 @@ class InFlight:
     def end(self, session: Session, message_id: int, answer: Body, now_ns: int) -> None:
         """Record that the command of a connection is answered. One that waits for changes is not slow."""
         command, session.command = session.command, None
+        self._usage.note(command, now_ns, is_ok=bool(answer.get("ok")))
         if command is None or command.is_feed or command.is_of_account or command.name == EXPLAINING:
             return
         took_ns = now_ns - command.started_ns
-        if took_ns >= self._slow.after_ns:
+        is_slow = took_ns >= self._slow.after_ns
+        if self._profiler.wants(command.database, is_slow=is_slow) and _is_profiled(command):
+            self._profiler.note(_doing_of(command), took_ns, answer.get("code", 0), _query_of(command, PROFILED))
+        if is_slow:
             status = 200 if answer.get("ok") else STATUSES.get(answer["code"], 400)
             # Clients know their connection and their request by these numbers.
             request_id = f"{session.id}-{message_id}"
@@ -79,27 +89,28 @@ class InFlight:
 
 
 def _doing_of(command: Command) -> InFlightRequest:
-    body = command.body
-    named = body.get("collection") if command.name == "getMore" else body[command.name]
-    # Only administrators may know the names of users and roles.
-    is_collection = not command.is_of_account
     return InFlightRequest(
         operation=command.name,
         address=command.session.address,
         database=command.database,
-        collection=named if is_collection and isinstance(named, str) else None,
+        collection=command.named_collection,
         started_ns=command.started_ns,
         request=command.request,
     )
 
 
-def _query_of(command: Command) -> dict[str, Any] | None:
+def _is_profiled(command: Command) -> bool:
+    """Return whether a profile may keep a command: its names are of a bounded length."""
+    return command.name != "profile" and len(command.named_collection or "") <= NAMESPACE_CHARS_MAX
+
+
+def _query_of(command: Command, more: tuple[str, ...] = ()) -> dict[str, Any] | None:
     """Return the command as an HTTP query, or None if it is not a query or is too long to keep."""
     if command.size > QUERY_BYTES_MAX:
         return None
     body = command.body
     asked: dict[str, Any] = {name: body[name] for name in QUERY if name in body}
-    asked |= {name: body[name] for name in OPTIONS + DRIVER_OPTIONS if body.get(name)}
+    asked |= {name: body[name] for name in OPTIONS + DRIVER_OPTIONS + more if body.get(name)}
     if "query" in body:
         asked["filter"] = body["query"]
     for name in STATEMENTS:

@@ -94,7 +94,9 @@ class GatewayServer:
         )
         connections = self._listener.connections
         metrics.gauge("raftdoc_mongo_connections", "Open connections of MongoDB clients.", lambda: len(connections))
-        self._in_flight = InFlight(self._work.values(), database.diagnostics.slow)
+        self._usage = usage = self._dispatcher.usage
+        usage.connections, usage.running = connections, self._work
+        self._in_flight = InFlight(self._work.values(), database.diagnostics.slow, usage, self._dispatcher.profiler)
         database.diagnostics.activity.doors.append(self._in_flight)
 
     @property
@@ -149,6 +151,7 @@ class GatewayServer:
 
     def opened(self, connection: Connection) -> RaftdocError | None:
         self._pause_detector.notice()
+        self._usage.connection_count += 1
         return self._listener.opened(connection)
 
     def lost(self, connection: Connection) -> None:
@@ -212,6 +215,7 @@ class GatewayServer:
 
     def _begin(self, connection: Connection, message: Message, size: int, came_ns: int) -> CommandResult:
         """Return the response to a command, or an awaitable of it."""
+        self._usage.received_bytes += size
         if self._pause_detector.may_have_waited(came_ns) and self._is_given_up(connection, message):
             return describe(Unavailable(GIVEN_UP), message.body)
         try:
@@ -293,6 +297,7 @@ class GatewayServer:
         try:
             answer = encode_answer(message, body, self._time_member)
             if len(answer) <= MONGO_MESSAGE_BYTES_MAX:
+                self._usage.sent_bytes += len(answer)
                 return answer
             # A driver would end the connection, and say nothing of the reason.
             refusal = TooLarge("the answer, as BSON,", limit=MONGO_MESSAGE_BYTES_MAX, came=len(answer))

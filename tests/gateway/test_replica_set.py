@@ -261,3 +261,21 @@ async def test_a_transaction_that_a_new_primary_leaves_behind_is_in_nobodys_way(
     assert await other.begin(insert("ink")) == await other.commit() == DONE
     for program in (one, other):
         await program.wire.close()
+
+
+async def test_the_status_of_the_set_names_the_primary_and_a_lost_member(members: Members) -> None:
+    leader = await members.leader()
+    lost, other = (id for id in members.addresses if id != leader)
+    await members.kill(lost)
+    database = members.world.database(leader)
+    await members.world.until("it is missed", lambda: not all(m.alive for m in database.cluster_status().members))
+    wire = await Wire.open(members.servers[leader].port)
+    status = await wire.command("admin", replSetGetStatus=1)
+    config = (await wire.command("admin", replSetGetConfig=1))["config"]
+    assert (await wire.command("admin", replSetInitiate={}))["codeName"] == "AlreadyInitialized"
+    assert (await wire.command("admin", serverStatus=1))["repl"]["setName"] == NAME
+    await wire.close()
+    assert (status["set"], status["myState"], config["_id"]) == (NAME, 1, NAME)
+    states = {members.addresses[id]: state for id, state in ((leader, 1), (other, 2), (lost, 8))}
+    assert {member["name"]: member["state"] for member in status["members"]} == states
+    assert {member["host"] for member in config["members"]} == states.keys()

@@ -11,6 +11,8 @@
     catalog      databases and collections
     indexes      indexes
     operations   currentOp, killOp
+    profiles     reads of system.profile
+    replica_sets replSetGetStatus and its siblings
 
 Where it is decided:
 

@@ -18,13 +18,13 @@ from raftdoc.errors import (
 )
 from raftdoc.errors.mongo_codes import BAD_VALUE, INVALID_OPTIONS, TYPE_MISMATCH
 from raftdoc.gateway.codec.values import bson_of, json_of
+from raftdoc.gateway.monitoring.collection_stats import collection_stats
 from raftdoc.gateway.protocol.failures import (
     ILLEGAL_OPERATION,
     NAMESPACE_NOT_FOUND,
     CommandRefused,
 )
 from raftdoc.gateway.protocol.framing import Body
-from raftdoc.gateway.reads.sizes import collection_stats
 from raftdoc.gateway.request.command import Command, Row, checked_namespace, parse_namespace, shown_bson
 from raftdoc.gateway.request.databases import in_database
 from raftdoc.gateway.transactions.open_transactions import Transactions

@@ -1,4 +1,4 @@
-"""hello, buildInfo, serverStatus and the other commands that describe the server.
+"""hello, buildInfo and the other commands that describe the server.
 
 The node introduces itself as a router of a sharded cluster (`mongos`), which is what it is: any node answers any
 request, and drivers spread their load over the nodes that they know. Or, if the operator wants it, as a member
@@ -23,23 +23,17 @@ from raftdoc.gateway.options.drivers import driver_of
 from raftdoc.gateway.protocol.compression import COMPRESSORS
 from raftdoc.gateway.protocol.failures import SHUTDOWN_IN_PROGRESS, CommandRefused
 from raftdoc.gateway.protocol.framing import HELLOS, Body
+from raftdoc.gateway.protocol.versions import DIALECT, VERSION, WIRE_VERSION_MAX
 from raftdoc.gateway.request.command import WRITES_MAX, Command, Row
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.topology.monitors import Monitors
 from raftdoc.gateway.topology.replica_set import ROUTER, ReplicaSet, Role
 from raftdoc.limits import MONGO_DOCUMENT_BYTES_MAX, MONGO_MESSAGE_BYTES_MAX
 
-WIRE_VERSION_MAX: Final = 25
-"""The wire version of MongoDB 8.0. Drivers derive the available commands from it."""
-DIALECT: Final = (8, 0, 0, 0)
-"""The MongoDB version that the gateway reports. Tools refuse a server that is too old."""
-VERSION: Final = ".".join(map(str, DIALECT[:3]))
 SESSION_MINUTES: Final = 30
 INFORMING_MS: Final = 2000
 """How long the hello of a member of a replica set waits for a majority. Drivers give up after 10 seconds or more."""
 PARAMETERS: Final = frozenset({"featureCompatibilityVersion", "authenticationMechanisms", "enableTestCommands"})
-STATUS_SECTIONS: Final = frozenset({"repl", "metrics", "locks", "recordStats", "tcmalloc", "wiredTiger"})
-"""The sections of serverStatus that clients may request or exclude. The gateway has none of them."""
 
 HELLO_FIELDS: Final = frozenset(
     {
@@ -85,7 +79,6 @@ class Greetings:
             "killAllSessions": nothing,
             "startSession": nothing,
             "getParameter": Row(self.get_parameter, PARAMETERS, (Verb.MONITOR,)),
-            "serverStatus": Row(self.server_status, STATUS_SECTIONS, (Verb.MONITOR,)),
             "getLog": Row(self.get_log, needs=(Verb.MONITOR,)),
             "getCmdLineOpts": Row(self.get_options, needs=(Verb.MONITOR,)),
         }
@@ -196,15 +189,6 @@ class Greetings:
         if not found:
             raise CommandRefused("no option found to get", INVALID_OPTIONS)
         return {**found, "ok": 1.0}
-
-    async def server_status(self, command: Command) -> Body:
-        return {
-            "host": command.session.server,
-            "version": VERSION,
-            "process": "mongos" if self._set is None else "mongod",
-            "localTime": DatetimeMS(self._wall_ms()),
-            "ok": 1.0,
-        }
 
     async def get_log(self, command: Command) -> Body:
         return {"totalLinesWritten": 0, "log": [], "ok": 1.0}

@@ -35,7 +35,7 @@ from raftdoc.gateway.protocol.failures import (
     CommandRefused,
 )
 from raftdoc.gateway.protocol.framing import Body
-from raftdoc.gateway.reads.sizes import listed
+from raftdoc.gateway.reads.listed_indexes import listed
 from raftdoc.gateway.request.command import Command, Row, flag_of, shown_bson
 from raftdoc.gateway.transactions.open_transactions import Transactions
 from raftdoc.limits import DOCUMENT_DEPTH_MAX, NS_PER_S

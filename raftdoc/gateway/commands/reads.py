@@ -20,10 +20,11 @@ from raftdoc.gateway.codec.documents import CONVERTED_AT_ONCE_BYTES_MAX, encode_
 from raftdoc.gateway.codec.encoding import DocumentArray
 from raftdoc.gateway.commands.batches import Found, Made, Sources
 from raftdoc.gateway.commands.operations import lists_operations, of_stage, source_of
+from raftdoc.gateway.monitoring.collection_stats import collection_stats
+from raftdoc.gateway.monitoring.usage import Usage
 from raftdoc.gateway.protocol.failures import HISTORY_LOST, NOT_IN_TRANSACTIONS, CommandRefused
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.reads.cursors import BATCH_BYTES, FIRST_BATCH, FIRST_PAGE, Cursors
-from raftdoc.gateway.reads.sizes import collection_stats
 from raftdoc.gateway.reads.without_input import SOURCE, run_without_collections, run_without_input, taking_nothing
 from raftdoc.gateway.request.command import Command, CommandResult, Row, checked_namespace, integer_of, shown_bson
 from raftdoc.gateway.request.databases import in_database
@@ -66,7 +67,9 @@ class Reads:
         cursors: Cursors,
         parser: Parser,
         transactions: Transactions,
+        usage: Usage,
     ) -> None:
+        self._usage = usage
         self._database = database
         self._bytes_max = settings.document_bytes_max
         self._outputs = Outputs(database, settings)
@@ -306,8 +309,10 @@ class Reads:
         if collection is None:
             return await run_without_input(self._database, command, _with_source(command, pipeline))
         if pipeline and COLLECTION_STATS in pipeline[0]:
-            own = await collection_stats(self._database, command, collection, pipeline[0][COLLECTION_STATS])
-            return await run_without_input(self._database, command, [{SOURCE: [own]}, *pipeline[1:]])
+            own = await collection_stats(
+                self._database, command, collection, pipeline[0][COLLECTION_STATS], self._usage
+            )
+            return await run_without_input(self._database, command, [{SOURCE: [{"$literal": own}]}, *pipeline[1:]])
         counted = _counted(pipeline)
         if counted is not None and "hint" not in command.body:
             count = await self._count(command, collection, {"filter": counted})

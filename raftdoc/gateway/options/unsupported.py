@@ -46,6 +46,7 @@ ABSENT: Final = (
         Absent(name, ("authenticationRestrictions",), "logins are not restricted by address: use a firewall")
         for name in ("createUser", "updateUser", "createRole", "updateRole")
     ),
+    Absent("profile", ("filter",), "filter the entries when you read `system.profile`"),
     Absent("usersInfo", ("showCredentials",), "only an encrypted backup has the keys of passwords"),
     Absent("usersInfo", ("filter",), "list the users, and filter them in your program"),
 )

@@ -1,6 +1,6 @@
 """What the read commands share.
 
 cursors        open cursors, their limits and their expiry
-sizes          collection sizes in the format of $collStats
+listed_indexes the indexes that drivers see
 without_input  pipelines that read no collection
 """

@@ -228,6 +228,13 @@ class Command:
         return self.body.get("autocommit") is False
 
     @property
+    def named_collection(self) -> str | None:
+        """The collection that diagnostics show for the command. It need not be a valid name."""
+        named = self.body.get("collection") if self.name == "getMore" else self.body[self.name]
+        # Only administrators may know the names of users and roles.
+        return named if type(named) is str and not self.is_of_account else None
+
+    @property
     def is_ordered(self) -> bool:
         """Whether the writes stop at the first error. In a transaction they always do, because an error aborts it."""
         return self.flag("ordered", default=True) or self.is_in_transaction

@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
 from bson.datetime_ms import DatetimeMS
+from bson.int64 import Int64
 from bson.objectid import ObjectId
 
 from raftdoc.database.database import Database
@@ -20,6 +21,11 @@ from raftdoc.ids import NodeId, Term
 
 ABOVE_OTHERS: Final = b"\x7f\xff\xff\xff"
 """The first bytes of an `electionId`. A client may remember one from another server at these addresses."""
+PRIMARY: Final = 1
+SECONDARY: Final = 2
+STARTING: Final = 5
+DOWN: Final = 8
+STATES: Final = {PRIMARY: "PRIMARY", SECONDARY: "SECONDARY", DOWN: "(not reachable/healthy)"}
 
 
 class Role(NamedTuple):
@@ -65,6 +71,25 @@ class ReplicaSet:
             # If two nodes both claim to be the primary, clients believe the one with the later election.
             shown["electionId"] = _election_id(term)
         return Role(is_primary, shown)
+
+    def status(self) -> Body:
+        """Return the members as this node sees them. Each group has its own log, so there are no optimes."""
+        leader, term = self._database.catalog_leader()
+        alive = {member.id for member in self._database.cluster_status().members if member.alive}
+        members, my_state = [], STARTING
+        for number, (node, host) in enumerate(self._hosts().items()):
+            state = DOWN if node not in alive else PRIMARY if node == leader else SECONDARY
+            member = {"_id": number, "name": host, "health": float(node in alive), "state": state}
+            member["stateStr"] = STATES[state]
+            if node == self._database.node:
+                member["self"], my_state = True, state
+            members.append(member)
+        date = DatetimeMS(self._database.wall_ms())
+        return {"set": self._name, "date": date, "myState": my_state, "term": Int64(term), "members": members}
+
+    def config(self) -> Body:
+        members = [{"_id": number, "host": host} for number, host in enumerate(self._hosts().values())]
+        return {"_id": self._name, "version": 1, "members": members}
 
     def state(self) -> object:
         """Return a value that changes with the primary and with the members."""

@@ -1,0 +1,104 @@
+"""The sizes and latencies of a collection, in the format of $collStats."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from raftdoc.access.grants import Verb
+from raftdoc.auth.permissions import reads_all
+from raftdoc.database.database import Database
+from raftdoc.errors import NotFound
+from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
+from raftdoc.gateway.monitoring.usage import Usage, shown_latencies
+from raftdoc.gateway.protocol.failures import NAMESPACE_NOT_FOUND, UNKNOWN_FIELD, CommandRefused
+from raftdoc.gateway.reads.listed_indexes import listed
+from raftdoc.gateway.request.command import Command, integer_of, shown_bson
+from raftdoc.levels import CALLS_SINCE
+from raftdoc.query.expressions.calendar import tagged_date
+from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition
+
+SECTIONS: Final = frozenset({"count", "storageStats", "latencyStats", "queryExecStats"})
+"""The sections that a client may ask for. Scans are not counted, so the last one is never in the answer."""
+NOT_AN_OBJECT: Final = 5447000
+
+
+async def collection_stats(
+    database: Database, command: Command, collection: str, asked: Any, usage: Usage | None = None
+) -> dict[str, Any]:
+    """Return the one document of the stage, as JSON. Without `usage`, it has no latencies.
+
+    Raises:
+        CommandRefused: there is no such collection, or an option is not valid.
+    """
+    _check_sections(asked)
+    try:
+        info = await database.collection_info(command.step(), command.database, collection)
+        indexes = listed(await database.list_indexes(command.step(), command.database, collection))
+    except NotFound:
+        detail = f"Collection [{command.namespace(collection)}] not found."
+        raise CommandRefused(detail, NAMESPACE_NOT_FOUND) from None
+    count, size = info.document_count, info.document_bytes
+    stats: dict[str, Any] = {
+        "ns": command.namespace(collection),
+        "host": command.session.server,
+        "localTime": tagged_date(database.wall_ms(), ""),
+    }
+    if "latencyStats" in asked and usage is not None and _may_diagnose(command, collection):
+        latencies = usage.latencies_of(command.database, collection)
+        stats |= {} if latencies is None else {"latencyStats": shown_latencies(latencies)}
+    if "storageStats" in asked:
+        scale = integer_of(asked["storageStats"], "scale", 1)
+        if not scale:
+            raise CommandRefused("scale must be 1 or more, not 0", BAD_VALUE)
+        sizes = await _index_sizes(database, command, collection, indexes)
+        index_bytes = sum((sizes or {}).values())
+        stats["storageStats"] = {
+            "count": count,
+            "size": size // scale,
+            "avgObjSize": size // count if count else 0,
+            "storageSize": size // scale,
+            "totalSize": (size + index_bytes) // scale,
+            "nindexes": len(indexes) + 1,
+            "indexBuilds": [index.name for index in indexes if index.state == "building"],
+            "capped": False,
+            "scaleFactor": scale,
+        }
+        if sizes is not None:
+            stats["storageStats"]["totalIndexSize"] = index_bytes // scale
+            stats["storageStats"]["indexSizes"] = {name: each // scale for name, each in sizes.items()}
+    if "count" in asked:
+        stats["count"] = count
+    return stats
+
+
+def _check_sections(asked: Any) -> None:
+    if not isinstance(asked, dict):
+        raise CommandRefused(f"the options of $collStats must be an object, not {shown_bson(asked)}", NOT_AN_OBJECT)
+    for name, options in asked.items():
+        if name not in SECTIONS:
+            raise CommandRefused(f"BSON field '$collStats.{name}' is an unknown field", UNKNOWN_FIELD)
+        if not isinstance(options, dict):
+            raise CommandRefused(f"{name} must be an object, not {shown_bson(options)}", TYPE_MISMATCH)
+
+
+def _may_diagnose(command: Command, collection: str) -> bool:
+    """Return whether the diagnostics of HTTP would show the caller the costs of a collection."""
+    caller = command.request.caller
+    return caller is None or (
+        caller.rights.may(Verb.MONITOR) and reads_all(command.request, command.database, collection)
+    )
+
+
+async def _index_sizes(
+    database: Database, command: Command, collection: str, indexes: list[IndexDefinition]
+) -> dict[str, int] | None:
+    """Return the estimated bytes of each index, or None if they are hidden from the caller, or a node is missing."""
+    # The documents are stored in the order of their ids, so that index takes no room.
+    sizes = {ID_INDEX_NAME: 0}
+    if not indexes:
+        return sizes
+    if not _may_diagnose(command, collection) or database.level < CALLS_SINCE:
+        return None
+    rows, unreachable = await database.diagnostics.indexes.list(command.step(), command.database)
+    sizes |= {row["name"]: row["bytes"] for row in rows if row["collection"] == collection and row["state"] != "failed"}
+    return None if unreachable else sizes

@@ -1,0 +1,90 @@
+"""serverStatus: the process of this node, and what drivers have asked of it. HTTP requests are not counted."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from typing import Final
+
+from bson.datetime_ms import DatetimeMS
+from bson.int64 import Int64
+
+from raftdoc.access.grants import Verb
+from raftdoc.database.database import Database
+from raftdoc.gateway.monitoring.usage import KINDS, NS_PER_US, Usage, shown_latencies
+from raftdoc.gateway.protocol.framing import Body
+from raftdoc.gateway.protocol.versions import VERSION
+from raftdoc.gateway.reads.cursors import Cursors
+from raftdoc.gateway.request.command import Command, Row
+from raftdoc.gateway.settings import GatewaySettings
+from raftdoc.gateway.topology.replica_set import ReplicaSet
+from raftdoc.limits import MIB, NS_PER_MS, NS_PER_S
+
+EXCLUDED: Final = (0, False)
+"""The values with which a command leaves a section out."""
+
+
+class ServerStatus:
+    def __init__(self, database: Database, settings: GatewaySettings, usage: Usage, cursors: Cursors) -> None:
+        self._database = database
+        self._connections_max = settings.http_connections_max
+        self._set = ReplicaSet(database, settings) if settings.mongo_replica_set else None
+        self._usage = usage
+        self._cursors = cursors
+
+    def rows(self) -> Mapping[str, Row]:
+        # As in MongoDB, any other field selects a section, whether or not there is one.
+        return {"serverStatus": Row(self.status, needs=(Verb.MONITOR,), has_filter=True)}
+
+    def status(self, command: Command) -> Body:
+        up_ns = self._database.now_ns() - self._usage.started_ns
+        sections = self._sections(up_ns)
+        return {
+            "host": command.session.server,
+            "version": VERSION,
+            "process": "mongos" if self._set is None else "mongod",
+            "pid": Int64(os.getpid()),
+            "uptime": float(up_ns // NS_PER_S),
+            "uptimeMillis": Int64(up_ns // NS_PER_MS),
+            "uptimeEstimate": Int64(up_ns // NS_PER_S),
+            "localTime": DatetimeMS(self._database.wall_ms()),
+            **{name: section for name, section in sections.items() if command.body.get(name) not in EXCLUDED},
+            "ok": 1.0,
+        }
+
+    def _sections(self, up_ns: int) -> Body:
+        usage, open_count = self._usage, len(self._usage.connections)
+        memory_bytes = self._database.diagnostics.health.vitals().memory_bytes
+        resident = {} if memory_bytes is None else {"resident": memory_bytes // MIB}
+        sections: Body = {
+            "asserts": {"user": usage.failure_count},
+            "connections": {
+                "current": open_count,
+                "available": max(0, self._connections_max - open_count),
+                "totalCreated": usage.connection_count,
+                # This command does not wait, so it is not among the running ones.
+                "active": len(usage.running) + 1,
+            },
+            # There is no global lock, so no command waits for one.
+            "globalLock": {
+                "totalTime": Int64(up_ns // NS_PER_US),
+                "currentQueue": {"total": 0, "readers": 0, "writers": 0},
+            },
+            "mem": {"bits": 64, **resident, "supported": bool(resident)},
+            "metrics": {"cursor": {"open": {"total": Int64(self._cursors.count)}}},
+            "network": {
+                "bytesIn": Int64(usage.received_bytes),
+                "bytesOut": Int64(usage.sent_bytes),
+                "numRequests": Int64(usage.request_count),
+            },
+            "opLatencies": {
+                kind: {name: Int64(number) for name, number in numbers.items()}
+                for kind, numbers in shown_latencies(usage.latencies).items()
+            },
+            "opcounters": {kind: Int64(usage.operations[kind]) for kind in (*KINDS.values(), "command")},
+            "storageEngine": {"name": "raftdoc", "supportsCommittedReads": True, "readOnly": False, "persistent": True},
+        }
+        if self._set is not None:
+            role = self._set.role()
+            sections["repl"] = {"isWritablePrimary": role.is_writable, **role.shown}
+        return sections

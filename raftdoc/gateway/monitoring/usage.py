@@ -1,0 +1,100 @@
+"""Counts what drivers have asked of this node since its start."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sized
+from dataclasses import dataclass
+from types import MappingProxyType
+from typing import Final
+
+from raftdoc.gateway.request.command import Command
+from raftdoc.limits import NS_PER_MS
+
+NAMESPACES_MAX: Final = 10_000
+"""How many collections have latencies of their own. Further ones have none."""
+NAMESPACE_CHARS_MAX: Final = 512
+NS_PER_US: Final = NS_PER_MS // 1000
+KINDS: Final[Mapping[str, str]] = MappingProxyType(
+    {"find": "query", "insert": "insert", "update": "update", "delete": "delete", "getMore": "getmore"}
+)
+"""The names in `opcounters`, by command. Every other one is a `command`."""
+STATEMENTS: Final[Mapping[str, str]] = MappingProxyType(
+    {"insert": "documents", "update": "updates", "delete": "deletes"}
+)
+"""`opcounters` counts each element of these fields."""
+LATENCY_KINDS: Final[Mapping[str, str]] = MappingProxyType(
+    {
+        **dict.fromkeys(("find", "getMore", "aggregate", "count", "distinct"), "reads"),
+        **dict.fromkeys(("insert", "update", "delete", "findAndModify", "findandmodify", "bulkWrite"), "writes"),
+    }
+)
+
+
+@dataclass(slots=True)
+class Latency:
+    count: int = 0
+    total_ns: int = 0
+
+
+Latencies = defaultdict[str, Latency]
+"""By kind: `reads`, `writes` or `commands`."""
+
+
+class Usage:
+    def __init__(self, started_ns: int) -> None:
+        self.started_ns = started_ns
+        self.connections: Sized = ()
+        """The open connections. The server sets this, and `running`."""
+        self.running: Sized = ()
+        """The commands that wait for something."""
+        self.connection_count = 0
+        self.request_count = 0
+        self.failure_count = 0
+        self.received_bytes = 0
+        self.sent_bytes = 0
+        self.operations: Counter[str] = Counter()
+        self.latencies: Latencies = defaultdict(Latency)
+        self._by_namespace: dict[tuple[str, str], Latencies] = {}
+
+    def note(self, command: Command | None, now_ns: int, *, is_ok: bool) -> None:
+        """Count an answered command. None: it needs no login, or was refused before it ran."""
+        self.request_count += 1
+        self.failure_count += not is_ok
+        if command is None:
+            self.operations["command"] += 1
+            return
+        name = command.name
+        statements = command.body.get(STATEMENTS[name]) if name in STATEMENTS else None
+        self.operations[KINDS.get(name, "command")] += len(statements) if isinstance(statements, list) else 1
+        if command.is_feed:
+            return
+        kind, took_ns = LATENCY_KINDS.get(name, "commands"), now_ns - command.started_ns
+        _add(self.latencies[kind], took_ns)
+        if is_ok and (collection := command.named_collection) is not None:
+            key = command.database, collection
+            if key not in self._by_namespace and self._has_room(key):
+                self._by_namespace[key] = defaultdict(Latency)
+            if key in self._by_namespace:
+                _add(self._by_namespace[key][kind], took_ns)
+
+    def latencies_of(self, database: str, collection: str) -> Latencies | None:
+        """Return the latencies of the successful commands on a collection, or None if they are not counted."""
+        key = database, collection
+        return self._by_namespace.get(key, defaultdict(Latency) if self._has_room(key) else None)
+
+    def _has_room(self, key: tuple[str, str]) -> bool:
+        return len(self._by_namespace) < NAMESPACES_MAX and sum(map(len, key)) <= NAMESPACE_CHARS_MAX
+
+
+def _add(latency: Latency, took_ns: int) -> None:
+    latency.count += 1
+    latency.total_ns += took_ns
+
+
+def shown_latencies(latencies: Latencies) -> dict[str, dict[str, int]]:
+    """Return latencies as MongoDB shows them: the sum in microseconds, and the number of commands."""
+    return {
+        kind: {"latency": latencies[kind].total_ns // NS_PER_US, "ops": latencies[kind].count}
+        for kind in ("reads", "writes", "commands")
+    }
