@@ -608,7 +608,7 @@ async def test_an_option_that_changes_nothing_is_accepted(client: Any, orders: A
         ("create", {"validationLevel": "moderate"}, 72),
         ("create", {"validator": {"a": 1}}, 72),
         ("collMod", {}, 26),
-        ("insert", {}, 14),
+        ("insert", {}, 40414),
         ("bulkWrite", {"ops": [{"insert": 1, "document": {}}], "nsInfo": [{"ns": "shop.orders"}]}, 2),
         ("bulkWrite", {"ops": [{"upsert": 0}], "nsInfo": [{"ns": "shop.orders"}]}, 2),
         ("bulkWrite", {"ops": [], "nsInfo": [{"ns": "shop"}]}, 73),
