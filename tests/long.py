@@ -25,4 +25,4 @@ def sampled(values: Iterable[object], *, every: int, others: Callable[[object], 
 
 def examples(count: int) -> int:
     """Return the examples of a property test that takes `count` with `--long`. The profile says how many of 100 run."""
-    return count * settings().max_examples // 100
+    return max(1, count * settings().max_examples // 100)

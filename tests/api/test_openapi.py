@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
+import pytest
 from openapi_core import OpenAPI
 
 from raftdoc.api.openapi import REQUEST_HEADERS, RESPONSE_HEADERS, SCHEMAS, describe_api
@@ -16,6 +17,7 @@ from raftdoc.api.routes.table import OPERATIONS, QUERY_PARAMETERS
 from .conftest import Api
 
 
+@pytest.mark.extended
 def test_the_description_is_valid_openapi_3_1() -> None:
     """This validates it, and takes seconds."""
     assert OpenAPI.from_dict(describe_api()).spec["openapi"] == "3.1.0"

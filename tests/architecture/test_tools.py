@@ -23,6 +23,7 @@ def test_ruff_would_format_nothing() -> None:
     _run("ruff", "format", "--check", ".")
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(600)  # a first run has no cache and reads every library
 def test_mypy_strict_finds_nothing() -> None:
     _run("mypy")

@@ -80,6 +80,7 @@ def test_a_node_that_lets_no_user_in_is_told_to_take_the_secret(
     assert "--secret-file" in capsys.readouterr().err
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 def test_a_missing_database_is_not_one_without_indexes(
     raftdoc_cluster: LocalCluster, raftdoc_database: Database, capsys: pytest.CaptureFixture[str]

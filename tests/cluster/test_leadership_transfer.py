@@ -120,7 +120,7 @@ async def test_a_pass_ends_although_a_replica_lags_for_ever(slow_at: str, monkey
         assert (ended.state, ended.done, ended.total) == ("done", 0, 1)
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 async def test_a_replica_that_lags_does_not_keep_leaderships_from_other_nodes(
     slow_at: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -103,6 +103,7 @@ def test_a_database_of_three_parts_scores_the_same(data, played) -> None:
     assert play(data, connect_parts) == played
 
 
+@pytest.mark.extended
 def test_the_whole_is_above_what_is_promised(played) -> None:
     total = whole(played)
     shares = {

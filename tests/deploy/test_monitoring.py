@@ -61,6 +61,7 @@ def metrics() -> Iterator[dict[str, set[str]]]:
         yield found
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 @pytest.mark.parametrize("expressions", [alerts, panels])
 def test_nodes_have_what_is_asked_for(expressions: Any, metrics: dict[str, set[str]]) -> None:

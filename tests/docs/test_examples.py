@@ -94,6 +94,7 @@ def check(command: list[str], example: Example, url: str, folder: Path) -> None:
 
 
 @pytest.mark.processes
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize(
     "page",
     [

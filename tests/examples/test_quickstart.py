@@ -25,6 +25,7 @@ def run(*command: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
 
 
+@pytest.mark.extended
 def test_quickstart_in_python_runs_twice(cluster: DevProcess) -> None:
     for _ in range(2):
         ended = run(sys.executable, str(EXAMPLES / "quickstart.py"), *cluster.urls)

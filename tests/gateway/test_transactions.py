@@ -1043,7 +1043,7 @@ async def test_a_few_documents_that_are_too_large_together_are_not_told_as_too_m
             await shop.scans.delete_many({}, session=session)
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("parts", [1, 3])
 async def test_a_migration_may_be_larger_than_an_atomic_bulk(client: Any, world: World, parts: int) -> None:
     await world.database("n1").create_database(world.request(), "shop", {"parts": parts})

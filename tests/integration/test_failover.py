@@ -142,6 +142,7 @@ async def test_leader_paused_longer_than_its_lease_serves_no_stale_read_afterwar
                 assert document["v"] == 2
 
 
+@pytest.mark.extended
 async def test_all_nodes_killed_at_once_come_back_with_everything(tmp_path: Path) -> None:
     async with Cluster.plan(tmp_path, extra=FAST) as cluster:
         await cluster.create_database("shop")
@@ -159,6 +160,7 @@ async def test_all_nodes_killed_at_once_come_back_with_everything(tmp_path: Path
             assert set(writers.acknowledged) <= await listed(cluster, node)
 
 
+@pytest.mark.extended
 async def test_terminated_leader_hands_over_and_exits_cleanly(tmp_path: Path) -> None:
     async with Cluster.plan(tmp_path, extra=FAST) as cluster:
         await cluster.create_database("shop")
@@ -209,6 +211,7 @@ async def test_what_another_node_has_asked_of_a_node_that_stops_is_done_and_answ
         assert await asyncio.to_thread(leader.wait) == 0
 
 
+@pytest.mark.extended
 async def test_any_node_answers_any_request(tmp_path: Path) -> None:
     async with Cluster.plan(tmp_path, extra=FAST) as cluster:
         await cluster.create_database("shop")

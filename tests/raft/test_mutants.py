@@ -17,6 +17,7 @@ SEEDS_MAX = 400
 """Any change of the core draws other worlds: what it took once may take longer the next time."""
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 def test_directed_test_catches_the_mutant(mutant: Mutant) -> None:
     assert directed_test_catches(mutant), mutant.test

@@ -230,6 +230,7 @@ async def test_a_write_whose_answer_is_lost_is_unknown_and_done_once(elsewhere: 
     assert await stored() == 2
 
 
+@pytest.mark.extended
 async def test_a_group_that_moves_is_followed(elsewhere: Elsewhere) -> None:
     """Every replica goes elsewhere once, the last to the node that asks."""
     world = elsewhere.world

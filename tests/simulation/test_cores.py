@@ -38,6 +38,7 @@ def test_seeds_keep_every_invariant_and_recover(group: int) -> None:
     assert [name for name in ("elections", "crashes", "reads_by_lease", "ok_put", "ok_get") if not counters[name]] == []
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", FOUND_FAULTS)
 def test_seed_that_once_found_a_fault(seed: int) -> None:
     result = run_seed(seed)

@@ -20,6 +20,7 @@ PATIENCE_S = 60
 """Nodes as patient as those of the tests elect another leader after up to six seconds, or after twice that."""
 
 
+@pytest.mark.extended
 def test_a_write_survives_the_death_of_a_node(raftdoc_cluster: LocalCluster) -> None:
     with Client(raftdoc_cluster.urls) as client:
         docs = client.create_database("survives").collection("c").with_options(timeout_s=PATIENCE_S)

@@ -206,6 +206,7 @@ def test_an_unreadable_filter_is_not_said_to_match_nothing(look: Look, raftdoc_d
     assert not page.get_by_text("No document fits").is_visible()
 
 
+@pytest.mark.extended
 def test_files_are_imported_and_exported(look: Look, raftdoc_database: Any, goods: Any, tmp_path: Path) -> None:
     page = look.at(f"data/{raftdoc_database.name}/goods")
     expect(page.get_by_role("button", name="ink")).to_be_visible()

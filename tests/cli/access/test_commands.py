@@ -73,6 +73,7 @@ def test_a_command_without_a_login_says_in_one_line_what_to_do(terminal: Termina
     assert refused.code in {1, NEEDS_LOGIN}
 
 
+@pytest.mark.extended
 def test_the_commands_after_a_login_get_in_until_the_logout(ada: Terminal) -> None:
     assert ada.logins.stat().st_mode & 0o777 == 0o600
     assert PASSWORD not in ada.logins.read_text()

@@ -50,7 +50,7 @@ def test_transactions_over_groups_are_atomic_serializable_and_done_once(seed) ->
     assert World(seed).run() is None
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("fault", sampled(FAULTS, every=3, others=extended), ids=lambda fault: fault.name)
 def test_each_rule_is_needed(fault: Fault) -> None:
     assert first_found(fault, (fault.seed, *SEEDS_OF_A_FAULT)) is not None
