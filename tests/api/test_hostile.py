@@ -106,7 +106,7 @@ def nested(depth: int) -> dict[str, Any]:
         ("query", {"filter": {"a": {"$all": [1] * 5000}}}, "/filter/a/$all"),
         ("query", {"filter": {"a": {"$in": [1] * (QUERY_VALUES_MAX + 1)}}}, "/filter"),
         ("query", {"filter": {"$or": [{"a": 1}] * len(MANY)}}, "/filter"),
-        ("query", {"filter": {"t": {"$regex": "(a+)+$(?=b)"}}}, "/filter/t/$regex"),
+        ("query", {"filter": {"t": {"$regex": "(?=b)" + "(" * 30 + "a" + ")+" * 30}}}, "/filter/t/$regex"),
         ("query", {"filter": {"t": {"$regex": "((a{100}){100}){100}"}}}, "/filter/t/$regex"),
         ("query", {"filter": {"$where": "while (true) {}"}}, "/filter/$where"),
         ("query", {"filter": {"a": 1}, "cursor": "of-another-query"}, "/cursor"),

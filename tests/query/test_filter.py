@@ -187,7 +187,7 @@ def test_filter_does_not_match(filter: Any, document: Any) -> None:
         ({"a": {"$bitsAllSet": -1}}, "/filter/a/$bitsAllSet", 9),
         ({"a": {"$bitsAllSet": [-1]}}, "/filter/a/$bitsAllSet/0", 2),
         ({"a": {"$regex": "("}}, "/filter/a/$regex", 51091),
-        ({"a": {"$regex": "(?=a)"}}, "/filter/a/$regex", 51091),
+        ({"a": {"$regex": "(?=a"}}, "/filter/a/$regex", 51091),
         ({"a": {"$regex": "a", "$options": "g"}}, "/filter/a/$regex", 51108),
         ({"a": {"$options": "i"}}, "/filter/a/$options", 2),
         ({"a": {"$elemMatch": {"$expr": True}}}, "/filter/a/$elemMatch/$expr", 2),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final
 
 from bson.int64 import Int64
@@ -32,6 +32,7 @@ from raftdoc.limits import NS_PER_S
 from raftdoc.node.replica import FULL_AND_BEHIND
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.indexes.definition import ID_INDEX_NAME
+from raftdoc.query.plans.inline_cost import is_brief
 from raftdoc.query.spec_size import SHORT
 from raftdoc.query.validation.rules import REFUSE, WARN
 from raftdoc.routing.fan_out import fan_out
@@ -48,8 +49,6 @@ SIZE_PATIENCE_NS: Final = NS_PER_S
 SCHEMA_OPTIONS: Final = frozenset({"validator", "validationLevel", "validationAction"})
 ACTIONS: Final = {"error": REFUSE, "warn": WARN}
 """The values of `validationAction`, and raftdoc's names for them."""
-NO_SYSTEM: Final = {"$regex": r"^(?!system\.)"}
-"""Older drivers exclude system collections with this filter. No linear-time pattern is equivalent."""
 ID_INDEX: Final[Body] = {"v": 2, "key": {"_id": 1}, "name": ID_INDEX_NAME}
 """The order of the documents themselves: clients expect to see it among the indexes."""
 
@@ -81,14 +80,14 @@ class Catalog:
     # Databases ------------------------------------------------------------------------------------
 
     async def list_databases(self, command: Command) -> Body:
-        matches = _filter(command.json("filter"))
+        matches = _filter(command.json("filter"), self._database)
         names = sorted(info.name for info in await self._database.databases(command.request))
         if command.flag("nameOnly"):
-            return {"databases": [{"name": name} for name in names if matches({"name": name})], "ok": 1.0}
+            return {"databases": [{"name": name} for name in names if await matches({"name": name})], "ok": 1.0}
         shown: list[Body] = []
         for start in range(0, len(names), SIZED_AT_ONCE):
             some = await fan_out(self._with_size(command, name) for name in names[start : start + SIZED_AT_ONCE])
-            shown += [each for each in some if each is not None and matches(each)]
+            shown += [each for each in some if each is not None and await matches(each)]
         total = sum(each["sizeOnDisk"] for each in shown)
         return {"databases": shown, "totalSize": Int64(total), "totalSizeMb": Int64(total >> 20), "ok": 1.0}
 
@@ -153,7 +152,7 @@ class Catalog:
         checked_namespace(command.database)
         _check_listing(command)
         wanted = command.json("filter")
-        matches = _filter(wanted)
+        matches = _filter(wanted, self._database)
         # Drivers ask for a name before they create it, and a database can have thousands of others.
         name = wanted.get("name") if isinstance(wanted, dict) else None
         documents = []
@@ -161,7 +160,7 @@ class Catalog:
             shown: Body = {"name": info.name, "type": "collection"}
             options = bson_of(_shown_options(info.options))
             whole = {**shown, "options": options, "info": {"readOnly": False}, "idIndex": ID_INDEX}
-            if matches(whole):
+            if await matches(whole):
                 documents.append(shown if command.flag("nameOnly") else whole)
         return in_one_batch(documents, command.namespace("$cmd.listCollections"))
 
@@ -314,11 +313,13 @@ def _check_listing(command: Command) -> None:
         raise caller.rights.refusal(f"has no right in {namespace}")
 
 
-def _filter(wanted: JsonValue) -> Any:
+def _filter(wanted: JsonValue, database: Database) -> Callable[[Body], Awaitable[bool]]:
     """Return the function that tells whether a description matches the filter of a command."""
-    if isinstance(wanted, dict) and wanted.get("name") == NO_SYSTEM:
-        wanted = {**wanted, "name": {"$not": {"$regex": r"^system\."}}}
-    if not wanted:
-        return lambda _: True
-    parsed = parse_filter(wanted, "/filter", limits=SHORT).checked()
-    return lambda shown: parsed.matches(json_of(shown))
+    parsed = parse_filter(wanted, "/filter", limits=SHORT).checked() if wanted else None
+    is_short = is_brief(wanted)
+
+    async def matches(shown: Body) -> bool:
+        # A pattern may backtrack, which must not hold the event loop.
+        return parsed is None or await database.aside_if_large(0, parsed.matches, json_of(shown), is_brief=is_short)
+
+    return matches

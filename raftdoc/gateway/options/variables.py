@@ -37,6 +37,8 @@ class Variables:
         """
         if not isinstance(let, dict):
             raise CommandRefused("let must be an object", TYPE_MISMATCH)
+        # A command evaluates its variables on the event loop.
+        context.budget.on_loop = True
         self._values: dict[str, Any] = {}
         for name, spec in let.items():
             pointer = f"/let/{escaped(name)}"

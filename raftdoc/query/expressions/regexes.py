@@ -1,9 +1,9 @@
-"""`$regexMatch`, `$regexFind` and `$regexFindAll`, in time linear in the text."""
+"""`$regexMatch`, `$regexFind` and `$regexFindAll`."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import islice
 from typing import Any, Final
 
@@ -13,7 +13,7 @@ from raftdoc.query.expressions.scope import CONTEXT_SLOT, Builder, Code, Frame, 
 from raftdoc.query.spec_size import PROGRAM_MAX
 from raftdoc.query.values.literals import fault
 from raftdoc.query.values.pattern_size import pattern_size
-from raftdoc.query.values.regex import PATTERN_BYTES_MAX, Pattern, compile_pattern, is_pattern, pattern_of
+from raftdoc.query.values.regex import PATTERN_BYTES_MAX, Pattern, compile_query_pattern, is_pattern, pattern_of
 from raftdoc.query.values.type_names import type_name
 
 _NAMES: Final = {"input": 31022, "regex": 31023, "options": None}
@@ -33,6 +33,8 @@ WORK_PER_STEP: Final = 320
 FREE_WORK: Final = 8 * WORK_PER_STEP
 FREE_SEARCHES: Final = 64 * WORK_PER_STEP
 """The same for all searches of one `$regexFindAll`."""
+ON_LOOP_FACTOR: Final = 10
+"""Backtracking on the event loop costs this many times more, so the budget ends before the longest attempt."""
 
 Search = Callable[[str, Pattern, Context, str], Value]
 
@@ -65,6 +67,9 @@ def _builder(search: Search, nothing: Callable[[], Value], *, finds_spans: bool 
                 frame[CONTEXT_SLOT].charge(work // WORK_PER_STEP, pointer)
             return search(text, pattern, frame[CONTEXT_SLOT], pointer)
 
+        if fixed is not None and fixed.backtracker is not None:
+            # Constants are folded while the request is parsed, which may be on the event loop.
+            return Code(run)
         return fold(run, list(codes.values()), scope)
 
     return build
@@ -99,19 +104,25 @@ def _pattern(source: Value, options: Value, pointer: str) -> Pattern | None:
         raise fault("regex cannot contain a NUL character", f"{pointer}/regex", 51109)
     if "\0" in letters:
         raise fault("options cannot contain a NUL character", f"{pointer}/options", 51110)
-    return compile_pattern(source, letters, f"{pointer}/regex", mongo_code=51111)
+    return compile_query_pattern(source, letters, f"{pointer}/regex", mongo_code=51111)
+
+
+def _spend(context: Context, pointer: str, steps: int) -> None:
+    context.charge(steps * ON_LOOP_FACTOR if context.budget.on_loop else steps, pointer)
 
 
 def _match(text: str, pattern: Pattern, context: Context, pointer: str) -> bool:
+    if pattern.backtracker is not None:
+        return pattern.backtracker.matches(text, partial(_spend, context, pointer))
     return pattern.matches(text)
 
 
 def _find(text: str, pattern: Pattern, context: Context, pointer: str) -> Value:
-    return next(_found(text, pattern), None)
+    return next(_found(text, pattern, context, pointer), None)
 
 
 def _find_all(text: str, pattern: Pattern, context: Context, pointer: str) -> Value:
-    found = islice(_found(text, pattern), MATCHES_MAX + 1)
+    found = islice(_found(text, pattern, context, pointer), MATCHES_MAX + 1)
     is_short = len(text) * len(text) * pattern.finding_cost <= FREE_SEARCHES
     matches = list(found if is_short else _charged(found, text, pattern, context, pointer))
     if len(matches) > MATCHES_MAX:
@@ -129,8 +140,12 @@ def _charged(
         context.charge(pattern.reach(len(text) - match["idx"]) * finding_cost // WORK_PER_STEP, pointer)
 
 
-def _found(text: str, pattern: Pattern) -> Iterator[dict[str, Any]]:
-    for (start, stop), captures in pattern.find_all(text):
+def _found(text: str, pattern: Pattern, context: Context, pointer: str) -> Iterator[dict[str, Any]]:
+    if pattern.backtracker is None:
+        matches = pattern.find_all(text)
+    else:
+        matches = pattern.backtracker.find_all(text, partial(_spend, context, pointer))
+    for (start, stop), captures in matches:
         yield {"match": text[start:stop], "idx": start, "captures": list(captures)}
 
 

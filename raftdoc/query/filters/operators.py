@@ -34,7 +34,7 @@ from raftdoc.query.filters.ast import (
 )
 from raftdoc.query.filters.predicates import is_truthy
 from raftdoc.query.values.literals import as_whole_number, check_literal, child_pointer, is_number, number_of
-from raftdoc.query.values.regex import PATTERN, compile_pattern, is_pattern, pattern_of
+from raftdoc.query.values.regex import PATTERN, compile_query_pattern, is_pattern, pattern_of
 from raftdoc.query.values.type_names import INT32_MAX, TYPE_NAMES, TYPE_NUMBERS, type_name
 from raftdoc.tags import BINARY_TAG
 
@@ -220,7 +220,9 @@ def _regex(path: Path, spec: dict[str, JsonValue], pointer: str) -> Node:
         fail(f"$regex needs a string, not {type_name(source)}", child_pointer(pointer, "$regex"))
     if not isinstance(options, str):
         fail(f"$options needs a string, not {type_name(options)}", child_pointer(pointer, "$options"))
-    return Regex(path, compile_pattern(source, own + options, child_pointer(pointer, "$regex"), finds_spans=False))
+    return Regex(
+        path, compile_query_pattern(source, own + options, child_pointer(pointer, "$regex"), finds_spans=False)
+    )
 
 
 _INEQUALITIES: Final = frozenset({"$ne", "$gt", "$gte", "$lt", "$lte"})

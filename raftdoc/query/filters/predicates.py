@@ -140,6 +140,8 @@ def type_test(node: TypeIs) -> Test:
 
 
 def regex_test(node: Regex, allowance: Allowance) -> Test:
+    if (backtracker := node.pattern.backtracker) is not None:
+        return lambda reached: type(reached) is str and backtracker.matches(reached, allowance.spend)
     matches, per_character = node.pattern.matches, node.pattern.position_count
 
     def test(reached: Reached) -> bool:

@@ -3,6 +3,7 @@
 Constructs that RE2 writes differently are translated. Constructs that it cannot do in linear time, or would do with
 another result, are refused by name: look-around, back references, atomic groups and possessive quantifiers, conditions,
 recursion, `\\G`, `\\X`, `\\C`, `\\b` with `(*UCP)`, `\\K` if spans are needed, repeats above 1,000.
+`compile_query_pattern` gives those to `backtracking`.
 
 Classes like `\\d` and `\\w` mean ASCII, `\\p{...}` means Unicode, and `i` ignores case by Unicode, as PCRE does in UTF
 mode.
@@ -22,6 +23,8 @@ import re2
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery
 from raftdoc.errors.mongo_codes import BAD_VALUE
+from raftdoc.query.values.backtracking import Backtracker, compile_backtracker
+from raftdoc.query.values.backtracking_syntax import UnknownSyntax
 from raftdoc.query.values.pattern_size import pattern_size, position_count
 
 PATTERN: Final = "$regularExpression"
@@ -107,6 +110,8 @@ class Pattern:
     """Whether a search may read much further than the end of its match."""
     prefix: str | None = field(default=None, compare=False)
     """What a text has to begin with, if the pattern asks for nothing else. It has no matcher then."""
+    backtracker: Backtracker | None = field(default=None, compare=False, repr=False)
+    """Set if RE2 refuses the pattern. The caller then searches with it, and not with the methods of this class."""
 
     def reach(self, length: int) -> int:
         """Return the approximate number of the last characters that a search for one more match may read."""
@@ -187,6 +192,38 @@ def compile_pattern(
     Raises:
         InvalidQuery: an unknown option (51108), or a pattern that is not valid or not of linear time (mongo_code).
     """
+    _check_text(source, options, pointer, mongo_code)
+    # To compile a pattern takes longer than a page of an index.
+    prefix = None if finds_spans else plain_prefix(source, options)
+    matcher, finder = (
+        (None, None) if prefix else _compile(source, options, pointer, mongo_code, finds_spans=finds_spans)
+    )
+    reads_far = _UNBOUNDED.search(source) is not None and _CHOICE.search(source) is not None
+    positions = position_count(source)
+    many = max(0, positions - FEW_POSITIONS)
+    costs = positions, positions + MATCHING * many, READING + CAPTURING * many
+    return Pattern(source, options, matcher, finder, *costs, reads_far, prefix)
+
+
+def compile_query_pattern(
+    source: str, options: str, pointer: str, *, mongo_code: int = 51091, finds_spans: bool = True
+) -> Pattern:
+    """Return the pattern as `compile_pattern` does, but with a `backtracker` if RE2 refuses it. Not for apply.
+
+    Raises:
+        InvalidQuery: an unknown option (51108), or a pattern that is not valid or too large (mongo_code).
+    """
+    _check_text(source, options, pointer, mongo_code)
+    try:
+        return compile_pattern(source, options, pointer, mongo_code=mongo_code, finds_spans=finds_spans)
+    except InvalidQuery:
+        try:
+            return Pattern(source, options, None, None, backtracker=compile_backtracker(source, options, pointer))
+        except UnknownSyntax as error:
+            raise InvalidQuery(f"the pattern is not valid: {error}", pointer=pointer, mongo_code=mongo_code) from None
+
+
+def _check_text(source: str, options: str, pointer: str, mongo_code: int) -> None:
     unknown = [letter for letter in options if letter not in OPTIONS]
     if unknown:
         raise InvalidQuery(
@@ -200,16 +237,6 @@ def compile_pattern(
         )
     if "\0" in source:
         raise InvalidQuery("a pattern cannot contain a NUL character", pointer=pointer, mongo_code=BAD_VALUE)
-    # To compile a pattern takes longer than a page of an index.
-    prefix = None if finds_spans else plain_prefix(source, options)
-    matcher, finder = (
-        (None, None) if prefix else _compile(source, options, pointer, mongo_code, finds_spans=finds_spans)
-    )
-    reads_far = _UNBOUNDED.search(source) is not None and _CHOICE.search(source) is not None
-    positions = position_count(source)
-    many = max(0, positions - FEW_POSITIONS)
-    costs = positions, positions + MATCHING * many, READING + CAPTURING * many
-    return Pattern(source, options, matcher, finder, *costs, reads_far, prefix)
 
 
 def _compile(source: str, options: str, pointer: str, mongo_code: int, *, finds_spans: bool) -> tuple[Any, Any]:

@@ -1,0 +1,247 @@
+"""Translates a pattern of PCRE for the backtracking library, whose syntax is that of Python with extensions.
+
+The library's own extensions must not be reachable: PCRE refuses them, or reads them as plain text.
+
+Source: pcre2pattern(3).
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Final
+
+_Ranges = tuple[tuple[int, int], ...]
+_CODE_POINT_MAX: Final = 0x10FFFF
+
+
+def _ranges(pairs: str) -> _Ranges:
+    return tuple((ord(first), ord(last)) for first, last in zip(pairs[::2], pairs[1::2], strict=True))
+
+
+_SETS: Final[Mapping[str, _Ranges]] = {
+    name: _ranges(pairs)
+    for name, pairs in {
+        "d": "09", "w": "09AZ__az", "s": "\t\r  ", "v": "\n\r\x85\x85\u2028\u2029",
+        "h": "\t\t  \xa0\xa0\u1680\u1680\u180e\u180e\u2000\u200a\u202f\u202f\u205f\u205f\u3000\u3000",
+        "alnum": "09AZaz", "alpha": "AZaz", "ascii": "\0\x7f", "blank": "\t\t  ", "cntrl": "\0\x1f\x7f\x7f",
+        "digit": "09", "graph": "!~", "lower": "az", "print": " ~", "punct": "!/:@[`{~", "space": "\t\r  ",
+        "upper": "AZ", "word": "09AZ__az", "xdigit": "09AFaf",
+    }.items()
+}  # fmt: skip
+"""The classes of escapes and of POSIX, as ascending pairs of a first and a last character."""
+_CASES_OF_ASCII: Final = _ranges("\u0130\u0131\u017f\u017f\u212a\u212a")
+"""The letters beyond ASCII that are another case of `i`, `s` or `k`."""
+_CONTROLS: Final = {"a": "\a", "e": "\x1b", "f": "\f", "n": "\n", "r": "\r", "t": "\t"}
+_OUTSIDE_CLASSES: Final = {
+    **{letter: f"\\{letter}" for letter in "AGKRX"},
+    "N": r"[^\n]",
+    "z": r"\Z",
+    "Z": r"(?=\n?\Z)",
+}
+
+_VERBS: Final = re.compile(r"(?:\(\*(?:UTF8?|UCP)\))*")
+_QUOTED: Final = re.compile(r"\\Q(.*?)(?:\\E|\Z)|\\E", re.DOTALL)
+_CHARACTER: Final = re.compile(
+    r"\\(?:(?:x\{|N\{U\+)(?P<long>[0-9a-fA-F]{1,6})\}|x(?P<short>[0-9a-fA-F]{1,2})|o\{(?P<braced>[0-7]{1,7})\}"
+    r"|(?P<octal>0[0-7]{0,2}|[1-3][0-7]{2})|c(?P<control>[ -~])|(?P<plain>[^0-9A-Za-z]))"
+)
+_BRACED_NAME: Final = re.compile(r"\{\D")
+_PROPERTY: Final = re.compile(r"\\[pP](?:\{[\w&^=: ]{1,64}\}|[A-Z])")
+_REFERENCE: Final = re.compile(r"\\(?:([1-9]\d?)|g(-?\d{1,4})|[gk]\{(-?\w{1,32})\}|k<(\w+)>|k'(\w+)')", re.ASCII)
+_CALL: Final = re.compile(r"\\g(?:<([+-]?\w+)>|'([+-]?\w+)')", re.ASCII)
+_REPEAT: Final = re.compile(r"([*+?]|\{\d{1,5}(?:,\d{0,5})?\})([?+]?)", re.ASCII)
+_POSIX: Final = re.compile(r"\[([:.=])(\^?)(\w{1,16})\1\]")
+_COMMENT: Final = re.compile(r"\(\?#[^)]*\)")
+_IGNORED: Final = re.compile(r"#[^\n]*|[ \t-\r\x85\u200e\u200f\u2028\u2029]")
+"""With the option `x`."""
+_EMPTY_QUOTATION: Final = re.compile(r"(?:\\Q)?\\E")
+_FLAGS: Final = re.compile(r"\(\?([imsx]*)(?:-([imsx]+))?([:)])")
+_NAMED: Final = re.compile(r"\(\?(?:P?<([A-Za-z_]\w*)>|'([A-Za-z_]\w*)')", re.ASCII)
+_WHOLE_GROUP: Final = re.compile(r"\(\?(?:R|[+-]?\d+|(?:&|P[=>])\w+)\)|\(\*(?:F|FAIL|PRUNE|SKIP)\)", re.ASCII)
+_CONDITION: Final = re.compile(r"\(\?\([<']?(\w+)[>']?\)", re.ASCII)
+_OPENING: Final = re.compile(r"\(\?(?:<?[=!]|[>|]|(?=\(\?<?[=!]))")
+
+
+class UnknownSyntax(Exception):
+    """The pattern has something that PCRE or the library lacks; the message says what."""
+
+
+class Translation:
+    """One pass over a pattern. `run` may be called only once."""
+
+    def __init__(self, source: str, *, is_extended: bool) -> None:
+        self._source = source
+        self._offset = 0
+        self._is_extended = is_extended
+        self._looks_behind = False
+        self._outer: list[tuple[bool, bool]] = []
+        """For each open group, these two flags as they were before it."""
+        self._is_unicode = False
+        self._capture_count = 0
+        self._is_after_opening = True
+        """Whether the last piece opened a group or set flags."""
+
+    def run(self) -> str:
+        """Return the pattern in the library's syntax.
+
+        Raises:
+            UnknownSyntax: it cannot be translated.
+        """
+        verbs = self._take(_VERBS)
+        self._is_unicode = verbs is not None and "UCP" in verbs[0]
+        pieces = []
+        while self._offset < len(self._source):
+            if self._take(_COMMENT) or (self._is_extended and self._take(_IGNORED)) or self._take(_EMPTY_QUOTATION):
+                continue
+            pieces.append(self._piece())
+        return "".join(pieces)
+
+    def _take(self, token: re.Pattern[str]) -> re.Match[str] | None:
+        match = token.match(self._source, self._offset)
+        if match is not None:
+            self._offset = match.end()
+        return match
+
+    def _take_text(self, text: str) -> bool:
+        is_next = self._source.startswith(text, self._offset)
+        self._offset += len(text) * is_next
+        return is_next
+
+    def _take_character(self) -> str:
+        if self._offset >= len(self._source):
+            raise UnknownSyntax("it ends within a class or an escape")
+        self._offset += 1
+        return self._source[self._offset - 1]
+
+    def _piece(self) -> str:
+        is_after_opening, self._is_after_opening = self._is_after_opening, False
+        if repeat := self._take(_REPEAT):
+            # Safety: the library would read `(` and `?` as one token, and repeat what stands before flags.
+            if is_after_opening:
+                raise UnknownSyntax("nothing to repeat")
+            if self._looks_behind and repeat[1].endswith(("*", "+", ",}")):
+                raise UnknownSyntax("a look-behind must have a limited length")
+            # The library copies what `+` repeats. In this form, `pattern_size` counts the copy.
+            return repeat[1].replace("+", "{1,}") + repeat[2]
+        if posix := self._take(_POSIX):
+            raise UnknownSyntax(f"{posix[0]} outside of a class")
+        if self._source[self._offset] == "\\":
+            return self._escape()
+        if self._source[self._offset] == "(":
+            return self._group()
+        char = self._take_character()
+        if char == "[":
+            return self._class()
+        if char == ")" and self._outer:
+            self._is_extended, self._looks_behind = self._outer.pop()
+        return char if char in ".^$|)" else re.escape(char)
+
+    def _escape(self) -> str:
+        if (text := self._literal()) is not None:
+            return text
+        if reference := self._take(_REFERENCE):
+            name = reference[reference.lastindex or 0]
+            is_relative = name[0] == "-" and name[1:].isdigit()
+            return f"(?P={self._capture_count + 1 + int(name) if is_relative else name})"
+        if call := self._take(_CALL):
+            name = call[1] or call[2]
+            return f"(?{name})" if name.lstrip("+-").isdigit() else f"(?&{name})"
+        if unicode_class := self._take(_PROPERTY):
+            return unicode_class[0]
+        self._offset += 1
+        letter = self._take_character()
+        if letter in "bB":
+            return f"\\{letter}" if self._is_unicode else f"(?a:\\{letter})"
+        if letter == "N" and self._take(_BRACED_NAME):
+            raise UnknownSyntax(r"\N{...} with the name of a character")
+        if letter in "DHSVW":
+            return f"[^{self._members(letter.lower())}]"
+        return _OUTSIDE_CLASSES.get(letter) or f"[{self._members(letter)}]"
+
+    def _literal(self) -> str | None:
+        """Return the characters of an escape that stands for characters, or None if no such escape is next."""
+        if quoted := self._take(_QUOTED):
+            return re.escape(quoted[1] or "")
+        match = self._take(_CHARACTER)
+        if match is None:
+            return None
+        if match["plain"] or match["control"]:
+            return re.escape(match["plain"] or chr(ord(match["control"].upper()) ^ 64))
+        digits = match["long"] or match["short"]
+        number = int(digits, 16) if digits else int(match["braced"] or match["octal"], 8)
+        if number > _CODE_POINT_MAX:
+            raise UnknownSyntax(f"{match[0]} is not a character")
+        return re.escape(chr(number))
+
+    def _members(self, letter: str) -> str:
+        """Return what the escape of a letter puts into a class."""
+        if letter in _CONTROLS:
+            return _CONTROLS[letter]
+        if self._is_unicode and letter in "dDwWsS":
+            return f"\\{letter}"
+        if letter.lower() not in _SETS:
+            raise UnknownSyntax(f"\\{letter}")
+        return _listed(_SETS[letter.lower()], is_negated=letter.isupper())
+
+    def _class(self) -> str:
+        pieces = ["[^" if self._take_text("^") else "[", self._class_piece()]
+        while not self._take_text("]"):
+            pieces.append(self._class_piece())
+        return "".join(pieces) + "]"
+
+    def _class_piece(self) -> str:
+        if (text := self._literal()) is not None:
+            return text
+        if unicode_class := self._take(_PROPERTY):
+            return unicode_class[0]
+        if posix := self._take(_POSIX):
+            if posix[1] != ":" or len(posix[3]) == 1 or posix[3] not in _SETS:
+                raise UnknownSyntax(posix[0])
+            return _listed(_SETS[posix[3]], is_negated=bool(posix[2]))
+        char = self._take_character()
+        if char != "\\":
+            return char if char == "-" else re.escape(char)
+        letter = self._take_character()
+        return "\b" if letter == "b" else self._members(letter)
+
+    def _group(self) -> str:
+        if whole := self._take(_WHOLE_GROUP):
+            return whole[0]
+        self._is_after_opening = True
+        if flags := self._take(_FLAGS):
+            return self._flags(flags[1], flags[2] or "", flags[3])
+        self._outer.append((self._is_extended, self._looks_behind))
+        if condition := self._take(_CONDITION):
+            return f"(?({condition[1]})"
+        if opening := self._take(_OPENING):
+            if opening[0][-1] in "=!":
+                self._looks_behind = "<" in opening[0]
+            return opening[0]
+        self._capture_count += 1
+        if named := self._take(_NAMED):
+            return f"(?P<{named[1] or named[2]}>"
+        if self._source.startswith(("(?", "(*"), self._offset):
+            raise UnknownSyntax(f"the group {self._source[self._offset : self._offset + 4]!r}")
+        return self._take_character()
+
+    def _flags(self, on: str, off: str, end: str) -> str:
+        if "xx" in on:
+            raise UnknownSyntax("the flag xx")
+        if end == ":":
+            self._outer.append((self._is_extended, self._looks_behind))
+        self._is_extended = ("x" in on or self._is_extended) and "x" not in off
+        letters = f"{on}-{off}".replace("x", "").rstrip("-")
+        return f"(?{letters}{end}" if letters or end == ":" else ""
+
+
+def _listed(ranges: _Ranges, *, is_negated: bool) -> str:
+    """Return ranges, or the gaps between them, as the members of a class."""
+    if is_negated:
+        if any(first <= ord("k") <= last for first, last in ranges):
+            # With the option `i`, these would bring the letters of ASCII back.
+            ranges += _CASES_OF_ASCII
+        firsts = [0, *(last + 1 for _, last in ranges)]
+        lasts = [*(first - 1 for first, _ in ranges), _CODE_POINT_MAX]
+        ranges = tuple((first, last) for first, last in zip(firsts, lasts, strict=True) if first <= last)
+    return "".join(f"{re.escape(chr(first))}-{re.escape(chr(last))}" for first, last in ranges)

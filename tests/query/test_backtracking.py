@@ -1,0 +1,126 @@
+"""Patterns that RE2 refuses run on the backtracking library, within bounds, and never at apply."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftdoc.errors import InvalidQuery, QueryOverBudget
+from raftdoc.query.context import Budget, Context
+from raftdoc.query.expressions.expression import compile_in, evaluate, new_scope, parse_expression
+from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.filters.portable import is_portable
+from raftdoc.query.plans.inline_cost import is_brief
+from raftdoc.query.updates.update import parse_update
+from raftdoc.query.values.regex import compile_query_pattern
+
+EXPONENTIAL = r"^(a|a)*(?=b)"
+
+
+def matches(pattern: str, text: object, options: str = "") -> bool:
+    return parse_filter({"t": {"$regex": pattern, "$options": options}}, "/filter").matches({"t": text})
+
+
+def value_of(operator: str, pattern: str, text: str):
+    return evaluate(parse_expression({operator: {"input": "$t", "regex": pattern}}, "/e"), {"t": text}, Context())
+
+
+@pytest.mark.parametrize(
+    ("pattern", "options", "found", "missed"),
+    [
+        ("^(?!maple)", "", "oak", "maple"),
+        (r"(?<=\$)\d+(?<!0)\b", "", "$15", "$10"),
+        (r"^(\w)\1$", "", "aa", "éé"),
+        (r"(?<n>a|b)\k<n>\g{-1}\g1", "", "bbbb", "bbab"),
+        (r"^(\((?:[^()]|\g<1>)*\))$", "", "(a(b))", "(a(b)"),
+        (r"^(<)?a(?(1)>)$", "", "<a>", "<a"),
+        ("a++a|(?>b+)c", "", "bc", "aa"),
+        ("^a{1001}$", "", "a" * 1001, "a" * 1000),
+        (r"^\X$", "", "e\u0301", "ee"),
+        (r"(*UCP)\bé", "", " é", "äé"),
+        (r"(?=é)\x{e9}\N{U+e9}", "i", "ÉÉ", "ee"),
+        (r"^(?=.)[^\W_]+$", "i", "kiss", "k_"),
+        (r"(?=.)[[:alpha:]][[:^digit:]]", "", "a-", "é-"),
+        ("(?=a) a \\  [ ] # comment\n b", "x", "a  b", "ab"),
+        (r"(?=a)\Qa.\E\Z", "", "a.\n", "ab"),
+        (r"(?=a)a\z", "", "a", "a\n"),
+        ("^(?=b).+$", "m", "a\nb", "ab"),
+        ("(?=a)a.b", "s", "a\nb", "ab"),
+        ("(?=a)a(?i)b", "", "aB", "AB"),
+        ("(?=a)a{e<=1}", "", "a{e<=1}", "a"),
+    ],
+)
+def test_pattern_means_what_it_means_in_pcre(pattern: str, options: str, found: str, missed: str) -> None:
+    assert compile_query_pattern(pattern, options, "").backtracker is not None
+    assert matches(pattern, [1, missed, found], options)
+    assert not matches(pattern, missed, options)
+
+
+PATTERNS = st.recursive(
+    st.sampled_from(["a", "b", ".", r"\w", r"\W", r"\d", r"\s", "[^a]", r"[\Db]", r"\b", "^", "$", "a+", "b*?"]),
+    lambda inner: st.builds(str.format, st.sampled_from(["{}{}", "({}|{})", "(?={}){}", "{}(?!{})"]), inner, inner),
+    max_leaves=6,
+)
+
+
+@given(PATTERNS, st.text("ab1 é\n", max_size=8))
+def test_the_first_match_is_that_of_python(pattern: str, text: str) -> None:
+    pattern = f"(?!x){pattern}"
+    found = re.search(pattern, text, re.ASCII)
+    expected = found and {"match": found[0], "idx": found.start(), "captures": list(found.groups())}
+    assert value_of("$regexFind", pattern, text) == expected
+    assert value_of("$regexMatch", pattern, text) is (found is not None)
+
+
+@pytest.mark.parametrize(
+    ("pattern", "found"), [(r"(?<=é)\d", [("1", 1), ("3", 4)]), (r"(?=é)", [("", 0), ("", 3)]), (r"1\K2", [("2", 2)])]
+)
+def test_all_matches_have_their_index_in_code_points(pattern: str, found: list[tuple[str, int]]) -> None:
+    assert [(each["match"], each["idx"]) for each in value_of("$regexFindAll", pattern, "é12é3")] == found
+
+
+def test_re2_keeps_the_patterns_that_it_takes() -> None:
+    assert compile_query_pattern("^(a+)+$", "", "").backtracker is None
+
+
+@pytest.mark.parametrize(
+    "pattern",
+    [
+        "(", "[a", "a)", "\\", r"\2", r"\g{-3}", r"\m", r"\C", "(?r)a", "((?#)?V1)", "[:digit:]", "[[=e=]]",
+        r"\N{DIGIT ONE}", r"\x{110000}", "(a{1000}){1000}", "(?:a{1000})(?i){1000}", "(" * 30 + "a" + ")+" * 30,
+        "(" * 12 + "a" + "){2}" * 12, "(?<=a+)b", "(" * 900 + ")" * 900, "a" * 2000,
+    ],
+    ids=lambda pattern: pattern[:24],
+)  # fmt: skip
+def test_pattern_that_is_wrong_or_too_large_is_refused(pattern: str) -> None:
+    with pytest.raises(InvalidQuery, match="the pattern is not valid") as caught:
+        matches(f"(?=a){pattern}", "a")
+    assert (caught.value.mongo_code, caught.value.pointer) == (51091, "/filter/t/$regex")
+
+
+def test_a_search_without_end_times_out() -> None:
+    with pytest.raises(QueryOverBudget, match="backtracks for more than 500 ms") as caught:
+        matches(EXPONENTIAL, "a" * 100)
+    assert caught.value.pointer == "/filter/t/$regex"
+
+
+@pytest.mark.parametrize("budget", [{"steps_left": 5000}, {"on_loop": True}])
+def test_a_small_budget_ends_a_search_before_its_timeout(budget: dict) -> None:
+    context = Context(budget=Budget(**budget))
+    with pytest.raises(QueryOverBudget, match="too many steps"):
+        evaluate(parse_expression({"$regexMatch": {"input": "$t", "regex": EXPONENTIAL}}, ""), {"t": "a" * 99}, context)
+
+
+def test_a_search_in_a_constant_text_is_not_made_while_the_request_is_parsed() -> None:
+    spec = {"$regexMatch": {"input": "a", "regex": "(?=a)"}}
+    assert not compile_in(new_scope(()), spec, "").is_constant
+
+
+def test_a_pattern_that_backtracks_runs_neither_at_apply_nor_on_the_event_loop() -> None:
+    condition = {"t": {"$regex": "^(?!a)"}}
+    assert not is_brief(condition)
+    assert not is_portable(parse_filter(condition).root)
+    assert not parse_update({"$pull": condition}).is_portable
