@@ -1,6 +1,6 @@
 """The engine behind the HTTP API, for `judge.py` of the recorded cases: one step of a case in, one answer out.
 
-    DATA=../shared/conformance
+    DATA=the folder of the recorded cases
     python $DATA/judge.py --adapter tests.conformance.adapter:connect $DATA/query_cases.jsonl.gz
 
 Documents lie in a DatabaseMachine over the memory engine, put there by commands in entries as the log has them;

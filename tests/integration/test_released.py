@@ -1,6 +1,6 @@
 """What was released stays usable: the data that it wrote, and the names that programs use.
 
-The programs that try it, and the data, lie beside this repository, in `../shared/compat`.
+The programs that check it, and the data, are not in the repository. Without them, these tests are skipped.
 """
 
 from __future__ import annotations

@@ -40,6 +40,7 @@ MODULES = (
 TESTS = (
     "tests/access",
     "tests/api/test_idempotency.py",
+    "tests/auth",
     "tests/cluster/test_wrong_clocks.py",
     "tests/database/changes/test_batches.py",
     "tests/database/changes/test_feeds.py",
