@@ -169,6 +169,8 @@ SHORT_QUERY_VALUES_MAX: Final = 8192
 PIPELINE_STAGES_MAX: Final = 1000
 PIPELINE_DEPTH_MAX: Final = 20
 """The nesting depth of pipelines, as in `$lookup`."""
+DENSIFY_DOCUMENTS_MAX: Final = 500_000
+"""The documents that one `$densify` adds, as in MongoDB."""
 PIPELINE_BYTES_MAX: Final = 64 * MIB
 """The JSON size of the documents that one sort, group or join holds. In Python they take about five times that."""
 

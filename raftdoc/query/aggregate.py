@@ -25,7 +25,9 @@ from raftdoc.query.filters.filter import Filter
 from raftdoc.query.spec_size import check_spec_size
 from raftdoc.query.stages import fields, group, plain
 from raftdoc.query.stages.bucket_auto import build_bucket_auto
+from raftdoc.query.stages.densify import build_densify
 from raftdoc.query.stages.facet import NOT_IN_FACET, build_facet
+from raftdoc.query.stages.graph_lookup import build_graph_lookup
 from raftdoc.query.stages.joins import build_lookup, build_union_with
 from raftdoc.query.stages.plain import Match
 from raftdoc.query.stages.redact import build_redact
@@ -43,6 +45,8 @@ from raftdoc.query.stages.stage import (
     with_yield_points,
 )
 from raftdoc.query.stages.unwind import build_unwind
+from raftdoc.query.stages.windows.fill import build_fill
+from raftdoc.query.stages.windows.stage import build_set_window_fields
 from raftdoc.query.values.literals import fault
 from raftdoc.query.values.type_names import type_name
 
@@ -58,7 +62,11 @@ STAGES: Final[Mapping[str, StageBuilder]] = {
     "$facet": build_facet,
     "$lookup": build_lookup,
     "$unionWith": build_union_with,
+    "$graphLookup": build_graph_lookup,
     "$bucketAuto": build_bucket_auto,
+    "$setWindowFields": build_set_window_fields,
+    "$fill": build_fill,
+    "$densify": build_densify,
 }
 
 WRITING: Final = frozenset({"$out", "$merge"})
@@ -72,9 +80,7 @@ _ELSEWHERE: Final = frozenset(
     }
 )  # fmt: skip
 """Stages of MongoDB that raftdoc does not have. Their position determines the error number."""
-OTHER_STAGES: Final = (
-    WRITING | _ELSEWHERE | {"$densify", "$fill", "$graphLookup", "$search", "$setWindowFields", "$vectorSearch"}
-)
+OTHER_STAGES: Final = WRITING | _ELSEWHERE | {"$search", "$vectorSearch"}
 """Every stage of MongoDB that raftdoc does not have."""
 
 _SHORT: Final = 8

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-JOINS: Final = {"$lookup": "from", "$unionWith": "coll"}
+JOINS: Final = {"$lookup": "from", "$graphLookup": "from", "$unionWith": "coll"}
 """Stages that read another collection, and the member that names it."""
 
 

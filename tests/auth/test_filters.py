@@ -117,13 +117,15 @@ async def test_a_join_shows_only_what_may_be_read(
     monkeypatch.setattr(by_index.ByIndex, "prefers_whole", not is_by_index)
     lookup = {"$lookup": {"from": "orders", "localField": "order", "foreignField": "_id", "as": "orders"}}
     union = {"$unionWith": {"coll": "orders", "pipeline": [{"$match": {"_id": "2"}}] if is_by_index else []}}
-    pipelines: list[list[Any]] = [[lookup], [union, {"$match": {"customer": "eve"}}]]
+    search = {"from": "orders", "startWith": ["1", "2"], "connectFromField": "x", "connectToField": "_id", "as": "o"}
+    pipelines: list[list[Any]] = [[lookup], [union, {"$match": {"customer": "eve"}}], [{"$graphLookup": search}]]
     answers = [
         (await bobs("POST", "/v1/dbs/shop/collections/notes/aggregate", {"pipeline": pipeline}, by="bob")).json()
         for pipeline in pipelines
     ]
     assert answers[0]["documents"][0]["orders"] == []
     assert answers[1]["documents"] == []
+    assert [order["_id"] for order in answers[2]["documents"][0]["o"]] == ["1"]
 
 
 @pytest.mark.parametrize(

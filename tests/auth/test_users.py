@@ -224,7 +224,8 @@ async def test_a_pipeline_joins_only_what_its_caller_may_read(locked: Ask) -> No
     aggregate = "/v1/dbs/shop/collections/orders/aggregate"
     for name in ("secrets", "nothing"):
         lookup = {"$lookup": {"from": name, "localField": "_id", "foreignField": "_id", "as": "found"}}
-        for stages in ([lookup], [{"$facet": {"a": [lookup]}}], [{"$unionWith": name}]):
+        search = {"from": name, "startWith": "1", "connectFromField": "x", "connectToField": "_id", "as": "found"}
+        for stages in ([lookup], [{"$facet": {"a": [lookup]}}], [{"$unionWith": name}], [{"$graphLookup": search}]):
             refused = await locked("POST", aggregate, {"pipeline": stages}, by="bob")
             assert (refused.status, refused.code) == (403, "access_denied"), stages
 

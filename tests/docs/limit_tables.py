@@ -168,6 +168,11 @@ LIMITS: dict[str, list[tuple[str, ...]]] = {
             "JSON in one group, in all results of a `$facet`, or joined to one document by `$lookup` (code 292)",
             size(limits.PIPELINE_BYTES_MAX),
         ),
+        (
+            "JSON that `$graphLookup` finds for one document; operands of a `$setWindowFields` partition (code 292)",
+            size(limits.PIPELINE_BYTES_MAX),
+        ),
+        ("Documents that one `$densify` adds (code 5897900)", n(limits.DENSIFY_DOCUMENTS_MAX)),
     ],
     "the gateway": [
         HEAD,

@@ -62,6 +62,13 @@ def test_a_name_that_is_bound_inside_hides_them(variables: Variables, expression
     assert variables.in_pipeline([{"$set": {"a": expression}}]) == [{"$set": {"a": becomes}}]
 
 
+def test_a_graph_search_has_them_in_expressions_only(variables: Variables) -> None:
+    def search(value: Any) -> Any:
+        return [{"$graphLookup": {"startWith": value, "restrictSearchWithMatch": {"a": "$$x", "$expr": value}}}]
+
+    assert variables.in_pipeline(search("$$x")) == search(literal(3))
+
+
 def test_pipelines_inside_have_them_too(variables: Variables) -> None:
     inner = [{"$match": {"$expr": ["$$x", "$$this"]}}]
     pipeline = [{"$lookup": {"from": "c", "let": {"x": "$$x"}, "pipeline": inner}}, {"$facet": {"f": inner}}]

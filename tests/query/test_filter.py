@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery, QueryOverBudget
+from raftdoc.query.context import Context
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.spec_size import SHORT
 from tests.document.values import json_values
@@ -374,3 +375,15 @@ def test_each_run_and_each_thread_counts_for_itself() -> None:
     small: Any = {"a": [1] * 10, "b": [1] * 9_000}
     assert filter.match_with_cost(Meanwhile(small, "b", judge_elsewhere)) == filter.match_with_cost(small)
     assert filter.matches(Meanwhile(small, "b", judge_elsewhere))
+
+
+@pytest.mark.parametrize(("rate", "least", "most"), [(0, 0, 0), (0.25, 200, 300), (1, 1000, 1000)])
+def test_sample_rate_keeps_that_share_of_the_documents(rate: float, least: int, most: int) -> None:
+    matches = parse_filter({"$sampleRate": rate}).bind(Context(seed=7))
+    assert least <= sum([matches({}) for _ in range(1000)]) <= most
+
+
+@pytest.mark.parametrize("rate", [-0.1, 2, "a", True])
+def test_sample_rate_must_be_a_share(rate: Any) -> None:
+    with pytest.raises(InvalidQuery, match="from 0 to 1"):
+        parse_filter({"$sampleRate": rate})

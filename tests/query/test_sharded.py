@@ -151,6 +151,7 @@ _stages: st.SearchStrategy[Body] = st.one_of(
             {"$lookup": {"from": "c", "let": {"x": "$a"}, "pipeline": [{"$match": _SAME_AS_X}], "as": "j"}},
             {"$facet": {"n": [{"$count": "n"}], "first": [{"$sort": {"b": 1}}, {"$limit": 2}]}},
             {"$bucketAuto": {"groupBy": "$a", "buckets": 3}},
+            {"$setWindowFields": {"sortBy": {"a": 1}, "output": {"r": {"$rank": {}}, "b": {"$locf": "$b"}}}},
             {"$bucket": {"groupBy": "$a", "boundaries": [0, 2, 4], "default": "x", "output": {"l": {"$last": "$b"}}}},
         ]
     ),
@@ -453,6 +454,16 @@ def test_a_join_by_id_asks_only_the_shards_of_the_ids(numbers: Pair) -> None:
     numbers.many.asked_count = 0
     assert len(numbers.check("aggregate", {"pipeline": [{"$match": {"_id": 3}}, join]})) == 1
     assert numbers.many.asked_count == 2
+
+
+def test_a_graph_search_follows_values_through_all_shards(numbers: Pair) -> None:
+    search = {"from": "c", "startWith": "$_id", "connectFromField": "b", "connectToField": "_id", "as": "j"}
+    numbers.many.sent_bytes = 0
+    pipeline = [{"$match": {"_id": 27}}, {"$graphLookup": search}, {"$project": {"j": "$j._id"}}]
+    assert numbers.check("aggregate", {"pipeline": pipeline}) == ['{"_id":27,"j":[27,6]}']
+    assert numbers.many.sent_bytes < 5000
+    wide = [{"$limit": 40}, {"$graphLookup": search | {"connectToField": "a"}}]
+    assert len(numbers.check("aggregate", {"pipeline": wide})) == 40
 
 
 def test_a_join_by_equality_gets_only_what_it_finds(numbers: Pair) -> None:

@@ -63,6 +63,10 @@ EVERY_STAGE = {
     "$facet": {"one": [{"$limit": 1}]},
     "$lookup": {"from": "other", "localField": "a", "foreignField": "a", "as": "joined"},
     "$unionWith": "other",
+    "$graphLookup": {"from": "other", "startWith": "$a", "connectFromField": "a", "connectToField": "a", "as": "o.p"},
+    "$setWindowFields": {"sortBy": {"a": 1}, "output": {"o.p.r": {"$rank": {}}}},
+    "$fill": {"output": {"o.p.r": {"value": 0}, "b": {"method": "locf"}}},
+    "$densify": {"field": "a", "range": {"step": 1, "bounds": "full"}},
 }
 
 

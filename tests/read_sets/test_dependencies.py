@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from raftdoc.query.aggregate import STAGES
-from raftdoc.query.stages import joins
+from raftdoc.query.stages import graph_lookup, joins
 from raftdoc.read_sets.dependencies import JOINS, read_by
 
 
@@ -19,6 +19,7 @@ from raftdoc.read_sets.dependencies import JOINS, read_by
         ({"filter": {"a": 1}}, [("orders", {"a": 1})]),
         ({"pipeline": []}, [("orders", {})]),
         ({"pipeline": [{"$match": {"a": 1}}, {"$limit": 1}]}, [("orders", {"a": 1})]),
+        ({"pipeline": [{"$graphLookup": {"from": "old"}}]}, [("orders", {}), ("old", {})]),
         ({"pipeline": [{"$unionWith": "old"}]}, [("orders", {}), ("old", {})]),
         (
             {
@@ -36,4 +37,5 @@ def test_a_read_names_all_that_it_went_by(body: dict[str, Any], seen: list[Any])
 
 def test_every_stage_that_reads_another_collection_is_known() -> None:
     """Else a transaction would not notice that the documents there have changed."""
-    assert JOINS.keys() == {name for name, build in STAGES.items() if build.__module__ == joins.__name__}
+    modules = joins.__name__, graph_lookup.__name__
+    assert JOINS.keys() == {name for name, build in STAGES.items() if build.__module__ in modules}

@@ -98,6 +98,9 @@ def _in_stage(name: str, spec: Any, values: Mapping[str, Any]) -> Any:
         return _in_filter(spec, values)
     if name == "$facet" and isinstance(spec, dict):
         return {branch: _in_pipeline(pipeline, values) for branch, pipeline in spec.items()}
+    if name == "$graphLookup" and isinstance(spec, dict):
+        substitute = {"startWith": _in_expression, "restrictSearchWithMatch": _in_filter}
+        return {part: substitute[part](each, values) if part in substitute else each for part, each in spec.items()}
     if name in _PIPELINES and isinstance(spec, dict):
         member = _PIPELINES[name]
         let = spec.get("let")

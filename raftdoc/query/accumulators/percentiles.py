@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
-from typing import Final
+from typing import Final, Protocol
 
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.query.accumulators.accumulator import Value
@@ -48,10 +48,19 @@ def percentiles(values: Sequence[float], shares: Sequence[float], method: str) -
     if not values:
         return [None] * len(shares)
     ordered = sorted(values)
-    return [_at(ordered, share, is_continuous=method == "continuous") for share in shares]
+    return [percentile_at(ordered, share, is_continuous=method == "continuous") for share in shares]
 
 
-def _at(ordered: Sequence[float], share: float, *, is_continuous: bool) -> float:
+class Ordered(Protocol):
+    """Numbers in ascending order."""
+
+    def __len__(self) -> int: ...
+
+    def __getitem__(self, offset: int, /) -> float: ...
+
+
+def percentile_at(ordered: Ordered, share: float, *, is_continuous: bool) -> float:
+    """Return one percentile of at least one number."""
     if not is_continuous:
         return ordered[max(0, math.ceil(share * len(ordered)) - 1)]
     rank = share * (len(ordered) - 1)

@@ -1,4 +1,4 @@
-"""`$sum`, `$avg`, `$count`, and the standard deviations.
+"""`$sum`, `$avg`, `$count`, the standard deviations and the covariances.
 
 Whole numbers are added exactly. Doubles are added as the sum of two doubles. The second one holds what the first one
 has lost, so the order of the values changes only the last bit of the sum.
@@ -13,12 +13,18 @@ from raftdoc.document.tagged import decimal_of
 from raftdoc.query.accumulators.accumulator import Value
 from raftdoc.query.values.numbers import (
     DECIMAL128,
+    Number,
+    add,
     add_doubles,
     as_float,
+    divide,
     double_as_decimal,
     finite,
     fitted,
     is_decimal,
+    is_number,
+    multiply,
+    subtract,
     tagged_decimal,
 )
 
@@ -168,3 +174,49 @@ class Deviation:
     def result(self) -> Value:
         divisor = self._count - self._is_sample
         return math.sqrt(finite(self._squares, self._pointer) / divisor) if divisor > 0 else None
+
+
+class Covariance:
+    """The covariance of pairs, of a population or of a sample. Values that are not pairs of numbers are ignored.
+
+    Source: B. P. Welford 1962; merged as Chan, Golub and LeVeque 1979.
+    """
+
+    __slots__ = ("_is_sample", "_pointer", "_products", "_x", "_y")
+
+    def __init__(self, pointer: str, *, is_sample: bool) -> None:
+        self._pointer = pointer
+        self._is_sample = is_sample
+        self._x, self._y = Total(pointer), Total(pointer)
+        self._products: Number = 0
+        """The sum of the products of the distances from the means."""
+
+    def add(self, value: Value) -> None:
+        if not (isinstance(value, list) and len(value) == 2 and all(map(is_number, value))):
+            return
+        pointer, mean_x = self._pointer, self._x.mean()
+        self._x.add(value[0])
+        self._y.add(value[1])
+        if mean_x is not None:
+            delta_x, delta_y = subtract(value[0], mean_x, pointer), subtract(value[1], self._y.mean(), pointer)
+            self._products = add([self._products, multiply(delta_x, delta_y, pointer)], pointer)
+
+    def partial(self) -> Value:
+        return [self._x.partial(), self._y.partial(), self._x.mean(), self._y.mean(), self._products]
+
+    def merge(self, partial: Value) -> None:
+        x, y, mean_x, mean_y, products = partial
+        pointer, own_count, own_x, own_y = self._pointer, self._x.count, self._x.mean(), self._y.mean()
+        self._x.merge(x)
+        self._y.merge(y)
+        terms = [self._products, products]
+        if own_x is not None and mean_x is not None:
+            product = multiply(subtract(mean_x, own_x, pointer), subtract(mean_y, own_y, pointer), pointer)
+            weighted = multiply(product, own_count * (self._x.count - own_count), pointer)
+            terms.append(divide(weighted, self._x.count, pointer))
+        self._products = add(terms, pointer)
+
+    def result(self) -> Value:
+        divisor = self._x.count - self._is_sample
+        # As in the dialect, the divisor is a double. That decides how many zeros a decimal result has.
+        return divide(self._products, float(divisor), self._pointer) if divisor > 0 else None

@@ -29,7 +29,7 @@ from raftdoc.query.values.numbers import as_whole, fitted, is_number
 from raftdoc.query.values.type_names import type_name
 
 _MONTHS: Final = {"month": 1, "quarter": 3, "year": 12}
-_FIXED_MS: Final = {
+FIXED_MS: Final = {
     "millisecond": 1,
     "second": MS_PER_SECOND,
     "minute": MS_PER_MINUTE,
@@ -46,10 +46,15 @@ _MONTH_MS: Final = 2_629_746_000
 _SPAN_MS_MAX: Final = 1 << 64
 
 
-def _unit(value: Value, pointer: str, not_text: int) -> str:
+def unit_of(value: Value, pointer: str, not_text: int) -> str:
+    """Return the member `unit` of the operator at pointer.
+
+    Raises:
+        InvalidQuery: it is not a unit of time.
+    """
     if not isinstance(value, str):
         raise fault(f"unit must be a string, not {type_name(value)}", f"{pointer}/unit", not_text)
-    if value not in _MONTHS and value not in _FIXED_MS:
+    if value not in _MONTHS and value not in FIXED_MS:
         raise fault(f"there is no unit {shown(value)}", f"{pointer}/unit", FAILED_TO_PARSE)
     return value
 
@@ -66,13 +71,18 @@ def _add_months(ms: int, months: int) -> int:
 def _add_units(ms: int, unit: str, amount: int, zone: Zone) -> int:
     """Return a date moved by units. If the clocks show the resulting time twice, the date keeps its offset."""
     if unit not in _MONTHS and unit not in _DAYS:
-        return ms + amount * _FIXED_MS[unit]
+        return ms + amount * FIXED_MS[unit]
     offset_ms = zone.offset_ms_at(ms)
     if unit in _MONTHS:
         local_ms = _add_months(ms + offset_ms, amount * _MONTHS[unit])
     else:
-        local_ms = ms + offset_ms + amount * _FIXED_MS[unit]
+        local_ms = ms + offset_ms + amount * FIXED_MS[unit]
     return local_ms - offset_ms if zone.offset_ms_at(local_ms - offset_ms) == offset_ms else zone.utc_ms(local_ms)
+
+
+def moved_ms(ms: int, unit: str, amount: int) -> int:
+    """Return a date moved by a number of units, in UTC."""
+    return _add_months(ms, amount * _MONTHS[unit]) if unit in _MONTHS else ms + amount * FIXED_MS[unit]
 
 
 def _adder(sign: int) -> Builder:
@@ -80,11 +90,11 @@ def _adder(sign: int) -> Builder:
         if any(map(is_nullish, members.values())):
             return None
         ms = ms_of_value(members["startDate"], f"{pointer}/startDate", 5166403)
-        unit = _unit(members["unit"], pointer, 5166404)
+        unit = unit_of(members["unit"], pointer, 5166404)
         amount = as_whole(members["amount"]) if is_number(members["amount"]) else None
         if amount is None:
             raise fault("amount must be a whole number", f"{pointer}/amount", 5166405)
-        if abs(amount) * (_FIXED_MS.get(unit) or _MONTHS[unit] * _MONTH_MS) > _SPAN_MS_MAX:
+        if abs(amount) * (FIXED_MS.get(unit) or _MONTHS[unit] * _MONTH_MS) > _SPAN_MS_MAX:
             raise fault("the amount leads beyond the last date that can be stored", f"{pointer}/amount", 5976500)
         zone = zone_of(members, pointer) or UTC
         return tagged_date(_add_units(ms, unit, sign * amount, zone), pointer)
@@ -113,7 +123,7 @@ def _count_of(ms: int, unit: str, weekday: int) -> int:
     if unit == "week":
         # 1970-01-01 was a Thursday.
         return (ms // MS_PER_DAY + 3 - weekday) // 7
-    return ms // _FIXED_MS[unit]
+    return ms // FIXED_MS[unit]
 
 
 def _lacks_operand(members: Mapping[str, Value]) -> bool:
@@ -127,14 +137,14 @@ def _difference(members: dict[str, Value], pointer: str) -> Value:
         return None
     start = ms_of_value(members["startDate"], f"{pointer}/startDate", 5166307)
     end = ms_of_value(members["endDate"], f"{pointer}/endDate", 5166307)
-    unit = _unit(members["unit"], pointer, 5439013)
+    unit = unit_of(members["unit"], pointer, 5439013)
     zone = zone_of(members, pointer) or UTC
     weekday = _weekday(members, pointer) if unit == "week" else 0
     start_offset_ms, end_offset_ms = zone.offset_ms_at(start), zone.offset_ms_at(end)
     count = _count_of(end + end_offset_ms, unit, weekday) - _count_of(start + start_offset_ms, unit, weekday)
     if unit not in _MONTHS and unit not in _DAYS:
         # Whole units that the clocks have skipped did not elapse.
-        count -= int((end_offset_ms - start_offset_ms) / _FIXED_MS[unit])
+        count -= int((end_offset_ms - start_offset_ms) / FIXED_MS[unit])
     return fitted(count)
 
 
@@ -142,7 +152,7 @@ def _truncated(members: dict[str, Value], pointer: str) -> Value:
     if _lacks_operand(members):
         return None
     ms = ms_of_value(members["date"], f"{pointer}/date", 5166307)
-    unit = _unit(members["unit"], pointer, 5439013)
+    unit = unit_of(members["unit"], pointer, 5439013)
     size = _bin_size(members.get("binSize", 1), f"{pointer}/binSize")
     zone = zone_of(members, pointer) or UTC
     weekday = _weekday(members, pointer) if unit == "week" else 0
@@ -161,7 +171,7 @@ def _bin_size(value: Value, pointer: str) -> int:
 def _bin_start(ms: int, unit: str, size: int, weekday: int, zone: Zone) -> int:
     if unit in _MONTHS or unit in _DAYS:
         return zone.utc_ms(_local_bin_start(zone.local_ms(ms), unit, size, weekday))
-    return ms - (ms - zone.utc_ms(_REFERENCE_DAY * MS_PER_DAY)) % (size * _FIXED_MS[unit])
+    return ms - (ms - zone.utc_ms(_REFERENCE_DAY * MS_PER_DAY)) % (size * FIXED_MS[unit])
 
 
 def _local_bin_start(ms: int, unit: str, size: int, weekday: int) -> int:
@@ -174,7 +184,7 @@ def _local_bin_start(ms: int, unit: str, size: int, weekday: int) -> int:
     if unit == "week":
         # The first beginning of a week at or after the reference.
         reference += (weekday - (reference + 3)) % 7
-    step = size * _FIXED_MS[unit]
+    step = size * FIXED_MS[unit]
     return ms - (ms - reference * MS_PER_DAY) % step
 
 

@@ -9,13 +9,17 @@ from raftdoc.document.path import MISSING, is_object
 from raftdoc.errors import shown
 from raftdoc.query.accumulators.ends import merge_objects
 from raftdoc.query.expressions.compile import compile_operand
-from raftdoc.query.expressions.operands import check_members, is_nullish, nary
+from raftdoc.query.expressions.operands import check_count, check_members, compile_operands, is_nullish, nary
 from raftdoc.query.expressions.scope import CONTEXT_SLOT, Builder, Code, Frame, Scope, Value
+from raftdoc.query.values.bson_size import bson_size
+from raftdoc.query.values.extent import check_extent
 from raftdoc.query.values.literals import fault
 from raftdoc.query.values.type_names import type_name
 
 _METADATA: Final = frozenset({"textScore", "indexKey", "geoNearDistance", "geoNearPoint", "randVal", "searchScore"})
 _MANTISSA: Final = 1 << 53
+_SIZED_PER_STEP: Final = 2
+"""The members and elements that `$bsonSize` measures in one step."""
 
 
 def _merge(objects: list[Value], pointer: str) -> Value:
@@ -108,6 +112,22 @@ def _check_input(value: Value, pointer: str) -> bool:
     return False
 
 
+def _build_bson_size(spec: Value, scope: Scope, pointer: str) -> Code:
+    check_count(spec, 1, 1, pointer)
+    (operand,) = compile_operands(spec, scope, pointer)
+
+    def run(frame: Frame) -> Value:
+        value = operand.run(frame)
+        if is_nullish(value):
+            return None
+        if not is_object(value):
+            raise fault(f"$bsonSize needs an object, not {type_name(value)}", pointer, 31393)
+        frame[CONTEXT_SLOT].charge(check_extent(value, pointer) // _SIZED_PER_STEP, pointer)
+        return bson_size(value)
+
+    return Code(run)
+
+
 def _build_rand(spec: Value, scope: Scope, pointer: str) -> Code:
     if not isinstance(spec, dict | list):
         raise fault('$rand has no operands: write {"$rand": {}}', pointer, 10065)
@@ -129,6 +149,7 @@ OPERATORS: Final[Mapping[str, Builder]] = {
     "$getField": _build_get_field,
     "$setField": _build_set_field,
     "$unsetField": _build_unset_field,
+    "$bsonSize": _build_bson_size,
     "$rand": _build_rand,
     "$meta": _build_meta,
 }

@@ -19,6 +19,7 @@ from raftdoc.query.filters.equalities import equalities
 from raftdoc.query.filters.operators import FieldReader, fail, is_operators
 from raftdoc.query.filters.schema import parse_schema
 from raftdoc.query.values.literals import child_pointer
+from raftdoc.query.values.numbers import comparable, is_number
 from raftdoc.query.values.type_names import type_name
 
 _LISTS: Final[dict[str, Callable[[tuple[Node, ...]], Node]]] = {"$and": And, "$or": Or, "$nor": Nor}
@@ -79,9 +80,18 @@ class FilterParser:
             return SchemaMatch(parse_schema(value, pointer), value_count(value))
         if name == "$expr":
             return self._expression(value, pointer, is_root=is_root)
+        if name == "$sampleRate":
+            return self._sample(value, pointer, is_root=is_root)
         if name in _SERVER_CODE:
             fail(f"raftdoc does not support {name}: it never runs code of its users", pointer)
         return fail(f"there is no operator {shown(name)} at the top level of a filter", pointer)
+
+    def _sample(self, rate: JsonValue, pointer: str, *, is_root: bool) -> Node:
+        if not is_root:
+            fail("$sampleRate must be at the top level of a filter, not in $elemMatch", pointer)
+        if not is_number(rate) or not 0 <= comparable(rate) <= 1:
+            fail(f"$sampleRate must be a number from 0 to 1, not {shown(rate)}", pointer)
+        return self._expression({"$lt": [{"$rand": {}}, rate]}, pointer, is_root=True)
 
     def _expression(self, value: JsonValue, pointer: str, *, is_root: bool) -> Node:
         if not is_root:

@@ -26,6 +26,7 @@ from raftdoc.query.sharded.share import Needed, ShareAnswer, total
 from raftdoc.query.sort import SORT_FIELDS_MAX
 from raftdoc.query.spec_size import SHORT, fits
 from raftdoc.query.stages.facet import Facet
+from raftdoc.query.stages.graph_lookup import GraphLookup
 from raftdoc.query.stages.join_source import TABLE_BYTES_MAX
 from raftdoc.query.stages.join_table import with_any
 from raftdoc.query.stages.joins import Lookup, UnionWith
@@ -232,6 +233,8 @@ def joined_by(stages: Sequence[Stage]) -> tuple[str, ...]:
             join = stage.join if isinstance(stage, Lookup) else stage
             names.append(join.collection)
             pipelines = [join.pipeline]
+        elif isinstance(stage, GraphLookup):
+            names.append(stage.collection)
         elif isinstance(stage, Facet):
             pipelines = [pipeline for _, pipeline in stage.pipelines]
         left += [inner for pipeline in pipelines if pipeline is not None for inner in pipeline.stages]

@@ -13,10 +13,12 @@ stage, write its builder in the module of its kind, and add it to that module's 
     group          `$group`, `$sortByCount`, `$bucket`; `accumulators` parses their fields, `folder` holds the groups
     bucket_auto    `$bucketAuto`, with `granularity`
     joins          `$lookup` and `$unionWith`, with `join_source` and `join_table`
+    graph_lookup   `$graphLookup`
+    windows        `$setWindowFields` and `$fill`; `members` checks their specifications, and that of `$densify`
     rewrite        reorders a pipeline so that it does less work
     sections       runs a long pipeline without deep recursion
 
-`sort`, `unwind`, `facet` and `redact` each have the stage of their name.
+`sort`, `unwind`, `facet`, `densify` and `redact` each have the stage of their name.
 
 Where it is decided:
 - which stages of a pipeline move: `rewrite.best_order`

@@ -155,14 +155,14 @@ def _count_of(spec: Value, scope: Scope, pointer: str) -> Callable[[Value, Conte
     """Return the number of values that a group keeps: a constant, or an expression on the group's `_id`."""
     expression = compile_in(scope, spec, pointer)
     if expression.is_constant:
-        count = _checked_count(expression.constant, pointer)
+        count = checked_count(expression.constant, pointer)
         return lambda _, __: count
-    return lambda group, context: _checked_count(
+    return lambda group, context: checked_count(
         evaluate(expression, group if is_object(group) else {"_id": group}, context), pointer
     )
 
 
-def _checked_count(value: Value, pointer: str) -> int:
+def checked_count(value: Value, pointer: str) -> int:
     """Return an `n`.
 
     Raises:

@@ -117,11 +117,12 @@ def read(context: Context, collection: str | None) -> Items:
 
 def run_over(collection: str | None, pipeline: Runnable, context: Context) -> Items:
     """Return what a pipeline makes of a collection; None: of nothing."""
-    finder = None if pipeline.is_source else _finder_of(collection, context)
+    finder = None if pipeline.is_source else finder_of(collection, context)
     return pipeline.run(read(context, collection), context) if finder is None else finder.run(pipeline, context)
 
 
-def _finder_of(collection: str | None, context: Context) -> Finder | None:
+def finder_of(collection: str | None, context: Context) -> Finder | None:
+    """Return the finder of a collection. None: it can only be read as a whole."""
     return None if collection is None or context.reader is None else context.reader.finder(collection)
 
 
@@ -231,7 +232,7 @@ class _ByEquality:
     def _begin(self) -> None:
         """Choose the way. The other collection is not touched before the first document."""
         join = self._join
-        self._finder = None if join.own is not None else _finder_of(join.collection, self._context)
+        self._finder = None if join.own is not None else finder_of(join.collection, self._context)
         self._choose()
 
     def _choose(self) -> None:

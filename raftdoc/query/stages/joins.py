@@ -69,7 +69,7 @@ def build_lookup(spec: Value, pointer: str, setting: Setting) -> Lookup:
     spec = {name: member for name, member in spec.items() if member is not None or name in ("from", "pipeline")}
     target = _text(spec, "as", pointer, absent=40414)
     local, foreign = (_text(spec, name, pointer) for name in ("localField", "foreignField"))
-    collection = _collection(spec, "from", pointer) if "from" in spec else None
+    collection = collection_of(spec, "from", pointer) if "from" in spec else None
     stages = _stages(spec, pointer)
     let = _let(spec, pointer, setting)
     if (local is None) != (foreign is None):
@@ -121,7 +121,12 @@ def _text(spec: dict[str, Value], name: str, pointer: str, *, absent: int | None
     return spec[name]  # type: ignore[no-any-return]
 
 
-def _collection(spec: dict[str, Value], name: str, pointer: str) -> str:
+def collection_of(spec: dict[str, Value], name: str, pointer: str) -> str:
+    """Return the collection that a member names.
+
+    Raises:
+        InvalidQuery: it is not the name of a collection in the same database.
+    """
     value, below = spec[name], f"{pointer}/{name}"
     if is_object(value):
         raise fault("the collection must be a string, and in the same database", below, _object_code(value))
@@ -182,7 +187,7 @@ def build_union_with(spec: Value, pointer: str, setting: Setting) -> UnionWith:
             raise fault(f"$unionWith has no member {shown(name)}", f"{pointer}/{escaped(name)}", 40415)
     if "coll" not in spec and "pipeline" not in spec:
         raise fault("$unionWith needs a collection", pointer, FAILED_TO_PARSE)
-    collection = _collection(spec, "coll", pointer) if "coll" in spec else None
+    collection = collection_of(spec, "coll", pointer) if "coll" in spec else None
     below = f"{pointer}/pipeline"
     pipeline = setting.parse(spec.get("pipeline", []), below, setting.below("$unionWith", below))
     if collection is None and not pipeline.is_source:

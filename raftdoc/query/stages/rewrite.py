@@ -17,6 +17,7 @@ from raftdoc.query.filters.ast import ExprMatch, Node
 from raftdoc.query.filters.fields import fields_of_filter, flattened, may_fail
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.stages.fields import Replace, Set
+from raftdoc.query.stages.graph_lookup import GraphLookup
 from raftdoc.query.stages.joins import Lookup
 from raftdoc.query.stages.plain import Limit, Match, Project, Skip
 from raftdoc.query.stages.sort import SortStage
@@ -25,7 +26,7 @@ from raftdoc.query.stages.unwind import Unwind
 
 MOVED_MAX: Final = 64
 """Only this many first stages are moved: each may pass all those before it."""
-_ONE_FOR_ONE: Final = (Project, Set, Replace, Lookup)
+_ONE_FOR_ONE: Final = (Project, Set, Replace, Lookup, GraphLookup)
 
 
 def rewritten(stages: Sequence[Stage]) -> tuple[Stage, ...]:
@@ -154,6 +155,8 @@ def _keeps(stage: Stage, names: frozenset[str] | None) -> bool:
         return all(map(stage.projection.keeps, names))
     if isinstance(stage, Set):
         return names.isdisjoint([name for name, _ in stage.plan])
+    if isinstance(stage, GraphLookup):
+        return stage.target[0] not in names
     if isinstance(stage, Lookup):
         return stage.target[0] not in names and (stage.unwind is None or _keeps(stage.unwind, names))
     return isinstance(stage, Unwind) and names.isdisjoint([stage.path[0], *(stage.index_path or ())[:1]])

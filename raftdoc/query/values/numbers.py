@@ -93,6 +93,11 @@ def as_float(value: Number) -> float:
     return float(value) if type(value) is not dict else float(decimal_of(value))
 
 
+def comparable(value: Number) -> int | float | Decimal:
+    """Return a number in a form that Python compares exactly with the others."""
+    return decimal_of(value) if type(value) is dict else value
+
+
 def as_whole(value: Number) -> int | None:
     """Return a number as an int if it is whole, or None."""
     if type(value) is int:

@@ -1,0 +1,46 @@
+"""The input and the output of a window function."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from enum import Enum
+from typing import Final, Literal, NamedTuple, TypeAlias
+
+from raftdoc.query.expressions.scope import Value
+from raftdoc.query.values.numbers import Number
+
+Kind: TypeAlias = Literal["number", "date", "other"]
+
+
+class Pause(Enum):
+    PAUSE = "pause"
+
+
+PAUSE: Final = Pause.PAUSE
+"""A function yields this instead of None, because null is a value."""
+PAUSE_VALUES: Final = 128
+
+
+class Series(NamedTuple):
+    """One operand over one partition. The lists have an element for each document, in the order of `sortBy`."""
+
+    inputs: list[Value]
+    positions: list[Number | None]
+    """The values of the only sort field, with dates as milliseconds. None: a value of another type."""
+    kinds: set[Kind]
+    """The types that the sort field has in the partition."""
+    ties: list[bool]
+    """Whether a document has the same sort key as the one before it."""
+    pointer: str
+
+
+Values: TypeAlias = Iterator[Value]
+"""One value for each document, and `PAUSE` between them."""
+Spans: TypeAlias = Iterator[tuple[int, int]]
+"""The `start` and `stop` of each document's window. Neither ever decreases, and `start <= stop`."""
+Function: TypeAlias = Callable[[Series, Spans], Values]
+
+
+def is_pause_due(offset: int) -> bool:
+    """Return whether a loop pauses at this offset."""
+    return offset % PAUSE_VALUES == PAUSE_VALUES - 1

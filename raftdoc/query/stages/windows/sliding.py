@@ -1,0 +1,162 @@
+"""Accumulators over a moving window, in constant amortised time for each value that enters, leaves or is returned."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Generator, Hashable, Sequence
+from functools import partial
+
+from raftdoc.document.path import MISSING
+from raftdoc.errors.mongo_codes import TYPE_MISMATCH
+from raftdoc.query.accumulators.accumulator import Accumulator
+from raftdoc.query.accumulators.ends import Extreme, MergeObjects
+from raftdoc.query.expressions.scope import Value
+from raftdoc.query.stages.windows.series import PAUSE, Pause, Series, Spans, Values, is_pause_due
+from raftdoc.query.values.literals import fault
+from raftdoc.query.values.numbers import Number, add, comparable, divide, is_number, multiply, subtract
+from raftdoc.query.values.order import identity_key
+from raftdoc.query.values.type_names import type_name
+
+
+def folded(make: Callable[[str], Accumulator], series: Series, spans: Spans) -> Values:
+    """Yield the result of an accumulator for each window. If `start` moves, the order of values must not matter.
+
+    The window is a queue of two stacks. Nothing is ever subtracted, so a large value that has left the window leaves no
+    rounding error behind.
+    """
+    inputs, pointer = series.inputs, series.pointer
+    # Invariant: front[n] is the partial of the n + 1 values before `middle`, and back has those from there to `end`.
+    front: list[Value] = []
+    back, middle, end = make(pointer), 0, 0
+    last, result = None, None
+    for span in spans:
+        if span != last:
+            start, stop = last = span
+            if start > middle:
+                front = yield from _suffixes(make(pointer), inputs, start, stop)
+                back, middle, end = make(pointer), stop, stop
+            del front[middle - start :]
+            for offset in range(end, stop):
+                back.add(inputs[offset])
+                if is_pause_due(offset):
+                    yield PAUSE
+            end, whole = stop, back
+            if front:
+                whole = make(pointer)
+                whole.merge(front[-1])
+                whole.merge(back.partial())
+            result = whole.result()
+        yield result
+
+
+def _suffixes(state: Accumulator, inputs: list[Value], start: int, stop: int) -> Generator[Pause, None, list[Value]]:
+    partials = []
+    for offset in reversed(range(start, stop)):
+        state.add(inputs[offset])
+        partials.append(state.partial())
+        if is_pause_due(offset):
+            yield PAUSE
+    return partials
+
+
+least = partial(folded, lambda _: Extreme(is_greatest=False))
+greatest = partial(folded, lambda _: Extreme(is_greatest=True))
+
+
+def merged(series: Series, spans: Spans) -> Values:
+    """Yield the merged objects of each window. All windows must begin at the first document."""
+    # The accumulator goes on to change the object that it returns.
+    return (each if each is PAUSE else dict(each) for each in folded(MergeObjects, series, spans))
+
+
+def scaled(low: Number, high: Number, series: Series, spans: Spans) -> Values:
+    """Yield each value on a scale that has the least one of its window at `low`, and the greatest one at `high`."""
+    pointer, windows = series.pointer, []
+    for offset, (value, span) in enumerate(zip(series.inputs, spans, strict=True)):
+        if not is_number(value):
+            raise fault(f"$minMaxScaler needs numbers, not {type_name(value)}", pointer, 10487001)
+        windows.append(span)
+        if is_pause_due(offset):
+            yield PAUSE
+    ends = least(series, iter(windows)), greatest(series, iter(windows))
+    for value in series.inputs:
+        first, last = (yield from next_value(ends[0])), (yield from next_value(ends[1]))
+        if comparable(first) == comparable(last):
+            yield low
+        else:
+            share = divide(subtract(value, first, pointer), subtract(last, first, pointer), pointer)
+            yield add([multiply(share, subtract(high, low, pointer), pointer), low], pointer)
+
+
+def next_value(values: Values) -> Generator[Pause, None, Value]:
+    """Return the value of the next document, and pass the pauses before it on."""
+    while (value := next(values)) is PAUSE:
+        yield PAUSE
+    return value
+
+
+def counted(_: Series, spans: Spans) -> Values:
+    """Yield the number of documents in each window."""
+    return (stop - start for start, stop in spans)
+
+
+def at_end(count: int | None, series: Series, spans: Spans, *, is_last: bool) -> Values:
+    """Yield the first or last `count` values of each window. None: one value, without an array."""
+    for start, stop in spans:
+        size = min(count or 1, stop - start)
+        first = stop - size if is_last else start
+        values = [None if value is MISSING else value for value in series.inputs[first : first + size]]
+        yield values if count else next(iter(values), None)
+
+
+def listed(series: Series, spans: Spans, *, joins_arrays: bool) -> Values:
+    """Yield the values of each window, or the elements of its arrays."""
+    elements, starts = yield from _flattened(series, joins_arrays=joins_arrays)
+    last, result = None, []
+    for start, stop in spans:
+        if last != (span := (starts[start], starts[stop])):
+            last, result = span, elements[span[0] : span[1]]
+        yield result
+
+
+def distinct(series: Series, spans: Spans, *, joins_arrays: bool) -> Values:
+    """Yield the same as `listed`, with each value once."""
+    elements, starts = yield from _flattened(series, joins_arrays=joins_arrays)
+    members: dict[Hashable, Value] = {}
+    counts: Counter[Hashable] = Counter()
+    low = high = 0
+    result: list[Value] | None = None
+    for start, stop in spans:
+        for offset in range(high, starts[stop]):
+            key = identity_key(elements[offset])
+            counts[key] += 1
+            if key not in members:
+                members[key], result = elements[offset], None
+            if is_pause_due(offset):
+                yield PAUSE
+        for offset in range(low, starts[start]):
+            key = identity_key(elements[offset])
+            counts[key] -= 1
+            if not counts[key]:
+                del counts[key], members[key]
+                result = None
+            if is_pause_due(offset):
+                yield PAUSE
+        low, high = starts[start], starts[stop]
+        result = list(members.values()) if result is None else result
+        yield result
+
+
+def _flattened(series: Series, *, joins_arrays: bool) -> Generator[Pause, None, tuple[list[Value], Sequence[int]]]:
+    """Return the elements of all documents, and the offset at which those of each document begin."""
+    elements: list[Value] = []
+    starts = [0]
+    for offset, value in enumerate(series.inputs):
+        if value is not MISSING:
+            if joins_arrays and not isinstance(value, list):
+                raise fault(f"an array is needed, not {type_name(value)}", series.pointer, TYPE_MISMATCH)
+            elements += value if joins_arrays else [value]
+        starts.append(len(elements))
+        if is_pause_due(offset):
+            yield PAUSE
+    return elements, starts

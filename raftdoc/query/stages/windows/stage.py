@@ -1,0 +1,209 @@
+"""`$setWindowFields`: sorts the documents, and computes the outputs of one partition at a time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from typing import Final
+
+import orjson
+
+from raftdoc.document import encode_key
+from raftdoc.document.path import MISSING, Path, is_object, mapped_value, parse_path
+from raftdoc.document.tagged import date_ms_of
+from raftdoc.errors import escaped
+from raftdoc.errors.mongo_codes import TYPE_MISMATCH
+from raftdoc.limits import MIB, SCAN_SLICE_BYTES
+from raftdoc.query.context import Context
+from raftdoc.query.expressions.calendar import is_date
+from raftdoc.query.expressions.expression import Expression
+from raftdoc.query.expressions.scope import VARIES, Value
+from raftdoc.query.external_sort import ExternalSorter
+from raftdoc.query.sort import Sort, parse_sort
+from raftdoc.query.spool import Spool
+from raftdoc.query.stages.fields import Fields, Set
+from raftdoc.query.stages.members import check_stage, typed_member
+from raftdoc.query.stages.stage import Document, Items, Meter, Setting, evaluator, with_yield_points
+from raftdoc.query.stages.windows.operators import Output, parse_output
+from raftdoc.query.stages.windows.series import PAUSE, PAUSE_VALUES, Kind, Series
+from raftdoc.query.values.extent import encode_result, size_in_memory
+from raftdoc.query.values.literals import fault
+from raftdoc.query.values.numbers import Number, is_number
+
+SPOOL_AFTER_BYTES: Final = 4 * MIB
+"""The documents of a larger partition wait in a temporary file."""
+OPERAND_BYTES: Final = 24
+"""What an operand counts besides its size: the state that a window function keeps for it."""
+_LESS_IN_PARTITION: Final = "use smaller partitions, or fewer outputs"
+
+
+@dataclass(frozen=True, slots=True)
+class SetWindowFields:
+    partition_by: Expression | None
+    sort: Sort
+    outputs: tuple[tuple[Path, Output], ...]
+    pointer: str
+
+    def run(self, documents: Iterable[Document | None], context: Context) -> Items:
+        # The leaves read the values of the document that is passing, so paths and limits are those of `$set`.
+        results: list[Value] = [None] * len(self.outputs)
+        fields = Fields()
+        for place, (path, _) in enumerate(self.outputs):
+            fields.put(path, _reader(results, place), self.pointer)
+        return Set(fields.compiled()).run(
+            with_yield_points(self._computed(documents, results, context), context), context
+        )
+
+    def _computed(self, documents: Iterable[Document | None], results: list[Value], context: Context) -> Items:
+        """Yield the documents in order. While one is out, `results` has its values."""
+        sorter = ExternalSorter(None, self.pointer, context)
+        yield from self._sort(documents, sorter, context)
+        operands = [evaluator(output.operand, context) for _, output in self.outputs]
+        partition, current = None, None
+        for row in sorter.rows():
+            if row is None:
+                yield None
+                continue
+            key, (length, text) = row
+            if partition is None or key[:length] != current:
+                if partition is not None:
+                    yield from partition.documents(results)
+                partition, current = _Partition(self, operands, context), key[:length]
+            if partition.add(key, text) | context.budget.rest():
+                yield None
+        if partition is not None:
+            yield from partition.documents(results)
+
+    def _sort(self, documents: Iterable[Document | None], sorter: ExternalSorter, context: Context) -> Iterator[None]:
+        """Add the documents. A row is the length of the partition's part of the key, and the document as JSON."""
+        partition_of = None if self.partition_by is None else evaluator(self.partition_by, context)
+        for document in documents:
+            if document is None:
+                yield None
+                continue
+            value = None if partition_of is None else partition_of(document)
+            _check_partition(value, self.pointer)
+            prefix, text = encode_key(None if value is MISSING else value), encode_result(document)
+            if sorter.add(prefix + self.sort.key(document), (len(prefix), text), len(text)):
+                yield from sorter.settle()
+
+
+def _reader(results: list[Value], place: int) -> Expression:
+    return Expression(lambda _: results[place], VARIES, [])
+
+
+def _check_partition(value: Value, pointer: str) -> None:
+    if isinstance(value, list):
+        raise fault("the value of a partition cannot be an array", pointer, TYPE_MISMATCH)
+
+
+class _Partition:
+    """Call `add` for each document in order, then `documents`."""
+
+    def __init__(self, stage: SetWindowFields, operands: list[Callable[[Document], Value]], context: Context) -> None:
+        self._stage = stage
+        self._budget = context.budget
+        self._meter = Meter(stage.pointer, help=_LESS_IN_PARTITION)
+        self._columns: list[tuple[Callable[[Document], Value], list[Value]]] = [(each, []) for each in operands]
+        self._positions: list[Number | None] = []
+        self._kinds: set[Kind] = set()
+        self._ties: list[bool] = []
+        self._last_key: bytes | None = None
+        self._texts: list[bytes] = []
+        self._text_bytes = 0
+        self._spool: Spool | None = None
+        """The documents after `_texts`."""
+        self._work = 0
+
+    def add(self, key: bytes, text: bytes) -> bool:
+        """Add a document. Return whether a pause is due.
+
+        Raises:
+            InvalidQuery: an operand fails, or the operands need too much memory.
+        """
+        document = orjson.loads(text)
+        for operand_of, inputs in self._columns:
+            inputs.append(operand_of(document))
+            self._meter.hold_bytes(OPERAND_BYTES + size_in_memory(inputs[-1]))
+        self._add_position(document)
+        self._ties.append(key == self._last_key)
+        self._last_key = key
+        if self._spool is None and self._text_bytes > SPOOL_AFTER_BYTES and self._budget.spill is not None:
+            self._spool = Spool(self._budget)
+        if self._spool is None:
+            self._texts.append(text)
+            self._text_bytes += len(text)
+        else:
+            self._spool.add(text, len(text))
+        return self._is_pause_due(len(self._columns))
+
+    def _add_position(self, document: Document) -> None:
+        fields = self._stage.sort.fields
+        value: Value = mapped_value(document, fields[0].path) if len(fields) == 1 else None
+        kind: Kind = "number" if is_number(value) else "date" if is_date(value) else "other"
+        self._kinds.add(kind)
+        self._positions.append(value if kind == "number" else date_ms_of(value) if kind == "date" else None)
+
+    def documents(self, results: list[Value]) -> Items:
+        """Yield the documents. While one is out, `results` has its values."""
+        columns = []
+        for (_, output), (_, inputs) in zip(self._stage.outputs, self._columns, strict=True):
+            series = Series(inputs, self._positions, self._kinds, self._ties, output.pointer)
+            columns.append(output.function(series, output.window.spans(series)))
+        for text in self._all_texts():
+            for place, column in enumerate(columns):
+                while (value := next(column)) is PAUSE:
+                    yield None
+                # All documents of a partition may share one large array, which is measured once.
+                byte_count = 0 if value is results[place] else size_in_memory(value)
+                results[place] = value
+                if self._is_pause_due(1 + byte_count * PAUSE_VALUES // SCAN_SLICE_BYTES):
+                    yield None
+            yield orjson.loads(text)
+            if self._is_pause_due(1 + len(text) * PAUSE_VALUES // SCAN_SLICE_BYTES):
+                yield None
+
+    def _all_texts(self) -> Iterator[bytes]:
+        yield from self._texts
+        if self._spool is not None:
+            self._spool.flush()
+            yield from self._spool.rows()
+            self._spool.file.close()
+
+    def _is_pause_due(self, work: int) -> bool:
+        self._work += work
+        if self._work < PAUSE_VALUES:
+            return False
+        self._work = 0
+        return True
+
+
+def build_set_window_fields(spec: Value, pointer: str, setting: Setting) -> SetWindowFields:
+    """Raise InvalidQuery unless it is an object with output, and optionally partitionBy and sortBy."""
+    spec = check_stage("$setWindowFields", spec, pointer, required=("output",), optional=("partitionBy", "sortBy"))
+    sort = parse_sort_by(spec, pointer)
+    partition_by = None
+    if "partitionBy" in spec:
+        partition_by = setting.expression(spec["partitionBy"], f"{pointer}/partitionBy")
+        _check_partition(partition_by.constant, f"{pointer}/partitionBy")
+    outputs = []
+    for name, member in typed_member(spec, "output", pointer, is_object, "an object").items():
+        below = f"{pointer}/output/{escaped(name)}"
+        outputs.append((parse_path(name, below), parse_output(member, below, sort, setting)))
+    check_outputs(outputs)
+    return SetWindowFields(partition_by, sort, tuple(outputs), pointer)
+
+
+def parse_sort_by(spec: dict[str, Value], pointer: str) -> Sort:
+    """Return the `sortBy` of a stage. Without one, the sort has no fields."""
+    if "sortBy" not in spec:
+        return Sort(())
+    return parse_sort(typed_member(spec, "sortBy", pointer, is_object, "an object"), f"{pointer}/sortBy")
+
+
+def check_outputs(outputs: list[tuple[Path, Output]]) -> None:
+    """Raise InvalidQuery if the path of one output is inside that of another."""
+    paths = {path for path, _ in outputs}
+    for path, output in outputs:
+        if any(path[:length] in paths for length in range(1, len(path))):
+            raise fault("the stage sets this path and also a field that contains it", output.pointer, 6307900)

@@ -1,0 +1,38 @@
+"""`$bsonSize` gives the length of what a driver would encode."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import bson
+import orjson
+import pytest
+from bson import json_util
+
+from raftdoc.document.types import TYPES
+from raftdoc.errors import InvalidQuery
+from raftdoc.query.context import Context
+from raftdoc.query.expressions.expression import evaluate, parse_expression
+from raftdoc.query.values.type_names import type_name
+
+VALUES: list[Any] = [
+    *[None, True, 1, 1 << 40, 0.5, "é", list(range(11)), {"ä": {}}],
+    *[{"$date": "2020-01-01T00:00:00Z"}, {"$oid": "0" * 24}, {"$numberDecimal": "1"}],
+    *[{"$binary": {"base64": "YWI=", "subType": subtype}} for subtype in ("00", "02")],
+]
+
+
+def size(operand: Any, document: Any) -> Any:
+    return evaluate(parse_expression({"$bsonSize": operand}, ""), document, Context())
+
+
+def test_every_type_has_the_size_of_its_encoding() -> None:
+    assert set(map(type_name, VALUES)) == {each.name for each in TYPES}
+    for value in VALUES:
+        assert size("$$ROOT", {"a": value}) == len(bson.encode(json_util.loads(orjson.dumps({"a": value})))), value
+
+
+def test_null_has_no_size_and_other_values_are_refused() -> None:
+    assert size("$missing", {}) is None
+    with pytest.raises(InvalidQuery, match="needs an object"):
+        size("$a", {"a": [1]})
