@@ -18,7 +18,7 @@ from raftdoc.gateway.accounts.users import Users
 from raftdoc.gateway.commands.bulk_writes import BulkWrites, namespaces_of
 from raftdoc.gateway.commands.catalog import Catalog
 from raftdoc.gateway.commands.commits import TOKEN, Commits
-from raftdoc.gateway.commands.explains import Explains
+from raftdoc.gateway.commands.explains import Explains, as_explain
 from raftdoc.gateway.commands.greetings import Greetings
 from raftdoc.gateway.commands.indexes import Indexes
 from raftdoc.gateway.commands.logins import Logins
@@ -109,7 +109,7 @@ class Dispatcher:
             **Reads(database, settings, self.cursors, parser, self.transactions, self.usage).rows(),
             **Writes(database, settings, parser, self.transactions).rows(),
             **BulkWrites(database, settings, self.cursors, parser, self.transactions).rows(),
-            **Explains(database).rows(),
+            **Explains(database, lambda name: self._rows[name].fields).rows(),
             **Operations(database).rows(),
             **ServerStatus(database, settings, self.usage, self.cursors).rows(),
             **ReplicaSets(database, settings).rows(),
@@ -149,7 +149,10 @@ class Dispatcher:
         """
         if message.fault is not None:
             raise CommandRefused(message.fault)
-        command = Command(message.body, session, self._database.now_ns(), size)
+        body = message.body
+        if body.get("explain") is True and next(iter(body)) == "aggregate":
+            body = as_explain(body)
+        command = Command(body, session, self._database.now_ns(), size)
         command.converted = message.converted
         row = self._rows.get(command.name)
         if row is None:

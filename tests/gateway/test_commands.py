@@ -397,7 +397,7 @@ async def test_a_plan_names_its_index(client: Any, orders: Any) -> None:
     await orders.insert_many([{"a": number} for number in range(20)])
     await orders.create_index("a")
     plan = await orders.find({"a": 3}).explain()
-    assert plan["queryPlanner"]["winningPlan"]["indexName"] == "a_1"
+    assert plan["queryPlanner"]["winningPlan"]["inputStage"]["indexName"] == "a_1"
     assert plan["executionStats"]["nReturned"] == 1
     assert (await client.shop.nothing.find().explain())["queryPlanner"]["winningPlan"] == {"stage": "EOF"}
     with pytest.raises(OperationFailure) as refused:

@@ -80,6 +80,7 @@ async def test_the_profile_has_the_commands_that_its_level_asks_for(world: World
     assert (deleted["op"], found["op"], found["ns"]) == ("remove", "query", "shop.orders")
     assert found["command"] == {"find": "orders", "filter": wanted, "comment": "why"}
     assert (await wire.command(count="system.profile", query={"op": "query"}))["n"] == 1
+    assert (await wire.command(aggregate="system.profile", pipeline=[{"$out": "copy"}], cursor={}))["code"] == 115
     await wire.command(drop="system.profile")
     assert await batch(wire, find="system.profile") == []
     assert slow.after_ms == (await wire.command(profile=-1))["slowms"] == 600_000

@@ -103,7 +103,7 @@ async def test_a_hint_gives_the_order_of_its_index(orders: Any, hint: object) ->
 async def test_a_hint_to_the_ids_keeps_a_read_from_other_indexes(orders: Any) -> None:
     await orders.insert_many([{"_id": number, "n": number} for number in range(20)])
     await orders.create_index("n")
-    assert (await orders.find({"n": 1}).explain())["queryPlanner"]["winningPlan"]["stage"] == "IXSCAN"
+    assert (await orders.find({"n": 1}).explain())["queryPlanner"]["winningPlan"]["inputStage"]["stage"] == "IXSCAN"
     for hint in ("_id_", {"_id": 1}, {"$natural": 1}, {"$natural": -1}):
         assert (await orders.find({"n": 1}, hint=hint).explain())["queryPlanner"]["winningPlan"]["stage"] == "COLLSCAN"
         assert await orders.count_documents({"n": 1}, hint=hint) == 1

@@ -14,6 +14,7 @@ from raftdoc.errors import OverBudget, RaftdocError
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
 from raftdoc.gateway.codec.values import bson_of
 from raftdoc.gateway.commands.writes import check_members, deletion_spec, update_spec
+from raftdoc.gateway.options.field_types import OF_BULK_OPERATIONS, check_types, number_in
 from raftdoc.gateway.protocol.failures import UNAUTHORIZED, CommandRefused
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.reads.cursors import Batch, Cursors
@@ -193,9 +194,11 @@ def _operation(given: Any, position: int, namespaces: list[tuple[str, str]]) -> 
         raise CommandRefused(f"ops must have objects that begin with {', '.join(COUNTS)}", BAD_VALUE)
     number = given[kind]
     if isinstance(number, bool) or not isinstance(number, int) or not 0 <= number < len(namespaces):
-        raise CommandRefused(f"{kind} must be a position in nsInfo, not {shown_bson(number)}", BAD_VALUE)
+        code = TYPE_MISMATCH if number_in(number) is None else BAD_VALUE
+        raise CommandRefused(f"{kind} must be a position in nsInfo, not {shown_bson(number)}", code)
     members = {name: value for name, value in given.items() if name != kind}
     check_members("bulkWrite.ops", members, MEMBERS[kind], NEEDED[kind])
+    check_types(members, OF_BULK_OPERATIONS)
     if kind == "insert":
         return Operation(position, kind, *namespaces[number], members["document"])
     asked = {MEMBERS[kind][name]: value for name, value in members.items()}

@@ -6,33 +6,45 @@ import sys
 from collections.abc import Callable, Mapping
 from contextlib import aclosing
 from dataclasses import replace
-from types import MappingProxyType
-from typing import Any, Final
+from hashlib import sha256
+from typing import Final
 
 from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import filter_of
+from raftdoc.cluster.diagnostics.slow import hidden
 from raftdoc.database.database import Database
 from raftdoc.errors import NotFound
-from raftdoc.errors.mongo_codes import TYPE_MISMATCH
+from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
 from raftdoc.gateway.protocol.failures import NOT_SUPPORTED, CommandRefused
 from raftdoc.gateway.protocol.framing import Body
+from raftdoc.gateway.protocol.versions import VERSION
 from raftdoc.gateway.reads.cursors import BATCH_BYTES, FIRST_BATCH
-from raftdoc.gateway.request.command import Command, Row, shown_bson
+from raftdoc.gateway.reads.plan_stages import Keys, stages_of
+from raftdoc.gateway.request.command import EVERYWHERE, INVALID_LENGTH, Command, Row, flag_of, shown_bson
 from raftdoc.gateway.request.hints import Hints, in_order
-from raftdoc.limits import LIST_LIMIT_MAX
+from raftdoc.limits import LIST_LIMIT_MAX, NS_PER_MS
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.answers import Answer, Stats, Work
 from raftdoc.query.reads.paging import NO_LIMIT, Paging
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import Query, ReadRequest
 
-STAGES: Final[Mapping[str, str]] = MappingProxyType({"scan": "COLLSCAN", "ids": "IDHACK", "index": "IXSCAN"})
-"""MongoDB's stage names, by the `access` of a plan."""
+PLAN_ONLY: Final = "queryPlanner"
+ALL_PLANS: Final = "allPlansExecution"
+VERBOSITIES: Final = (PLAN_ONLY, "executionStats", ALL_PLANS)
+READS: Final = ("find", "aggregate", "count", "distinct")
+STATEMENTS: Final = {"update": "updates", "delete": "deletes"}
+MODIFIES: Final = ("findAndModify", "findandmodify")
+WOULD_CHANGE: Final = {"update": "nMatched", "delete": "nWouldDelete"}
+"""Where the costs of a write have the number of documents that it matches."""
+SHAPE: Final = ("filter", "query", "key", "pipeline", "sort", "projection")
 FIND_MEMBERS: Final = ("filter", "sort", "projection", "skip")
 
 
 class Explains:
-    def __init__(self, database: Database) -> None:
+    def __init__(self, database: Database, fields_of: Callable[[str], frozenset[str]]) -> None:
+        """`fields_of` returns the fields that a command may have."""
+        self._fields_of = fields_of
         self._database = database
         self._hints = Hints(database)
 
@@ -40,47 +52,76 @@ class Explains:
         return {"explain": Row(self.explain, frozenset({"verbosity"}), does=(Verb.READ,))}
 
     async def explain(self, command: Command) -> Body:
-        # A long query must not run to its end if the client asks only for the plan.
-        has_costs = command.body.get("verbosity") != "queryPlanner"
-        explained = await self._explain(command, is_whole=has_costs)
-        return {name: value for name, value in explained.items() if has_costs or name != "executionStats"}
-
-    async def _explain(self, command: Command, *, is_whole: bool) -> Body:
+        verbosity = command.body.get("verbosity", ALL_PLANS)
+        if verbosity not in VERBOSITIES:
+            detail = f"verbosity must be one of {', '.join(VERBOSITIES)}, not {shown_bson(verbosity)}"
+            raise CommandRefused(detail, BAD_VALUE if isinstance(verbosity, str) else TYPE_MISMATCH)
         asked = command.body[command.name]
         if not isinstance(asked, dict):
             raise CommandRefused(f"explain must have a command, not {shown_bson(asked)}", TYPE_MISMATCH)
         inner = command.about(asked)
+        if inner.name not in (*READS, *STATEMENTS, *MODIFIES):
+            raise CommandRefused(f"{shown_bson(inner.name)} cannot be explained", NOT_SUPPORTED)
+        inner.check_fields(self._fields_of(inner.name))
+        name, query = (inner.name, inner) if inner.name in READS else _search_of(inner)
+        # A long query must not run to its end if the client asks only for the plan.
+        planner, stats = await self._explain(name, query, is_whole=verbosity != PLAN_ONLY)
+        if verbosity == ALL_PLANS and "executionStages" in stats:
+            # The planner estimates its candidates, and runs none of them on trial.
+            stats[ALL_PLANS] = []
+        host, _, port = command.session.server.rpartition(":")
+        return {
+            "explainVersion": "1",
+            "queryPlanner": planner,
+            **({} if verbosity == PLAN_ONLY else {"executionStats": stats}),
+            "queryShapeHash": await self._database.aside_if_large(command.size, _shape_hash, name, query.body),
+            "command": {**asked, "$db": command.database},
+            "serverInfo": {"host": host, "port": int(port or 0), "version": VERSION},
+            "serverParameters": {},
+            "ok": 1.0,
+        }
+
+    async def _explain(self, name: str, inner: Command, *, is_whole: bool) -> tuple[Body, Body]:
+        """Return the plans and the costs of the command `name`. `inner` is that command, or the find of a write."""
         if not inner.collation().is_simple:
             raise CommandRefused("a query with a collation cannot be explained", NOT_SUPPORTED)
         collection = inner.collection()
         # The collection is in the nested command, so the dispatcher has not checked the privileges for it.
-        is_hidden = filter_of(command.request, Verb.READ, command.database, collection) is not None
+        is_hidden = filter_of(inner.request, Verb.READ, inner.database, collection) is not None
         body = {**_query(inner), **await self._hint(inner, collection)}
         if inner.name == "find" and "sort" not in body and (order := await self._hints.sort(inner, collection)):
             body["sort"] = order
+        planner: Body = {"namespace": inner.namespace(collection), "indexFilterSet": False}
+        if inner.name != "aggregate":
+            planner["parsedQuery"] = inner.body.get("filter") or inner.body.get("query") or {}
         try:
             found = await self._run(
-                inner, await self._parsed(command, requests.parse_explain, body), answers.explain_work
+                inner, await self._parsed(inner, requests.parse_explain, body), answers.explain_work
             )
             returned, costs = found.members["returned"], [found.stats]
             if is_whole and inner.name != "aggregate":
                 # That was only one page of documents.
                 returned, costs = await self._run_whole(inner, body)
         except NotFound:
-            return _explained(inner.namespace(collection), {"stage": "EOF"}, [], 0, 0, 0)
+            end = {"stage": "EOF"}
+            return {**planner, "winningPlan": end, "rejectedPlans": []}, _costs(name, end, 0, [], 0)
         if is_hidden:
             # The plan and the costs would reveal documents that the caller must not see.
-            stats = {"executionSuccess": True, "nReturned": returned}
-            planner = {"namespace": inner.namespace(collection), "winningPlan": {}, "rejectedPlans": []}
-            return {"queryPlanner": planner, "executionStats": stats, "ok": 1.0}
-        return _explained(
-            inner.namespace(collection),
-            _shown(found.members["plan"]),
-            [*map(_shown, found.members["rejected"])],
-            returned,
-            sum(cost.keys_examined for cost in costs),
-            sum(cost.documents_examined for cost in costs),
-        )
+            stats = {"executionSuccess": True, "nReturned": 0 if name in WOULD_CHANGE else returned}
+            return {**planner, "winningPlan": {}, "rejectedPlans": []}, stats
+        took_ms = (self._database.now_ns() - inner.started_ns) // NS_PER_MS
+        keys = await self._keys(inner, collection)
+        plans = found.members["plan"], *found.members["rejected"]
+        winner, *rejected = (stages_of(plan, keys, name, inner.body) for plan in plans)
+        planner |= {"winningPlan": winner, "rejectedPlans": rejected}
+        return planner, _costs(name, winner, returned, costs, took_ms)
+
+    async def _keys(self, command: Command, collection: str) -> Keys:
+        try:
+            found = await self._database.list_indexes(command.step(), command.database, collection)
+        except NotFound:
+            return {}
+        return {status.info.definition.name: dict(status.info.definition.fields) for status in found}
 
     async def _run_whole(self, command: Command, body: Body) -> tuple[int, list[Stats]]:
         """Run a find, a count or a distinct. Return the number of its results, and what each of its queries cost."""
@@ -130,38 +171,63 @@ class Explains:
         return {} if name is None else {"hint": name}
 
 
-def _explained(namespace: str, plan: Body, rejected: list[Body], returned: int, keys: int, documents: int) -> Body:
+def as_explain(body: Body) -> Body:
+    """Return an `aggregate` with `explain: true` as the command `explain`."""
+    common = {name: value for name, value in body.items() if name in EVERYWHERE and name != "collation"}
+    inner = {name: value for name, value in body.items() if name not in common and name != "explain"}
+    return {"explain": inner, "verbosity": PLAN_ONLY, **common}
+
+
+def _search_of(write: Command) -> tuple[str, Command]:
+    """Return whether a write is an `update` or a `delete`, and the find of its documents. Nothing is written.
+
+    Raises:
+        CommandRefused: the write does not have exactly one statement.
+    """
+    if write.name in MODIFIES:
+        name, statement, is_single = "delete" if write.flag("remove") else "update", write.body, True
+        filter_ = statement.get("query")
+    else:
+        statements = write.list_of(STATEMENTS[write.name])
+        if len(statements) != 1 or not isinstance(statements[0], dict):
+            raise CommandRefused("an explained write must have exactly one statement", INVALID_LENGTH)
+        name, (statement,) = write.name, statements
+        filter_ = statement.get("q")
+        is_single = flag_of(statement, "limit") if name == "delete" else not flag_of(statement, "multi")
+    # The hint is left out, because the planner chooses the index of a write.
+    options: Body = {option: statement[option] for option in ("sort", "collation") if option in statement}
+    return name, write.about({"find": write.collection(), "filter": filter_, "limit": int(is_single), **options})
+
+
+def _costs(name: str, plan: Body, found: int, costs: list[Stats], took_ms: int) -> Body:
+    """Return `executionStats`. Costs are counted for the whole query, so only the top stage has them."""
+    keys, documents = sum(cost.keys_examined for cost in costs), sum(cost.documents_examined for cost in costs)
+    counts = {"nReturned": 0, WOULD_CHANGE[name]: found} if name in WOULD_CHANGE else {"nReturned": found}
+    stages = {member: value for member, value in plan.items() if member != "raftdoc"}
     return {
-        "queryPlanner": {"namespace": namespace, "winningPlan": plan, "rejectedPlans": rejected},
-        "executionStats": {
-            "executionSuccess": True,
-            "nReturned": returned,
-            "totalKeysExamined": keys,
-            "totalDocsExamined": documents,
-        },
-        "ok": 1.0,
+        "executionSuccess": True,
+        "nReturned": counts["nReturned"],
+        "executionTimeMillis": took_ms,
+        "totalKeysExamined": keys,
+        "totalDocsExamined": documents,
+        "executionStages": {**stages, **counts, "executionTimeMillisEstimate": took_ms},
     }
 
 
-def _query(command: Command) -> Body:
-    """Return the query of a command that reads, in raftdoc's form.
+def _shape_hash(name: str, body: Body) -> str:
+    """Return a digest that is the same for queries that differ only in their values."""
+    shape = hidden({member: body[member] for member in SHAPE if member in body})
+    return sha256(ascii((name, next(iter(body.values())), shape)).encode()).hexdigest().upper()
 
-    Raises:
-        CommandRefused: it is another command.
-    """
+
+def _query(command: Command) -> Body:
+    """Return the query of a command that reads, in raftdoc's form."""
     if command.name == "aggregate":
         return {"pipeline": command.json("pipeline")}
     if command.name in ("count", "distinct"):
         return {"filter": command.json("query") or {}}
-    if command.name != "find":
-        raise CommandRefused(f"{shown_bson(command.name)} cannot be explained", NOT_SUPPORTED)
     found = {name: command.json(name) for name in FIND_MEMBERS}
     found["sort"] = in_order(found["sort"], command.body.get("hint"))
     # The plan is chosen for the first batch.
     found["limit"] = min(command.integer("limit", 0) or FIRST_BATCH, FIRST_BATCH)
     return {name: value for name, value in found.items() if value}
-
-
-def _shown(plan: dict[str, Any]) -> Body:
-    stage = STAGES[plan["access"]]
-    return {"stage": stage, **({"indexName": plan["index"]} if plan["access"] == "index" else {}), "raftdoc": plan}

@@ -12,13 +12,14 @@ from raftdoc.database.database import Database
 from raftdoc.gateway.codec.converter import Converter
 from raftdoc.gateway.commands.batches import Made, Sources
 from raftdoc.gateway.monitoring.profiler import KEPT, PROFILE, Profiler
-from raftdoc.gateway.protocol.failures import NOT_IN_TRANSACTIONS, CommandRefused
+from raftdoc.gateway.protocol.failures import NOT_IN_TRANSACTIONS, NOT_SUPPORTED, CommandRefused
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.reads.cursors import Cursors
 from raftdoc.gateway.reads.without_input import SOURCE, run_without_input
 from raftdoc.gateway.request.command import Command, Row
 from raftdoc.gateway.request.hints import NATURAL
 from raftdoc.node.parser import Parser
+from raftdoc.query.aggregate import is_writing
 from raftdoc.query.reads.answers import FindAnswer
 
 
@@ -50,6 +51,8 @@ class Profiles:
     async def aggregate(self, command: Command) -> Body:
         command.list_of("pipeline")
         stages: Any = command.json("pipeline")
+        if is_writing(stages):
+            raise CommandRefused(f"a pipeline over {PROFILE} cannot have $out or $merge", NOT_SUPPORTED)
         return await self._open(command, await self._run(command, stages))
 
     async def _run(self, command: Command, stages: list[Any], *, is_reversed: bool = False) -> FindAnswer:

@@ -89,7 +89,7 @@ class Reads:
                 frozenset({"filter", "sort", "projection", "skip", "limit", "batchSize", "singleBatch", "hint", "let"}),
                 read,
             ),
-            "aggregate": Row(self.aggregate, frozenset({"pipeline", "cursor", "hint", "let"}), read),
+            "aggregate": Row(self.aggregate, frozenset({"pipeline", "cursor", "explain", "hint", "let"}), read),
             "count": Row(self.count, frozenset({"query", "limit", "skip", "hint"}), read),
             "distinct": Row(self.distinct, frozenset({"key", "query", "hint"}), read),
             "getMore": Row(self.get_more, frozenset({"collection", "batchSize"})),

@@ -40,7 +40,6 @@ ABSENT: Final = (
         ("tailable", "awaitData", "oplogReplay"),
         "there are no tailable cursors: follow the collection with `watch`",
     ),
-    Absent("aggregate", ("explain",), "send the pipeline with the command `explain`"),
     *(Absent(name, ("customData",), "a user has no custom data") for name in ("createUser", "updateUser")),
     *(
         Absent(name, ("authenticationRestrictions",), "logins are not restricted by address: use a firewall")

@@ -17,18 +17,20 @@ from raftdoc.access.caller import Caller
 from raftdoc.access.grants import Verb
 from raftdoc.access.scram import Exchange
 from raftdoc.document import JsonValue, parse_name
-from raftdoc.errors import InvalidName, InvalidRequest, shown
-from raftdoc.errors.mongo_codes import BAD_VALUE, INVALID_NAMESPACE, INVALID_OPTIONS, TYPE_MISMATCH
+from raftdoc.errors import InvalidName, InvalidRequest
+from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE, INVALID_NAMESPACE, INVALID_OPTIONS, TYPE_MISMATCH
 from raftdoc.gateway.codec.values import json_of
 from raftdoc.gateway.options.collations import AS_STORED, Collation
+from raftdoc.gateway.options.concerns import INT32_MAX, check_read_form, nodes_of
 from raftdoc.gateway.options.drivers import Driver
+from raftdoc.gateway.options.field_types import KINDS, OF_COMMANDS, check_cursor, check_hint, check_types, number_in
+from raftdoc.gateway.options.field_types import shown_bson as shown_bson  # noqa: PLC0414 - handlers get it here
 from raftdoc.gateway.options.unsupported import reason_for
 from raftdoc.gateway.options.variables import Variables
 from raftdoc.gateway.protocol.failures import (
     MISSING_FIELD,
     NOT_SUPPORTED,
     UNKNOWN_FIELD,
-    UNKNOWN_WRITE_CONCERN,
     CommandRefused,
 )
 from raftdoc.gateway.protocol.framing import Body, Converted
@@ -176,17 +178,25 @@ class Command:
         body = self.body
         if not body.keys() <= known:
             self._check_others(known)
+        check_types(body, OF_COMMANDS.get(self.name, KINDS))
+        if "hint" in body:
+            check_hint(body["hint"])
+        if body.get("cursor"):
+            check_cursor(body["cursor"])
         # Safety: the command would be done at once, while its caller counts on an abort.
         if (body.get("autocommit") is not None or body.get("startTransaction")) and not self.is_in_transaction:
             detail = f"autocommit must be false in a transaction, not {shown_bson(body.get('autocommit'))}"
             raise CommandRefused(detail, INVALID_OPTIONS)
-        if "readConcern" in body:
+        if body.get("readConcern"):
+            check_read_form(body["readConcern"])
             check_read_concern(body)
-        if "writeConcern" in body:
+        if body.get("writeConcern"):
             self.nodes_wanted = nodes_of(body["writeConcern"])
         if "collation" in body and self.name not in WITH_COLLATION and not self.collation().is_simple:
             raise CommandRefused(f"{self.name} can only have the collation simple", INVALID_OPTIONS)
         if "maxTimeMS" in body and self.name != "getMore" and (limit_ms := self.integer("maxTimeMS", 0)):
+            if limit_ms > INT32_MAX:
+                raise CommandRefused(f"maxTimeMS must be at most {INT32_MAX}, not {limit_ms}", BAD_VALUE)
             self.limit_ns = self.end_ns(limit_ms)
             self.request.deadline_ns = min(self.request.deadline_ns, self.limit_ns)
 
@@ -296,20 +306,13 @@ class Command:
         return Collation(self.body["collation"]) if "collation" in self.body else AS_STORED
 
     def cursor_options(self) -> Body:
-        """Return what the command asks of the cursor over its answer.
-
-        Raises:
-            CommandRefused: that is not an object.
-        """
-        value = self.body.get("cursor")
-        if value is not None and not isinstance(value, dict):
-            raise CommandRefused(f"cursor must be an object, not {shown_bson(value)}", TYPE_MISMATCH)
-        return value or {}
+        """Return what the command asks of the cursor over its answer."""
+        return self.body.get("cursor") or {}
 
     def writes_of(self, name: str) -> list[Any]:
         """Return the documents or statements of a write, of which there may be as many as `hello` says."""
         writes = self.list_of(name)
-        if len(writes) > WRITES_MAX:
+        if not 0 < len(writes) <= WRITES_MAX:
             detail = f"Write batch sizes must be between 1 and {WRITES_MAX}. Got {len(writes)} operations."
             raise CommandRefused(detail, INVALID_LENGTH)
         return writes
@@ -340,12 +343,13 @@ def convert_ahead(body: Body) -> Converted:
 
 
 def flag_of(body: Body, name: str, default: bool = False) -> bool:
-    value = body.get(name, default)
+    value = body.get(name)
     if value is None:
         return default
-    if not isinstance(value, (int, float)):
+    truth = value if isinstance(value, bool) else number_in(value)
+    if truth is None:
         raise CommandRefused(f"{name} must be true or false, not {shown_bson(value)}", TYPE_MISMATCH)
-    return bool(value)
+    return bool(truth)
 
 
 def integer_of(body: Body, name: str, default: int) -> int:
@@ -354,30 +358,13 @@ def integer_of(body: Body, name: str, default: int) -> int:
         return default
     if type(value) is int and value >= 0:
         return value
-    if isinstance(value, bool) or not isinstance(value, int | float) or not float(value).is_integer():
-        raise CommandRefused(f"{name} must be a whole number, not {shown_bson(value)}", TYPE_MISMATCH)
-    if value < 0:
+    number = number_in(value)
+    if number is None or not float(number).is_integer():
+        code = TYPE_MISMATCH if number is None else FAILED_TO_PARSE
+        raise CommandRefused(f"{name} must be a whole number, not {shown_bson(value)}", code)
+    if number < 0:
         raise CommandRefused(f"{name} must be 0 or more, not {shown_bson(value)}", BAD_VALUE)
-    return int(value)
-
-
-def shown_bson(value: object) -> str:
-    """Return a value for a message."""
-    return shown(value) if isinstance(value, str | int | float | bool | None) else type(value).__name__
-
-
-def nodes_of(concern: object) -> int:
-    """Return how many nodes are to acknowledge a write; each write is acknowledged by a majority.
-
-    Raises:
-        CommandRefused: the write concern names a tag set.
-    """
-    mode = concern.get("w") if isinstance(concern, dict) else None
-    if mode is None or mode == "majority":
-        return 0
-    if not isinstance(mode, int | float) or not float(mode).is_integer():
-        raise CommandRefused(f"No write concern mode named {shown_bson(mode)} found", UNKNOWN_WRITE_CONCERN)
-    return int(mode)
+    return int(number)
 
 
 def check_read_concern(body: Body) -> None:

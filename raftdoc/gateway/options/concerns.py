@@ -1,0 +1,85 @@
+"""Checks the form of read and write concerns. A misspelt one must not pass for the guarantee that was meant."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from bson.timestamp import Timestamp
+
+from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE
+from raftdoc.gateway.options.field_types import (
+    OBJECT,
+    STRING,
+    TRUTH,
+    Kind,
+    check_known,
+    check_types,
+    number_in,
+    shown_bson,
+)
+from raftdoc.gateway.protocol.failures import UNKNOWN_WRITE_CONCERN, CommandRefused
+from raftdoc.gateway.protocol.framing import Body
+
+INT32_MAX: Final = 2**31 - 1
+NODES_MAX: Final = 50
+"""The highest `w` that MongoDB accepts."""
+LEVELS: Final = ("local", "available", "majority", "linearizable", "snapshot")
+PROVENANCES: Final = (
+    "clientSupplied",
+    "implicitDefault",
+    "customDefault",
+    "getLastErrorDefaults",
+    "internalWriteDefault",
+)
+TIME: Final = Kind((Timestamp,), "a Timestamp")
+READ_KINDS: Final = {
+    "level": STRING,
+    "afterClusterTime": TIME,
+    "atClusterTime": TIME,
+    "afterOpTime": OBJECT,
+    "provenance": STRING,
+}
+WRITE_KINDS: Final = {"j": TRUTH, "fsync": TRUTH, "provenance": STRING}
+READ_FIELDS: Final = frozenset(READ_KINDS)
+WRITE_FIELDS: Final = frozenset({*WRITE_KINDS, "w", "wtimeout", "getLastError"})
+
+
+def check_read_form(concern: Body) -> None:
+    """Refuse a read concern that is not valid.
+
+    Raises:
+        CommandRefused: names the field.
+    """
+    check_known("readConcern", concern, READ_FIELDS)
+    check_types(concern, READ_KINDS)
+    _check_word(concern, "level", LEVELS)
+    _check_word(concern, "provenance", PROVENANCES)
+
+
+def nodes_of(concern: Body) -> int:
+    """Return how many nodes are to acknowledge a write; each write is acknowledged by a majority.
+
+    Raises:
+        CommandRefused: the write concern is not valid, or names a tag set.
+    """
+    check_known("writeConcern", concern, WRITE_FIELDS)
+    check_types(concern, WRITE_KINDS)
+    _check_word(concern, "provenance", PROVENANCES)
+    if (number_in(concern.get("wtimeout")) or 0) > INT32_MAX:
+        raise CommandRefused(f"wtimeout must be at most {INT32_MAX} milliseconds", FAILED_TO_PARSE)
+    mode = concern.get("w")
+    if mode is None or mode == "majority":
+        return 0
+    is_tag_set = isinstance(mode, dict) and mode and all(number_in(count) is not None for count in mode.values())
+    if isinstance(mode, str) or is_tag_set:
+        raise CommandRefused(f"No write concern mode named {shown_bson(mode)} found", UNKNOWN_WRITE_CONCERN)
+    count = number_in(mode)
+    if count is None or not -1 < count < NODES_MAX + 1:
+        detail = f"w must be majority, or a number from 0 to {NODES_MAX}, not {shown_bson(mode)}"
+        raise CommandRefused(detail, FAILED_TO_PARSE)
+    return int(count)
+
+
+def _check_word(concern: Body, name: str, words: tuple[str, ...]) -> None:
+    if concern.get(name) is not None and concern[name] not in words:
+        raise CommandRefused(f"{name} must be one of {', '.join(words)}, not {shown_bson(concern[name])}", BAD_VALUE)

@@ -1,0 +1,110 @@
+"""The types of command options. A wrong type is refused before the command runs, also if the option has no effect.
+
+A null counts as a missing option.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from types import MappingProxyType
+from typing import Final, NamedTuple
+
+from bson.decimal128 import Decimal128
+
+from raftdoc.errors import shown
+from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE, TYPE_MISMATCH
+from raftdoc.gateway.protocol.failures import UNKNOWN_FIELD, CommandRefused
+from raftdoc.gateway.protocol.framing import Body
+
+
+class Kind(NamedTuple):
+    types: tuple[type, ...]
+    words: str
+    """What a message calls these types."""
+    code: int = TYPE_MISMATCH
+
+
+BOOLEAN: Final = Kind((bool,), "true or false")
+TRUTH: Final = Kind((int, float, Decimal128), "true or false")
+"""A boolean, or a number in its place."""
+OBJECT: Final = Kind((dict,), "an object")
+STRING: Final = Kind((str,), "a string")
+
+KINDS: Final[Mapping[str, Kind]] = MappingProxyType(
+    {
+        **dict.fromkeys(("ordered", "errorsOnly", "singleBatch", "dropTarget", "allowDiskUse"), BOOLEAN),
+        **dict.fromkeys(("authorizedCollections", "authorizedDatabases"), BOOLEAN),
+        **dict.fromkeys(("filter", "query", "sort", "projection", "let", "collation", "cursor"), OBJECT),
+        **dict.fromkeys(("readConcern", "writeConcern"), OBJECT),
+        "bypassDocumentValidation": TRUTH,
+        "arrayFilters": Kind((list,), "an array"),
+        "hint": Kind((str, dict), "a string or an object", FAILED_TO_PARSE),
+    }
+)
+"""The options that have the same type in every command."""
+OF_COMMANDS: Final[Mapping[str, Mapping[str, Kind]]] = MappingProxyType(
+    {
+        "aggregate": {**KINDS, "explain": BOOLEAN},
+        "listCollections": {**KINDS, "nameOnly": BOOLEAN},
+    }
+)
+OF_BULK_OPERATIONS: Final[Mapping[str, Kind]] = MappingProxyType(
+    {
+        **KINDS,
+        "document": OBJECT,
+        "multi": BOOLEAN,
+        "upsert": BOOLEAN,
+        "updateMods": Kind((dict, list), "an object or an array", FAILED_TO_PARSE),
+    }
+)
+
+
+def check_types(body: Body, kinds: Mapping[str, Kind]) -> None:
+    """Refuse the first field whose value is not of its kind.
+
+    Raises:
+        CommandRefused: names the field.
+    """
+    for name, value in body.items():
+        if name in kinds and value is not None and not isinstance(value, kinds[name].types):
+            raise CommandRefused(f"{name} must be {kinds[name].words}, not {shown_bson(value)}", kinds[name].code)
+
+
+def check_known(owner: str, body: Body, known: frozenset[str]) -> None:
+    """Refuse the first field that is not known. `owner` is the option that has these fields."""
+    for name in body:
+        if name not in known:
+            raise CommandRefused(f"BSON field '{owner}.{name}' is an unknown field", UNKNOWN_FIELD)
+
+
+def check_cursor(options: Body) -> None:
+    """Refuse the options of a cursor, unless they are only a batch size."""
+    check_known("cursor", options, frozenset({"batchSize"}))
+    size = options.get("batchSize")
+    if size is None:
+        return
+    number = number_in(size)
+    if number is None or number <= -1:
+        code = TYPE_MISMATCH if number is None else BAD_VALUE
+        raise CommandRefused(f"batchSize must be a number of 0 or more, not {shown_bson(size)}", code)
+
+
+def check_hint(hint: object) -> None:
+    """Refuse a hint that can mean no index."""
+    if hint == "":
+        raise CommandRefused("hint must not be an empty string", BAD_VALUE)
+    if isinstance(hint, dict) and "$natural" in hint and number_in(hint["$natural"]) not in (1, -1):
+        raise CommandRefused(f"$natural must be 1 or -1, not {shown_bson(hint['$natural'])}", BAD_VALUE)
+
+
+def number_in(value: object) -> int | float | None:
+    """Return a number of any BSON type, or None if the value is not a number."""
+    if isinstance(value, Decimal128):
+        decimal = value.to_decimal()
+        return float("nan") if decimal.is_nan() else float(decimal)
+    return value if isinstance(value, int | float) and not isinstance(value, bool) else None
+
+
+def shown_bson(value: object) -> str:
+    """Return a value for a message."""
+    return shown(value) if isinstance(value, str | int | float | bool | None) else type(value).__name__

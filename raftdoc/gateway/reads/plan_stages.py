@@ -1,0 +1,47 @@
+"""A query plan as the tree of stages that MongoDB's `explain` shows. Only steps that the query takes are in it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, TypeAlias
+
+from raftdoc.gateway.protocol.framing import Body
+
+Keys: TypeAlias = Mapping[str, Body]
+"""The fields of each index, by its name."""
+
+
+def stages_of(plan: dict[str, Any], keys: Keys, name: str, asked: Body) -> Body:
+    """Return the tree for a plan of `Plan.describe`. `asked` is the command `name`, or the find that it begins with."""
+    stage = _access(plan, keys)
+    if stage["stage"] in ("IXSCAN", "OR") and plan["documents"] == "fetch":
+        stage = _above(stage, "FETCH")
+    if plan["sort"] == "memory":
+        stage = _above(stage, "SORT", **({"sortPattern": asked["sort"]} if asked.get("sort") else {}))
+    if name == "find":
+        if asked.get("skip"):
+            stage = _above(stage, "SKIP", skipAmount=asked["skip"])
+        if asked.get("limit") and stage["stage"] != "IDHACK":
+            stage = _above(stage, "LIMIT", limitAmount=asked["limit"])
+        if asked.get("projection"):
+            kind = "DEFAULT" if plan["documents"] == "fetch" else "COVERED"
+            stage = _above(stage, f"PROJECTION_{kind}", transformBy=asked["projection"])
+    elif name in ("count", "update", "delete"):
+        stage = _above(stage, name.upper())
+    return {**stage, "raftdoc": plan}
+
+
+def _access(plan: dict[str, Any], keys: Keys) -> Body:
+    if "branches" in plan:
+        return {"stage": "OR", "inputStages": [_access(branch, keys) for branch in plan["branches"]]}
+    if plan["access"] == "ids":
+        return {"stage": "IDHACK"}
+    if plan["access"] == "scan":
+        return {"stage": "COLLSCAN", "direction": plan["direction"]}
+    # The index may have been dropped since the query.
+    pattern = {"keyPattern": keys[plan["index"]]} if plan["index"] in keys else {}
+    return {"stage": "IXSCAN", **pattern, "indexName": plan["index"], "direction": plan["direction"]}
+
+
+def _above(stage: Body, name: str, **members: object) -> Body:
+    return {"stage": name, **members, "inputStage": stage}
