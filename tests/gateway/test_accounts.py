@@ -15,6 +15,7 @@ import pytest_asyncio
 
 from raftdoc.access.grants import Grant, Verb
 from raftdoc.auth.audit import Audit
+from raftdoc.errors import UpgradeUnfinished
 from raftdoc.gateway.accounts.privileges import grants_of, privileges_of
 from raftdoc.gateway.accounts.role_names import role_name_of
 from raftdoc.gateway.protocol.failures import CommandRefused
@@ -120,6 +121,13 @@ async def test_concurrent_grants_and_revocations_all_hold(world: World, gateway:
     assert (await ada.command("admin", revokeRolesFromUser="ada", roles=["root"]))["code"] == 20
     many = [{"role": "read", "db": f"d{number}"} for number in range(99)]
     assert "at most 100 roles" in (await ada.command("admin", grantRolesToUser="bob", roles=many))["errmsg"]
+
+
+async def test_a_single_role_is_not_granted_before_all_nodes_know_how() -> None:
+    async with World(1, old=["n1"], old_level=2) as world:
+        await add_user(world, "ada", "root")
+        with pytest.raises(UpgradeUnfinished):
+            await world.database("n1").accounts.change_roles(by_ada(world), "ada", granted=["read"])
 
 
 async def test_without_the_right_admin_a_user_changes_only_its_own_password(
