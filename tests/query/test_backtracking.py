@@ -114,6 +114,38 @@ def test_a_small_budget_ends_a_search_before_its_timeout(budget: dict) -> None:
         evaluate(parse_expression({"$regexMatch": {"input": "$t", "regex": EXPONENTIAL}}, ""), {"t": "a" * 99}, context)
 
 
+WIDE_CLASS = "[^" + "".join([chr(0x400 + 2 * number) for number in range(1900)]) + "]"
+
+
+def test_a_long_pattern_refuses_a_long_string_before_the_search() -> None:
+    # The library looks at its timeout only after many passes over the string, however long each of them takes.
+    pattern = f"(?={WIDE_CLASS}*+a)|b"
+    assert matches(pattern, "b" * 1000)
+    with pytest.raises(QueryOverBudget, match="can search at most"):
+        matches(pattern, "b" * 40_000)
+
+
+@pytest.mark.parametrize("operator", ["$regexMatch", "$regexFind"])
+def test_the_event_loop_does_not_begin_a_search_that_no_timeout_would_end_in_time(operator: str) -> None:
+    expression = parse_expression({operator: {"input": "$t", "regex": f"(?=a)|{WIDE_CLASS}"}}, "")
+    assert evaluate(expression, {"t": "a" * 5000}, Context())
+    with pytest.raises(QueryOverBudget, match="too many steps"):
+        evaluate(expression, {"t": "a" * 5000}, Context(budget=Budget(on_loop=True)))
+
+
+def test_each_match_is_charged_for_the_rest_of_the_string_that_its_search_may_read() -> None:
+    pattern = f"(?=a*+|{WIDE_CLASS})a"
+    assert len(value_of("$regexFindAll", pattern, "a" * 100)) == 100
+    with pytest.raises(QueryOverBudget, match="too many steps"):
+        value_of("$regexFindAll", pattern, "a" * 3000)
+
+
+def test_a_short_pattern_can_search_the_longest_string_of_a_usual_document() -> None:
+    text = "a" * 1_000_000 + "$15"
+    assert matches(r"(?<=\$)\d+(?<!0)\b", text)
+    assert value_of("$regexFind", r"(?<=\$)\d+(?<!0)\b", text)["match"] == "15"
+
+
 def test_a_search_in_a_constant_text_is_not_made_while_the_request_is_parsed() -> None:
     spec = {"$regexMatch": {"input": "a", "regex": "(?=a)"}}
     assert not compile_in(new_scope(()), spec, "").is_constant

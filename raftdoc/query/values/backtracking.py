@@ -6,6 +6,9 @@ that can be long releases the GIL.
 
 This package has no clock, but a budget must know what a search costs. So a search begins with a short timeout, and
 begins again with a longer one. The caller is charged for each timeout that has passed.
+
+The library looks at its timeout only after some hundred operations, and one operation can read the whole text. So the
+length of the text times that of the pattern is limited and charged, before the search begins.
 """
 
 from __future__ import annotations
@@ -34,6 +37,9 @@ TIMEOUTS_US: Final = (100, 2000, 20_000, 500_000)
 SEARCH_STEPS: Final = 20
 """The least cost of a search, in the steps of expressions or the tests of filters."""
 STEPS_PER_US: Final = 5
+PAIRS_MAX: Final = 32_000_000
+"""The length of a text times that of the pattern. The library may then miss a timeout by about two seconds."""
+PAIRS_PER_STEP: Final = 160
 SHORT_TEXT_LENGTH: Final = 1000
 """The first attempt at such a text keeps the GIL, because to get it back would take longer than the search."""
 
@@ -49,20 +55,34 @@ class Backtracker:
     """A compiled pattern. Its methods raise QueryOverBudget if a search takes too long."""
 
     _program: Any
+    _source_length: int
     _pointer: str
 
     def matches(self, text: str, spend: Spend) -> bool:
         """Return whether the pattern is found anywhere in the text."""
+        self._charge_lengths(text, spend)
         return self._search(text, 0, spend) is not None
 
     def find_all(self, text: str, spend: Spend) -> Iterator[tuple[tuple[int, int], tuple[str | None, ...]]]:
         """Yield the spans and the captures of all matches, as `Pattern.find_all` does."""
+        self._charge_lengths(text, spend)
         start = 0
         while (found := self._search(text, start, spend)) is not None:
             yield found.span(), found.groups()
             start = max(found.end() + (found.start() == found.end()), start + 1)
             if start >= len(text):
                 return
+
+    def _charge_lengths(self, text: str, spend: Spend) -> None:
+        pair_count = len(text) * self._source_length
+        if pair_count > PAIRS_MAX:
+            raise QueryOverBudget(
+                f"this pattern needs backtracking, so it can search at most {PAIRS_MAX // self._source_length} "
+                f"characters, not {len(text)}. Use a shorter pattern",
+                pointer=self._pointer,
+                mongo_code=EXCEEDED_MEMORY_LIMIT,
+            )
+        spend(pair_count // PAIRS_PER_STEP)
 
     def _search(self, text: str, start: int, spend: Spend) -> Any:
         spend(SEARCH_STEPS)
@@ -91,7 +111,7 @@ def compile_backtracker(source: str, options: str, pointer: str) -> Backtracker:
     Raises:
         UnknownSyntax: the pattern is not valid, or too large.
     """
-    return Backtracker(_compile(source, options), pointer)
+    return Backtracker(_compile(source, options), len(source), pointer)
 
 
 # A request parses its filter several times, and a pattern that is not constant is compiled for every document.

@@ -46,6 +46,8 @@ MATCHING: Final = 3
 """The additional cost of each position above that."""
 CAPTURING: Final = 12
 """The cost of a position if captures are needed."""
+SOURCE_PER_PLACE: Final = 8
+"""If a pattern backtracks, this many of its characters cost one place. Its classes are tested member by member."""
 _UNBOUNDED: Final = re.compile(r"[*+]|\{\d*,\}")
 _PLAIN_PREFIX: Final = re.compile(r"\^((?:[^\0\\^$.|?*+()\[\]{}\ud800-\udfff]|\\[ -/:-@\[-`{-~]){1,200})")
 """`^` and ordinary characters, or ASCII punctuation behind a backslash."""
@@ -198,11 +200,10 @@ def compile_pattern(
     matcher, finder = (
         (None, None) if prefix else _compile(source, options, pointer, mongo_code, finds_spans=finds_spans)
     )
-    reads_far = _UNBOUNDED.search(source) is not None and _CHOICE.search(source) is not None
     positions = position_count(source)
     many = max(0, positions - FEW_POSITIONS)
     costs = positions, positions + MATCHING * many, READING + CAPTURING * many
-    return Pattern(source, options, matcher, finder, *costs, reads_far, prefix)
+    return Pattern(source, options, matcher, finder, *costs, _reads_far(source), prefix)
 
 
 def compile_query_pattern(
@@ -218,9 +219,17 @@ def compile_query_pattern(
         return compile_pattern(source, options, pointer, mongo_code=mongo_code, finds_spans=finds_spans)
     except InvalidQuery:
         try:
-            return Pattern(source, options, None, None, backtracker=compile_backtracker(source, options, pointer))
+            backtracker = compile_backtracker(source, options, pointer)
         except UnknownSyntax as error:
             raise InvalidQuery(f"the pattern is not valid: {error}", pointer=pointer, mongo_code=mongo_code) from None
+    cost = max(1, len(source) // SOURCE_PER_PLACE)
+    return Pattern(
+        source, options, None, None, finding_cost=cost, reads_far=_reads_far(source), backtracker=backtracker
+    )
+
+
+def _reads_far(source: str) -> bool:
+    return _UNBOUNDED.search(source) is not None and _CHOICE.search(source) is not None
 
 
 def _check_text(source: str, options: str, pointer: str, mongo_code: int) -> None:
