@@ -123,6 +123,7 @@ async def test_the_request_itself_has_no_key(shop: Api) -> None:
     assert (answer.status, answer.json()["code"]) == (400, "invalid_request")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_slow", [False, True], ids=["at once", "after a wait"])
 async def test_a_node_reads_only_a_few_documents_ahead_of_the_client(
     shop: Api, database: Observed, monkeypatch: pytest.MonkeyPatch, is_slow: bool

@@ -217,6 +217,7 @@ async def test_a_client_that_has_closed_its_side_and_takes_no_answer_is_cut_off(
         await until(lambda: server.connection_count == 0)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("settings", [HttpSettings(linger_s_max=0.001)])
 async def test_a_client_that_slowly_takes_a_large_answer_is_not_idle(
     connect: Connect, server: HttpServer, database: Observed
@@ -240,6 +241,7 @@ async def ask_for_much(connect: Connect, database: Observed, accept: str) -> Wir
     return stuck
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("settings", [HttpSettings(idle_s_max=0.05)])
 @pytest.mark.parametrize("accept", ["application/json", "application/x-ndjson"])
 async def test_a_client_that_takes_no_answer_is_cut_off(

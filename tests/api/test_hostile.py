@@ -100,6 +100,7 @@ def nested(depth: int) -> dict[str, Any]:
     return filter
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(
     ("target", "body", "pointer"),
     [

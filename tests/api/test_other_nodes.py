@@ -15,6 +15,7 @@ from raftdoc.api.other_nodes import ask_node
 from tests.silent_server import cancel_at_timeout
 
 
+@pytest.mark.extended
 def test_a_cancelled_call_closes_no_file_that_has_got_its_descriptor(tmp_path: Path) -> None:
     """Before 0.23, uvloop closed a socket twice if it was cancelled while it took the socket from aiohttp."""
 

@@ -72,6 +72,7 @@ async def look(url: str, folder: Path, *flags: str) -> str:
     return shown.decode()
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(CHROMIUM is None, reason="there is no Chromium on this machine")
 async def test_a_page_in_a_browser_gets_nothing(ask: Ask, world: World, page: tuple[str, int], tmp_path: Path) -> None:
     assert (await ask("PUT", "/v1/dbs/shop", {})).status == 201

@@ -73,6 +73,7 @@ READS: dict[str, tuple[str, dict[str, Any], Any]] = {
 }
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("kind", sorted(KINDS))
 async def test_no_read_shows_another_ones_document(bobs: Ask, kind: str) -> None:
     """A kind of read that is new has to be added here."""
@@ -128,6 +129,7 @@ async def test_a_join_shows_only_what_may_be_read(
     assert [order["_id"] for order in answers[2]["documents"][0]["o"]] == ["1"]
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(
     ("method", "path", "body", "status"),
     [
@@ -315,6 +317,7 @@ async def test_a_snapshot_tells_only_the_removals_of_ones_own_documents(bobs: As
     assert told == [("leave", "3", None), ("delete", "5", None), ("ready", None, None)]
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("before", [OWN, {}])
 @pytest.mark.parametrize("after", [OWN, {}, {"filter": {"customer": "eve"}}])
 async def test_a_token_is_refused_if_its_reader_sees_other_documents_now(bobs: Ask, before: Any, after: Any) -> None:
@@ -512,6 +515,7 @@ async def test_a_rename_does_not_take_a_right_for_1_as_one_for_true(bobs: Ask) -
     assert (await bobs("POST", ORDERS + "/rename", {"to": "old"}, by="bob")).status == 200
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(
     ("verbs", "status"),
     [

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from raftdoc.limits import QUERY_PARTS_MAX
 
 from .conftest import PASSWORD, Ask
@@ -38,6 +40,7 @@ async def test_a_refusal_for_the_size_of_grants_names_them(locked: Ask) -> None:
         assert "grants are too large" in (await locked(method, ORDERS + path, body, by="bob")).json()["detail"], path
 
 
+@pytest.mark.extended
 async def test_a_refusal_names_grants_only_if_the_filter_fits_alone(locked: Ask) -> None:
     await grant_large_filters(locked, 1)
     for count, names_grants in (QUERY_PARTS_MAX // 2 - 1, True), (QUERY_PARTS_MAX // 2, False):

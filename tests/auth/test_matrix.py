@@ -66,6 +66,7 @@ def request_to(operation: Operation) -> tuple[str, dict[str, str]]:
     return path, headers
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("user", [*LOCKED_OUT, *ROLES])
 async def test_the_table_of_operations_decides_who_gets_in(locked: Ask, crowd: Callable[[str], str], user: str) -> None:
     wrong = []

@@ -307,6 +307,7 @@ def follower(world: World) -> str:
     return next(node for node in world.ids if node != "n1" and node not in leaders)
 
 
+@pytest.mark.extended
 async def test_a_sharded_database_works_on_every_node_of_a_locked_cluster(locked: Ask) -> None:
     """Nodes also ask each other for what no user has asked for: how a collection is spread, what the primary shard has
     decided."""
@@ -331,6 +332,7 @@ async def test_a_sharded_database_works_on_every_node_of_a_locked_cluster(locked
             assert answer.json()["documents"] == [{"_id": None, "n": 12}]
 
 
+@pytest.mark.extended
 async def test_feeds_over_shards_show_what_their_reader_may_read(locked: Ask) -> None:
     assert (await locked("PUT", "/v1/dbs/wide", {"parts": 3}, by="ada")).status == 201
     own = {"filter": {"customer": "$user.name"}}

@@ -130,6 +130,7 @@ def test_documents_that_break_a_schema_which_only_warns_are_told(
     assert "break rules" not in said.err
 
 
+@pytest.mark.extended
 def test_a_mended_file_continues_where_its_bad_line_was(
     raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:
@@ -399,6 +400,7 @@ def test_documents_that_a_unique_index_refuses_are_named(
     assert "line 4: another document has the same key in the unique index mail_1" in done.stderr
 
 
+@pytest.mark.extended
 def test_what_is_exported_can_be_imported(raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path) -> None:
     docs: Collection[dict[str, object]] = client.database(DATABASE).collection("exported")
     docs.insert_many(

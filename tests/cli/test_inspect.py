@@ -101,6 +101,7 @@ def test_entries_of_a_group_are_shown_with_their_commands(data: Path) -> None:
     assert re.fullmatch(r"raftdoc: \d+ more follow: use --first 4, or a greater --count\n", some.stderr), some.stderr
 
 
+@pytest.mark.extended
 def test_digests_of_an_undamaged_node_are_as_kept(data: Path) -> None:
     ended = inspect(data, "--digest", "--json")
     assert ended.returncode == 0, ended.stdout
@@ -124,6 +125,7 @@ def test_document_that_changed_behind_the_back_is_found(data: Path) -> None:
     assert "DIFFERS" in inspect(data, "--digest").stdout
 
 
+@pytest.mark.extended
 def test_damaged_state_file_is_told(data: Path) -> None:
     for file in (data / "state").glob("*.sst"):
         damaged = bytearray(file.read_bytes())
@@ -134,6 +136,7 @@ def test_damaged_state_file_is_told(data: Path) -> None:
     assert "damaged" in ended.stderr
 
 
+@pytest.mark.extended
 def test_damaged_log_is_told_with_file_and_offset(data: Path) -> None:
     segment = next(path for path in (data / "log").iterdir() if parse_segment_name(path.name) is not None)
     damaged = bytearray(segment.read_bytes())
@@ -166,6 +169,7 @@ def append(data: Path, record: LogRecord) -> None:
     log.close()
 
 
+@pytest.mark.extended
 def test_a_catalog_that_is_older_than_its_log_is_told(data: Path) -> None:
     with open_stopped(data) as node:
         (first,) = node.entries(CATALOG_GROUP, Index(1), 1)
@@ -177,7 +181,7 @@ def test_a_catalog_that_is_older_than_its_log_is_told(data: Path) -> None:
     assert "group 0: the state was applied up to index 0" in ended.stderr
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["known_stores.json", "known_starts.json"])
 def test_a_damaged_record_of_the_peers_is_told(data: Path, name: str) -> None:
     (data / name).write_bytes(b"")

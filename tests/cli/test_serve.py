@@ -23,6 +23,7 @@ sys.exit(main(sys.argv[1:]))
 """
 
 
+@pytest.mark.extended
 def test_disk_error_while_the_log_is_opened_is_a_clear_refusal(tmp_path: Path) -> None:
     directory = DataDirectory.open(tmp_path / "data", cluster=ClusterId("c"), node=NodeId("n1"), now_ms=0)
     # A directory where a segment should be: it opens, and every read of it is an error of the system.
@@ -37,7 +38,7 @@ def test_disk_error_while_the_log_is_opened_is_a_clear_refusal(tmp_path: Path) -
     assert "Traceback" not in ended.stderr
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("setting", ["http", "peer"])
 def test_an_address_that_is_in_use_is_a_clear_refusal(setting: str, tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
@@ -58,6 +59,7 @@ def serve_with_few(data: Path, soft: int, hard: int, *more: str) -> subprocess.C
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 
+@pytest.mark.extended
 def test_too_few_descriptors_are_a_clear_refusal(tmp_path: Path) -> None:
     ended = serve_with_few(tmp_path / "data", 16, 100)
     assert ended.returncode == 78, ended.stderr
@@ -65,6 +67,7 @@ def test_too_few_descriptors_are_a_clear_refusal(tmp_path: Path) -> None:
     assert not (tmp_path / "data").exists()
 
 
+@pytest.mark.extended
 def test_a_low_soft_limit_of_descriptors_is_raised(tmp_path: Path) -> None:
     # It comes as far as to the next refusal: a file stands where its directory should be.
     (tmp_path / "data").write_text("")

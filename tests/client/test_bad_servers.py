@@ -439,6 +439,7 @@ def server_tls(certificate: Path) -> ssl.SSLContext:
     return context
 
 
+@pytest.mark.extended
 async def test_https_works_with_a_certificate_that_the_caller_trusts(certificate: Path) -> None:
     server = ScriptedServer(echo, tls=server_tls(certificate))
     trusting = ClientOptions(tls=ssl.create_default_context(cafile=str(certificate)))

@@ -253,6 +253,7 @@ def test_how_long_changes_are_kept_is_set(raftdoc_database: Database) -> None:
     assert raftdoc_database.info()["changes"] is False
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 def test_queries(raftdoc_database: Database) -> None:
     docs = raftdoc_database.collection("c")

@@ -179,6 +179,7 @@ async def test_a_replica_that_comes_back_is_not_taken_for_as_fresh_as_the_one_be
         assert node.staleness.staleness_ms(before, node.clock.now_ns()) is None
 
 
+@pytest.mark.extended
 async def test_a_group_without_a_quorum_keeps_no_other_from_moving(monkeypatch: pytest.MonkeyPatch) -> None:
     # Only the dead nodes could take the replica, so it would wait for their restart.
     monkeypatch.setattr(replica_scheduler, "SUSPECT_NS", replica_scheduler.ALIVE_GRACE_NS)

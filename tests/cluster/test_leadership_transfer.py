@@ -45,7 +45,7 @@ async def lag(world: World, slow_at: str) -> tuple[GroupId, Callable[[], None]]:
     return group, end
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 async def test_balancing_waits_until_a_replica_has_caught_up(slow_at: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async with World() as world:
         core = (await create(world))[LEADER]
@@ -107,7 +107,7 @@ async def test_an_operator_need_not_wait_for_a_replica_that_is_about_to_catch_up
         await world.until("it leads", lambda: core.leader == SLOW, 5)
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 async def test_a_pass_ends_although_a_replica_lags_for_ever(slow_at: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async with World() as world:
         await create(world)

@@ -103,6 +103,7 @@ async def found_everywhere(world: World, written: dict[str, int]) -> None:
         assert {id: revisions.get(id) for id in written} == written
 
 
+@pytest.mark.extended
 async def test_a_fourth_node_takes_the_place_of_one_that_is_removed() -> None:
     async with World() as world:
         await world.create()
@@ -135,6 +136,7 @@ async def test_three_nodes_become_five_and_three_again_under_writes() -> None:
         await found_everywhere(world, writers.acknowledged)
 
 
+@pytest.mark.extended
 async def test_a_move_continues_after_the_replica_scheduler_and_the_groups_leader_die() -> None:
     async with World() as world:
         await world.create()
@@ -156,6 +158,7 @@ async def test_a_move_continues_after_the_replica_scheduler_and_the_groups_leade
         assert not record(world, via).wanted
 
 
+@pytest.mark.extended
 async def test_a_drained_node_is_empty_and_comes_back() -> None:
     async with World() as world:
         await world.create()
@@ -375,6 +378,7 @@ async def test_the_health_counts_no_copy_that_has_no_vote_yet(monkeypatch: pytes
         assert (await helps())["group_without_leader"].startswith("1 of n1 must answer")
 
 
+@pytest.mark.extended
 async def test_one_node_grows_to_three_and_its_database_with_it() -> None:
     async with World(count=1) as world:
         await world.create()

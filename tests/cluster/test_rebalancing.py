@@ -105,6 +105,7 @@ async def test_no_leadership_is_evened_out_while_a_node_hangs(monkeypatch: pytes
         assert len(set(rounds)) == 1
 
 
+@pytest.mark.extended
 async def test_no_leadership_is_evened_out_while_a_disk_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
     """The next disk may have filled just now. The transfer would fail, and the new term could serve no reads."""
     monkeypatch.setattr("raftdoc.node.health.DISK_CHECK_INTERVAL_NS", 0)

@@ -42,6 +42,7 @@ async def writes_beside(world: World, work: asyncio.Task[Any]) -> int:
     return count
 
 
+@pytest.mark.extended
 async def test_a_write_that_takes_long_is_worked_out_beside_the_loop_of_every_node(world: World) -> None:
     database = world.database("n1")
     for number in range(INDEXES):

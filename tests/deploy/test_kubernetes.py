@@ -141,6 +141,7 @@ def test_the_first_pods_create_the_cluster(pods: Pods, nobody: str) -> None:
         assert node.peer_advertise == node.peers[node.node]
 
 
+@pytest.mark.extended
 def test_a_pod_keeps_its_name_with_its_volume(pods: Pods, cluster: str, nobody: str) -> None:
     for pod, there in (("raftdoc-1", nobody), ("raftdoc-3", cluster)):
         before, after = pods.node(pod, pod, there), pods.node(pod, pod, cluster)

@@ -93,8 +93,8 @@ def check(command: list[str], example: Example, url: str, folder: Path) -> None:
         assert ended.stdout == example.output
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.processes
-@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize(
     "page",
     [

@@ -16,7 +16,7 @@ from .manual import REPOSITORY, manual
 
 SET_UP = re.compile(r"^python3 -m venv \.venv && .*$", re.MULTILINE)
 INSTALL = (
-    ".venv/bin/pip install -q --require-hashes -r requirements.lock",
+    ".venv/bin/pip install -q --no-compile --require-hashes -r requirements.lock",
     ".venv/bin/pip install -q --no-deps --no-build-isolation -e .",
 )
 
@@ -38,7 +38,7 @@ def test_ci_installs_and_tests_as_the_readme_says() -> None:
         assert command in ci, command
     usual = ".venv/bin/python -m pytest -n auto --dist worksteal"
     assert "\nset -euo pipefail\n" in ci
-    assert ci.splitlines()[-2:] == [usual, f"exec {usual} --extended -m extended"]
+    assert ci.splitlines()[-2:] == [usual, f'exec {usual} --extended -m "extended or hypothesis"']
 
 
 def test_every_link_of_the_manuals_leads_somewhere() -> None:
@@ -62,6 +62,7 @@ def test_source_distribution_has_what_the_readme_links_to(tmp_path: Path) -> Non
     assert [target for target in linked if target not in names] == []
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("urls", "link"),
     [

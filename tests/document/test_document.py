@@ -240,6 +240,7 @@ def test_many_brackets_side_by_side_are_not_depth() -> None:
     assert parse_document(body).normal == body
 
 
+@pytest.mark.extended
 def test_the_length_is_that_of_the_normal_form_without_the_id() -> None:
     text = "\u0436" * ((DOCUMENT_BYTES_MAX - len('{"a":""}')) // 2)
     for id in ({}, {"_id": "i" * 512}, {"_id": {"a": 1, "b": "\u0436"}}):

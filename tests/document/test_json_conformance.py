@@ -62,6 +62,7 @@ def test_of_what_is_left_open_only_tiny_numbers_are_accepted() -> None:
     assert accepted == ACCEPTED_AT_WILL
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("text", _cases("reject"))
 def test_text_that_is_not_json_is_refused_with_its_position(text) -> None:
     with pytest.raises(MalformedJson, match=r"^line \d+, column \d+: "):

@@ -47,7 +47,7 @@ def some_filter(random: Random) -> dict[str, Any]:
     }
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(3))
 async def test_each_read_answers_as_it_would_without_a_transaction(shop: AsyncDatabase, seed: int) -> None:
     for name in ("plain", "held"):

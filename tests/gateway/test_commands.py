@@ -280,6 +280,7 @@ async def test_a_bulk_goes_over_collections(client: Any) -> None:
     assert await client.archive.items.find({}).to_list() == [{"_id": 9, "a": 9}]
 
 
+@pytest.mark.extended
 async def test_thousands_of_statements_go_together(orders: Any) -> None:
     await orders.insert_many([{"_id": number, "qty": number} for number in range(0, 2000, 2)])
     done = await orders.bulk_write([UpdateOne({"_id": number}, {"$inc": {"qty": 1}}) for number in range(2000)])

@@ -127,7 +127,7 @@ async def test_the_checks_stay_within_the_limits_of_a_filter(shop: AsyncDatabase
     assert counts == [0, 1]
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 async def test_a_query_after_each_of_many_updates_does_not_depend_on_other_documents(shop: AsyncDatabase) -> None:
     runs: list[None] = []
 

@@ -188,7 +188,7 @@ async def own(request: Any, world: World) -> AsyncIterator[AsyncClient]:
     await server.close(drain_s=5)
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("is_driver", [False, True], ids=["client", "driver"])
 async def test_a_committed_function_did_what_it_does_alone(own: AsyncClient, client: Any, is_driver: bool) -> None:
     committed = [await judge(own, client if is_driver else None, seed) for seed in SEEDS]

@@ -11,7 +11,7 @@ from raftdoc.database.writes import bulk_writes
 from tests.database.world import World
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("options", [{}, {"parts": 3}], ids=["one part", "three parts"])
 async def test_the_last_write_of_a_document_stays(
     world: World, client: Any, monkeypatch: pytest.MonkeyPatch, options: dict[str, int]

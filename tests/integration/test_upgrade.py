@@ -60,7 +60,7 @@ def run_keyed_program(package: Path, url: str, prefix: str) -> list[str]:
     return subprocess.check_output(command, env=os.environ | {"PYTHONPATH": str(package)}, text=True).splitlines()
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("options", [{}, {"parts": 2}], ids=["whole", "parts"])
 def test_the_client_of_today_can_repeat_each_write_of_the_first_one(tmp_path: Path, options: dict[str, int]) -> None:
     prefix = KeySource().next_key()[:32]

@@ -70,6 +70,7 @@ def test_note():
 """
 
 
+@pytest.mark.extended
 def test_a_mutant_is_caught_only_by_a_test_that_fails_or_hangs_because_of_it(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(SHOP)
     (tmp_path / "test_shop.py").write_text(TESTS)

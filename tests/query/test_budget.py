@@ -149,6 +149,7 @@ def test_ordinary_patterns_and_values_count_as_nothing() -> None:
     assert context.budget.steps_left == before
 
 
+@pytest.mark.extended
 def test_matches_are_bounded_where_each_search_may_read_all_of_the_text() -> None:
     for pattern, text in (("(((a)|b)?){1000}c|a", "ab" * 200), ("(?s)a.*c|a", "a" * 30_000)):
         with pytest.raises(InvalidQuery) as caught:
@@ -160,6 +161,7 @@ def test_matches_are_bounded_where_each_search_may_read_all_of_the_text() -> Non
     assert words[0]["x"] == 30_000
 
 
+@pytest.mark.extended
 def test_what_the_patterns_of_a_filter_do_with_one_document_is_bounded() -> None:
     far = parse_filter({"s": {"$regex": "((a|b)?){1000}c"}})
     assert not far.matches({"s": "ab" * 100})

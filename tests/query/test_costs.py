@@ -119,6 +119,7 @@ def examined(database: Database, kind: str, body: Body) -> tuple[int, int]:
     return stats.documents_examined + context.budget.joined_count, stats.keys_examined
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("name", CASES)
 @pytest.mark.parametrize("part_count", [1, 3])
 def test_a_query_reads_in_proportion_to_its_answer(part_count: int, name: str) -> None:

@@ -235,6 +235,7 @@ def test_members_of_one_array_are_indexed_as_by_the_long_way(elements, more, fie
     assert taken_or_refused(quick, [document], 100) == taken_or_refused(slow, [document], 100)
 
 
+@pytest.mark.extended
 def test_members_of_one_array_take_as_many_steps_as_by_the_long_way() -> None:
     fields = {f"a.f{k}": 1 for k in range(32)}
     quick, slow = maker(fields), maker(fields)

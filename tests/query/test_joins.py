@@ -65,6 +65,7 @@ def test_a_join_of_many_documents_reads_the_collection_once(database: Database, 
     assert read_count == COUNT
 
 
+@pytest.mark.extended
 def test_a_join_that_finds_the_same_documents_again_and_again_goes_on_with_a_table(database: Database) -> None:
     many = [{"$set": {"k": {"$range": [0, COUNT, 2]}}}, join("k"), {"$project": {"n": {"$size": "$found"}}}]
     found, read_count = answer(database, [{"$limit": 100}, *many])

@@ -123,6 +123,7 @@ def answer(database: Database, pipeline: list[Body]) -> Any:
     return database.read("aggregate", KINDS["aggregate"][0](body).query, body, "c", Context(now=NOW))
 
 
+@pytest.mark.extended
 def test_a_planned_pipeline_gives_what_the_written_one_gives(monkeypatch: pytest.MonkeyPatch) -> None:
     met: Counter[str] = Counter()
     plans = HeadRun._plans

@@ -185,6 +185,7 @@ def numbers() -> Pair:
     return Pair(NUMBERS, [{"name": "b", "fields": {"b": 1}}], shard_count=8)
 
 
+@pytest.mark.extended
 def test_a_page_reads_little_more_than_its_documents(numbers: Pair) -> None:
     numbers.many.asked_count = 0
     page = ask(numbers.many, "find", {"sort": {"_id": 1}, "limit": 100})
@@ -213,6 +214,7 @@ def test_shards_send_little_more_than_a_page_of_large_documents(numbers: Pair, s
     assert numbers.many.sent_bytes < 50_000
 
 
+@pytest.mark.extended
 def test_a_shard_sends_about_its_share_of_a_page_that_ends_by_its_size() -> None:
     pair = Pair([{"text": "x" * 1000}] * 1600, shard_count=4)
     body = {"limit": 10_000}

@@ -71,7 +71,7 @@ def test_lookup_finds_each_document_once_and_in_order_whatever_the_order_of_valu
 DOCUMENTS = {"$documents": {"$map": {"input": {"$range": [0, 3000]}, "in": {"x": "$$this", "y": {"$literal": 1}}}}}
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "stages",
     [

@@ -47,6 +47,7 @@ def variants(*names: str) -> list[object]:
     return [each if each in ALWAYS else long(*each) for each in found]
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(("name", "parts", "has_key"), variants(*SWEPT))
 def test_a_request_that_is_late_after_a_lost_answer_tells_its_true_outcome(
     name: str, parts: int, has_key: bool
@@ -55,6 +56,7 @@ def test_a_request_that_is_late_after_a_lost_answer_tells_its_true_outcome(
     assert not found, "\n".join(found)
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(("name", "parts", "has_key"), variants(*swaps.CASES, *MORE, *OF_ONE_GROUP))
 def test_a_swap_after_a_lost_answer_changes_one_database(name: str, parts: int, has_key: bool) -> None:
     headers = {"Idempotency_Key": "k"} if has_key else {}

@@ -42,7 +42,7 @@ def differences(change: Change, *, writes: bool, by_snapshot: bool = False) -> d
     return {name: pair for name, pair in pairs.items() if pair[0] != pair[1]}
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("writes", [False, True])
 @pytest.mark.parametrize("name", [name if name in ALWAYS else long(name) for name in CHANGES])
 def test_a_node_with_an_old_catalog_answers_as_a_current_one(name: str, writes: bool) -> None:
@@ -56,6 +56,7 @@ def test_a_node_that_needs_a_snapshot_of_the_catalog_answers_as_a_current_one(na
     assert differences(CHANGES[name], writes=writes, by_snapshot=True) == {}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("writes", [False, True])
 def test_every_operation_of_a_database_is_tried_with_a_request_that_can_succeed(writes: bool) -> None:
     found = answers(Change("", "create1 schedule"), writes=writes, is_behind=True)

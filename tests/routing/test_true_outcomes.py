@@ -89,7 +89,7 @@ def test_every_operation_that_changes_something_has_a_case() -> None:
     assert changing - {name.split()[0] for name in CASES} == NOT_SWEPT
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("name", [name if name in ALWAYS else long(name) for name in CASES])
 def test_a_request_that_breaks_at_any_step_tells_its_true_outcome(name: str) -> None:
     assert list(untruths(CASES[name], Layout(), "lost", "unavailable")) == []

@@ -105,6 +105,7 @@ def test_directed_test_finds_the_planted_fault(name: str) -> None:
     assert re.search(r"^\d+ failed", done.stdout, re.MULTILINE), done.stdout[-2000:] + done.stderr[-2000:]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", FAULTS)
 def test_text_of_the_fault_is_there_exactly_once_and_what_takes_its_place_is_python(name: str) -> None:
     fault = FAULTS[name]

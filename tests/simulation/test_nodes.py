@@ -125,7 +125,7 @@ def test_a_node_joins_while_another_one_leaves() -> None:
     assert "joins_refused" not in result.counters
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize(("seed", "plan"), FOUND_FAULTS)
 def test_seed_that_once_found_a_fault(seed: int, plan: Plan) -> None:
     result = run_seed(seed, plan=plan)
@@ -187,6 +187,7 @@ def test_trace_draws_a_column_per_node() -> None:
     assert any("fault" in line for line in lines)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", sampled(range(6), every=6, others=extended))
 def test_databases_with_shards_keep_every_promise(seed: int) -> None:
     result = run_seed(seed, plan=WITH_PARTS)

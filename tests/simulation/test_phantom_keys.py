@@ -9,7 +9,7 @@ from raftdoc.simulation.nodes.run import run_seed
 from raftdoc.statemachine.idempotency.records import PART_MARK
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("between", ["-", f"-{PART_MARK}"], ids=["no step", "a step of no request"])
 def test_a_key_that_nobody_sent_is_found_beside_outs(monkeypatch: pytest.MonkeyPatch, between: str) -> None:
     monkeypatch.setattr("raftdoc.database.outputs.progress._step_key", lambda key, number: f"{key}{between}{number}")

@@ -90,6 +90,7 @@ def test_a_broken_promise_is_illegal(why: str, history: list[Operation]) -> None
     assert why in str(report)
 
 
+@pytest.mark.extended
 def test_requests_stay_in_one_database_under_faults() -> None:
     plan = replace(draw_swaps(Random(0)), duration_ns=3_000 * MS, swapped_shard_counts=(1, 2))
     result = run_seed(1, plan=plan)

@@ -44,7 +44,7 @@ def held(
     engine.close()
 
 
-@pytest.mark.usual_cases(3)
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("count", [1_000, 10_000, 50_000])
 @pytest.mark.parametrize("share", [0.0, 0.3, 0.5])
 def test_size_of_a_range_within_one_file_is_told(

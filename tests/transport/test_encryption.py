@@ -122,7 +122,7 @@ async def test_a_bad_certificate_is_refused_where_tls_is_required(
 RENEWED = "raftdoc_peer_links_renewed_total"
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 async def test_links_are_renewed_without_losing_a_frame(certificates: PeerCertificates) -> None:
     # On a busy machine, a handshake or a link must not time out: that may lose frames.
     world = TcpWorld(TcpSettings(renewal_ms_max=20, handshake_timeout_ms=60_000, silence_ms_max=60_000))

@@ -153,6 +153,7 @@ def test_undo_brings_back_what_was_saved_if_it_could_not_be_read_again(
     assert told == "Saved"
 
 
+@pytest.mark.extended
 def test_what_users_stored_stays_text(look: Look, raftdoc_database: Any) -> None:
     evil = '<img src="x" onerror="document.title=\'taken\'">'
     things = raftdoc_database.collection("things")

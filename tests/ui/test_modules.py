@@ -437,6 +437,7 @@ def test_a_file_in_unicode_is_read_as_it_is(run: Any, encoding: str) -> None:
     assert run("core/file-text.js", read, list("Köln,東京".encode(encoding))) == "Köln,東京"
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(
     ("id", "table", "is_refused"),
     [

@@ -399,6 +399,7 @@ def test_a_token_that_is_created_with_the_secret_needs_a_user(terminal: Terminal
     assert (refused.code != 0, "add --for USER" in refused.errors) == (True, True), refused.errors
 
 
+@pytest.mark.extended
 def test_the_secret_of_the_cluster_helps_when_every_password_is_lost(terminal: Terminal, cluster: LocalCluster) -> None:
     secret = cluster.secret_file
     changed = terminal.run("user", "password", "ada", "--secret-file", str(secret), typed=(PASSWORD, PASSWORD))

@@ -135,7 +135,7 @@ def untruths(
                     yield f"{where} is {outcome}, but {wrong}"
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("has_key", [False, long(True)])
 @pytest.mark.parametrize("part_counts", [(2, 2), (1, 2), long((2, 1))], ids=str)
 @pytest.mark.parametrize("name", [name if name in ALWAYS else long(name) for name in CASES])

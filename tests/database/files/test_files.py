@@ -573,7 +573,7 @@ async def test_a_long_upload_has_no_turn_while_it_reads_and_then_queues_again(
     monkeypatch.setattr("raftdoc.database.files.upload.FILE_STARTS_MAX", 1)
     write: Any = world.database("n1").files.write
     # Chunks have to wait for room.
-    monkeypatch.setattr(write.__self__, "_gate", asyncio.Semaphore(1))
+    monkeypatch.setattr(write.__self__, "_slots", asyncio.Semaphore(1))
     has_turn = asyncio.Event()
 
     async def slow() -> AsyncIterator[bytes]:

@@ -593,7 +593,7 @@ class Weighing:
         return await self._database.commit_transaction(*arguments, **options)
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 async def test_a_merge_into_large_documents_builds_no_more_than_a_step_can_write(world: World) -> None:
     made = [{"_id": number, "n": 1} for number in range(40)]
     for document in made:

@@ -91,7 +91,7 @@ async def send_some_bulk(world: World, random: Random, key: str | None) -> list[
     return list(zip(lines, codes, strict=False))
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("has_keys", [False, True], ids=["without keys", "with retries"])
 async def test_an_interleaving_explains_ordered_bulks(monkeypatch: pytest.MonkeyPatch, has_keys: bool) -> None:
     assert {shard_of(hash_of(id_key(id)), 2) for id in IDS} == {0, 1}

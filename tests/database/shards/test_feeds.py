@@ -92,6 +92,7 @@ def value(event: Event) -> int:
     return int(orjson.loads(event.document)["n"])
 
 
+@pytest.mark.extended
 async def test_every_change_comes_once_and_in_the_order_of_its_document(world: World) -> None:
     random, feed, is_over = Random(1), Feed(world), False
     await feed.next("n1", 0)
@@ -138,6 +139,7 @@ async def test_a_filter_tells_who_comes_and_who_goes(world: World) -> None:
     assert sorted(shown(events)) == sorted([("enter", IDS[0]), ("leave", IDS[0]), ("insert", IDS[1])])
 
 
+@pytest.mark.extended
 async def test_a_dropped_collection_is_reported_once_between_its_epochs(world: World) -> None:
     feeds = [Feed(world), Feed(world, Subject())]
     for feed in feeds:

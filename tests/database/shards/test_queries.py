@@ -116,6 +116,7 @@ READS: list[tuple[str, Body]] = [
 ]
 
 
+@pytest.mark.extended
 async def test_every_node_answers_as_for_one_shard(world: World) -> None:
     for path, body in READS:
         expected = told(await ask(world, "n1", "one", path, body))
@@ -128,6 +129,7 @@ def inserted(collection: str, id: Any, document: Body) -> tuple[str, Step]:
     return collection, update_steps.insert(id, with_id(orjson.dumps(document), id))
 
 
+@pytest.mark.extended
 async def test_reads_see_pending_writes_as_in_one_shard(world: World) -> None:
     more, less = ({"$inc": {"qty": by}} for by in (1, -1))
     writes = [
@@ -286,6 +288,7 @@ async def parts_of(world: World) -> list[Any]:
     return [shard.group for shard in (await world.database("n1").database_info(world.request(), "shop")).parts]
 
 
+@pytest.mark.extended
 async def test_a_join_continues_after_each_collection_that_it_needs(world: World) -> None:
     by_customer = {"$group": {"_id": "$customer", "n": {"$sum": 1}, "qty": {"$max": "$qty"}}}
     who = {"$lookup": {"from": "customers", "localField": "_id", "foreignField": "_id", "as": "who"}}

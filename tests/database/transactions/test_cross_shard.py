@@ -533,7 +533,7 @@ async def test_a_transaction_is_not_done_again_in_a_collection_that_a_broken_off
     assert (await first.request_outcome(world.request(), "bank", "loan")).outcome.is_ok
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("is_key_fresh", [True, False], ids=["client's retry", "user's retry"])
 async def test_a_transaction_is_not_done_again_when_one_of_its_collections_is_distributed_again(
     world: World, is_key_fresh: bool

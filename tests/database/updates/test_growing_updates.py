@@ -91,6 +91,7 @@ async def test_large_documents_that_an_index_has_found_are_not_read_again_for_ea
     assert len(judged) <= 2 * len(ids)
 
 
+@pytest.mark.extended
 async def test_documents_that_another_update_has_made_large_are_read_again_a_few_at_a_time(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -112,7 +113,7 @@ async def test_documents_that_another_update_has_made_large_are_read_again_a_few
     assert (await change(world, {"$set": {"n": 1}}, filter={"n": 1})).matched == 60
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("multi", [False, True])
 async def test_a_command_with_the_new_document_does_not_have_the_update_as_well(world: World, multi: bool) -> None:
     for letter in "ab":

@@ -168,6 +168,7 @@ async def test_a_filter_that_does_not_match_changes_nothing(world: World) -> Non
     assert len(orjson.loads(changed.document)["a"]) == ELEMENTS
 
 
+@pytest.mark.extended
 async def test_writers_of_one_long_document_lose_nothing(world: World) -> None:
     await asyncio.gather(*[patch(world, PULL) for _ in range(8)])
     assert (await stored(world))["n"] == 8

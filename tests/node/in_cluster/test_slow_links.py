@@ -81,7 +81,7 @@ def run(work: Coroutine[Any, Any, None]) -> None:
     assert not loop.errors
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize(("byte_count", "bytes_per_s"), [(700_000, 500_000), (180_000, 250_000)])
 @pytest.mark.parametrize("lost_count", [0, 1, 40])
 def test_snapshot_does_not_fill_a_slow_line_with_copies(byte_count: int, bytes_per_s: int, lost_count: int) -> None:

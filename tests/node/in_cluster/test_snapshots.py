@@ -400,6 +400,7 @@ async def test_stream_whose_chunks_never_hold_is_given_up_and_another_succeeds()
         await world.until("nothing is left over", lambda: stored_incarnations(world, away, replica.group) == live)
 
 
+@pytest.mark.extended
 async def test_digest_that_differs_is_never_installed() -> None:
     async with small_log() as world:
         away = await leave_behind(world)
@@ -417,6 +418,7 @@ async def test_digest_that_differs_is_never_installed() -> None:
         assert len(streams) > 1
 
 
+@pytest.mark.extended
 async def test_disk_that_fills_in_the_middle_gives_the_stream_up_and_space_brings_another() -> None:
     async with small_log() as world:
         away = await leave_behind(world)
@@ -436,6 +438,7 @@ async def test_disk_that_fills_in_the_middle_gives_the_stream_up_and_space_bring
         await world.until("the digests agree", lambda: is_equal(world), 30)
 
 
+@pytest.mark.extended
 async def test_stream_of_an_older_term_is_refused_and_the_present_one_continues() -> None:
     async with small_log() as world:
         away = await leave_behind(world)
@@ -451,6 +454,7 @@ async def test_stream_of_an_older_term_is_refused_and_the_present_one_continues(
         await world.until("the digests agree", lambda: is_equal(world))
 
 
+@pytest.mark.extended
 async def test_second_stream_of_the_same_leader_replaces_the_first() -> None:
     async with small_log() as world:
         away = await leave_behind(world)
@@ -468,6 +472,7 @@ async def test_second_stream_of_the_same_leader_replaces_the_first() -> None:
         assert is_stored_right(world, away)
 
 
+@pytest.mark.extended
 async def test_chunks_of_a_stream_that_the_receiver_does_not_know_begin_it_again() -> None:
     """As after a restart of the receiver: the sender continues with what it has pinned."""
     async with small_log() as world:

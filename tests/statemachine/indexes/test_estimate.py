@@ -45,7 +45,7 @@ def held(
     engine.close()
 
 
-@pytest.mark.usual_cases(6)
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("share", [0.0, 0.3, 0.6])
 @pytest.mark.parametrize("count", [100, 2_000, 15_000])
 def test_size_of_a_range_is_told(

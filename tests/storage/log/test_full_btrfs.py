@@ -40,6 +40,7 @@ segment.close()
 CANNOT_MOUNT = 77
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("mkfs.btrfs"), reason="needs root and mkfs.btrfs")
 def test_allocated_space_can_be_written_when_btrfs_is_full(tmp_path: Path) -> None:
     if subprocess.run(["unshare", "-m", "true"], capture_output=True, check=False).returncode:

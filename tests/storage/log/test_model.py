@@ -164,6 +164,7 @@ def test_the_size_of_a_read_makes_no_difference(monkeypatch: pytest.MonkeyPatch,
         world.step()
 
 
+@pytest.mark.extended
 def test_the_random_runs_reach_rolls_and_releases() -> None:
     worlds = [SharedLogWorld(seed) for seed in range(12)]
     for world in worlds:

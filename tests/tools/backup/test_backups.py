@@ -335,6 +335,7 @@ def test_a_database_with_the_longest_name_comes_back(run: Run, shop: Database, c
     assert contents(copies[name]) == contents(shop)
 
 
+@pytest.mark.extended
 def test_keeping_writes_verifies_and_tells(raftdoc_cluster: LocalCluster, shop: Database, tmp_path: Path) -> None:
     metrics = tmp_path / "raftdoc.prom"
     command = [sys.executable, "-m", "raftdoc", "backup", "keep", "--url", raftdoc_cluster.urls[0], shop.name]

@@ -129,7 +129,7 @@ def restored(archive: Archive, time_ms: int) -> tuple[dict[str, dict[Any, bytes]
     return found, {collection.name: collection.id for collection in archive.collections_at(moment)}
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", sampled(range(30), every=6, others=extended))
 def test_each_moment_has_its_names_and_the_backups_are_what_the_cluster_had(tmp_path: Path, seed: int) -> None:
     random = Random(seed)

@@ -152,6 +152,7 @@ def test_an_array_of_one_document_is_not_asked_about(tmp_path: Path) -> None:
     assert read(written(tmp_path, "a.json", '[\n{"lines": [{"a": 1}]}\n]\n')) == [{"lines": [{"a": 1}]}]
 
 
+@pytest.mark.extended
 def test_a_list_in_an_object_may_be_larger_than_a_document(tmp_path: Path) -> None:
     documents = [{"n": n, "text": "x" * 1_000_000} for n in range(20)]
     path = written(tmp_path, "a.json", json.dumps({"count": 12345, "documents": documents, "few": [{"n": 1}]}))
