@@ -92,8 +92,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         # Skipped, not deselected: with several workers, only that shows in the summary.
         if not runs_long and item.get_closest_marker("long"):
             item.add_marker(pytest.mark.skip(reason="takes long: give --long"))
-        elif not runs_extended and item.get_closest_marker("extended"):
-            item.add_marker(pytest.mark.skip(reason="not in the usual run: give --extended"))
+    if not runs_extended:
+        # There are thousands, and to skip one takes as long as to run a small test.
+        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("extended")])
+        items[:] = [item for item in items if not item.get_closest_marker("extended")]
     # The tests that share a cluster come last: its nodes use a tenth of a processor as long as they run.
     items.sort(key=shares_cluster)
 

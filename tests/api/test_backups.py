@@ -72,6 +72,7 @@ async def test_a_schedule_spares_earlier_backups_until_keep_is_named_for_its_des
     assert await spares(to="/mnt/backups/shop")
 
 
+@pytest.mark.usual_cases(3)
 @pytest.mark.parametrize(
     ("wanted", "pointer"),
     [

@@ -147,6 +147,7 @@ async def test_collections_of_a_missing_database_are_404(api: Api) -> None:
     assert (await api("GET", ORDERS)).code == "database_not_found"
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize("name", [".a", "-a", "a b", "ä", "a%2Fb", "a%00", "..", ".", "x" * 121, "a!"])
 async def test_a_name_that_cannot_be_one_is_400(shop: Api, name: str) -> None:
     from urllib.parse import quote

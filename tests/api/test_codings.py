@@ -37,6 +37,7 @@ def unpacked(answer: Answer) -> bytes:
 # Answers ------------------------------------------------------------------------------------------
 
 
+@pytest.mark.usual_cases(4)
 @pytest.mark.parametrize(
     ("accepted", "coding"),
     [

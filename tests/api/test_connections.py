@@ -30,6 +30,7 @@ def has_tls(request: pytest.FixtureRequest) -> bool:
 # Malformed ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.usual_cases(3)
 @pytest.mark.parametrize(
     "bad",
     [

@@ -127,6 +127,7 @@ async def test_a_token_is_what_a_read_has_to_include(shop: Api, database: Observ
     assert database.requests[-1].min_index == ((7, 991), (9, 12))
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize("token", ["", "1", "1:", ":1", "1:1,", "1:1,,2:2", "a:1", "1:-1", "1:1;2:2", " 1 : 1"])
 async def test_what_is_no_token_is_400(shop: Api, token: str) -> None:
     assert (await shop("GET", DOCS, Raftdoc_Min_Index=token)).code == "invalid_request"
@@ -145,6 +146,7 @@ async def test_a_request_has_one_deadline(shop: Api, database: Observed) -> None
         assert before <= deadline - timeout_ms * NS_PER_MS <= after
 
 
+@pytest.mark.usual_cases(3)
 @pytest.mark.parametrize(
     "timeout", ["", "0ms", "0s", "5", "ms", "-1s", "1.5s", "601s", "1h", "1000000000ms", "1 s", "１s"]
 )

@@ -81,6 +81,7 @@ async def test_a_collection_is_created_by_its_first_write(shop: Api) -> None:
 # Ids ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize("id", ["a b", "a/b", "a+b", "ä", "100%", "..a", "?", "#", "\u2028", "x" * 512])
 async def test_an_id_is_what_its_segment_decodes_to_once(shop: Api, id: str) -> None:
     path = f"{DOCS}/{quote(id, safe='+')}"
@@ -99,6 +100,7 @@ async def test_an_id_that_cannot_be_one_is_400(shop: Api, segment: str) -> None:
     assert (answer.status, answer.code) == (400, "invalid_id")
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize(
     "text",
     [
@@ -216,6 +218,7 @@ async def test_a_client_that_sends_a_weak_tag_learns_which_one_is_meant(shop: Ap
     assert f"one of {etag}: leave out the W/" in answer.json()["detail"]
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize("tag", ["abc", '"abc', 'abc"', '"a" "b"', "", ",", '"a",b', "*,*", '"a"b', 'w/"a"'])
 async def test_what_is_no_entity_tag_is_400(shop: Api, tag: str) -> None:
     await shop("PUT", f"{DOCS}/1", {})
@@ -260,6 +263,7 @@ async def test_conditions_by_date_guard_no_write(shop: Api) -> None:
 # Bodies -------------------------------------------------------------------------------------------
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize(
     "body",
     [

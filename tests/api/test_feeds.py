@@ -356,6 +356,7 @@ async def test_a_client_that_goes_away_leaves_nothing_behind(connect: Connect, s
         gc.enable()
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize(
     ("query", "status", "code", "pointer"),
     [

@@ -119,6 +119,7 @@ async def test_missing_files_and_paths_are_told_apart(shop: Api) -> None:
     assert (await shop("GET", PATH)).json() == {"files": [], "cursor": None}
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize(
     ("asked", "start", "stop"),
     [

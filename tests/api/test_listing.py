@@ -68,6 +68,7 @@ async def test_a_cursor_sees_later_writes(shop: Api) -> None:
     assert [document["_id"] for document in page["documents"]] == [2.5, 3]
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize("limit", ["0", "-1", "1.5", "10001", "ten", "", "%31x", "1e2", "+1", "²"])
 async def test_a_limit_that_is_not_valid_is_400(shop: Api, limit: str) -> None:
     from urllib.parse import quote

@@ -137,6 +137,7 @@ async def test_what_the_parser_raises_comes_out_of_the_thread() -> None:
     parser.close()
 
 
+@pytest.mark.usual_cases(3)
 @pytest.mark.parametrize("name", LARGE)
 async def test_every_operation_that_reads_something_large_does_so_in_the_thread(shop: Api, name: str) -> None:
     method, path, media, value, status = LARGE[name]
@@ -149,6 +150,7 @@ async def test_every_operation_that_reads_something_large_does_so_in_the_thread(
     assert parser_threads()
 
 
+@pytest.mark.usual_cases(3)
 @pytest.mark.parametrize("name", LARGE)
 async def test_something_large_that_is_not_json_is_refused_as_something_small_is(shop: Api, name: str) -> None:
     method, path, media, value, _ = LARGE[name]
@@ -157,6 +159,7 @@ async def test_something_large_that_is_not_json_is_refused_as_something_small_is
     assert (answer.status, answer.code) == (400, "invalid_line" if media == NDJSON else "malformed_json"), answer.body
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize("name", [name for name, (_, path, *_) in LARGE.items() if not READS.search(path)])
 async def test_a_large_write_is_remembered_under_its_key(shop: Api, name: str) -> None:
     method, path, media, value, status = LARGE[name]
@@ -183,6 +186,7 @@ async def busy(server: HttpServer) -> AsyncIterator[None]:
     await asyncio.wait([work])
 
 
+@pytest.mark.usual_cases(3)
 @pytest.mark.parametrize("name", LARGE)
 @pytest.mark.usefixtures("busy")
 async def test_a_request_that_waits_for_the_parser_keeps_its_deadline(shop: Api, name: str) -> None:

@@ -86,6 +86,7 @@ async def test_a_name_that_only_begins_like_json_is_a_name(shop: Api, name: str)
     assert page["documents"] == [{"_id": "a", name: 1}]
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize(
     ("query", "code"),
     [
@@ -148,6 +149,7 @@ async def test_explain_shows_the_plan_and_runs_it(shop: Api) -> None:
     assert (told["plan"]["access"], told["returned"]) == ("scan", 5)
 
 
+@pytest.mark.usual_cases(5)
 @pytest.mark.parametrize(
     ("name", "body", "code", "pointer"),
     [

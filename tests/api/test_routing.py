@@ -16,6 +16,7 @@ from .conftest import Api
 DOCS = "/v1/dbs/shop/collections/orders/docs"
 
 
+@pytest.mark.usual_cases(4)
 @pytest.mark.parametrize(
     "path",
     [

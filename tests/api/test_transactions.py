@@ -67,6 +67,7 @@ async def test_a_document_without_id_gets_one_and_a_retry_the_same(stock: Api) -
     assert await quantity(stock) == 2
 
 
+@pytest.mark.usual_cases(7)
 @pytest.mark.parametrize(
     ("body", "code", "pointer"),
     [

@@ -64,6 +64,7 @@ async def test_find_and_modify_shows_the_document(orders: Api) -> None:
     assert none.json()["document"] is None
 
 
+@pytest.mark.usual_cases(3)
 @pytest.mark.parametrize(
     ("path", "query", "body", "code", "pointer"),
     [
@@ -144,6 +145,7 @@ async def test_bulk_line_that_is_refused_says_why(orders: Api) -> None:
     assert (error["code"], error["status"], error["mongo_code"]) == ("update_refused", 422, 14)
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize(
     ("line", "pointer"),
     [

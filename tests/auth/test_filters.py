@@ -378,6 +378,7 @@ async def test_only_filters_that_every_node_judges_alike_can_be_granted(locked: 
         assert refused.json()["errors"][0]["pointer"].startswith("/grants/0/verbs/read/filter")
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize(
     ("stage", "status"),
     [
@@ -437,6 +438,7 @@ async def test_out_into_its_source_deletes_nothing_that_it_could_not_read(bobs: 
     assert ids(paid) == (["1", "3"] if status == 200 else [])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("node_count", [3])
 @pytest.mark.parametrize(("before", "after"), [("eve", "bob"), ("bob", "eve")])
 async def test_out_into_its_source_keeps_a_document_that_changes_its_owner_meanwhile(
@@ -655,6 +657,7 @@ async def shared(locked: Ask) -> Ask:
     return locked
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize("way", ["update", "many", "find-and-modify", "txn"])
 @pytest.mark.parametrize(
     ("filter_", "team"),

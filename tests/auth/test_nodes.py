@@ -212,7 +212,7 @@ LOCKED_OUT = {
 }
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("change", LOCKED_OUT)
 async def test_a_node_that_is_behind_writes_for_nobody_who_was_locked_out(
     locked: Ask, world: World, held: set[Replica], refusals: list[RaftdocError], change: str

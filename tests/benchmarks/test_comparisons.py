@@ -78,6 +78,7 @@ def test_two_checkouts_are_compared(tmp_path: Path) -> None:
     }
 
 
+@pytest.mark.extended
 def test_a_rival_that_is_missing_is_named(tmp_path: Path) -> None:
     done = start("compare_mongodb", 31400, "--mongod", tmp_path / "mongod")
     assert (done.returncode, f"{tmp_path}/mongod is not installed" in done.stderr) == (1, True)

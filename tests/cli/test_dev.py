@@ -77,6 +77,7 @@ def test_every_node_answers_when_dev_says_so(cluster: DevProcess) -> None:
     assert cluster.stdout.count(f"{cluster.urls[0]}/ui/") == 1
 
 
+@pytest.mark.extended
 def test_status_shows_every_node_and_a_leader_of_every_group(cluster: DevProcess) -> None:
     call("PUT", f"{cluster.urls[0]}/v1/dbs/shop")
     wait_until(
@@ -127,6 +128,7 @@ def test_bench_tells_reads_with_and_without_scans_of_one_run(cluster: DevProcess
     assert " 0 ended" not in ended.stdout
 
 
+@pytest.mark.extended
 def test_taken_port_is_told_before_anything_starts(cluster: DevProcess, tmp_path: Path) -> None:
     with DevProcess("--data", str(tmp_path), port=cluster.port + 2) as second:
         assert second.process.wait(READY_TIMEOUT_S) == 1
@@ -203,6 +205,7 @@ def test_node_that_cannot_start_ends_dev_with_its_words(tmp_path: Path) -> None:
     assert "format 99" in words
 
 
+@pytest.mark.extended
 def test_peer_port_that_is_taken_is_told(tmp_path: Path) -> None:
     port = free_port(1)
     taken = port - PEER_PORT_OFFSET

@@ -48,7 +48,7 @@ _identity(pathlib.Path({str(tmp_path)!r}), 1)
     assert os.listdir(tmp_path) == [SECRET]
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("call", "name"),
     [

@@ -24,7 +24,7 @@ def test_commands_ask_the_node_itself_whatever_proxy_is_set(raftdoc_cluster: Loc
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("command", [["status"], ["cluster", "status"], ["shell", "-c", "dbs"]])
 def test_a_variable_names_the_nodes(raftdoc_cluster: LocalCluster, command: list[str]) -> None:
     def run(urls: str) -> subprocess.CompletedProcess[str]:

@@ -157,6 +157,7 @@ def test_a_document_that_is_too_large_is_named_by_its_line_and_the_others_are_cr
     assert "line 1501: the document is over the limit of 1048576 bytes" in said
 
 
+@pytest.mark.extended
 def test_refused_documents_on_one_line_are_named_by_their_ids(
     raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:
@@ -302,12 +303,14 @@ def test_the_commands_that_are_shown_work(raftdoc_cluster: LocalCluster, client:
     }
 
 
+@pytest.mark.extended
 def test_a_dry_run_prints_and_creates_nothing(raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text("a,b\n1,x\n")
     done = raftdoc(raftdoc_cluster, "import", DATABASE, "dry", str(tmp_path / "a.csv"), "--infer", "--dry-run")
     assert (done.returncode, done.stdout, count(client, "dry")) == (0, '{"a":1,"b":"x"}\n', 0)
 
 
+@pytest.mark.extended
 def test_empty_rows_are_told_by_a_dry_run_and_if_there_are_no_others(
     raftdoc_cluster: LocalCluster, tmp_path: Path
 ) -> None:
@@ -319,6 +322,7 @@ def test_empty_rows_are_told_by_a_dry_run_and_if_there_are_no_others(
     assert imported(raftdoc_cluster, "nulls", path) == (0, told)
 
 
+@pytest.mark.extended
 def test_documents_that_exist_are_named_and_the_others_created(
     raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:
@@ -389,6 +393,7 @@ def test_one_id_that_changes_its_type_stops_an_import_and_the_advice_helps(
     docs.drop()
 
 
+@pytest.mark.extended
 def test_documents_that_a_unique_index_refuses_are_named(
     raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:
@@ -418,6 +423,7 @@ def test_what_is_exported_can_be_imported(raftdoc_cluster: LocalCluster, client:
     assert copies.find().sort("_id").to_list() == docs.find().sort("_id").to_list()
 
 
+@pytest.mark.extended
 def test_an_export_whose_reader_leaves_early_is_not_whole(raftdoc_cluster: LocalCluster, client: Client) -> None:
     client[DATABASE]["left"].insert_one({"_id": 1})
     line = [sys.executable, "-m", "raftdoc", "export", "--url", raftdoc_cluster.urls[0]]
@@ -431,6 +437,7 @@ def test_an_export_whose_reader_leaves_early_is_not_whole(raftdoc_cluster: Local
     assert (done.returncode, done.stderr) == (141, b"")
 
 
+@pytest.mark.extended
 def test_a_table_has_all_fields_if_none_are_named(
     raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:
@@ -512,7 +519,7 @@ def test_a_folder_that_is_exported_can_be_imported(
     assert (done.returncode, "is there already" in done.stderr) == (2, True)
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("command", "arguments", "said"),
     [
@@ -538,6 +545,7 @@ def test_what_cannot_be_done_is_said(
     assert said in done.stderr
 
 
+@pytest.mark.extended
 def test_a_file_without_documents_and_one_that_does_not_show_what_it_is_are_said(
     raftdoc_cluster: LocalCluster, tmp_path: Path
 ) -> None:
@@ -550,6 +558,7 @@ def test_a_file_without_documents_and_one_that_does_not_show_what_it_is_are_said
     assert "use --format" in imported(raftdoc_cluster, "none", tmp_path / "words")[1]
 
 
+@pytest.mark.extended
 def test_a_folder_of_parquet_does_not_mix_databases_that_swap_their_names(
     raftdoc_cluster: LocalCluster,
     client: Client,
@@ -579,6 +588,7 @@ def test_a_folder_of_parquet_does_not_mix_databases_that_swap_their_names(
     assert "was replaced during the export" in capsys.readouterr().err
 
 
+@pytest.mark.extended
 def test_a_filter_with_a_name_twice_is_refused(raftdoc_cluster: LocalCluster) -> None:
     filter = '{"age": {"$gt": 18}, "age": {"$lt": 65}}'
     done = raftdoc(raftdoc_cluster, "export", "d", "c", "-", "--format", "json", "--filter", filter)
@@ -604,7 +614,7 @@ def test_a_collection_is_not_dropped_while_it_feeds_the_pipe(raftdoc_cluster: Lo
     assert (export.returncode, count(client, "piped")) == (0, 10_000)
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("options", [["--drop"], ["--drop", "--upsert"]])
 def test_a_document_that_is_too_large_drops_nothing(
     raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path, options: list[str]

@@ -147,6 +147,7 @@ def test_damaged_log_is_told_with_file_and_offset(data: Path) -> None:
     assert f"{segment} at offset" in ended.stderr
 
 
+@pytest.mark.extended
 def test_directory_of_something_else_is_refused(tmp_path: Path) -> None:
     ended = inspect(tmp_path)
     assert ended.returncode == 78
@@ -154,6 +155,7 @@ def test_directory_of_something_else_is_refused(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.extended
 def test_a_log_that_is_gone_is_told(data: Path) -> None:
     for file in (data / "log").iterdir():
         file.unlink()

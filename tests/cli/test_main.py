@@ -44,6 +44,7 @@ def test_every_command_explains_itself_and_its_exit_codes_are_known(
     assert len(shown.splitlines()) > 10
 
 
+@pytest.mark.extended
 def test_standard_streams_may_be_closed(tmp_path: Path) -> None:
     look = "import os, sys; from raftdoc.cli.main import main; code = main(['backup', 'key', sys.argv[1]]); "
     look += "sys.exit(code or {os.fstat(number).st_rdev for number in range(3)} != {os.stat(os.devnull).st_rdev})"
@@ -52,7 +53,7 @@ def test_standard_streams_may_be_closed(tmp_path: Path) -> None:
     assert (tmp_path / "key").stat().st_size > 0
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("closing_it", "stream", "lines"),
     [
@@ -115,6 +116,7 @@ def test_wrong_call_is_told_and_ends_with_2(
     assert complaint in capsys.readouterr().err
 
 
+@pytest.mark.extended
 def test_wrong_settings_are_all_told_and_end_with_78() -> None:
     ended = run("serve", "--node", "n1", "--http", "0.0.0.0:80", RAFTDOC_READS="maybe")
     assert ended.returncode == 78
@@ -123,7 +125,7 @@ def test_wrong_settings_are_all_told_and_end_with_78() -> None:
         assert words in ended.stderr
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("command", ["status", "bench"])
 def test_cluster_that_does_not_answer_is_told_and_ends_with_69(command: str) -> None:
     with closing(hold_port()) as nobody:
@@ -140,12 +142,14 @@ def test_a_name_that_is_not_utf_8_is_told_and_ends_with_2(capsys: pytest.Capture
     assert capsys.readouterr().err == "raftdoc: 'caf\\udce9' is not valid UTF-8\n"
 
 
+@pytest.mark.extended
 def test_reader_that_leaves_early_is_no_error() -> None:
     program = f"{sys.executable} -m raftdoc serve --help | head -1"
     ended = subprocess.run(["bash", "-o", "pipefail", "-c", program], capture_output=True, text=True, check=False)
     assert ended.stderr == ""
 
 
+@pytest.mark.extended
 def test_bad_news_is_no_good_news_because_nobody_reads_the_output() -> None:
     command = [sys.executable, "-m", "raftdoc", "shell", "-c", "help count", "-c", "no such command"]
     buffered = os.environ | {"PYTHONUNBUFFERED": ""}

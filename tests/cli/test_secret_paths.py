@@ -55,6 +55,7 @@ def test_a_node_does_not_repeat_a_private_key(key: str, setting: str) -> None:
     assert MARK not in told(caught)
 
 
+@pytest.mark.extended
 @KEYS
 def test_a_client_does_not_repeat_a_private_key(key: str, tmp_path: Path) -> None:
     certificate = tmp_path / "ada.crt"

@@ -28,6 +28,7 @@ def test_trace_is_of_one_seed(capsys: pytest.CaptureFixture[str]) -> None:
     assert "--trace" in capsys.readouterr().err
 
 
+@pytest.mark.extended
 def test_failed_seed_says_how_to_repeat_it(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = tmp_path / "sweep.jsonl"
     broken = SeedResult(3, "cores", False, "InvariantBroken: I1: two leaders", 1, "", {}, 0, [])

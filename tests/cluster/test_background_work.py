@@ -227,6 +227,7 @@ async def test_a_drop_that_somebody_else_has_finished_is_finished() -> None:
         assert "shop" not in process.directory.catalog.databases
 
 
+@pytest.mark.extended
 async def test_a_drop_that_cannot_be_finished_keeps_nothing_else_from_being_looked_after() -> None:
     async with World(count=5) as world:
         for name in ("lost", "shop"):

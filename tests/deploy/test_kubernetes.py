@@ -148,7 +148,7 @@ def test_a_pod_keeps_its_name_with_its_volume(pods: Pods, cluster: str, nobody: 
         assert (after.node, after.peers) == (before.node, before.peers)
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("pod", ["raftdoc-1", "raftdoc-3"])
 def test_a_pod_with_a_new_volume_joins_the_cluster_under_a_new_name(pod: str, pods: Pods, cluster: str) -> None:
     node = pods.node(pod, "volume", cluster)
@@ -156,11 +156,13 @@ def test_a_pod_with_a_new_volume_joins_the_cluster_under_a_new_name(pod: str, po
     assert node.join == cluster
 
 
+@pytest.mark.extended
 def test_a_later_pod_waits_for_the_cluster(pods: Pods, nobody: str, cluster: str) -> None:
     assert "there is no cluster to join yet" in pods.start("raftdoc-3", "volume", nobody).stderr
     assert pods.node("raftdoc-3", "volume", cluster).join == cluster
 
 
+@pytest.mark.extended
 def test_the_certificate_has_the_names_of_the_node_and_the_key_of_the_ca_is_gone(pods: Pods, cluster: str) -> None:
     node = pods.node("raftdoc-1", "volume", cluster)
     assert node.tls_cert is not None
@@ -230,6 +232,7 @@ for pod in $(ls down); do [ -e "old/$pod" ] || rm "down/$pod"; done
 """
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("down", "order"), [([], [2, 1, 0]), ([0], [0, 2, 1])])
 def test_no_pod_is_stopped_while_another_is_down(tmp_path: Path, down: list[int], order: list[int]) -> None:
     assert SET["updateStrategy"] == {"type": "OnDelete"}, "the controller itself would not look at the budget"

@@ -34,6 +34,7 @@ def test_quickstart_in_python_runs_twice(cluster: DevProcess) -> None:
         assert ended.stdout.endswith("deleted: document_not_found\n")
 
 
+@pytest.mark.extended
 def test_quickstart_with_curl_runs_twice(cluster: DevProcess) -> None:
     for _ in range(2):
         ended = run("bash", str(EXAMPLES / "quickstart.sh"), cluster.urls[0], cluster.urls[-1])
@@ -41,6 +42,7 @@ def test_quickstart_with_curl_runs_twice(cluster: DevProcess) -> None:
         assert ended.stdout.endswith("# done\n")
 
 
+@pytest.mark.extended
 def test_quickstart_with_curl_keeps_the_file_that_it_appends_to(cluster: DevProcess, tmp_path: Path) -> None:
     log = tmp_path / "log"
     log.write_text("earlier\n")

@@ -105,6 +105,7 @@ async def test_an_order_placed_again_is_what_it_was(shop: Any) -> None:
     assert await shop.check_out("nobody", "third") == "empty"
 
 
+@pytest.mark.extended
 async def test_of_two_workers_at_the_same_place_one_packs_the_parcel(shop: Any) -> None:
     fulfilment = importlib.import_module("fulfilment")
     await shop.place("o", "u", [importlib.import_module("model").Line("p", 1)])

@@ -576,6 +576,7 @@ async def test_a_command_that_is_not_there_is_refused_with_what_to_use(client: A
         await client.shop.command("mapReduce", "orders")
 
 
+@pytest.mark.usual_cases(6)
 @pytest.mark.parametrize("name", sorted(HARMLESS))
 async def test_an_option_that_changes_nothing_is_accepted(client: Any, orders: Any, name: str) -> None:
     await orders.insert_one({"_id": 1})
@@ -591,6 +592,7 @@ async def test_an_option_that_changes_nothing_is_accepted(client: Any, orders: A
     assert (await database.command(body))["ok"] == 1
 
 
+@pytest.mark.usual_cases(6)
 @pytest.mark.parametrize(
     ("name", "fields", "number"),
     [

@@ -63,12 +63,14 @@ async def counts_of_runs(shop: AsyncDatabase, filter: dict[str, Any], taken_mean
     return counts
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize("filter", FILTERS)
 async def test_a_change_of_an_updated_document_has_the_function_run_again(shop: AsyncDatabase, filter: Any) -> None:
     """The stored document goes from 5 to 2, so it never matches."""
     assert await counts_of_runs(shop, filter, "ink") == [0, 1]
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize("filter", FILTERS)
 async def test_a_change_of_another_document_does_not(shop: AsyncDatabase, filter: Any) -> None:
     assert await counts_of_runs(shop, filter, "pen") == [0]
@@ -99,7 +101,7 @@ def nested(depth: int) -> dict[str, Any]:
     return {"$or": [nested(depth - 1)], "name": None} if depth else SHORT
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("count", "filter"),
     [

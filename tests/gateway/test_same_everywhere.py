@@ -9,6 +9,7 @@ from __future__ import annotations
 from random import Random
 from typing import Any
 
+import pytest
 from bson import ObjectId
 from pymongo.errors import OperationFailure
 
@@ -65,6 +66,7 @@ async def said(database: Any, commands: list[dict[str, Any]], session: Any) -> t
     return answers, sorted([repr(plain(document)) for document in await database.c.find({}, session=session).to_list()])
 
 
+@pytest.mark.extended
 async def test_a_sequence_of_commands_does_the_same_everywhere(client: Any, world: World) -> None:
     await world.database("n1").create_database(world.request(), "parts", {"parts": 2})
     random = Random(0)

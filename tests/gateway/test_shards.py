@@ -401,6 +401,7 @@ async def test_other_requests_run_between_the_checks_of_spread_chunks(
     assert events == ["check", "other"] * 3
 
 
+@pytest.mark.extended
 async def test_a_transaction_with_many_writes_needs_only_the_shards_of_its_documents() -> None:
     async with World(5) as world:
         database = world.database("n1")

@@ -646,6 +646,7 @@ def bulk_into(namespace: str) -> dict[str, Any]:
     return {"bulkWrite": 1, "ops": [{"insert": 0, "document": {}}], "nsInfo": [{"ns": namespace}]}
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize(
     ("database", "command", "code", "reason"),
     [

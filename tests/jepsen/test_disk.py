@@ -57,7 +57,7 @@ def lose_all(disk: Disk) -> int:
     return disk.lose_power(Random(seed), is_torn=False)
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("step", ["append", "overwrite"])
 def test_what_was_not_synced_is_gone(disk: Disk, tmp_path: Path, step: str) -> None:
     disk.switch("records", 1)
@@ -68,7 +68,7 @@ def test_what_was_not_synced_is_gone(disk: Disk, tmp_path: Path, step: str) -> N
     assert path.read_bytes() == SYNCED
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize(("step", "flags"), [("sync", 0), ("append", os.O_DSYNC)])
 def test_what_was_synced_stays(disk: Disk, tmp_path: Path, step: str, flags: int) -> None:
     disk.switch("records", 1)
@@ -78,13 +78,14 @@ def test_what_was_synced_stays(disk: Disk, tmp_path: Path, step: str, flags: int
     assert path.read_bytes() == SYNCED + LOST
 
 
+@pytest.mark.extended
 def test_files_elsewhere_are_left_alone(disk: Disk, tmp_path: Path) -> None:
     disk.switch("write_error", errno.EIO)
     assert run(disk, tmp_path / "elsewhere", "append").returncode == 0
     assert disk.count("write_errors") == 0
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("switch", ["write_error", "sync_error"])
 def test_an_error_reaches_the_process(disk: Disk, tmp_path: Path, switch: str) -> None:
     disk.switch(switch, errno.EIO)
@@ -118,6 +119,7 @@ except Fatal as error:
 """
 
 
+@pytest.mark.extended
 def test_a_state_that_the_disk_lets_nobody_open_is_not_called_damaged(disk: Disk, tmp_path: Path) -> None:
     RocksEngine(tmp_path / "data" / "state").close()
     disk.switch("write_error", errno.EIO)
@@ -128,6 +130,7 @@ def test_a_state_that_the_disk_lets_nobody_open_is_not_called_damaged(disk: Disk
     assert ran.stdout.strip() == "disk_failed"
 
 
+@pytest.mark.extended
 def test_a_log_that_the_disk_lets_nobody_open_ends_the_node_for_its_disk(disk: Disk, tmp_path: Path) -> None:
     (tmp_path / "data" / "log").mkdir()
     # It is not closed in order, as by kill -9.
@@ -154,6 +157,7 @@ def test_a_flipped_bit_is_mended_where_it_still_stands(tmp_path: Path) -> None:
     harm.mend()
 
 
+@pytest.mark.extended
 def test_a_healed_disk_is_as_slow_as_it_was_before(disk: Disk, tmp_path: Path) -> None:
     disk.rest("sync_delay_ms", 1)
     disk.switch("sync_delay_ms", 2)
@@ -162,6 +166,7 @@ def test_a_healed_disk_is_as_slow_as_it_was_before(disk: Disk, tmp_path: Path) -
     assert disk.count("slow_syncs") == 1
 
 
+@pytest.mark.extended
 def test_a_full_disk_says_so(disk: Disk, tmp_path: Path) -> None:
     disk.switch("full", 1)
     assert run(disk, tmp_path / "data" / "f", "append").stdout.strip() == "0"

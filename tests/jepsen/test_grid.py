@@ -68,12 +68,13 @@ def test_what_was_not_ok_is_run_again_when_that_is_asked_for(tmp_path: Path) -> 
     assert "| register | kill 1 | 60 | 0 | 1 | ok |" in (tmp_path / "grid.md").read_text()
 
 
+@pytest.mark.extended
 def test_the_list_names_workloads_and_faults() -> None:
     listed = run("list").stdout
     assert all(name in listed for name in (*WORKLOADS, *FAULTS))
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "arguments",
     [

@@ -43,6 +43,7 @@ def test_a_short_run_is_ok(tmp_path: Path, workload: str, nemesis: str, options:
     assert again.returncode == 0, again.stdout + again.stderr
 
 
+@pytest.mark.extended
 def test_a_history_is_exported_for_other_checkers(tmp_path: Path) -> None:
     exported = run("export", "--edn", str(write_run(tmp_path / "run", healthy())))
     assert exported.returncode == 0, exported.stderr

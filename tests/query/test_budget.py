@@ -31,6 +31,7 @@ def run(stages, documents):
     return [each for each in parse_pipeline(stages, "/p").run(documents, Context()) if each is not None]
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize("name", TOGETHER)
 def test_all_expressions_over_one_document_share_its_burst(name: str) -> None:
     with pytest.raises(InvalidQuery) as caught:

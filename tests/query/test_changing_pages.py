@@ -97,7 +97,7 @@ def check(changing: Changing, body: dict[str, Any]) -> int:
         changing.change(4)
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("part_count", [1, 3])
 def test_a_page_is_what_follows_the_last_document_whatever_has_changed(part_count: int) -> None:
     total = 0

@@ -65,6 +65,7 @@ def test_what_the_documents_of_an_unwind_share_is_not_measured_or_paid_for_each(
     assert context.budget.steps_left == STEPS_MAX
 
 
+@pytest.mark.extended
 def test_the_sort_of_an_array_pays_for_its_keys_and_not_for_other_fields() -> None:
     def by(field: str) -> list[Any]:
         copies = {"$map": {"input": {"$range": [0, 400]}, "in": "$$ROOT"}}

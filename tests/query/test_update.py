@@ -322,7 +322,7 @@ def test_conditions_times_elements_are_bounded(update: Any, array_filters: Any) 
 MANY = range(1000)
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("update", "array_filters"),
     [

@@ -55,6 +55,7 @@ def test_body_that_an_error_holds_in_a_circle_goes_back_to_the_system() -> None:
     assert resident_bytes() - before < BODY_BYTES / 2
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(not Path("/proc/self/statm").exists(), reason="the system does not tell what a process takes")
 def test_much_memory_in_old_circles_goes_back_too() -> None:
     keeper = MemoryMonitor()

@@ -145,7 +145,7 @@ def test_failed_write_never_took_effect() -> None:
     assert check_linearizability(history, REGISTER).verdict is Verdict.ILLEGAL
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("limits", [Limits(configurations_max=10), Limits(steps_max=10), Limits(is_over=lambda: True)])
 def test_limits_make_the_verdict_unknown(limits: Limits) -> None:
     events = friendly(20_000, 1)

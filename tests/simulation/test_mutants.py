@@ -128,6 +128,7 @@ def test_text_that_is_not_there_exactly_once_fails_loudly() -> None:
             pass
 
 
+@pytest.mark.extended
 def test_planting_leaves_no_trace() -> None:
     before = sys.modules["raftdoc.raft.core"]
     hash_before = run_seed(3).trace_hash

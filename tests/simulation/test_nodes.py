@@ -117,6 +117,7 @@ def test_large_frames_survive_crashes() -> None:
     assert result.counters["crashes"] > 0
 
 
+@pytest.mark.extended
 def test_a_node_joins_while_another_one_leaves() -> None:
     plan = Plan(duration_ns=1_000 * MS, client_count=1, faults=("leave_and_join",), has_collections=False)
     result = run_seed(0, plan=plan)

@@ -375,6 +375,7 @@ def test_the_end_of_a_line_is_no_part_of_a_cell_unless_it_is_in_quotes(run: Any,
     assert run("core/tables.js", read, text) == [[1, "a", "b"], [2, "1", "x"], [3, "2;", "y\r"], [5, "3", ""]]
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize(
     ("text", "fault"),
     [
@@ -469,6 +470,7 @@ def test_a_table_is_refused_if_it_shows_a_stored_id_but_gives_another(
     assert f"has the _id {json.dumps(id, separators=(',', ':'))}," in told if is_refused else told == ""
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize(
     ("stored", "table", "count"),
     [
@@ -641,6 +643,7 @@ def act(run: Any, module: str, script: str, answers: dict[str, Any]) -> Any:
     return run(module, ACTING.replace("ACT", script), answers)
 
 
+@pytest.mark.extended
 def test_a_question_about_a_deletion_names_the_database_and_ends_with_its_page(run: Any) -> None:
     script = """await m.openCollection(view, signal, "shop", "orders", {query: {}});
         press("More");
@@ -657,10 +660,12 @@ def delete_shop(run: Any, answer: Any) -> Any:
     return act(run, "pages/data/databases.js", script, answers)
 
 
+@pytest.mark.extended
 def test_a_refused_deletion_of_a_database_is_reported(run: Any) -> None:
     assert delete_shop(run, REFUSED) == "You may not."
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("answer", [None, {"status": 504, "detail": "Gateway Timeout"}])
 def test_an_action_without_an_answer_may_have_been_done(run: Any, answer: Any) -> None:
     assert "may have been done" in delete_shop(run, answer)
@@ -670,6 +675,7 @@ def test_an_action_without_an_answer_may_have_been_done(run: Any, answer: Any) -
     assert "may have been done" in act(run, "pages/data/databases.js", script, {f"POST {SHOP}/rename": answer})
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(
     ("answer", "key_count"),
     [(None, 2), ({"status": 503, "outcome": "applied"}, 2), ({"status": 409, "code": "conflict"}, 3)],
@@ -712,6 +718,7 @@ def test_a_live_change_shows_what_differs(run: Any, before: str, after: str, tol
     assert run("pages/live.js", change, before, after) == told
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize("module", ["pages/operations/indexes.js", "pages/data/indexes.js"])
 @pytest.mark.parametrize(("trait", "told"), [({"expire_after_s": 0}, "expire"), ({"unique": True}, "the same values")])
 def test_an_index_that_does_more_than_serve_queries_is_not_called_unused(
@@ -738,6 +745,7 @@ def test_the_command_that_restores_names_no_moment_that_the_backups_may_lack(run
     assert words[3:] == ["shop", "/ada's backups", "--as", "shop-restored"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("other", "told", "is_sent"), [("shop", "to s3://theirs already", False), ("books", "is being written", True)]
 )
@@ -788,6 +796,7 @@ def test_a_refused_handover_does_not_change_the_leader_that_is_shown(run: Any) -
     assert act(run, "pages/members.js", script, answers) == ["You may not.", "n1"]
 
 
+@pytest.mark.extended
 def test_a_new_token_is_shown_if_the_list_cannot_be_read(run: Any) -> None:
     script = """const store = await import("/ui/core/store.js"), { me } = store.get();
         store.set({me: {locked: true}});
@@ -827,6 +836,7 @@ def test_the_deletion_of_a_token_names_the_nodes_that_do_not_know_it(run: Any) -
     assert act(run, "pages/operations/tokens.js", script, answers).startswith("n3 did not confirm")
 
 
+@pytest.mark.usual_cases(1)
 @pytest.mark.parametrize(("replaces", "last"), [(False, "{,}"), (True, "{,}"), (True, "5")])
 def test_an_import_names_the_document_that_is_wrong(run: Any, replaces: bool, last: str) -> None:
     script = f"""m.acceptFiles(view, {{database: "shop", name: "orders"}}, signal, () => {{}});
@@ -890,6 +900,7 @@ ACCESS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("kind", "name"), [("user", "bob"), ("role", "clerk")])
 def test_rights_that_were_changed_meanwhile_are_replaced_only_after_a_warning(run: Any, kind: str, name: str) -> None:
     script = f"""await m.open(view, signal);
@@ -906,6 +917,7 @@ def test_rights_that_were_changed_meanwhile_are_replaced_only_after_a_warning(ru
     assert told.endswith('They are now: [{"verbs":["monitor"]}]')
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["user bob", "role clerk"])
 def test_a_list_that_cannot_be_read_is_no_failure_of_the_save_before_it(run: Any, name: str) -> None:
     script = f"""await m.open(view, signal);

@@ -125,7 +125,7 @@ def test_an_import_drops_nothing_if_its_user_may_not_write(ada: Terminal) -> Non
     assert ada.run("user", "drop", "planner").code == 0
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("roles", [None, ["owner@shop"]], ids=["own-grant", "token-within-it"])
 @pytest.mark.parametrize("verb", ["write", "read"])
 def test_an_import_drops_nothing_if_its_user_may_use_only_some_documents(
@@ -144,6 +144,7 @@ def test_an_import_drops_nothing_if_its_user_may_use_only_some_documents(
     assert (refused.code, "some was not dropped" in refused.errors) == (2, True), refused.errors
 
 
+@pytest.mark.extended
 def test_an_import_into_a_collection_needs_the_right_schema_only_for_its_mark(
     cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -165,6 +166,7 @@ def test_an_import_into_a_collection_needs_the_right_schema_only_for_its_mark(
         assert client["shop"]["loaded"].count_documents({}) == 2
 
 
+@pytest.mark.extended
 def test_an_export_says_if_its_user_may_read_only_some_documents(
     cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -259,6 +261,7 @@ def test_an_export_says_if_it_cannot_ask_for_its_grants(
     assert "did not say whether a grant hides documents" in capsys.readouterr().err
 
 
+@pytest.mark.extended
 def test_a_user_is_asked_for_the_password_and_it_is_no_argument(terminal: Terminal) -> None:
     asked = terminal.run("status", "--user", "ada", typed=(PASSWORD,))
     assert (asked.code, asked.errors.strip()) == (0, "Password of ada:")

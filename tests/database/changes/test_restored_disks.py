@@ -43,7 +43,7 @@ async def read(feed: Feed, node: NodeId, count: int) -> None:
         assert shown(await feed.next(node, most=1)) == [("replace", "a")]
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("new_count", [0, 2, 12], ids=["no writes", "fewer writes", "more writes"])
 async def test_every_node_refuses_a_token_of_lost_changes_and_takes_an_earlier_one(parts: int, new_count: int) -> None:
     async with World(3) as world:

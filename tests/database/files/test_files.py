@@ -169,6 +169,7 @@ async def test_a_replaced_file_is_read_to_its_end_by_who_began_with_it(world: Wo
     assert len(await documents(world, FILES)) == 1
 
 
+@pytest.mark.extended
 async def test_uploads_of_one_name_at_once_end_with_one_of_them(world: World) -> None:
     contents = [bytes([number]) * (number % 3 * CHUNK_BYTES + 9) for number in range(12)]
     written = await asyncio.gather(

@@ -155,6 +155,7 @@ def test_only_documents_that_are_made_of_themselves_can_be_merged_on_into_what_i
     assert output.is_fed_back == is_fed_back
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize(
     ("stage", "at", "is_refused"),
     [

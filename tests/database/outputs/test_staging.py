@@ -163,7 +163,7 @@ async def test_an_error_has_changed_nothing_or_names_the_saved_result(world: Wor
     assert outcomes >= {"not_applied", "unknown"}
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 async def test_the_retry_after_a_killed_node_succeeds_or_names_the_saved_result(world: World) -> None:
     mixed_count = 0
     for at in count():
@@ -186,7 +186,7 @@ async def test_the_retry_after_a_killed_node_succeeds_or_names_the_saved_result(
     assert mixed_count
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 async def test_two_attempts_at_once_leave_one_result_and_no_staging_collection(world: World) -> None:
     other = [each | {"second": True} for each in NEW]
 

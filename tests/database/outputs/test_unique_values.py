@@ -119,6 +119,7 @@ async def test_a_document_can_take_the_values_of_two_others(world: World, key: s
     assert await stock(world) == new
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize("at", range(8))
 async def test_an_old_document_may_be_deleted_meanwhile(world: World, key: str | None, at: int) -> None:
     async def delete() -> None:

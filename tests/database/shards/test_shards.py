@@ -746,6 +746,7 @@ async def test_what_a_join_has_read_can_be_checked_by_nodes_without_a_replica_of
         await world.database(node).commit_transaction(world.request(), "shop", [check], [write], bytes_max=MIB)
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize("parts", [0, 65, True, "8", 2.0])
 async def test_the_number_of_shards_is_checked(world: World, parts: Any) -> None:
     with pytest.raises(InvalidRequest, match="from 1 to 64"):

@@ -659,6 +659,7 @@ async def test_collections_that_a_transaction_writes_first_are_created_in_every_
     assert await get(world, "n3", "small", "a") == {"_id": "a"}
 
 
+@pytest.mark.extended
 async def test_clients_that_write_the_same_documents_all_get_through_and_lose_nothing(world: World) -> None:
     async def work(client: int) -> int:
         random, done = Random(client), 0

@@ -141,6 +141,7 @@ TAKEN = "lists", update_steps.insert("1", with_id(b"{}", "1"))
 MISSING = "lists", update_steps.delete(id_key("gone"))
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize(
     ("checked", "writes"),
     [
@@ -419,6 +420,7 @@ def codes_in(module: str, tree: ast.AST) -> set[str]:
     return {names[code.id] if isinstance(code, ast.Name) else ast.literal_eval(code) for code in either}
 
 
+@pytest.mark.extended
 def test_the_coordinator_knows_every_refusal_that_the_state_machine_does_not_remember() -> None:
     root = Path(statemachine.__file__).parent
     trees = {

@@ -354,7 +354,7 @@ async def test_update_that_is_done_here_is_guarded_by_the_revision(world: World)
     assert [document["n"] for document in (await documents(world)).values()] == [10, 11, 12, 13]
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("atomic", [True, False])
 @pytest.mark.parametrize("part", ["update", "filter"])
 @pytest.mark.real_time

@@ -88,6 +88,7 @@ async def test_p8_log_is_kept_for_a_member_that_is_away() -> None:
         )
 
 
+@pytest.mark.extended
 async def test_a_restart_continues_from_a_truncated_log() -> None:
     async with World(flush_bytes=128 * KIB) as world:
         await world.create()

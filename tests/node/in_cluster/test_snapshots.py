@@ -118,6 +118,7 @@ async def test_old_incarnation_is_removed_in_the_background() -> None:
         await world.until("only the live one is left", lambda: stored_incarnations(world, away, replica.group) == live)
 
 
+@pytest.mark.extended
 async def test_state_that_was_installed_survives_a_power_cut_of_everybody() -> None:
     async with small_log() as world:
         away = await leave_behind(world)
@@ -293,6 +294,7 @@ async def test_crash_before_the_record_is_durable_leaves_the_old_state() -> None
         assert (after.machine.applied_index, after.incarnation) == (applied, incarnation)
 
 
+@pytest.mark.extended
 async def test_leader_that_changes_in_the_middle_makes_another_stream() -> None:
     async with small_log() as world:
         away = await leave_behind(world)
@@ -382,6 +384,7 @@ async def test_lost_repeated_and_swapped_chunks_come_again() -> None:
         assert is_stored_right(world, away)
 
 
+@pytest.mark.extended
 async def test_stream_whose_chunks_never_hold_is_given_up_and_another_succeeds() -> None:
     async with small_log() as world:
         away = await leave_behind(world)

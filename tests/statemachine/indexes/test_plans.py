@@ -300,6 +300,7 @@ def test_an_index_is_read_again_for_ids_that_could_not_be_held(monkeypatch: pyte
     assert len(keys) == 90 < counters.keys_examined
 
 
+@pytest.mark.extended
 def test_a_budget_of_documents_is_for_what_an_index_narrows() -> None:
     reader = collection([{"a": n % 100} for n in range(3000)], INDEXES[:1])
     found = page(FindQuery(filter=parse_filter({"a": {"$gte": 90}}), limit=5, documents_max=6), reader)

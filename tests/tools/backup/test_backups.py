@@ -131,6 +131,7 @@ def test_a_moment_before_the_first_backup_is_not_made_up(run: Run, shop: Databas
     assert (code, "all documents" in printed, "orders" in printed, "qty_1" in printed) == (0, True, True, True)
 
 
+@pytest.mark.extended
 def test_documents_that_an_index_does_not_take_come_back_without_it(
     run: Run, shop: Database, copies: Client, tmp_path: Path
 ) -> None:
@@ -151,6 +152,7 @@ def test_documents_that_an_index_does_not_take_come_back_without_it(
     assert states == {"text_1": "failed", "qty_1": "ready"}
 
 
+@pytest.mark.extended
 def test_an_index_of_a_later_moment_deletes_nothing_that_comes_back(
     run: Run, raftdoc_database: Database, copies: Client, tmp_path: Path
 ) -> None:
@@ -179,7 +181,7 @@ def _moment_now() -> str:
     return shown_time(moment_ms)
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("is_dropped", [False, True])
 def test_an_index_that_was_gone_at_the_moment_deletes_nothing_that_comes_back(
     run: Run, raftdoc_database: Database, copies: Client, tmp_path: Path, is_dropped: bool
@@ -204,7 +206,7 @@ def test_an_index_that_was_gone_at_the_moment_deletes_nothing_that_comes_back(
     assert copies[f"{shop.name}-end"]["orders"].indexes(), "at the end of a backup, the indexes are known"
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("is_replaced", [False, True])
 def test_a_restore_names_a_collection_whose_settings_no_backup_has(
     run: Run, shop: Database, copies: Client, tmp_path: Path, is_replaced: bool
@@ -225,6 +227,7 @@ def test_a_restore_names_a_collection_whose_settings_no_backup_has(
     assert (code, "brief comes back without" in told, told.count("comes back without")) == (0, True, 1), told
 
 
+@pytest.mark.extended
 def test_damage_is_named(run: Run, shop: Database, tmp_path: Path) -> None:
     folder = tmp_path / "backups"
     assert run("create", shop.name, str(folder))[0] == 0
@@ -246,6 +249,7 @@ def test_damage_is_named(run: Run, shop: Database, tmp_path: Path) -> None:
     assert run("verify", str(folder))[0] == 0
 
 
+@pytest.mark.extended
 def test_one_damaged_backup_keeps_no_other_from_being_verified(run: Run, shop: Database, tmp_path: Path) -> None:
     for _ in range(2):
         assert run("create", shop.name, str(tmp_path), "--full")[0] == 0
@@ -311,6 +315,7 @@ def test_a_single_document_is_named_by_the_json_of_an_id_that_is_no_text(
     assert sorted(document["_id"] == ids[0] for document in shop["places"].find().to_list()) == [False, True]
 
 
+@pytest.mark.extended
 def test_encrypted_backups_need_their_key(run: Run, shop: Database, copies: Client, tmp_path: Path) -> None:
     key, other, folder = str(tmp_path / "key"), str(tmp_path / "other"), str(tmp_path / "backups")
     assert run("key", key)[0] == run("key", other)[0] == 0
@@ -328,6 +333,7 @@ def test_encrypted_backups_need_their_key(run: Run, shop: Database, copies: Clie
     assert contents(copies[f"{shop.name}-copy"]) == contents(shop)
 
 
+@pytest.mark.extended
 def test_a_database_with_the_longest_name_comes_back(run: Run, shop: Database, copies: Client, tmp_path: Path) -> None:
     name = "n" * NAME_LENGTH_MAX
     assert run("create", shop.name, str(tmp_path))[0] == 0
@@ -422,6 +428,7 @@ def _at_once() -> asyncio.Event:
     return ended
 
 
+@pytest.mark.extended
 def test_a_copy_that_is_to_follow_gets_its_name_with_what_changed_while_it_was_made(
     raftdoc_cluster: LocalCluster, shop: Database, copies: Client
 ) -> None:
@@ -535,6 +542,7 @@ def test_a_restore_refuses_an_empty_name(tmp_path: Path, capsys: pytest.CaptureF
     assert "--as: it is empty" in capsys.readouterr().err
 
 
+@pytest.mark.extended
 def test_an_index_that_has_failed_deletes_nothing_in_a_restore_or_a_copy(
     run: Run, raftdoc_cluster: LocalCluster, raftdoc_database: Database, copies: Client, tmp_path: Path
 ) -> None:

@@ -101,6 +101,7 @@ def test_each_chain_is_the_shortest_way_to_the_furthest_end(has_true_clocks: boo
         assert {each.name for each in loose} == {each.name for each in backups} - {*reached, *points}
 
 
+@pytest.mark.extended
 def test_the_end_of_every_usable_backup_has_a_chain_and_that_has_nothing_behind_it() -> None:
     for _, backups in drawn_archives(has_true_clocks=False):
         loose = join(backups)[1]

@@ -58,6 +58,7 @@ def test_the_only_base_leaves_nothing_to_advise(tmp_path: Path, capsys: pytest.C
     assert capsys.readouterr().err.endswith("bring nothing back as it was\n")
 
 
+@pytest.mark.extended
 def test_a_restore_names_a_moment_that_the_next_attempt_brings_back(
     raftdoc_cluster: LocalCluster, raftdoc_database: Database, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

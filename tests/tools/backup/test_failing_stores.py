@@ -120,6 +120,7 @@ def _check_whole(archive: SmallArchive, end: int) -> None:
     assert restored == list(range(1, max(end, len(restored)) + 1))
 
 
+@pytest.mark.extended
 def test_prune_leaves_all_that_is_to_be_kept() -> None:
     for archive in _archives():
         with suppress(OSError):

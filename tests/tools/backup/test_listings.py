@@ -85,6 +85,7 @@ def _fill(archive: SmallArchive) -> None:
         archive.add(position, position + 1, base=base)
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize(
     "fault",
     [*(f"error on page {page}" for page in (1, 2, 3)), "names no next page", "refuses an offset", "ignores an offset"],

@@ -236,6 +236,7 @@ def test_a_restore_does_not_give_its_name_to_what_another_one_has_begun(
     assert "once" not in client.list_database_names()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("begins_anew", [True, False])
 def test_an_attempt_writes_nothing_once_another_one_has_its_database(
     cluster: LocalCluster, client: Client, *, begins_anew: bool
@@ -263,7 +264,7 @@ def test_an_attempt_writes_nothing_once_another_one_has_its_database(
     assert client[name].list_collection_names() == []
 
 
-@pytest.mark.usual_cases(2)
+@pytest.mark.extended
 @pytest.mark.parametrize("parts", [1, 2])
 @pytest.mark.parametrize("begins_anew", [True, False])
 @pytest.mark.parametrize("late", ["add", "delete", "drop", "note", "give_up", "publish"])
@@ -427,6 +428,7 @@ def test_an_attempt_does_not_take_the_database_of_another_one_for_its_success(cl
     _run(cluster, work)
 
 
+@pytest.mark.extended
 def test_a_restore_that_is_interrupted_before_it_has_its_collections_still_spreads_them_as_they_were(
     cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:
@@ -512,7 +514,7 @@ def _after_the_first_line(monkeypatch: pytest.MonkeyPatch, act: Callable[[], Any
     monkeypatch.setattr(BackupReader, "_pieces", breaking)
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("parts", [1, 3])
 @pytest.mark.parametrize("way", ["backup", "copy"])
 def test_removals_may_come_before_their_documents(
@@ -545,6 +547,7 @@ def test_removals_may_come_before_their_documents(
     assert _contents(client[f"{name}-new"]) == _contents(shop)
 
 
+@pytest.mark.extended
 def test_a_copy_ends_the_earlier_attempt_before_it_deletes_documents(cluster: LocalCluster, client: Client) -> None:
     """That attempt may have compared its documents since its note was read, and would give its name to the rest."""
     _made(client, "contested")
@@ -565,6 +568,7 @@ def test_a_copy_ends_the_earlier_attempt_before_it_deletes_documents(cluster: Lo
     _run(cluster, work)
 
 
+@pytest.mark.extended
 def test_a_copy_with_shards_cannot_follow_a_rename_and_starts_again(
     cluster: LocalCluster, client: Client, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -584,6 +588,7 @@ def _options(database: Database) -> dict[str, object]:
     return {info.name: info.options for info in database.collections()}
 
 
+@pytest.mark.extended
 def test_a_copy_spreads_new_collections_as_its_database_does(
     cluster: LocalCluster, client: Client, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -603,6 +608,7 @@ def test_a_copy_spreads_new_collections_as_its_database_does(
     assert _contents(client["grown"]) == _contents(shop)
 
 
+@pytest.mark.extended
 def test_a_copy_spreads_a_new_collection_that_has_another_name_by_now(
     cluster: LocalCluster, client: Client, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -669,7 +675,7 @@ def test_a_copy_has_the_collections_of_its_moment_and_no_others(
     assert [index["name"] for index in client[f"after-{len(mark)}"]["users"].indexes()] == ["mail_1"]
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("event", ["broken", "replaced"])
 def test_a_copy_into_shards_continues_if_it_creates_a_collection_with_a_unique_index_again(
     cluster: LocalCluster,
@@ -696,7 +702,7 @@ def test_a_copy_into_shards_continues_if_it_creates_a_collection_with_a_unique_i
     assert _contents(client[name]) == _contents(shop)
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("attempt", ["first", "second"])
 def test_a_copy_into_shards_follows_a_collection_that_begins_with_a_unique_index(
     cluster: LocalCluster, client: Client, attempt: str
@@ -750,7 +756,7 @@ def test_a_backup_leaves_the_leader_to_its_writers(cluster: LocalCluster, client
     assert feeds(url) == before
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("parts", [1, 2])
 def test_a_restore_tells_if_its_documents_are_not_what_the_cluster_had(
     cluster: LocalCluster, client: Client, tmp_path: Path, capsys: pytest.CaptureFixture[str], parts: int

@@ -14,6 +14,7 @@ from raftdoc.tools.backup.manifest import shown_time
 from raftdoc.tools.backup.target import Folder
 
 
+@pytest.mark.extended
 def test_a_moment_that_was_not_asked_for_is_named(
     raftdoc_cluster: LocalCluster, raftdoc_database: Database, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

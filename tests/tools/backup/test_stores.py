@@ -70,6 +70,7 @@ def test_an_object_whose_name_stops_a_listing_is_named_with_the_remedy(server: s
     assert str(refused.value).isprintable()
 
 
+@pytest.mark.extended
 def test_a_store_that_forgets_a_file_is_found_out(archive: SmallArchive) -> None:
     base = archive.add(0, 5)
     lost = archive.add(5, 7, base=base)

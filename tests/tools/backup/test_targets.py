@@ -185,7 +185,7 @@ async def test_a_full_target_is_told_and_backups_continue_when_there_is_room(
     assert not [path for path in tmp_path.rglob("*") if path.suffix == ".part"]
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("is_there", [False, True], ids=["missing", "damaged"])
 async def test_what_is_written_after_a_backup_was_lost_can_be_restored(
     raftdoc_cluster: LocalCluster,

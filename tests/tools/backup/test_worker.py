@@ -17,6 +17,7 @@ from raftdoc.tools.backup.continuous import ContinuousBackup
 from raftdoc.tools.backup.encryption import make_key
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 def test_a_node_that_is_killed_before_it_has_said_what_to_back_up_leaves_no_traceback() -> None:
     ended = subprocess.run(
@@ -92,7 +93,7 @@ async def test_a_process_waits_for_a_folder_that_is_missing(tmp_path: Path, monk
     assert events == [f"there is no folder {folder}"] * 2 + ["backups"]
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.processes
 @pytest.mark.parametrize(("news", "is_fault"), [(b'{"users": [', False), (b'{"users": [\n', True)])
 def test_news_that_cannot_be_read_is_a_fault_unless_the_node_ended_within_it(
@@ -106,6 +107,7 @@ def test_news_that_cannot_be_read_is_a_fault_unless_the_node_ended_within_it(
     assert (ended.returncode != 0, ended.stderr != b"") == (is_fault, is_fault)
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 def test_a_process_that_gives_up_ends_while_its_input_is_open(tmp_path: Path) -> None:
     """Only then does the node start another one, which may find the key."""

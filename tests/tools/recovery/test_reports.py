@@ -191,6 +191,7 @@ def survivors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     make(tmp_path / "n2", 3)
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("survivors")
 def test_an_older_log_does_not_become_the_newest_if_only_its_node_is_recovered() -> None:
     assert accept("n1") == 0
@@ -251,6 +252,7 @@ def test_a_report_replaces_no_file_but_a_report(capsys: pytest.CaptureFixture[st
     assert accept("n1") == 0
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("survivors")
 def test_reports_that_do_not_fit_are_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     make(tmp_path / "n3", 1, cluster="other")

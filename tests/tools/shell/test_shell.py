@@ -69,6 +69,7 @@ def test_a_history_that_cannot_be_written_stays_in_memory(tmp_path: Path, monkey
     assert kept.get_strings() == ["count orders"]
 
 
+@pytest.mark.usual_cases(2)
 @pytest.mark.parametrize(
     ("pasted", "commands"),
     [
@@ -143,6 +144,7 @@ def test_a_command_of_an_option_keeps_the_arguments_on_its_next_lines(
     assert ran == [cut(command) for command in commands]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("fault", [BadLine, KeyboardInterrupt])
 def test_a_paste_says_at_which_command_it_stopped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], fault: type[BaseException]
@@ -201,17 +203,20 @@ def test_a_comment_is_no_command() -> None:
     assert cut("get orders #1") == ["get", "orders", "#1"]
 
 
+@pytest.mark.extended
 def test_a_comment_ends_with_its_line() -> None:
     done = raftdoc("shell", "-c", "# insert orders {\nhelp count", "-c", "help drop")
     assert (done.returncode, done.stderr) == (0, "")
     assert [line.split()[0] for line in done.stdout.splitlines()[::2]] == ["count", "drop"]
 
 
+@pytest.mark.extended
 def test_a_text_that_is_broken_over_two_lines_is_refused_and_not_changed() -> None:
     done = raftdoc("shell", "-c", 'insert orders {"a": "x\ny"}')
     assert (done.returncode, "not valid JSON" in done.stderr) == (1, True)
 
 
+@pytest.mark.extended
 def test_it_is_no_success_if_the_reader_goes_before_the_last_command() -> None:
     command = [sys.executable, "-m", "raftdoc", "shell", *["-c", "help"] * 20]
     with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as shell:
@@ -227,7 +232,7 @@ def test_json_is_refused_where_a_name_belongs(line: str) -> None:
         run_line(session, cut(line))
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("commands", "code", "told"), [(b"\xef\xbb\xbfhelp count\r\n", 0, b""), (b"help caf\xe9\n", 2, b"not valid UTF-8")]
 )
@@ -236,6 +241,7 @@ def test_commands_may_come_from_an_editor_on_windows(commands: bytes, code: int,
     assert (done.returncode, told in done.stderr) == (code, True)
 
 
+@pytest.mark.extended
 def test_a_pause_in_the_input_is_not_its_end() -> None:
     """An earlier program may have left a pipe in the mode in which a read does not wait."""
     source, sink = os.pipe()
@@ -293,6 +299,7 @@ def shell(cluster: LocalCluster, *lines: str, text: str | None = None) -> subpro
     return subprocess.run(command, capture_output=True, text=True, input=text or "", timeout=60, check=False)
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 def test_commands_run_against_a_cluster(raftdoc_cluster: LocalCluster) -> None:
     done = shell(
@@ -353,6 +360,7 @@ def test_txn_writes_to_several_collections_or_to_none(raftdoc_cluster: LocalClus
     assert shell(raftdoc_cluster, "use moved", "txn {}").stderr.count("must be JSON arrays") == 1
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 def test_answers_over_shards_can_be_of_one_moment(raftdoc_cluster: LocalCluster) -> None:
     items = '[{"_id": "a", "n": 1}, {"_id": "b", "n": 2}, {"_id": "c", "n": 3}]'
@@ -365,6 +373,7 @@ def test_answers_over_shards_can_be_of_one_moment(raftdoc_cluster: LocalCluster)
     assert '{"_id":null,"n":6}' in done.stdout
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 def test_lines_of_the_standard_input_run_in_order_until_one_fails(raftdoc_cluster: LocalCluster) -> None:
     text = 'create piped\nput c a {"x":\n 1}\nget c a\ninsert c [{"_id": "b"}, {"_id": "a"}]\nget c never\n'
@@ -375,7 +384,7 @@ def test_lines_of_the_standard_input_run_in_order_until_one_fails(raftdoc_cluste
     assert "no such document" not in done.stdout
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("line", "said"),
@@ -402,7 +411,7 @@ def test_a_filter_that_names_a_field_twice_does_not_lose_a_condition() -> None:
         cut('delete orders {"qty": {"$gt": 2}, "qty": {"$lt": 5}}')
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("call", "is_warned"),
     [("deleteOne({a: 1})", True), ("update({}, {$set: {a: 1}})", True), ("deleteMany({a: 1})", False)],
@@ -420,6 +429,7 @@ def test_an_id_is_not_rounded_to_that_of_another_document() -> None:
     assert deleted == []
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 def test_create_says_that_a_database_was_there(raftdoc_cluster: LocalCluster) -> None:
     done = shell(
@@ -464,6 +474,7 @@ def test_delete_from_is_sql_unless_a_collection_has_that_name(
         assert [run_line(session, cut("delete from t")) for _ in range(2)] == ["deleted", "no such document"]
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 def test_indexes_shows_the_rules_of_each_index(raftdoc_cluster: LocalCluster) -> None:
     with Client(raftdoc_cluster.urls) as client:

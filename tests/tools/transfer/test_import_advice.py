@@ -62,7 +62,7 @@ def test_the_advice_after_an_interruption_doubles_nothing(importer: Importer, op
     assert ("it continues there" in said) == ("created earlier" in again)
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("again", [["--drop"], []])
 def test_an_import_that_lost_the_cluster_after_its_drop_doubles_nothing(importer: Importer, again: list[str]) -> None:
     async def lose(*arguments: object) -> None:
@@ -208,6 +208,7 @@ def test_the_advice_to_drop_leaves_keep_out(importer: Importer, monkeypatch: pyt
     assert "import a.csv --infer --drop" in importer.run("a,b\n1,2\n3,4\n", "--keep", name="a.csv")
 
 
+@pytest.mark.extended
 def test_keep_tells_of_lines_whose_id_another_document_has(importer: Importer) -> None:
     importer.rows.insert_many([{"_id": "old", "n": 1}, {"_id": "other"}])
     importer.run(numbered("_id") + "{")
@@ -243,6 +244,7 @@ def import_beside(importer: Importer, other: Callable[[], object], *options: str
     return code, importer.capsys.readouterr().err
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("options", [[], ["--drop"]])
 def test_an_import_fails_if_its_collection_is_dropped_meanwhile(importer: Importer, options: list[str]) -> None:
     with Client([importer.url]) as client:

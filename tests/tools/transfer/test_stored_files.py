@@ -83,6 +83,7 @@ def test_a_folder_is_sent_and_fetched_once(raftdoc_cluster: LocalCluster, shop: 
     assert list(shop.files()) == []
 
 
+@pytest.mark.extended
 def test_no_file_is_written_outside_of_the_folder(
     raftdoc_cluster: LocalCluster, shop: Database, tmp_path: Path
 ) -> None:
@@ -94,6 +95,7 @@ def test_no_file_is_written_outside_of_the_folder(
     assert not list(tmp_path.rglob("evil*"))
 
 
+@pytest.mark.extended
 def test_what_is_left_out_of_a_folder_is_named(raftdoc_cluster: LocalCluster, shop: Database, tmp_path: Path) -> None:
     (tmp_path / "shop").mkdir()
     (tmp_path / "shop" / "a").write_text("a")
@@ -279,6 +281,7 @@ def test_a_variable_without_a_value_deletes_no_files(shop: Database, name: str) 
     assert [info.name for info in shop.files()] == ["a/b"]
 
 
+@pytest.mark.extended
 def test_a_list_shows_a_date_after_the_year_9999(raftdoc_cluster: LocalCluster, shop: Database, tmp_path: Path) -> None:
     uploaded = {"$date": {"$numberLong": str(2**50)}}
     shop["fs.files"].insert_one({"filename": "logo", "length": 0, "chunkSize": 1, "uploadDate": uploaded})

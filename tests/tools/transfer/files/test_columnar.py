@@ -228,6 +228,7 @@ def test_a_date_outside_of_the_years_1_to_9999_comes_back(tmp_path: Path, ms: in
     assert read(wrote(tmp_path / "a.parquet", documents)) == documents
 
 
+@pytest.mark.extended
 def test_large_documents_are_not_all_in_memory_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     import pyarrow.parquet
 

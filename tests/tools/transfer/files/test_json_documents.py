@@ -244,6 +244,7 @@ def test_comments_last_commas_and_fences_are_passed_over(tmp_path: Path, name: s
     assert read(written(tmp_path, name, text)) == [{"a": 1}, {"a": "//x, }"}]
 
 
+@pytest.mark.extended
 def test_a_comment_may_be_cut_by_the_reading(tmp_path: Path) -> None:
     text = f'[{{"a": 1}}, // {"x" * 3_000_000}\n{{"a": /* {"y" * 3_000_000} */ 2}}]'
     assert read(written(tmp_path, "a.json", text)) == [{"a": 1}, {"a": 2}]
@@ -262,7 +263,7 @@ def test_a_fault_in_the_last_read_of_an_array_has_its_own_line(tmp_path: Path) -
         read(written(tmp_path, "a.json", "[\n" + good + '{"a":oops},\n' + good * 2 + "]"))
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("mebibytes", [17, 55])
 def test_a_large_object_gets_the_advice_to_name_its_list(tmp_path: Path, mebibytes: int) -> None:
     path = written(tmp_path, "a.json", json.dumps({"features": [{"a": "x" * 2**20}] * mebibytes}, indent=1))

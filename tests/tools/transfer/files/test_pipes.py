@@ -21,7 +21,7 @@ from tests.tools.transfer.files.test_spreadsheets import ORDERS, workbook
 TABLE = b"on;n\n05/03/2024;1,5\n17/03/2024;2\n"
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["-", "/dev/stdin"])
 @pytest.mark.parametrize(
     ("data", "documents"),
@@ -36,10 +36,12 @@ def test_a_pipe_is_read_like_a_file(name: str, data: bytes, documents: bytes) ->
     assert imported(name, data, "--drop") == documents
 
 
+@pytest.mark.extended
 def test_a_dry_run_passes_over_what_the_import_would() -> None:
     assert imported("-", b'{"a":1}\n{"a":2}\n{"a":3}\n', "--skip", "2") == b'{"a":3}\n'
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="the system has no /dev/full")
 def test_a_full_disk_behind_the_output_is_told_in_a_line() -> None:
     line = [sys.executable, "-m", "raftdoc", "import", "shop", "orders", "-", "--dry-run"]
@@ -50,7 +52,7 @@ def test_a_full_disk_behind_the_output_is_told_in_a_line() -> None:
     assert (done.returncode, done.stderr) == (74, b"raftdoc: the output cannot be written: No space left on device\n")
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("size", [2000, 400_000])
 def test_a_full_temporary_folder_is_named(tmp_path: Path, size: int) -> None:
     limited = ["sh", "-c", 'ulimit -f 1 && exec "$@"', "sh", sys.executable, "-B", "-m", "raftdoc"]
@@ -63,11 +65,13 @@ def test_a_full_temporary_folder_is_named(tmp_path: Path, size: int) -> None:
     assert "TMPDIR" in done.stderr
 
 
+@pytest.mark.extended
 def test_a_spreadsheet_may_come_from_a_pipe() -> None:
     pytest.importorskip("python_calamine", reason="the extra `excel` is not installed")
     assert imported("-", workbook(orders=ORDERS)).count(b"\n") == 2
 
 
+@pytest.mark.extended
 def test_a_command_that_is_shown_wants_the_pipe_again() -> None:
     line = [sys.executable, "-m", "raftdoc", "import", "shop", "orders", "-", "--infer"]
     told = subprocess.run(line, input=b"on;n\n05/03/2024;1\n", capture_output=True, check=False).stderr.decode()
@@ -93,7 +97,7 @@ def test_an_export_names_a_full_temporary_folder(tmp_path: Path, size: int) -> N
     assert f"BadFile: the documents cannot be kept in {tmp_path}" in done.stderr.splitlines()[-1]
 
 
-@pytest.mark.usual_cases(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("options", [[], ["--drop"]])
 def test_a_named_pipe_with_a_list_in_one_object_is_asked_about(tmp_path: Path, options: list[str]) -> None:
     (pipe := tmp_path / "orders.json").symlink_to("/dev/stdin")
@@ -102,6 +106,7 @@ def test_a_named_pipe_with_a_list_in_one_object_is_asked_about(tmp_path: Path, o
     assert b"--member items" in refused.value.stderr
 
 
+@pytest.mark.extended
 def test_a_short_write_is_no_success_with_unbuffered_output(tmp_path: Path) -> None:
     limited = ["sh", "-c", 'ulimit -f 1 && exec "$@"', "sh", sys.executable, "-B", "-u", "-m", "raftdoc"]
     line = [*limited, "import", "shop", "orders", "-", "--dry-run"]

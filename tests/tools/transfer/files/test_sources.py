@@ -57,6 +57,7 @@ def test_compressed_files_that_were_joined_are_read_to_the_end(
             read(written(tmp_path, "a.ndjson", one + damaged))
 
 
+@pytest.mark.extended
 def test_a_compressed_file_is_not_in_memory_as_a_whole(tmp_path: Path) -> None:
     size = 64 * MIB
     path = written(tmp_path, "a.ndjson.xz", lzma.compress(bytes(size), preset=0))

@@ -143,6 +143,7 @@ def test_a_table_may_begin_further_down_and_to_the_right(tmp_path: Path) -> None
     )
 
 
+@pytest.mark.extended
 def test_a_long_one_is_read_to_its_end(tmp_path: Path) -> None:
     rows = [["_id"], *([f"#{number}"] for number in range(ROWS_BETWEEN_LOOKS + 1))]
     assert len(read(written(tmp_path, "a.xlsx", workbook(s=rows)))) == ROWS_BETWEEN_LOOKS + 1
