@@ -548,7 +548,12 @@ async def test_an_option_that_is_not_there_is_refused_with_its_reason(client: An
         with pytest.raises(OperationFailure, match=f"{option}: {absent.reason[:20]}") as refused:
             await client.shop.command(body)
         assert refused.value.code == 72
-        assert (await client.shop.command(body | {option: False}))["ok"] == 1
+        response = await client.shop.command(body | {option: {} if option == "filter" else False}, check=False)
+        if absent.command.endswith(("User", "Role")) or absent.command == "profile":
+            # This body is incomplete for them, so they pass the option and refuse another field.
+            assert (response["ok"], option in response["errmsg"]) == (0, False)
+        else:
+            assert response["ok"] == 1
 
 
 @pytest.mark.parametrize(

@@ -45,7 +45,7 @@ async def test_nothing_is_lost_or_done_twice_while_a_cluster_changes_its_release
         assert await run.finish() == {"level": LEVEL_MAX, "raised": True}
         await run.load.more(50)
         # The first release does not know levels, so the cluster refuses it. Later ones refuse the cluster.
-        told = f"node n4 has to run raftdoc {new.release} or later" if level == 1 else f"knows those up to {level}"
+        told = f"node n4 has to run raftdoc {new.release} or later" if level == 1 else f"knows levels up to {level}"
         assert told in await run.refusal_to_join()
         outcome = await run.outcome()
         assert outcome.acknowledged > 0
