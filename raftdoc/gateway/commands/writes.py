@@ -19,8 +19,9 @@ from raftdoc.errors.mongo_codes import FAILED_TO_PARSE
 from raftdoc.gateway.codec.documents import CONVERTED_AT_ONCE_BYTES_MAX, changed_document
 from raftdoc.gateway.codec.values import bson_of
 from raftdoc.gateway.options.collations import Collation
+from raftdoc.gateway.options.field_types import check_known
 from raftdoc.gateway.options.variables import Variables, has_expression
-from raftdoc.gateway.protocol.failures import MISSING_FIELD, UNKNOWN_FIELD, CommandRefused
+from raftdoc.gateway.protocol.failures import MISSING_FIELD, CommandRefused
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.request.command import NO_VARIABLES, Command, Row, flag_of, integer_of
 from raftdoc.gateway.request.hints import in_order
@@ -226,9 +227,7 @@ def check_members(parent: str, asked: Body, known: Collection[str], needed: Sequ
     Raises:
         CommandRefused: names the member.
     """
-    for name in asked:
-        if name not in known:
-            raise CommandRefused(f"BSON field '{parent}.{name}' is an unknown field", UNKNOWN_FIELD)
+    check_known(parent, asked, known)
     for name in needed:
         if asked.get(name) is None:
             raise CommandRefused(f"BSON field '{parent}.{name}' is missing but a required field", MISSING_FIELD)

@@ -11,14 +11,14 @@ from bson.int64 import Int64
 
 from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
-from raftdoc.gateway.monitoring.usage import KINDS, NS_PER_US, Usage, shown_latencies
+from raftdoc.gateway.monitoring.usage import KINDS, Usage, shown_latencies
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.protocol.versions import VERSION
 from raftdoc.gateway.reads.cursors import Cursors
 from raftdoc.gateway.request.command import Command, Row
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.topology.replica_set import ReplicaSet
-from raftdoc.limits import MIB, NS_PER_MS, NS_PER_S
+from raftdoc.limits import MIB, NS_PER_MS, NS_PER_S, NS_PER_US
 
 EXCLUDED: Final = (0, False)
 """The values with which a command leaves a section out."""

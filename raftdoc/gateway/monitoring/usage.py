@@ -9,12 +9,11 @@ from types import MappingProxyType
 from typing import Final
 
 from raftdoc.gateway.request.command import Command
-from raftdoc.limits import NS_PER_MS
+from raftdoc.limits import NS_PER_US
 
 NAMESPACES_MAX: Final = 10_000
 """How many collections have latencies of their own. Further ones have none."""
 NAMESPACE_CHARS_MAX: Final = 512
-NS_PER_US: Final = NS_PER_MS // 1000
 KINDS: Final[Mapping[str, str]] = MappingProxyType(
     {"find": "query", "insert": "insert", "update": "update", "delete": "delete", "getMore": "getmore"}
 )

@@ -19,8 +19,8 @@ from raftdoc.gateway.options.field_types import (
 )
 from raftdoc.gateway.protocol.failures import UNKNOWN_WRITE_CONCERN, CommandRefused
 from raftdoc.gateway.protocol.framing import Body
+from raftdoc.query.values.type_names import INT32_MAX
 
-INT32_MAX: Final = 2**31 - 1
 NODES_MAX: Final = 50
 """The highest `w` that MongoDB accepts."""
 LEVELS: Final = ("local", "available", "majority", "linearizable", "snapshot")

@@ -5,7 +5,7 @@ A null counts as a missing option.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
@@ -70,7 +70,7 @@ def check_types(body: Body, kinds: Mapping[str, Kind]) -> None:
             raise CommandRefused(f"{name} must be {kinds[name].words}, not {shown_bson(value)}", kinds[name].code)
 
 
-def check_known(owner: str, body: Body, known: frozenset[str]) -> None:
+def check_known(owner: str, body: Body, known: Collection[str]) -> None:
     """Refuse the first field that is not known. `owner` is the option that has these fields."""
     for name in body:
         if name not in known:

@@ -21,7 +21,7 @@ from raftdoc.errors import InvalidName, InvalidRequest
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE, INVALID_NAMESPACE, INVALID_OPTIONS, TYPE_MISMATCH
 from raftdoc.gateway.codec.values import json_of
 from raftdoc.gateway.options.collations import AS_STORED, Collation
-from raftdoc.gateway.options.concerns import INT32_MAX, check_read_form, nodes_of
+from raftdoc.gateway.options.concerns import check_read_form, nodes_of
 from raftdoc.gateway.options.drivers import Driver
 from raftdoc.gateway.options.field_types import KINDS, OF_COMMANDS, check_cursor, check_hint, check_types, number_in
 from raftdoc.gateway.options.field_types import shown_bson as shown_bson  # noqa: PLC0414 - handlers get it here
@@ -37,6 +37,7 @@ from raftdoc.gateway.protocol.framing import Body, Converted
 from raftdoc.limits import NS_PER_MS, REQUEST_TIMEOUT_MS_MAX
 from raftdoc.query.context import EPOCH, Context
 from raftdoc.query.expressions.calendar import tagged_date
+from raftdoc.query.values.type_names import INT32_MAX
 from raftdoc.routing.requests import Request
 
 WRITES_MAX: Final = 10_000
