@@ -542,18 +542,24 @@ async def test_a_schema_comes_back_with_the_types_that_it_had(client: Any) -> No
 @pytest.mark.parametrize("absent", ABSENT, ids=lambda absent: absent.options[0])
 async def test_an_option_that_is_not_there_is_refused_with_its_reason(client: Any, orders: Any, absent: Absent) -> None:
     await orders.insert_one({"_id": 1})
-    needed = {"aggregate": {"pipeline": [], "cursor": {}}}.get(absent.command, {})
+    needed = {
+        "aggregate": {"pipeline": [], "cursor": {}},
+        "createUser": {"pwd": "correct horse", "roles": [{"role": "root", "db": "admin"}]},
+        "updateUser": {"pwd": "correct horse"},
+        "createRole": {"privileges": [], "roles": []},
+        "updateRole": {"privileges": [], "roles": []},
+        "profile": {"profile": 0},
+    }.get(absent.command, {})
+    if absent.command == "updateRole":
+        await client.shop.command("createRole", "orders", **needed)
     for option in absent.options:
         body = {absent.command: "orders", **needed, option: 1}
         with pytest.raises(OperationFailure, match=f"{option}: {absent.reason[:20]}") as refused:
             await client.shop.command(body)
         assert refused.value.code == 72
         response = await client.shop.command(body | {option: {} if option == "filter" else False}, check=False)
-        if absent.command.endswith(("User", "Role")) or absent.command == "profile":
-            # This body is incomplete for them, so they pass the option and refuse another field.
-            assert (response["ok"], option in response["errmsg"]) == (0, False)
-        else:
-            assert response["ok"] == 1
+        # A user to update would lock the cluster, so that command gets as far as UserNotFound.
+        assert (response["ok"], response.get("code")) == ((0, 11) if absent.command == "updateUser" else (1, None))
 
 
 @pytest.mark.parametrize(
