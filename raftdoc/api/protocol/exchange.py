@@ -77,7 +77,7 @@ class Channel(Protocol):
         """Whether it is encrypted up to this node."""
 
     known: KnownHeader | None
-    """The parsed header of its newest request. None: there is none yet, or it is too long to be kept."""
+    """The parsed header of its newest request. None: no request has come yet, or it is too long to be kept."""
 
     admitted: tuple[bytes | None, Caller] | None
     """The value of Authorization in its newest request to a locked cluster, and the caller that it authenticated.

@@ -150,7 +150,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
             "series": {
                 "type": "object",
                 "additionalProperties": array_of({"type": ["number", "null"]}),
-                "description": "One number for each step, by the name of the series; null: there is none.",
+                "description": "One number for each step, by the name of the series; null: the step has no value.",
             },
         }
     ),
