@@ -137,6 +137,7 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
                 "transactions: they may have 100,000 writes and 200,000 checks, more bytes and more entries of indexes",
                 "transactions: short ones share an entry, which leaves them to later ones when it has changed much",
                 "transactions: many checks of queries are looked up by the values that they ask for",
+                "documents: longs that fit 32 bits, NaN, infinite doubles, timestamps, patterns, code, MinKey, MaxKey",
             ),
         ),
     }

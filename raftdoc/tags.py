@@ -8,19 +8,19 @@ from __future__ import annotations
 from typing import Final
 
 BINARY_TAG: Final = "$binary"
+CODE_TAG: Final = "$code"
 DATE_TAG: Final = "$date"
 DECIMAL_TAG: Final = "$numberDecimal"
+DOUBLE_TAG: Final = "$numberDouble"
+LONG_TAG: Final = "$numberLong"
+MAX_KEY_TAG: Final = "$maxKey"
+MIN_KEY_TAG: Final = "$minKey"
 OBJECT_ID_TAG: Final = "$oid"
+REGEX_TAG: Final = "$regularExpression"
+TIMESTAMP_TAG: Final = "$timestamp"
 
-TAGS: Final = frozenset({BINARY_TAG, DATE_TAG, DECIMAL_TAG, OBJECT_ID_TAG})
-
-RESERVED_TAGS: Final = {
-    "$numberDouble": "NaN and infinite doubles",
-    "$numberLong": "64-bit integers that are told apart from smaller ones",
-    "$regularExpression": "regular expressions",
-    "$timestamp": "timestamps with a counter",
-    "$minKey": "the value below all others",
-    "$maxKey": "the value above all others",
-    "$ref": "references to documents",
-}
-"""The tags of types that later releases may store, each with its purpose. No document can have such a name yet."""
+FIRST_TAGS: Final = frozenset({BINARY_TAG, DATE_TAG, DECIMAL_TAG, OBJECT_ID_TAG})
+"""The tags that every cluster version has."""
+LATER_TAGS: Final = frozenset({CODE_TAG, DOUBLE_TAG, LONG_TAG, MAX_KEY_TAG, MIN_KEY_TAG, REGEX_TAG, TIMESTAMP_TAG})
+"""The tags that came with cluster version 3: see `document.later_types`."""
+TAGS: Final = FIRST_TAGS | LATER_TAGS

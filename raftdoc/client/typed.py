@@ -16,7 +16,19 @@ from contextlib import suppress
 from enum import Enum
 from typing import Any, Final, TypeGuard
 
-from raftdoc.tags import BINARY_TAG, DATE_TAG, DECIMAL_TAG, OBJECT_ID_TAG
+from raftdoc.tags import (
+    BINARY_TAG,
+    CODE_TAG,
+    DATE_TAG,
+    DECIMAL_TAG,
+    DOUBLE_TAG,
+    LONG_TAG,
+    MAX_KEY_TAG,
+    MIN_KEY_TAG,
+    OBJECT_ID_TAG,
+    REGEX_TAG,
+    TIMESTAMP_TAG,
+)
 
 EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 UUID_SUBTYPE: Final = "04"
@@ -140,7 +152,9 @@ READERS: Final[Mapping[str, Callable[[Any], Any]]] = {
     DATE_TAG: _read_date,
     BINARY_TAG: _read_binary,
     DECIMAL_TAG: decimal.Decimal,
-    # Python has no type for an object id.
-    OBJECT_ID_TAG: lambda _: None,
+    DOUBLE_TAG: float,
+    LONG_TAG: int,
+    # Python has no type for these. A compiled pattern would be sent back as a condition, if Python compiles it at all.
+    **dict.fromkeys((CODE_TAG, MAX_KEY_TAG, MIN_KEY_TAG, OBJECT_ID_TAG, REGEX_TAG, TIMESTAMP_TAG), lambda _: None),
 }
 """For each tag, what makes the Python value of its content. A result of None leaves the value as it came."""

@@ -8,7 +8,7 @@
 The caller's duties:
 1. Documents are passed on as the bytes that `with_id` returned; nothing below parses them again to check them.
 2. Values handed to `compare`, `sort_key` and `encode_key` came from `parse_json` or `parse_document`: they
-   hold no NaN, no integer outside int64 and no Python type that JSON does not have.
+   hold no float that is NaN or infinite, no integer outside int64 and no Python type that JSON does not have.
 3. Two ids are the same document when their `id_key` is equal; never compare ids with `==`.
 4. JSON that is stored, compared, counted or signed is written by `encode_json`: nodes may have other libraries.
 5. A body of more than some 32 KiB is parsed in a thread: 10 ms per MiB that is normal, up to 250 that is not.
@@ -17,9 +17,11 @@ It does not know collections, storage or the query language.
 
     value         the Python types of values and ids
     types         the table of value types; start here to add one
-    tagged        reads and writes dates, object ids, binaries and decimals
+    tagged        reads and writes the values that JSON has no type for, such as dates
+    number_forms  when a long or a double has a tag
+    later_types   the values that cluster versions 1 and 2 lack
     order         the total order over all values
-    key           bytes in the same order, with `number_key` for numbers
+    key           bytes in the same order, with `number_key` for numbers and `text_key` for texts
     document      parses and validates documents, ids and names
     strict_json   the JSON parser, with `json_fault` for the position of an error
     json_writer   the canonical form of JSON

@@ -19,6 +19,8 @@ import orjson
 
 from raftdoc.document.json_writer import encode_json, encode_to_keep
 from raftdoc.document.key import encode_key
+from raftdoc.document.later_types import RESERVED_NAMES, TYPES_LEVEL, UNTAGGED, tag_at
+from raftdoc.document.number_forms import with_stored_numbers
 from raftdoc.document.strict_json import (
     NOT_NORMAL,
     TooDeep,
@@ -32,6 +34,7 @@ from raftdoc.document.tagged import tag_of
 from raftdoc.document.types import check_tagged
 from raftdoc.document.value import DocumentId, JsonValue
 from raftdoc.errors import InvalidDocument, InvalidId, InvalidName, TooLarge, escaped
+from raftdoc.levels import LEVEL_MAX
 from raftdoc.limits import (
     DOCUMENT_BYTES_MAX,
     DOCUMENT_DEPTH_MAX,
@@ -40,7 +43,7 @@ from raftdoc.limits import (
     DOCUMENT_TEXT_FACTOR,
     NAME_LENGTH_MAX,
 )
-from raftdoc.tags import RESERVED_TAGS
+from raftdoc.tags import DECIMAL_TAG, OBJECT_ID_TAG, REGEX_TAG
 
 _ID_TEXT_BYTES_MAX: Final = 16 * DOCUMENT_ID_BYTES_MAX
 """An object with longer JSON has a key of more than DOCUMENT_ID_BYTES_MAX, so its key need not be made."""
@@ -75,8 +78,8 @@ class ParsedDocument(NamedTuple):
     """The `_id` in it; None: it has none."""
 
 
-def parse_document(body: bytes, *, bytes_max: int = DOCUMENT_BYTES_MAX) -> ParsedDocument:
-    """Return the normal bytes of a document, and its id if it has one.
+def parse_document(body: bytes, *, bytes_max: int = DOCUMENT_BYTES_MAX, level: int = LEVEL_MAX) -> ParsedDocument:
+    """Return the normal bytes of a document, and its id if it has one. Apply names the `level` of its command.
 
     Raises:
         TooLarge: its length is over bytes_max.
@@ -89,7 +92,7 @@ def parse_document(body: bytes, *, bytes_max: int = DOCUMENT_BYTES_MAX) -> Parse
     value, normal = _normalise(body)
     if type(value) is not dict:
         raise InvalidDocument(f"a document is a JSON object, not {normal[:60].decode(errors='ignore')}")
-    return _checked(value, normal, bytes_max)
+    return _checked(value, normal, bytes_max, level)
 
 
 def text_room(bytes_max: int) -> int:
@@ -113,17 +116,20 @@ def check_text_length(text: bytes, bytes_max: int, what: str = "the document") -
         raise TooLarge(what, limit=bytes_max, came=len(text))
 
 
-def _checked(value: dict[str, JsonValue], normal: bytes, bytes_max: int) -> ParsedDocument:
+def _checked(value: dict[str, JsonValue], normal: bytes, bytes_max: int, level: int) -> ParsedDocument:
     if len(normal) > bytes_max:
         id_bytes = len(_ID_FIELD) + len(encode_value(value["_id"])) + len(b",") if "_id" in value else 0
         if len(normal) - id_bytes > bytes_max:
             raise TooLarge("the document", limit=bytes_max, came=len(normal) - id_bytes)
     if _TO_CHECK.search(normal):
-        _check_names(value)
+        _check_names(value, level)
+        normal = with_stored_numbers(normal)
     return ParsedDocument(normal, check_id(value["_id"]) if "_id" in value else None)
 
 
-def document_of(value: dict[str, JsonValue], *, bytes_max: int = DOCUMENT_BYTES_MAX) -> ParsedDocument:
+def document_of(
+    value: dict[str, JsonValue], *, bytes_max: int = DOCUMENT_BYTES_MAX, level: int = LEVEL_MAX
+) -> ParsedDocument:
     """Return what `parse_document` returns for a value that was put together here from parts of documents.
 
     Raises as it does. The refusal of too many levels names no line and column, because no client has sent this text.
@@ -132,8 +138,8 @@ def document_of(value: dict[str, JsonValue], *, bytes_max: int = DOCUMENT_BYTES_
     if is_too_deep(value, normal):
         raise InvalidDocument(f"more than {DOCUMENT_DEPTH_MAX} levels")
     if may_have_large_integers(normal):
-        return parse_document(normal, bytes_max=bytes_max)
-    return _checked(value, normal, bytes_max)
+        return parse_document(normal, bytes_max=bytes_max, level=level)
+    return _checked(value, normal, bytes_max, level)
 
 
 def _normalise(body: bytes) -> tuple[JsonValue, bytes]:
@@ -147,7 +153,7 @@ def _normalise(body: bytes) -> tuple[JsonValue, bytes]:
     return value, encode_to_keep(value)
 
 
-def _check_names(value: JsonValue) -> None:
+def _check_names(value: JsonValue, level: int = LEVEL_MAX) -> None:
     """Check that `$` begins no name but a tag's. The depth is bounded by now.
 
     The pointer is put together where a fault is found: everywhere, it would take the time of a product.
@@ -155,23 +161,25 @@ def _check_names(value: JsonValue) -> None:
     if isinstance(value, list):
         for position, element in enumerate(value):
             if type(element) is dict or type(element) is list:
-                _check_below(element, position)
+                _check_below(element, position, level)
     elif isinstance(value, dict):
         for name, member in value.items():
             if name.startswith("$"):
-                purpose = f" for {RESERVED_TAGS[name]}, which cannot be stored yet" if name in RESERVED_TAGS else ""
+                is_named = level < TYPES_LEVEL and name in RESERVED_NAMES
+                purpose = f" for {RESERVED_NAMES[name]}, which cannot be stored yet" if is_named else ""
                 raise InvalidName(f"the field name {name!r} {RESERVED}{purpose}", pointer=_step(name))
             if type(member) is dict or type(member) is list:
-                _check_below(member, name)
+                _check_below(member, name, level)
 
 
-def _check_below(value: JsonValue, step: str | int) -> None:
+def _check_below(value: JsonValue, step: str | int, level: int) -> None:
     """Check a container; pointers in errors begin at the one that holds it."""
     try:
-        if isinstance(value, dict) and tag_of(value) is not None:
-            check_tagged(value)
+        if isinstance(value, dict) and tag_at(level, value) is not None:
+            is_early_nan = level < TYPES_LEVEL and value.get(DECIMAL_TAG) == "NaN"
+            check_tagged({DECIMAL_TAG: f"NaN{UNTAGGED}"} if is_early_nan else value)
         else:
-            _check_names(value)
+            _check_names(value, level)
     except (InvalidName, InvalidDocument) as error:
         error.pointer = _step(step) + (error.pointer or "")
         raise
@@ -227,19 +235,26 @@ def id_text(id: DocumentId) -> str:
 
 
 def check_id(value: JsonValue) -> DocumentId:
-    """Return value if it can be the id of a document.
+    """Return value, with its numbers in the stored form, if it can be the id of a document.
 
     Raises:
-        InvalidId: null, an array, a string that is empty, `.` or `..`, an object that cannot be stored, or one of
-            these that is too long.
+        InvalidId: null, an array, a regular expression, a string that is empty, `.` or `..`, an object that cannot be
+            stored, or one of these that is too long.
     """
     if type(value) is str:
         _check_text(value)
     elif isinstance(value, dict):
         _check_object(value)
+        return value if OBJECT_ID_TAG in value else _in_stored_form(value)
     elif value is None or isinstance(value, list):
         raise InvalidId(f"an _id cannot be {'null' if value is None else 'an array'}", pointer="/_id")
     return value
+
+
+def _in_stored_form(id: dict[str, JsonValue]) -> DocumentId:
+    text = encode_json(id)
+    stored = with_stored_numbers(text)
+    return id if stored == text else orjson.loads(stored)
 
 
 def can_be_id(value: JsonValue) -> TypeGuard[DocumentId]:
@@ -264,6 +279,8 @@ def _check_text(text: str) -> None:
 
 def _check_object(value: dict[str, JsonValue]) -> None:
     """Check an object or a tagged scalar."""
+    if tag_of(value) == REGEX_TAG:
+        raise InvalidId("an _id cannot be a regular expression", pointer="/_id")
     try:
         is_short = tag_of(value) is not None or _is_sound(value)
         size = len(encode_key(value)) if is_short else None

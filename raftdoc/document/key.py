@@ -2,8 +2,9 @@
 
 Each key delimits itself, so keys can be put one after the other, ascending and descending ones mixed:
 
+    MinKey     0x04
     null       0x10
-    number     0x20  8 bytes: the largest double that is not above it, made sortable
+    number     0x20  8 bytes: the largest double that is not above it, made sortable; zeros for NaN
                      0x00 it is that double | 0x01 exponent and digits of the exact value
     string     0x30  UTF-8, 0x00 written as 0x01 0x01 and 0x01 as 0x01 0x02, then 0x00
     object     0x40  per field: tag of the value, name like a string, rest of the value; then 0x00
@@ -12,9 +13,13 @@ Each key delimits itself, so keys can be put one after the other, ascending and 
     object id  0x68  12 bytes
     boolean    0x70  0x00 | 0x01
     date       0x78  milliseconds since 1970, 8 bytes, made sortable
+    timestamp  0x7a  seconds 4 bytes, counter 4 bytes
+    regex      0x7b  pattern and options, each like a string
+    code       0x7c  like a string
+    MaxKey     0x7e
 
 A descending key is the same with every bit inverted: tags are below 0x80, so a key shows its direction.
-Values that compare equal have one key: 1, 1.0 and `{"$numberDecimal": "1.00"}` are the same id.
+Values that compare equal have one key: 1, 1.0, the long 1 and the decimal 1.00 are the same id.
 
 This is an on-disk format: it can be extended, but nothing in it ever changes.
 """
@@ -26,6 +31,7 @@ from typing import Final
 
 from raftdoc.document.number_key import INVERTED, SIGN_BIT, decode_number, encode_number
 from raftdoc.document.tagged import date_ms_of, object_id_of, tag_of, usual_dates_ms
+from raftdoc.document.text_key import decode_text, encode_text
 from raftdoc.document.types import KEY_DATE, KEY_NUMBER, KEY_STRING, TYPES
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import StateCorrupt
@@ -98,7 +104,7 @@ def decode_key(data: bytes, offset: int = 0) -> tuple[JsonValue, int]:
     try:
         tag = data[offset]
         if tag == KEY_STRING:
-            return _decode_text(data, offset + 1)
+            return decode_text(data, offset + 1)
         if tag == KEY_NUMBER:
             return decode_number(data, offset + 1)
         if tag < 0x80:
@@ -111,7 +117,7 @@ def decode_key(data: bytes, offset: int = 0) -> tuple[JsonValue, int]:
 def _encode(value: JsonValue) -> tuple[bytes, bytes]:
     """Return the first byte of a key, and the rest."""
     if isinstance(value, str):
-        return b"\x30", _encode_text(value)
+        return b"\x30", encode_text(value)
     if isinstance(value, bool):
         return b"\x70", b"\x01" if value else b"\x00"
     if isinstance(value, int | float):
@@ -127,22 +133,18 @@ def _encode(value: JsonValue) -> tuple[bytes, bytes]:
     return key_byte, encode(value)
 
 
-def _encode_text(text: str) -> bytes:
-    return text.encode().replace(b"\x01", b"\x01\x02").replace(b"\x00", b"\x01\x01") + b"\x00"
-
-
 def _encode_object(value: dict[str, JsonValue]) -> bytes:
     parts: list[bytes] = []
     for name, member in value.items():
         tag, rest = _encode(member)
-        parts += (tag, _encode_text(name), rest)
+        parts += (tag, encode_text(name), rest)
     return b"".join(parts) + b"\x00"
 
 
 def _decode(tag: int, data: bytes, offset: int) -> tuple[JsonValue, int]:
     match tag:
         case 0x30:
-            return _decode_text(data, offset)
+            return decode_text(data, offset)
         case 0x20:
             return decode_number(data, offset)
         case 0x70:
@@ -159,14 +161,6 @@ def _decode(tag: int, data: bytes, offset: int) -> tuple[JsonValue, int]:
     return decode(data, offset)
 
 
-def _decode_text(data: bytes, offset: int) -> tuple[str, int]:
-    stop = data.index(END, offset)
-    text = data[offset:stop].decode()
-    if "\1" in text:
-        text = text.replace("\1\1", "\0").replace("\1\2", "\1")
-    return text, stop + 1
-
-
 def _decode_array(data: bytes, offset: int) -> tuple[JsonValue, int]:
     elements: list[JsonValue] = []
     while data[offset] != END:
@@ -179,6 +173,6 @@ def _decode_object(data: bytes, offset: int) -> tuple[JsonValue, int]:
     fields: dict[str, JsonValue] = {}
     while data[offset] != END:
         tag = data[offset]
-        name, offset = _decode_text(data, offset + 1)
+        name, offset = decode_text(data, offset + 1)
         fields[name], offset = _decode(tag, data, offset)
     return fields, offset + 1

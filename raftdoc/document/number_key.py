@@ -9,12 +9,15 @@ from typing import Final
 
 from raftdoc.document.value import JsonValue
 from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
-from raftdoc.tags import DECIMAL_TAG
+from raftdoc.tags import DECIMAL_TAG, DOUBLE_TAG
 
 INVERTED: Final = bytes(255 - byte for byte in range(256))
 """For `bytes.translate`: turns an ascending key into the descending one, and back."""
 
 SIGN_BIT: Final = 1 << 63
+
+NAN_KEY: Final = bytes(9)
+"""All NaNs are equal, and below all other numbers."""
 
 _IS_DOUBLE: Final = b"\x00"
 _IS_ABOVE: Final = b"\x01"
@@ -28,6 +31,8 @@ def encode_number(value: float | Decimal) -> bytes:
     """Return the key of a number. Equal numbers have the same key, whatever their types."""
     # -0.0 + 0.0 is 0.0: there is one zero.
     floor = float(value) + 0.0
+    if math.isnan(floor):
+        return NAN_KEY
     if floor > value:
         floor = math.nextafter(floor, -math.inf)
     (bits,) = _UNSIGNED.unpack(_DOUBLE.pack(floor))
@@ -58,7 +63,9 @@ def decode_number(data: bytes, offset: int) -> tuple[JsonValue, int]:
     if floor.is_integer():
         whole = int(floor)
         return (whole if INTEGER_MIN <= whole <= INTEGER_MAX else floor), offset + 9
-    if not math.isfinite(floor):
+    if math.isnan(floor):
+        return {DOUBLE_TAG: "NaN"}, offset + 9
+    if math.isinf(floor):
         return {DECIMAL_TAG: "Infinity" if floor > 0 else "-Infinity"}, offset + 9
     return floor, offset + 9
 

@@ -1,8 +1,9 @@
 """The total order over all values.
 
-    missing and null < numbers < strings < objects < arrays < binary < object ids < booleans < dates
+    MinKey < missing and null < NaN < other numbers < strings < objects < arrays < binary < object ids < booleans
+    < dates < timestamps < regular expressions < code < MaxKey
 
-Numbers compare by value across int, float and decimal; strings by code point; objects field by field in
+Numbers compare by value across their types, and NaN equals NaN; strings by code point; objects field by field in
 their stored order (rank of the value, then name, then value); arrays element by element; a prefix comes
 first. `False == 0` and `True == 1` of Python never apply: a boolean is not a number.
 """

@@ -18,8 +18,8 @@ from typing import Final, NamedTuple, TypeGuard
 import orjson
 
 from raftdoc.document.document import encode_value
+from raftdoc.document.later_types import tag_at
 from raftdoc.document.order import compare, rank_of
-from raftdoc.document.tagged import tag_of
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidDocument, InvalidPatch, PatchConflict, TooLarge, escaped, shown
 from raftdoc.levels import LEVEL_MAX
@@ -138,7 +138,7 @@ class _Patched:
                 assert verb == "test", verb
                 # The outcome is stored with its text: replicas of the first release have the old ones.
                 is_old = self._level < TEST_LEVEL
-                if not json_equal(self._find(path, at_path), value, as_written=is_old):
+                if not json_equal(self._find(path, at_path), value, level=self._level):
                     detail = "is another" if is_old else "is not the expected one: the test failed"
                     raise PatchConflict(f"the value at {_shown(path)} {detail}", pointer=pointer)
 
@@ -223,28 +223,26 @@ def _loaded(data: bytes) -> JsonValue:
     return value
 
 
-def json_equal(left: JsonValue, right: JsonValue, *, as_written: bool = False) -> bool:
+def json_equal(left: JsonValue, right: JsonValue, *, level: int = LEVEL_MAX) -> bool:
     """Return whether two values are equal as JSON: numbers by value, members in any order. Source: RFC 6902, 4.6.
 
-    Tagged scalars are equal by value too, unless they are compared `as_written`.
+    Tagged scalars are equal by value too, from cluster version 2 on.
     """
     if isinstance(left, bool) or isinstance(right, bool):
         return left is right
     if isinstance(left, int | float) and isinstance(right, int | float):
         return left == right
-    if not as_written and (_is_tagged(left) or _is_tagged(right)):
+    if level >= TEST_LEVEL and (_is_tagged(left, level) or _is_tagged(right, level)):
         return _is_same_scalar(left, right)
     if isinstance(left, dict) and isinstance(right, dict):
-        return left.keys() == right.keys() and all(
-            json_equal(left[name], right[name], as_written=as_written) for name in left
-        )
+        return left.keys() == right.keys() and all(json_equal(left[name], right[name], level=level) for name in left)
     if isinstance(left, list) and isinstance(right, list):
-        return len(left) == len(right) and all(map(partial(json_equal, as_written=as_written), left, right))
+        return len(left) == len(right) and all(map(partial(json_equal, level=level), left, right))
     return type(left) is type(right) and left == right
 
 
-def _is_tagged(value: JsonValue) -> bool:
-    return isinstance(value, dict) and tag_of(value) is not None
+def _is_tagged(value: JsonValue, level: int) -> bool:
+    return isinstance(value, dict) and tag_at(level, value) is not None
 
 
 def _is_same_scalar(left: JsonValue, right: JsonValue) -> bool:
@@ -272,4 +270,4 @@ def apply_merge_patch(target: JsonValue, patch: JsonValue, *, level: int = LEVEL
 
 
 def _merges(value: JsonValue, level: int) -> TypeGuard[dict[str, JsonValue]]:
-    return isinstance(value, dict) and (level < MERGE_LEVEL or tag_of(value) is None)
+    return isinstance(value, dict) and (level < MERGE_LEVEL or tag_at(level, value) is None)

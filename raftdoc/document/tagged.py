@@ -3,15 +3,24 @@
     {"$date": "2024-05-01T12:00:00Z"}   or {"$date": {"$numberLong": "1714564800000"}}   milliseconds since 1970
     {"$oid": "65f0c0ffee65f0c0ffee65f0"}                                                  12 bytes in hex
     {"$binary": {"base64": "aGk=", "subType": "00"}}
-    {"$numberDecimal": "19.99"}                                                           decimal128, never NaN
+    {"$numberDecimal": "19.99"}                                                           decimal128
+    {"$numberLong": "5"}                                                                  an int64 that fits 32 bits
+    {"$numberDouble": "NaN"}            or "Infinity", "-Infinity"
+    {"$timestamp": {"t": 1714564800, "i": 1}}                                             seconds, and a counter
+    {"$regularExpression": {"pattern": "^a", "options": "i"}}
+    {"$code": "function () {}"}                                                           never run
+    {"$minKey": 1}   {"$maxKey": 1}                                                       below and above all values
 
 They are stored as they were written and compared as what they are: a date by its millisecond whatever its
 zone, a decimal by its value among all numbers. A finer fraction of a second than that is cut off.
+
+Other longs and doubles are plain numbers in documents (`number_forms`). A query may have them with their tags.
 """
 
 from __future__ import annotations
 
 import binascii
+import math
 import re
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
@@ -20,7 +29,24 @@ from typing import Any, Final
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidDocument
 from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
-from raftdoc.tags import BINARY_TAG, DATE_TAG, DECIMAL_TAG, OBJECT_ID_TAG, TAGS
+from raftdoc.tags import (
+    BINARY_TAG,
+    CODE_TAG,
+    DATE_TAG,
+    DECIMAL_TAG,
+    DOUBLE_TAG,
+    LONG_TAG,
+    OBJECT_ID_TAG,
+    REGEX_TAG,
+    TAGS,
+    TIMESTAMP_TAG,
+)
+
+INT32_MIN: Final = -(1 << 31)
+INT32_MAX: Final = (1 << 31) - 1
+UINT32_MAX: Final = (1 << 32) - 1
+REGEX_OPTIONS: Final = "ilmsux"
+"""The options that a stored regular expression can have, in the order of BSON."""
 
 DECIMAL_TEXT_MAX: Final = 128
 DECIMAL_DIGITS_MAX: Final = 34
@@ -29,7 +55,7 @@ DECIMAL_EXPONENT_MIN: Final = -6176
 DECIMAL_EXPONENT_MAX: Final = 6144
 """The greatest exponent of the first digit."""
 
-_DECIMAL = re.compile(r"[+-]?(?:(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:[eE][+-]?[0-9]{1,6})?|Infinity)")
+_DECIMAL = re.compile(r"[+-]?(?:(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:[eE][+-]?[0-9]{1,6})?|Infinity)|NaN")
 _OBJECT_ID = re.compile(r"[0-9a-fA-F]{24}")
 _SUBTYPE = re.compile(r"[0-9a-fA-F]{1,2}")
 _LONG = re.compile(r"-?[0-9]{1,19}")
@@ -76,6 +102,74 @@ def _fits_decimal128(number: Decimal) -> bool:
         and last >= DECIMAL_EXPONENT_MIN
         and last + len(stripped) - 1 <= DECIMAL_EXPONENT_MAX
     )
+
+
+def long_of(value: dict[str, JsonValue]) -> int:
+    """Return the integer, an int64."""
+    number = _long(value)
+    if number is None or not INTEGER_MIN <= number <= INTEGER_MAX:
+        raise _invalid(LONG_TAG, "a string that holds an integer of at most 64 bits")
+    return number
+
+
+def double_of(value: dict[str, JsonValue]) -> float:
+    """Return the double, which may be NaN or infinite."""
+    text = value[DOUBLE_TAG]
+    if isinstance(text, str) and len(text) <= DECIMAL_TEXT_MAX and _DECIMAL.fullmatch(text):
+        number = float(text)
+        if not math.isinf(number) or text.endswith("Infinity"):
+            return number
+    raise _invalid(DOUBLE_TAG, 'a string that holds a double, "NaN", "Infinity" or "-Infinity"')
+
+
+def tagged_number_of(value: dict[str, JsonValue]) -> int | float | Decimal:
+    """Return a long, a double or a decimal in a form that Python compares exactly with all numbers.
+
+    Each NaN is a float, because a comparison with the NaN of `Decimal` raises.
+    """
+    if LONG_TAG in value:
+        return long_of(value)
+    if DOUBLE_TAG in value:
+        return double_of(value)
+    number = decimal_of(value)
+    return math.nan if number.is_nan() else number
+
+
+def timestamp_of(value: dict[str, JsonValue]) -> tuple[int, int]:
+    """Return the seconds since 1970 and the counter."""
+    content = value[TIMESTAMP_TAG]
+    if isinstance(content, dict) and content.keys() == {"t", "i"}:
+        seconds, counter = content["t"], content["i"]
+        if type(seconds) is int and type(counter) is int and 0 <= seconds <= UINT32_MAX and 0 <= counter <= UINT32_MAX:
+            return seconds, counter
+    raise _invalid(TIMESTAMP_TAG, f'an object of the integers "t" and "i", from 0 to {UINT32_MAX}')
+
+
+def regex_of(value: dict[str, JsonValue]) -> tuple[str, str]:
+    """Return the pattern, and the options in their order. The pattern is any text that BSON can hold."""
+    content = value[REGEX_TAG]
+    if isinstance(content, dict) and content.keys() == {"pattern", "options"}:
+        pattern, options = content["pattern"], content["options"]
+        if isinstance(pattern, str) and isinstance(options, str):
+            if "\0" in pattern or options.strip(REGEX_OPTIONS):
+                raise _invalid(REGEX_TAG, f"given a pattern without NUL, and options among {REGEX_OPTIONS!r}")
+            return pattern, "".join(sorted(set(options)))
+    raise _invalid(REGEX_TAG, 'an object of the strings "pattern" and "options"')
+
+
+def code_of(value: dict[str, JsonValue]) -> str:
+    """Return the source text."""
+    text = value[CODE_TAG]
+    if not isinstance(text, str):
+        raise _invalid(CODE_TAG, "a string")
+    return text
+
+
+def check_extreme(value: dict[str, JsonValue]) -> None:
+    """Validate MinKey or MaxKey."""
+    ((tag, content),) = value.items()
+    if type(content) is not int or content != 1:
+        raise _invalid(tag, "1")
 
 
 def object_id_of(value: dict[str, JsonValue]) -> bytes:
@@ -142,7 +236,29 @@ def usual_dates_ms(values: list[Any]) -> list[int] | None:
 
 def date_value(ms: int) -> dict[str, JsonValue]:
     """Return the date for milliseconds since 1970, an int64."""
-    return {DATE_TAG: {"$numberLong": str(ms)}}
+    return {DATE_TAG: {LONG_TAG: str(ms)}}
+
+
+def long_value(number: int) -> JsonValue:
+    """Return an int64 as documents have it: with its tag only if it would pass for an int."""
+    return {LONG_TAG: str(number)} if INT32_MIN <= number <= INT32_MAX else number
+
+
+def double_value(number: float) -> JsonValue:
+    """Return a double as documents have it: with its tag only if JSON has no number for it."""
+    if math.isfinite(number):
+        return number
+    return {DOUBLE_TAG: "NaN" if math.isnan(number) else "Infinity" if number > 0 else "-Infinity"}
+
+
+def timestamp_value(seconds: int, counter: int) -> dict[str, JsonValue]:
+    """Return the timestamp of two unsigned integers of 32 bits."""
+    return {TIMESTAMP_TAG: {"t": seconds, "i": counter}}
+
+
+def regex_value(pattern: str, options: str) -> dict[str, JsonValue]:
+    """Return the regular expression as a value."""
+    return {REGEX_TAG: {"pattern": pattern, "options": options}}
 
 
 def object_id_value(data: bytes) -> dict[str, JsonValue]:
@@ -156,9 +272,9 @@ def binary_value(data: bytes, subtype: int) -> dict[str, JsonValue]:
 
 
 def _long(content: JsonValue) -> int | None:
-    if not isinstance(content, dict) or content.keys() != {"$numberLong"}:
+    if not isinstance(content, dict) or content.keys() != {LONG_TAG}:
         return None
-    text = content["$numberLong"]
+    text = content[LONG_TAG]
     return int(text) if isinstance(text, str) and _LONG.fullmatch(text) else None
 
 

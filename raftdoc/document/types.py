@@ -2,7 +2,7 @@
 
 To add a type:
 1. Give it a tag in `raftdoc.tags`, and a reader and a writer in `tagged`.
-2. Add its row to `TYPES`. A row that exists, such as `long`, can gain a tagged form.
+2. Add its row to `TYPES`.
 3. Run `tests/document/test_types.py`. It names each table of a dependency (BSON, Python, Arrow) that lacks the type.
 
 Key bytes are an on-disk format. Documents with a new tag need a new cluster version.
@@ -11,6 +11,8 @@ Key bytes are an on-disk format. Documents with a new tag need a new cluster ver
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from decimal import Decimal
+from math import isnan
 from struct import Struct
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -18,16 +20,40 @@ from raftdoc.document.number_key import SIGN_BIT, decode_number, encode_number
 from raftdoc.document.tagged import (
     binary_of,
     binary_value,
+    check_extreme,
+    code_of,
     date_ms_of,
     date_value,
     decimal_of,
+    double_of,
+    long_of,
     object_id_of,
     object_id_value,
+    regex_of,
+    regex_value,
     tag_of,
+    tagged_number_of,
+    timestamp_of,
+    timestamp_value,
 )
+from raftdoc.document.text_key import decode_text, encode_text
 from raftdoc.document.value import JsonValue
-from raftdoc.tags import BINARY_TAG, DATE_TAG, DECIMAL_TAG, OBJECT_ID_TAG
+from raftdoc.tags import (
+    BINARY_TAG,
+    CODE_TAG,
+    DATE_TAG,
+    DECIMAL_TAG,
+    DOUBLE_TAG,
+    LONG_TAG,
+    MAX_KEY_TAG,
+    MIN_KEY_TAG,
+    OBJECT_ID_TAG,
+    REGEX_TAG,
+    TIMESTAMP_TAG,
+)
 
+RANK_MIN_KEY: Final = -1
+"""Expressions put a missing value at 0."""
 RANK_NULL: Final = 1
 RANK_NUMBER: Final = 2
 RANK_STRING: Final = 3
@@ -37,7 +63,13 @@ RANK_BINARY: Final = 6
 RANK_OBJECT_ID: Final = 7
 RANK_BOOLEAN: Final = 8
 RANK_DATE: Final = 9
+RANK_TIMESTAMP: Final = 10
+RANK_REGEX: Final = 11
+RANK_CODE: Final = 12
+RANK_MAX_KEY: Final = 13
 
+KEY_MIN_KEY: Final = 0x04
+"""Indexes and sorts put an empty array at 0x08."""
 KEY_NULL: Final = 0x10
 KEY_NUMBER: Final = 0x20
 KEY_STRING: Final = 0x30
@@ -47,8 +79,16 @@ KEY_BINARY: Final = 0x60
 KEY_OBJECT_ID: Final = 0x68
 KEY_BOOLEAN: Final = 0x70
 KEY_DATE: Final = 0x78
+KEY_TIMESTAMP: Final = 0x7A
+KEY_REGEX: Final = 0x7B
+KEY_CODE: Final = 0x7C
+KEY_MAX_KEY: Final = 0x7E
+
+NAN_SORT_KEY: Final = (RANK_NUMBER,)
+"""It is a prefix of the sort keys of all other numbers, so it comes before them."""
 
 _UNSIGNED: Final = Struct(">Q")
+_TIMESTAMP_KEY: Final = Struct(">II")
 
 Tagged: TypeAlias = dict[str, JsonValue]
 
@@ -79,7 +119,7 @@ class ValueType(NamedTuple):
     key_length: int | None = None
     """The length of every key, with its first byte. None: it varies."""
     tagged: TaggedForm | None = None
-    """None: JSON has the type."""
+    """None: JSON has all values of the type."""
 
 
 def _binary_sort_key(value: Tagged) -> tuple[Any, ...]:
@@ -97,6 +137,30 @@ def _decode_binary(data: bytes, offset: int) -> tuple[JsonValue, int]:
     return binary_value(_exactly(data, offset + 5, size), data[offset + 4]), offset + 5 + size
 
 
+def _number_sort_key(value: Tagged) -> tuple[Any, ...]:
+    number = tagged_number_of(value)
+    return NAN_SORT_KEY if type(number) is float and isnan(number) else (RANK_NUMBER, number)
+
+
+def _number_form(tag: str, read: Callable[[Tagged], int | float | Decimal]) -> TaggedForm:
+    return TaggedForm(tag, read, _number_sort_key, lambda value: encode_number(read(value)), decode_number)
+
+
+def _extreme_form(tag: str, rank: int) -> TaggedForm:
+    return TaggedForm(tag, check_extreme, lambda _: (rank,), lambda _: b"", lambda _, offset: ({tag: 1}, offset))
+
+
+def _decode_regex(data: bytes, offset: int) -> tuple[JsonValue, int]:
+    pattern, offset = decode_text(data, offset)
+    options, offset = decode_text(data, offset)
+    return regex_value(pattern, options), offset
+
+
+def _decode_code(data: bytes, offset: int) -> tuple[JsonValue, int]:
+    text, offset = decode_text(data, offset)
+    return {CODE_TAG: text}, offset
+
+
 def _exactly(data: bytes, offset: int, size: int) -> bytes:
     piece = data[offset : offset + size]
     if len(piece) != size:
@@ -112,12 +176,26 @@ _DATE: Final = TaggedForm(
     encode=lambda value: _UNSIGNED.pack(date_ms_of(value) + SIGN_BIT),
     decode=lambda data, offset: (date_value(_UNSIGNED.unpack_from(data, offset)[0] - SIGN_BIT), offset + 8),
 )
-_DECIMAL: Final = TaggedForm(
-    DECIMAL_TAG,
-    decimal_of,
-    sort_key=lambda value: (RANK_NUMBER, decimal_of(value)),
-    encode=lambda value: encode_number(decimal_of(value)),
-    decode=decode_number,
+_CODE: Final = TaggedForm(
+    CODE_TAG,
+    code_of,
+    sort_key=lambda value: (RANK_CODE, code_of(value)),
+    encode=lambda value: encode_text(code_of(value)),
+    decode=_decode_code,
+)
+_REGEX: Final = TaggedForm(
+    REGEX_TAG,
+    regex_of,
+    sort_key=lambda value: (RANK_REGEX, *regex_of(value)),
+    encode=lambda value: b"".join(map(encode_text, regex_of(value))),
+    decode=_decode_regex,
+)
+_TIMESTAMP: Final = TaggedForm(
+    TIMESTAMP_TAG,
+    timestamp_of,
+    sort_key=lambda value: (RANK_TIMESTAMP, *timestamp_of(value)),
+    encode=lambda value: _TIMESTAMP_KEY.pack(*timestamp_of(value)),
+    decode=lambda data, offset: (timestamp_value(*_TIMESTAMP_KEY.unpack_from(data, offset)), offset + 8),
 )
 _OBJECT_ID: Final = TaggedForm(
     OBJECT_ID_TAG,
@@ -128,11 +206,12 @@ _OBJECT_ID: Final = TaggedForm(
 )
 
 TYPES: Final = (
+    ValueType("minKey", -1, RANK_MIN_KEY, KEY_MIN_KEY, 1, _extreme_form(MIN_KEY_TAG, RANK_MIN_KEY)),
     ValueType("null", 10, RANK_NULL, KEY_NULL, 1),
     ValueType("int", 16, RANK_NUMBER, KEY_NUMBER),
-    ValueType("long", 18, RANK_NUMBER, KEY_NUMBER),
-    ValueType("double", 1, RANK_NUMBER, KEY_NUMBER),
-    ValueType("decimal", 19, RANK_NUMBER, KEY_NUMBER, tagged=_DECIMAL),
+    ValueType("long", 18, RANK_NUMBER, KEY_NUMBER, tagged=_number_form(LONG_TAG, long_of)),
+    ValueType("double", 1, RANK_NUMBER, KEY_NUMBER, tagged=_number_form(DOUBLE_TAG, double_of)),
+    ValueType("decimal", 19, RANK_NUMBER, KEY_NUMBER, tagged=_number_form(DECIMAL_TAG, decimal_of)),
     ValueType("string", 2, RANK_STRING, KEY_STRING),
     ValueType("object", 3, RANK_OBJECT, KEY_OBJECT),
     ValueType("array", 4, RANK_ARRAY, KEY_ARRAY),
@@ -140,6 +219,10 @@ TYPES: Final = (
     ValueType("objectId", 7, RANK_OBJECT_ID, KEY_OBJECT_ID, 13, _OBJECT_ID),
     ValueType("bool", 8, RANK_BOOLEAN, KEY_BOOLEAN, 2),
     ValueType("date", 9, RANK_DATE, KEY_DATE, 9, _DATE),
+    ValueType("timestamp", 17, RANK_TIMESTAMP, KEY_TIMESTAMP, 9, _TIMESTAMP),
+    ValueType("regex", 11, RANK_REGEX, KEY_REGEX, tagged=_REGEX),
+    ValueType("javascript", 13, RANK_CODE, KEY_CODE, tagged=_CODE),
+    ValueType("maxKey", 127, RANK_MAX_KEY, KEY_MAX_KEY, 1, _extreme_form(MAX_KEY_TAG, RANK_MAX_KEY)),
 )
 """Every type that a document can hold, in the order of values."""
 

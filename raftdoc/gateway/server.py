@@ -16,7 +16,9 @@ from bson.timestamp import Timestamp
 
 from raftdoc.auth.audit import Audit
 from raftdoc.database.database import Database
+from raftdoc.document.later_types import TYPES_LEVEL
 from raftdoc.errors import DeadlineExceeded, Fatal, InvalidRequest, OverBudget, RaftdocError, TooLarge, Unavailable
+from raftdoc.gateway.codec.early_values import lower_values
 from raftdoc.gateway.connection import STRANGER_BYTES_MAX, Connection
 from raftdoc.gateway.dispatcher import Dispatcher
 from raftdoc.gateway.in_flight import InFlight
@@ -71,6 +73,7 @@ class GatewayServer:
         """Serializes large messages, so that other work waits for the parser behind at most one of them."""
         self._waiting_bytes = 0
         self._now_ns = database.now_ns
+        self._database = database
         self._pause_detector = PauseDetector(database.now_ns, self._drop_waiting)
         self._wall_ms = database.wall_ms
         self._time_s, self._time_member, self._time_until_ns = 0, b"", database.now_ns()
@@ -174,7 +177,7 @@ class GatewayServer:
                 size, message = self._check_size(connection, data), None
             else:
                 size = len(data)
-                message = None if size > PARSED_AT_ONCE_BYTES_MAX else parse_message(data)
+                message = None if size > PARSED_AT_ONCE_BYTES_MAX else _parse(data, self._database.level)
         except BadFrame as error:
             connection.refuse(error)
             return
@@ -249,7 +252,7 @@ class GatewayServer:
         Raises:
             RaftdocError: the message is damaged, or too many others wait.
         """
-        parse = partial(_parse_large, data)
+        parse = partial(_parse_large, data, self._database.level)
         if size < LARGE_BYTES_MIN:
             return await self._parser.run(parse, size, self._now_ns() + PARSE_S_MAX * NS_PER_S)
         if self._waiting_bytes + size > WAITING_BYTES_MAX:
@@ -341,7 +344,14 @@ class GatewayServer:
                 self._on_fatal(error)
 
 
-def _parse_large(data: bytes) -> Message:
+def _parse(data: bytes, level: int) -> Message:
     message = parse_message(data)
+    if level < TYPES_LEVEL:
+        lower_values(message.body, level)
+    return message
+
+
+def _parse_large(data: bytes, level: int) -> Message:
+    message = _parse(data, level)
     message.converted = convert_ahead(message.body)
     return message

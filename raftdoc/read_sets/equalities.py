@@ -16,6 +16,7 @@ from raftdoc.document import can_be_id, encode_key
 from raftdoc.document.path import MISSING, values_at
 from raftdoc.document.tagged import tag_of
 from raftdoc.errors import InvalidDocument
+from raftdoc.tags import REGEX_TAG
 
 
 def required_keys(filter: Any) -> dict[str, set[bytes]]:
@@ -48,7 +49,7 @@ def key_of(value: Any) -> bytes | None:
     """Return the key of a value that only equal ones match. None: it is null, an array, a pattern or an operator."""
     if value is None or isinstance(value, list):
         return None
-    if isinstance(value, dict) and tag_of(value) is None and not can_be_id(value):
+    if isinstance(value, dict) and tag_of(value) in (None, REGEX_TAG) and not can_be_id(value):
         return None
     try:
         return encode_key(value)

@@ -13,6 +13,7 @@ from functools import partial
 from random import Random
 from typing import TypeAlias
 
+from raftdoc.document.later_types import TYPES_LEVEL, has_later_values
 from raftdoc.errors import (
     DeadlineExceeded,
     Draining,
@@ -24,6 +25,7 @@ from raftdoc.errors import (
     NotLeader,
     OutcomeUnknown,
     RaftdocError,
+    UpgradeUnfinished,
 )
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
 from raftdoc.limits import NS_PER_S
@@ -37,7 +39,7 @@ from raftdoc.routing.fingerprints import node_key
 from raftdoc.routing.leaders import Leaders
 from raftdoc.routing.outcomes import DETAILS
 from raftdoc.routing.requests import Request
-from raftdoc.statemachine.commands import fenced, leased
+from raftdoc.statemachine.commands import at_least, fenced, leased
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 
 BACKOFF_S_MIN = 0.01
@@ -390,6 +392,11 @@ class Router:
     def _attempt(
         self, group: GroupId, command: bytes, deadline_ns: int, waiter: Waiter, request: Request | None
     ) -> None:
+        if has_later_values(command):
+            # Safety: the leader may run an earlier release, which would store such a value as an object.
+            if self._directory.level < TYPES_LEVEL:
+                raise UpgradeUnfinished(TYPES_LEVEL, self._directory.level)
+            command = at_least(TYPES_LEVEL, command)
         if request is not None:
             self._callers.check(request)
             if request.bound_to is not None:

@@ -16,10 +16,11 @@ from raftdoc.document.types import TYPES, TYPES_BY_TAG, ValueType, check_tagged
 from raftdoc.errors import InvalidDocument
 from raftdoc.gateway.codec import values as bson_values
 from raftdoc.query.values.type_names import TYPE_NUMBERS, type_name
-from raftdoc.tags import RESERVED_TAGS, TAGS
+from raftdoc.tags import TAGS
 from raftdoc.tools.transfer.files.column_types import kind_of
 
 EXAMPLES: dict[str, Any] = {
+    "minKey": {"$minKey": 1},
     "null": None,
     "int": 1,
     "long": 1 << 40,
@@ -32,6 +33,10 @@ EXAMPLES: dict[str, Any] = {
     "objectId": {"$oid": "65f0c0ffee65f0c0ffee65f0"},
     "bool": True,
     "date": {"$date": "2024-05-01T12:00:00.250Z"},
+    "timestamp": {"$timestamp": {"t": 4000000000, "i": 1}},
+    "regex": {"$regularExpression": {"pattern": "^a", "options": "im"}},
+    "javascript": {"$code": "f()"},
+    "maxKey": {"$maxKey": 1},
 }
 """One value of each type, in ascending order."""
 
@@ -39,9 +44,8 @@ each_type = pytest.mark.parametrize("row", TYPES, ids=lambda row: row.name)
 each_tag = pytest.mark.parametrize("tag", TYPES_BY_TAG)
 
 
-def test_the_tags_are_those_of_the_table_and_none_is_reserved() -> None:
+def test_the_tags_are_those_of_the_table() -> None:
     assert TYPES_BY_TAG.keys() == TAGS
-    assert TAGS.isdisjoint(RESERVED_TAGS)
 
 
 def test_ranks_and_keys_give_the_order_of_the_table() -> None:
@@ -95,4 +99,4 @@ def test_the_client_has_a_reader_for_a_tag_and_sends_back_what_it_read(tag: str)
 
 @each_tag
 def test_an_export_has_a_column_type_for_a_tag(tag: str) -> None:
-    assert kind_of(EXAMPLES[TYPES_BY_TAG[tag].name]).name not in ("object", "json")
+    assert kind_of(EXAMPLES[TYPES_BY_TAG[tag].name]).name != "object"

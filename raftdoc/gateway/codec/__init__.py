@@ -1,11 +1,13 @@
 """Conversion between BSON and the JSON documents that the database stores.
 
-    values     maps BSON types to tagged scalars, and back
-    documents  converts whole documents, and their `_id`
-    losses     finds BSON that the decoder would silently change
-    encoding   encodes many JSON documents as BSON at once
-    cache      keeps the BSON of frequently read documents
-    converter  builds a response batch: from the cache, on the event loop or in a thread
+    values        maps BSON types to tagged scalars, and back
+    early_values  what becomes of the types that the cluster version lacks
+    references    keeps the decoder from rewriting a DBRef
+    documents     converts whole documents, and their `_id`
+    losses        finds BSON that the decoder would silently change
+    encoding      encodes many JSON documents as BSON at once
+    cache         keeps the BSON of frequently read documents
+    converter     builds a response batch: from the cache, on the event loop or in a thread
 
 Which BSON types are supported, and how each is stored: `values`.
 """

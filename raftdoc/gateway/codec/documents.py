@@ -18,11 +18,10 @@ from raftdoc.document.document import ParsedDocument
 from raftdoc.document.strict_json import is_too_deep
 from raftdoc.document.tagged import tag_of
 from raftdoc.document.types import check_tagged
-from raftdoc.errors import InvalidDocument, InvalidName
+from raftdoc.errors import InvalidDocument
 from raftdoc.gateway.codec.encoding import encode_documents
 from raftdoc.gateway.codec.values import WRITERS, bson_of, json_of
 from raftdoc.limits import DOCUMENT_DEPTH_MAX, KIB
-from raftdoc.query.values.regex import PATTERN
 
 CONVERTED_AT_ONCE_BYTES_MAX: Final = 64 * KIB
 """The largest response that the loop itself converts to BSON, in about 2 ms."""
@@ -53,13 +52,7 @@ def stored_document(
 
 def parsed_document(document: dict[str, Any], bytes_max: int) -> ParsedDocument:
     """Return the canonical bytes of any document, by way of its JSON value. Raises as `stored_document` does."""
-    try:
-        return document_of(json_of(document), bytes_max=bytes_max)
-    except InvalidName as error:
-        if not (error.pointer or "").endswith(f"/{PATTERN}"):
-            raise
-        pointer = (error.pointer or "").removesuffix(f"/{PATTERN}")
-        raise InvalidDocument("a regular expression cannot be stored", pointer=pointer) from None
+    return document_of(json_of(document), bytes_max=bytes_max)
 
 
 def _write_directly(document: dict[str, Any]) -> bytes | None:

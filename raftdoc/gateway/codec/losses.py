@@ -2,8 +2,8 @@
 
 - **Names that an object has twice.** Only the last would be left. BSON allows them, and some languages can write them.
   So a filter in Go may have two members for one field, and would find, or delete, more than it says.
-- **Old types.** A symbol would become a string, and undefined null. No driver makes them today, but old data may have
-  them.
+- **Old types.** A symbol would become a string, undefined null, and a DBPointer a DBRef. No driver makes them today,
+  but old data may have them.
 - **Unknown options of a regular expression.** A filter with a mistyped one would find other documents than it means.
 
 Usually the codec would write the documents again as they came, so nothing is lost. Otherwise this module scans them.
@@ -19,8 +19,9 @@ from typing import Any, Final
 import bson
 
 UNDEFINED: Final = 0x06
+POINTER: Final = 0x0C
 SYMBOL: Final = 0x0E
-NAMES: Final[Mapping[int, str]] = MappingProxyType({UNDEFINED: "undefined", SYMBOL: "a symbol"})
+NAMES: Final[Mapping[int, str]] = MappingProxyType({UNDEFINED: "undefined", POINTER: "a DBPointer", SYMBOL: "a symbol"})
 
 _BEFORE: Final = 6
 """The bytes of an object before its only member, if that has an empty name."""
@@ -37,8 +38,6 @@ _WITH_SIZE: Final = frozenset({0x03, 0x04, 0x0F})
 _BINARY: Final = 0x05
 _REGEX: Final = 0x0B
 _KEPT_OPTIONS: Final = b"ilmsux"
-_POINTER: Final = 0x0C
-_ID_BYTES: Final = 12
 
 
 def is_as_sent(documents: bytes, decoded: Sequence[Mapping[str, Any]]) -> bool:
@@ -113,8 +112,6 @@ def _value_size(documents: bytes, at: int, kind: int) -> int:
         return 4 + _size(documents, at)
     if kind == _BINARY:
         return 5 + _size(documents, at)
-    if kind == _POINTER:
-        return 4 + _size(documents, at) + _ID_BYTES
     if kind != _REGEX:
         raise ValueError(f"unknown type {kind:#x}")
     return documents.index(0, documents.index(0, at) + 1) + 1 - at

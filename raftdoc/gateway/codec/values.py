@@ -9,15 +9,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime, timedelta
-from math import isfinite
 from types import MappingProxyType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import orjson
 from bson.binary import Binary
 from bson.code import Code
 from bson.datetime_ms import DatetimeMS
-from bson.dbref import DBRef
 from bson.decimal128 import Decimal128
 from bson.int64 import Int64
 from bson.max_key import MaxKey
@@ -27,11 +25,40 @@ from bson.regex import Regex
 from bson.timestamp import Timestamp
 
 from raftdoc.document import JsonValue, encode_json
-from raftdoc.document.tagged import binary_of, binary_value, date_ms_of, decimal_of, object_id_of
-from raftdoc.errors import InvalidDocument, InvalidName, escaped, shown
+from raftdoc.document.later_types import TYPES_LEVEL
+from raftdoc.document.tagged import (
+    binary_of,
+    binary_value,
+    check_extreme,
+    code_of,
+    date_ms_of,
+    decimal_of,
+    double_of,
+    double_value,
+    long_of,
+    long_value,
+    object_id_of,
+    regex_of,
+    regex_value,
+    timestamp_of,
+    timestamp_value,
+)
+from raftdoc.errors import InvalidDocument, InvalidName, UpgradeUnfinished, escaped, shown
 from raftdoc.query.expressions.calendar import tagged_date
-from raftdoc.query.values.regex import PATTERN
-from raftdoc.tags import BINARY_TAG, DATE_TAG, DECIMAL_TAG, OBJECT_ID_TAG, TAGS
+from raftdoc.tags import (
+    BINARY_TAG,
+    CODE_TAG,
+    DATE_TAG,
+    DECIMAL_TAG,
+    DOUBLE_TAG,
+    LONG_TAG,
+    MAX_KEY_TAG,
+    MIN_KEY_TAG,
+    OBJECT_ID_TAG,
+    REGEX_TAG,
+    TAGS,
+    TIMESTAMP_TAG,
+)
 
 NUL: Final = b"\\u0000"
 """In JSON."""
@@ -51,15 +78,11 @@ _USUAL_MS: Final = range(-(1 << 45), 1 << 47)
 _REGEX_OPTIONS: Final = ((2, "i"), (4, "l"), (8, "m"), (16, "s"), (32, "u"), (64, "x"))
 """By the flags of Python's `re`: all that the codec keeps. Queries refuse `l`."""
 
-_REFUSED: Final[Mapping[type, str]] = MappingProxyType(
-    {
-        Code: "JavaScript code",
-        DBRef: "a DBRef",
-        MaxKey: "MaxKey",
-        MinKey: "MinKey",
-        Timestamp: "a Timestamp",
-    }
-)
+
+class Unavailable(NamedTuple):
+    """Stands for a value that the cluster version does not have yet: see `early_values`."""
+
+    level: int
 
 
 def json_of(value: Any) -> Any:
@@ -68,6 +91,7 @@ def json_of(value: Any) -> Any:
     Raises:
         InvalidDocument: a type that cannot be kept, or too many levels; with the pointer to its place.
         InvalidName: a member has the name of a tag, and would become another type.
+        UpgradeUnfinished: the cluster version lacks one of its types.
     """
     return _json_of(value, DEPTH_MAX)
 
@@ -92,10 +116,9 @@ def _json_of(value: Any, levels_left: int) -> Any:
             element if type(element) in _ALIKE else _member_of(position, element, levels_left)
             for position, element in enumerate(value)
         ]
-    write = WRITERS.get(kind)
-    if write is None:
-        raise InvalidDocument(f"{_REFUSED.get(kind, kind.__name__)} cannot be stored", pointer="")
-    return write(value)
+    if kind is Unavailable:
+        raise UpgradeUnfinished(TYPES_LEVEL, value.level)
+    return WRITERS[kind](value)
 
 
 def _list_of_one_type(values: list[Any]) -> list[Any] | None:
@@ -119,12 +142,6 @@ def _member_of(step: str | int, member: Any, levels_left: int) -> Any:
         raise
 
 
-def _double(value: float) -> float:
-    if not isfinite(value):
-        raise InvalidDocument(f"the double {value} cannot be stored", pointer="")
-    return value
-
-
 def _date(value: DatetimeMS) -> JsonValue:
     ms = int(value)
     if ms not in _USUAL_MS:
@@ -134,11 +151,10 @@ def _date(value: DatetimeMS) -> JsonValue:
     }
 
 
-def _decimal(value: Decimal128) -> JsonValue:
-    text = str(value)
-    if "NaN" in text:
-        raise InvalidDocument("the decimal NaN cannot be stored", pointer="")
-    return {DECIMAL_TAG: text}
+def _code(value: Code) -> JsonValue:
+    if value.scope is not None:
+        raise InvalidDocument("JavaScript code with a scope cannot be stored", pointer="")
+    return {CODE_TAG: str(value)}
 
 
 def _binary(value: bytes) -> JsonValue:
@@ -146,21 +162,24 @@ def _binary(value: bytes) -> JsonValue:
 
 
 def _pattern(value: Regex[str]) -> JsonValue:
-    """Return a pattern as queries have it. A document cannot have the name."""
     options = "".join(letter for flag, letter in _REGEX_OPTIONS if value.flags & flag)
-    return {PATTERN: {"pattern": value.pattern, "options": options}}
+    return regex_value(value.pattern, options)
 
 
 WRITERS: Final[Mapping[type, Callable[[Any], JsonValue]]] = MappingProxyType(
     {
-        float: _double,
-        Int64: int,
+        float: double_value,
+        Int64: lambda value: long_value(int(value)),
         ObjectId: lambda value: {OBJECT_ID_TAG: value.binary.hex()},
         DatetimeMS: _date,
         bytes: _binary,
         Binary: _binary,
-        Decimal128: _decimal,
+        Decimal128: lambda value: {DECIMAL_TAG: str(value)},
         Regex: _pattern,
+        Timestamp: lambda value: timestamp_value(value.time, value.inc),
+        Code: _code,
+        MinKey: lambda _: {MIN_KEY_TAG: 1},
+        MaxKey: lambda _: {MAX_KEY_TAG: 1},
     }
 )
 """By type of BSON: what makes the JSON value."""
@@ -228,12 +247,24 @@ def _decimal_of(value: dict[str, Any]) -> Decimal128:
     return Decimal128(decimal_of(value))
 
 
+def _extreme_of(value: dict[str, Any]) -> MinKey | MaxKey:
+    check_extreme(value)
+    return MinKey() if MIN_KEY_TAG in value else MaxKey()
+
+
 READERS: Final[Mapping[str, Callable[[dict[str, Any]], Any]]] = MappingProxyType(
     {
         OBJECT_ID_TAG: lambda value: ObjectId(object_id_of(value)),
         DATE_TAG: lambda value: DatetimeMS(date_ms_of(value)),
         BINARY_TAG: _binary_of,
         DECIMAL_TAG: _decimal_of,
+        LONG_TAG: lambda value: Int64(long_of(value)),
+        DOUBLE_TAG: double_of,
+        TIMESTAMP_TAG: lambda value: Timestamp(*timestamp_of(value)),
+        REGEX_TAG: lambda value: Regex(*regex_of(value)),
+        CODE_TAG: lambda value: Code(code_of(value)),
+        MIN_KEY_TAG: _extreme_of,
+        MAX_KEY_TAG: _extreme_of,
     }
 )
 """By tag: what makes the value of BSON."""

@@ -20,6 +20,7 @@ from bson.errors import BSONError
 from raftdoc.errors import RaftdocError
 from raftdoc.gateway.codec.encoding import DocumentArray
 from raftdoc.gateway.codec.losses import find_loss
+from raftdoc.gateway.codec.references import decode_documents
 from raftdoc.gateway.protocol import compression
 from raftdoc.gateway.protocol.compression import Compressor, Content
 from raftdoc.limits import MONGO_MESSAGE_BYTES_MAX
@@ -196,7 +197,7 @@ def _decoded(content: bytes) -> tuple[list[Body], str | None]:
     An undecodable value, such as a string in Latin-1, does not affect the next messages. So the client gets an error.
     """
     try:
-        documents = bson.decode_all(content, AS_SENT)
+        documents = decode_documents(content, AS_SENT)
         return documents, find_loss(content, documents)
     except (BSONError, ValueError, IndexError, RecursionError) as error:
         return [{}], f"the BSON is damaged: {str(error)[:200]}"

@@ -17,7 +17,7 @@ from raftdoc.access.caller import Caller
 from raftdoc.access.grants import Verb
 from raftdoc.access.scram import Exchange
 from raftdoc.document import JsonValue, parse_name
-from raftdoc.errors import InvalidName, InvalidRequest
+from raftdoc.errors import InvalidName, RaftdocError
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE, INVALID_NAMESPACE, INVALID_OPTIONS, TYPE_MISMATCH
 from raftdoc.gateway.codec.values import json_of
 from raftdoc.gateway.options.collations import AS_STORED, Collation
@@ -287,8 +287,8 @@ class Command:
         if self.converted is None or id(value) not in self.converted:
             return None if value is None else json_of(value)
         # Only one caller gets it, because the caller may change it.
-        made: JsonValue | InvalidRequest = self.converted.pop(id(value))[1]
-        if isinstance(made, InvalidRequest):
+        made: JsonValue | RaftdocError = self.converted.pop(id(value))[1]
+        if isinstance(made, RaftdocError):
             raise made
         return made
 
@@ -338,7 +338,7 @@ def convert_ahead(body: Body) -> Converted:
         if isinstance(value, dict | list):
             try:
                 converted[id(value)] = value, json_of(value)
-            except InvalidRequest as error:
+            except RaftdocError as error:
                 converted[id(value)] = value, error
     return converted
 

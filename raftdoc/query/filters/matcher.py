@@ -48,14 +48,13 @@ from raftdoc.query.filters.predicates import (
     compare_test,
     exists_test,
     in_test,
-    is_truthy,
     mod_test,
     regex_test,
     type_test,
 )
 from raftdoc.query.filters.schema import Schema
 from raftdoc.query.filters.schema_match import schema_test
-from raftdoc.query.values.order import member_key
+from raftdoc.query.values.order import is_true, member_key
 
 Predicate: TypeAlias = Callable[[JsonValue], bool]
 
@@ -203,7 +202,7 @@ def _expression_predicate(expression: Expression, context: Context | None) -> Pr
     def predicate(subject: JsonValue) -> bool:
         # Without a context, each document has its own budget.
         value = evaluate(expression, subject, Context() if context is None else context)
-        return value is not MISSING and is_truthy(value)
+        return value is not MISSING and is_true(value)
 
     return predicate
 

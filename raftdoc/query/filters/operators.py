@@ -32,8 +32,8 @@ from raftdoc.query.filters.ast import (
     Size,
     TypeIs,
 )
-from raftdoc.query.filters.predicates import is_truthy
 from raftdoc.query.values.literals import as_whole_number, check_literal, child_pointer, is_number, number_of
+from raftdoc.query.values.order import is_true
 from raftdoc.query.values.regex import PATTERN, compile_query_pattern, is_pattern, pattern_of
 from raftdoc.query.values.type_names import INT32_MAX, TYPE_NAMES, TYPE_NUMBERS, type_name
 from raftdoc.tags import BINARY_TAG
@@ -47,8 +47,10 @@ Read = Callable[[Path, JsonValue, str], Node]
 
 
 def is_operators(value: JsonValue) -> bool:
-    """Return whether an object has operators and is not a value: its first name begins with `$` and is not a tag."""
-    return isinstance(value, dict) and bool(value) and next(iter(value)).startswith("$") and tag_of(value) is None
+    """Return whether an object is a condition: its first name begins with `$`, and is no tag but that of a pattern."""
+    if not isinstance(value, dict) or not value or not next(iter(value)).startswith("$"):
+        return False
+    return tag_of(value) in (None, PATTERN)
 
 
 def is_about_element(spec: dict[str, JsonValue]) -> bool:
@@ -102,7 +104,7 @@ def _are_scalars(values: list[JsonValue]) -> bool:
     try:
         for value in values if dict in kinds else ():
             if isinstance(value, dict):
-                if tag_of(value) is None:
+                if tag_of(value) in (None, PATTERN):
                     return False
                 check_tagged(value)
     except InvalidDocument:
@@ -121,7 +123,7 @@ def _not_in(path: Path, value: JsonValue, pointer: str) -> Node:
 
 def _exists(path: Path, value: JsonValue, pointer: str) -> Node:
     check_literal(value, pointer)
-    return Exists(path) if is_truthy(value) else Not(Exists(path))
+    return Exists(path) if is_true(value) else Not(Exists(path))
 
 
 def _type(path: Path, value: JsonValue, pointer: str) -> Node:
@@ -229,7 +231,7 @@ _INEQUALITIES: Final = frozenset({"$ne", "$gt", "$gte", "$lt", "$lte"})
 """They cannot have operators or a pattern as their value. `$eq` can: programs wrap untrusted input in it."""
 
 _SPELLINGS: Final = {
-    **dict.fromkeys(("$numberInt", "$numberLong", "$numberDouble"), "a plain number"),
+    "$numberInt": "a plain number",
     "$uuid": '{"$binary": {"base64": ..., "subType": "04"}}',
 }
 """How documents have the values that MongoDB's tools write with these names."""
@@ -253,7 +255,7 @@ def _why_incomparable(name: str, value: JsonValue) -> str | None:
 
 
 def _spelling_within(value: JsonValue) -> str | None:
-    """Return the first name of `_SPELLINGS` at any depth. The `$numberLong` of a `$date` is part of that tag."""
+    """Return the first name of `_SPELLINGS` at any depth."""
     if isinstance(value, list):
         members = value if {list, dict} & set(map(type, value)) else []
     elif isinstance(value, dict) and tag_of(value) is None:
@@ -352,7 +354,7 @@ class FieldReader:
         return Not(self.read(path, cast("dict[str, JsonValue]", value), pointer, depth + 1))
 
     def _elem_match(self, path: Path, value: JsonValue, pointer: str, depth: int) -> Node:
-        if not isinstance(value, dict) or tag_of(value) is not None:
+        if not isinstance(value, dict) or tag_of(value) not in (None, PATTERN):
             fail(f"$elemMatch needs an object, not {type_name(value)}", pointer)
         if is_about_element(value):
             return ElemMatch(path, self.read((), value, pointer, depth + 1), is_value=True)

@@ -1,6 +1,9 @@
 """Tests of one value: each operator as a closure that is made once per filter, for the values at its path.
 
-Comparisons stay within one type class. Null equals null and missing. The tests run for every document, so tests of
+Comparisons stay within one type class. Null equals null and missing. NaN equals NaN, and is neither
+less nor greater than a number. MinKey and MaxKey compare with all values, also with a missing one.
+
+The tests run for every document, so tests of
 numbers and strings only look at the type first. Tests that compare values that may be large count them.
 """
 
@@ -14,15 +17,25 @@ from typing import Any, Final, TypeAlias
 
 from raftdoc.document.order import rank_of, sort_key
 from raftdoc.document.path import MISSING, Reached
-from raftdoc.document.tagged import decimal_of, tag_of
-from raftdoc.document.types import FORMS_BY_TAG, RANK_ARRAY, RANK_BINARY, RANK_NULL, TYPES_BY_TAG
-from raftdoc.document.value import JsonValue
+from raftdoc.document.tagged import regex_of, tag_of, tagged_number_of
+from raftdoc.document.types import (
+    FORMS_BY_TAG,
+    NAN_SORT_KEY,
+    NUMBER_TAGS,
+    RANK_ARRAY,
+    RANK_BINARY,
+    RANK_MAX_KEY,
+    RANK_MIN_KEY,
+    RANK_NULL,
+    RANK_NUMBER,
+    TYPES_BY_TAG,
+)
 from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
 from raftdoc.query.filters.allowance import COMPARED_BYTES_PER_TEST, TAGGED_TESTS, Allowance
 from raftdoc.query.filters.ast import LARGE_RANKS, Bits, Compare, CompareOp, In, Mod, Regex, TypeIs
 from raftdoc.query.values.order import member_key
 from raftdoc.query.values.type_names import NUMBER_TYPES, type_name
-from raftdoc.tags import BINARY_TAG, DECIMAL_TAG
+from raftdoc.tags import BINARY_TAG, REGEX_TAG
 
 Test: TypeAlias = Callable[[Reached], bool]
 
@@ -48,9 +61,20 @@ def compare_test(node: Compare, allowance: Allowance) -> Test:
     if isinstance(value, int | float):
         return _number_test(node.op, value, allowance)
     wanted = sort_key(value)
+    if wanted == NAN_SORT_KEY:
+        is_wanted = node.op in ("$eq", "$gte", "$lte")
+        return lambda reached: is_wanted and _is_nan(reached)
+    if wanted[0] == RANK_NUMBER:
+        return _number_test(node.op, wanted[1], allowance)
+    if wanted[0] in (RANK_MIN_KEY, RANK_MAX_KEY):
+        return lambda reached: compare(RANK_NULL if reached is MISSING else rank_of(reached), wanted[0])
     if wanted[0] in LARGE_RANKS:
         return _large_test(wanted, node.op, allowance)
     return _tagged_test(wanted, compare, allowance)
+
+
+def _is_nan(value: Reached) -> bool:
+    return type(value) is dict and tag_of(value) in NUMBER_TAGS and sort_key(value) == NAN_SORT_KEY
 
 
 def _string_test(op: CompareOp, value: str) -> Test:
@@ -60,36 +84,33 @@ def _string_test(op: CompareOp, value: str) -> Test:
     return lambda reached: type(reached) is str and compare(reached, value)
 
 
-def _number_test(op: CompareOp, value: float, allowance: Allowance) -> Test:
+def _number_test(op: CompareOp, value: float | Decimal, allowance: Allowance) -> Test:
     compare = _ORDER[op]
 
     def test(reached: Reached) -> bool:
         kind = type(reached)
         if kind is int or kind is float:
             return compare(reached, value)
-        if isinstance(reached, dict) and tag_of(reached) == DECIMAL_TAG:
+        if isinstance(reached, dict) and tag_of(reached) in NUMBER_TAGS:
             allowance.left -= TAGGED_TESTS
-            return compare(decimal_of(reached), value)
+            number = tagged_number_of(reached)
+            return not (type(number) is float and math.isnan(number)) and compare(number, value)
         return False
 
     return test
 
 
 def _tagged_test(wanted: tuple[Any, ...], compare: Callable[[Any, Any], bool], allowance: Allowance) -> Test:
-    """Return the test for a date, an object id or a decimal."""
-    rank = wanted[0]
-    sort_keys: dict[str | None, Callable[[Any], Any]] = {
-        tag: form.sort_key for tag, form in FORMS_BY_TAG.items() if TYPES_BY_TAG[tag].rank == rank
-    }
+    """Return the test for a small value of a type that always has a tag, such as a date."""
+    ((tag, key_of),) = [
+        (tag, form.sort_key) for tag, form in FORMS_BY_TAG.items() if TYPES_BY_TAG[tag].rank == wanted[0]
+    ]
 
     def test(reached: Reached) -> bool:
-        if type(reached) is dict:
-            key_of = sort_keys.get(tag_of(reached))
-            if key_of is None:
-                return False
-            allowance.left -= TAGGED_TESTS
-            return compare(key_of(reached), wanted)
-        return reached is not MISSING and rank_of(reached) == rank and compare(sort_key(reached), wanted)
+        if type(reached) is not dict or tag not in reached or len(reached) != 1:
+            return False
+        allowance.left -= TAGGED_TESTS
+        return compare(key_of(reached), wanted)
 
     return test
 
@@ -140,13 +161,21 @@ def type_test(node: TypeIs) -> Test:
 
 
 def regex_test(node: Regex, allowance: Allowance) -> Test:
+    """Return the test that a text matches a pattern, or that a stored regular expression is the same one."""
+    own = node.pattern.source, "".join(sorted(set(node.pattern.options)))
+
+    def is_same(reached: Reached) -> bool:
+        return type(reached) is dict and tag_of(reached) == REGEX_TAG and regex_of(reached) == own
+
     if (backtracker := node.pattern.backtracker) is not None:
-        return lambda reached: type(reached) is str and backtracker.matches(reached, allowance.spend)
+        return lambda reached: (
+            backtracker.matches(reached, allowance.spend) if type(reached) is str else is_same(reached)
+        )
     matches, per_character = node.pattern.matches, node.pattern.position_count
 
     def test(reached: Reached) -> bool:
         if type(reached) is not str:
-            return False
+            return is_same(reached)
         work = len(reached) * per_character
         if work > COMPARED_BYTES_PER_TEST:
             allowance.spend(work // COMPARED_BYTES_PER_TEST)
@@ -157,8 +186,8 @@ def regex_test(node: Regex, allowance: Allowance) -> Test:
 
 def whole_number(value: Reached) -> int | None:
     """Return a number without its fraction, or None if it is not a finite number within int64."""
-    if isinstance(value, dict) and tag_of(value) == DECIMAL_TAG:
-        value_number: int | float | Decimal = decimal_of(value)
+    if isinstance(value, dict) and tag_of(value) in NUMBER_TAGS:
+        value_number = tagged_number_of(value)
     elif isinstance(value, int | float) and not isinstance(value, bool):
         value_number = value
     else:
@@ -209,13 +238,6 @@ def _bits_of(value: Reached, allowance: Allowance) -> int | None:
     whole = whole_number(value)
     if whole is None or (isinstance(value, float) and value != whole):
         return None
-    if isinstance(value, dict) and decimal_of(value) != whole:
+    if isinstance(value, dict) and tagged_number_of(value) != whole:
         return None
     return whole
-
-
-def is_truthy(value: JsonValue) -> bool:
-    """Return whether MongoDB treats a value in options as true: all except false, null and zero."""
-    if isinstance(value, dict) and tag_of(value) == DECIMAL_TAG:
-        return decimal_of(value) != 0
-    return value is not None and value is not False and (isinstance(value, str | list | dict) or value != 0)

@@ -14,11 +14,10 @@ from raftdoc.document.tagged import tag_of
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery, shown
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE, TYPE_MISMATCH
-from raftdoc.query.values.literals import as_whole_number, check_literal, child_pointer, is_number
+from raftdoc.query.values.literals import as_whole_number, check_literal, child_pointer, is_number, number_of
 from raftdoc.query.values.order import unordered_key
 from raftdoc.query.values.regex import Pattern, compile_pattern
 from raftdoc.query.values.type_names import TYPE_NAMES, type_name
-from raftdoc.tags import DECIMAL_TAG
 
 _JSON_TYPES: Final = {
     "array": "array",
@@ -142,8 +141,7 @@ def _number(attribute: str) -> Callable[[Schema, JsonValue, str], None]:
 
 def as_positive(value: JsonValue) -> bool:
     """Return whether a number is positive and finite."""
-    number = float(value[DECIMAL_TAG]) if isinstance(value, dict) else value  # type: ignore[arg-type]
-    return isinstance(number, int | float) and 0 < number < float("inf")
+    return 0 < float(number_of(value)) < float("inf")
 
 
 def _flag(attribute: str) -> Callable[[Schema, JsonValue, str], None]:

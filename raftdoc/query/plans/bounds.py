@@ -12,13 +12,16 @@ import re
 from functools import reduce
 from typing import Final, Literal, NamedTuple
 
+from raftdoc.document.order import rank_of
 from raftdoc.document.path import Path, is_index
-from raftdoc.document.types import KEY_NUMBER, RANK_ARRAY, TYPES
+from raftdoc.document.text_key import encode_text
+from raftdoc.document.types import KEY_NUMBER, RANK_ARRAY, RANK_MAX_KEY, RANK_MIN_KEY, TYPES
 from raftdoc.document.value import JsonValue
 from raftdoc.query.filters.ast import All, And, Compare, ElemMatch, Exists, ExprMatch, In, Node, Not, Regex, TypeIs
 from raftdoc.query.plans.intervals import (
     EMPTY_ARRAY,
     EVERYTHING,
+    NAN,
     NULL,
     Interval,
     Intervals,
@@ -40,7 +43,7 @@ _KEY_BYTES: Final = {"number": bytes([KEY_NUMBER])} | {
     each.name: bytes([each.key_byte]) for each in TYPES if each.rank != RANK_ARRAY
 }
 """The first byte of the keys of each type. An index has the elements of an array, not the array."""
-_TYPES_OF_KEYS: Final = frozenset({"number", "string", "binData", "objectId", "bool", "date"})
+_TYPES_OF_KEYS: Final = frozenset({"number", "string", "binData", "objectId", "bool", "date", "timestamp", "regex"})
 """The types for which the first byte of a key proves the type."""
 _PREFIX: Final = re.compile(r"(?:\^|\\A)([^\x00-\x1f#$()*+.?\[\\\]^`{|}\x7f\U00010000-\U0010ffff]+)")
 _AFTER_OPTIONAL: Final = ("*", "?", "{", "(?", r"\Q", r"\E")
@@ -143,7 +146,7 @@ def _condition(node: Node) -> Condition | None:
         case Compare(path, op, value):
             intervals = _compared(node, is_element=False)
             has_null = value is None and op in ("$eq", "$gte", "$lte")
-            if isinstance(value, list):
+            if isinstance(value, list) or (op != "$eq" and _is_extreme(value)):
                 return Condition(path, intervals, False, not contains(intervals, (NULL,)))
             return _exact(path, intervals, has_null=has_null)
         case In(path, values):
@@ -159,7 +162,7 @@ def _condition(node: Node) -> Condition | None:
         case TypeIs(path, aliases) if aliases <= _KEY_BYTES.keys():
             return Condition(path, union([around(_KEY_BYTES[alias]) for alias in sorted(aliases)]), False, True)
         case Regex(path):
-            return Condition(path, (_matched(node),), False, True)
+            return Condition(path, (_matched(node), _same_pattern(node)), False, True)
         case ElemMatch(path, child, True):
             return Condition(path, _element_intervals(child), False, True)
     return None
@@ -187,9 +190,14 @@ def _compared(node: Compare, *, is_element: bool) -> Intervals:
     value, op = node.value, node.op
     if op == "$eq":
         return _equal(value, is_element=is_element)
-    if value is None:
-        # Null is neither greater nor less than null.
-        return (NULL,) if op in ("$gte", "$lte") else ()
+    if value is None or (isinstance(value, dict) and point(value) == NAN):
+        # Nothing is greater or less than these.
+        return (point(value),) if op in ("$gte", "$lte") else ()
+    if _is_extreme(value) and (rank_of(value) == RANK_MIN_KEY) == (op in ("$gt", "$gte")):
+        # An array that has only MinKey is itself greater than MinKey.
+        return (EVERYTHING,)
+    if _is_extreme(value):
+        return (point(value),) if op in ("$gte", "$lte") else ()
     if isinstance(value, list):
         # The condition compares a whole array, but the index only has its elements.
         return (EVERYTHING,)
@@ -198,11 +206,20 @@ def _compared(node: Compare, *, is_element: bool) -> Intervals:
     return (below(value, is_inclusive=op == "$lte"),)
 
 
+def _is_extreme(value: JsonValue) -> bool:
+    return rank_of(value) in (RANK_MIN_KEY, RANK_MAX_KEY)
+
+
 def _equal(value: JsonValue, *, is_element: bool) -> Intervals:
     if not isinstance(value, list) or is_element:
         return points([value])
     # The index has the array as a whole under its first element, but an array within an array under its own key.
     return union([point(value[0]) if value else EMPTY_ARRAY, point(value)])
+
+
+def _same_pattern(node: Regex) -> Interval:
+    """Return the stored regular expressions with the same source. The filter compares their options."""
+    return beginning(_KEY_BYTES["regex"] + encode_text(node.pattern.source))
 
 
 def _matched(node: Regex) -> Interval:

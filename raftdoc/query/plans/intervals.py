@@ -13,6 +13,8 @@ from typing import Final, NamedTuple, TypeAlias, overload
 
 from raftdoc.document import encode_key
 from raftdoc.document.key import INVERTED
+from raftdoc.document.number_key import NAN_KEY
+from raftdoc.document.types import KEY_NUMBER
 from raftdoc.document.value import JsonValue
 
 
@@ -60,6 +62,7 @@ def around(key: bytes) -> Interval:
 
 NULL: Final = around(b"\x10")
 EMPTY_ARRAY: Final = around(b"\x08")
+NAN: Final = around(bytes([KEY_NUMBER]) + NAN_KEY)
 EVERYTHING: Final = Interval(Edge(b"\x01", False), Edge(b"\x7f", True))
 
 Intervals: TypeAlias = Sequence[Interval]
@@ -127,9 +130,9 @@ def above(value: JsonValue, *, is_inclusive: bool) -> Interval:
 
 
 def below(value: JsonValue, *, is_inclusive: bool) -> Interval:
-    """Return the lower values of the same class."""
+    """Return the lower values of the same class. For a filter, NaN is not below any number."""
     key = encode_key(value)
-    return Interval(Edge(key[:1], False), Edge(key, is_inclusive))
+    return Interval(NAN.high if key[0] == KEY_NUMBER else Edge(key[:1], False), Edge(key, is_inclusive))
 
 
 def union(intervals: Iterable[Interval]) -> Intervals:

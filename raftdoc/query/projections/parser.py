@@ -13,7 +13,6 @@ from raftdoc.errors.mongo_codes import OVERFLOW, UNKNOWN_OPERATOR
 from raftdoc.query.expressions.expression import parse_expression
 from raftdoc.query.expressions.scope import Reading
 from raftdoc.query.filters.filter import parse_filter
-from raftdoc.query.filters.predicates import is_truthy
 from raftdoc.query.projections.tree import (
     Branch,
     Computed,
@@ -26,6 +25,7 @@ from raftdoc.query.projections.tree import (
     SliceOf,
 )
 from raftdoc.query.values.literals import child_pointer, is_number, number_of
+from raftdoc.query.values.order import is_true
 from raftdoc.query.values.type_names import INT32_MAX, type_name
 
 PROJECTION_DEPTH_MAX: Final = 100
@@ -83,7 +83,7 @@ class ProjectionParser:
             _fail("the positional $ must be the last part of a path", pointer, 31394)
         path = parent + parse_path(name, pointer)
         if isinstance(value, bool) or is_number(value):
-            self._flag(path, is_kept=is_truthy(value), pointer=pointer)
+            self._flag(path, is_kept=is_true(value), pointer=pointer)
         elif isinstance(value, dict) and tag_of(value) is None:
             self._object(path, value, pointer)
         else:
@@ -98,7 +98,7 @@ class ProjectionParser:
             _fail(
                 f"a positional projection needs the value 1, not {shown(value)}", pointer, 31271 if is_object else 31308
             )
-        if not is_truthy(value):
+        if not is_true(value):
             _fail("a positional projection can only include a field, not exclude it", pointer, 31395)
         if self._positional_at is not None:
             _fail("a projection can have only one positional $", pointer, 31276)

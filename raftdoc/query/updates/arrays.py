@@ -19,6 +19,7 @@ from raftdoc.query.updates.context import UpdateContext
 from raftdoc.query.updates.numbers import is_identical
 from raftdoc.query.updates.tree import Act
 from raftdoc.query.values.order import member_key, sorting_key
+from raftdoc.query.values.regex import is_pattern
 from raftdoc.query.values.type_names import type_name
 
 _CLAUSES: Final = frozenset({"$each", "$position", "$slice", "$sort"})
@@ -234,7 +235,7 @@ def parse_pull(argument: JsonValue, pointer: str, limits: SizeLimits) -> tuple[A
     Raises:
         InvalidQuery: the condition is not a filter.
     """
-    if not isinstance(argument, dict) or (argument and not is_object(argument)):
+    if not isinstance(argument, dict) or not (is_object(argument) or is_pattern(argument)):
         key = sort_key(argument)
         return _cull("$pull", pointer, lambda element, _: sort_key(element) == key), None
     if next(iter(argument), "").startswith("$") and not _is_logic(argument):

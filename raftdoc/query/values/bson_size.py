@@ -4,10 +4,22 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from raftdoc.document.tagged import binary_of
+from raftdoc.document.tagged import binary_of, code_of, regex_of
 from raftdoc.query.values.type_names import type_name
 
-_FIXED_BYTES: Final = {"null": 0, "bool": 1, "int": 4, "long": 8, "double": 8, "date": 8, "objectId": 12, "decimal": 16}
+_FIXED_BYTES: Final = {
+    "null": 0,
+    "bool": 1,
+    "int": 4,
+    "long": 8,
+    "double": 8,
+    "date": 8,
+    "objectId": 12,
+    "decimal": 16,
+    "timestamp": 8,
+    "minKey": 0,
+    "maxKey": 0,
+}
 _FRAME_BYTES: Final = 5
 """A length of four bytes, and a final zero or a subtype."""
 _MEMBER_BYTES: Final = 2
@@ -19,6 +31,10 @@ def bson_size(value: Any) -> int:
     kind = type_name(value)
     if kind == "string":
         return _FRAME_BYTES + len(value.encode())
+    if kind == "javascript":
+        return _FRAME_BYTES + len(code_of(value).encode())
+    if kind == "regex":
+        return sum([len(text.encode()) + 1 for text in regex_of(value)])
     if kind == "binData":
         subtype, data = binary_of(value)
         # The old binary subtype repeats its length.

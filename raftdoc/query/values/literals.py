@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from decimal import Decimal
 
-from raftdoc.document.tagged import decimal_of, tag_of
+from raftdoc.document.tagged import tag_of, tagged_number_of
 from raftdoc.document.types import NUMBER_TAGS, check_tagged
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidDocument, InvalidQuery, escaped
@@ -53,19 +53,17 @@ def is_number(value: JsonValue) -> bool:
 
 
 def number_of(value: JsonValue) -> int | float | Decimal:
-    """Return a number (see `is_number`) as one that Python can compare."""
+    """Return a number (see `is_number`) as one that Python can compare. Each NaN is a float."""
     if isinstance(value, dict):
-        return decimal_of(value)
+        return tagged_number_of(value)
     assert isinstance(value, int | float), type(value)
     return value
 
 
 def exact_number(value: JsonValue) -> Decimal | int:
     """Return a number (see `is_number`) as it is written: 0.1 is exactly a tenth."""
-    if isinstance(value, dict):
-        return decimal_of(value)
-    assert isinstance(value, int | float), type(value)
-    return value if isinstance(value, int) else Decimal(repr(value))
+    number = number_of(value)
+    return Decimal(repr(number)) if isinstance(number, float) else number
 
 
 def is_multiple(number: Decimal | int, divisor: Decimal | int) -> bool:

@@ -1,22 +1,24 @@
 """The total order with MISSING in it, and keys that are equal for equal values.
 
-missing < null < numbers < strings < ...        MISSING equals only MISSING: `{"$eq": ["$gone", null]}` is false
+MinKey < missing < null < numbers < ...         MISSING equals only MISSING: `{"$eq": ["$gone", null]}` is false
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Hashable
+from decimal import Decimal
 from typing import Any, Final
 
 from raftdoc.document.key import encode_key
 from raftdoc.document.order import rank_of, sort_key
 from raftdoc.document.path import MISSING
-from raftdoc.document.tagged import decimal_of, tag_of
-from raftdoc.document.types import RANK_ARRAY, RANK_NUMBER, RANK_OBJECT
+from raftdoc.document.tagged import tag_of, tagged_number_of
+from raftdoc.document.types import NAN_SORT_KEY, NUMBER_TAGS, RANK_ARRAY, RANK_NUMBER, RANK_OBJECT
 from raftdoc.document.value import JsonValue
 from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
 from raftdoc.query.values.extent import check_extent
-from raftdoc.query.values.numbers import DECIMAL128, is_decimal, is_zero
+from raftdoc.query.values.numbers import DECIMAL128
 
 _MISSING_KEY: Final = (0,)
 _PLAIN: Final = frozenset({int, float, str})
@@ -65,22 +67,29 @@ def member_key(value: Any) -> Hashable:
     """
     if type(value) in _PLAIN:
         return value  # type: ignore[no-any-return]
-    if not is_decimal(value):
+    if not _is_tagged_number(value):
         return sorting_key(value)
-    exact = decimal_of(value)
+    exact = tagged_number_of(value)
+    if not isinstance(exact, Decimal):
+        return NAN_SORT_KEY if math.isnan(exact) else exact
     if INTEGER_MIN <= exact <= INTEGER_MAX and exact == int(exact):
         return int(exact)
     return float(exact) if float(exact) == exact else (RANK_NUMBER, str(exact.normalize(DECIMAL128)))
 
 
+def _is_tagged_number(value: Any) -> bool:
+    return type(value) is dict and tag_of(value) in NUMBER_TAGS
+
+
 def identity_key(value: Any) -> Hashable:
     """Return a key that is equal for equal values only: 1 and 1.0 have the same, true has another one.
 
-    Strings and numbers are their own keys. All other values have a tuple, which equals none of them.
+    Strings and numbers, except NaN, are their own keys. All other values have a tuple, which equals none of them.
     """
     if type(value) in _PLAIN:
         return value  # type: ignore[no-any-return]
-    return decimal_of(value) if is_decimal(value) else order_key(value)
+    key = order_key(value)
+    return key[1] if key[0] == RANK_NUMBER and key != NAN_SORT_KEY else key
 
 
 def unordered_key(value: JsonValue) -> Hashable:
@@ -101,4 +110,4 @@ def is_true(value: Any) -> bool:
     kind = type(value)
     if kind is int or kind is float:
         return bool(value)
-    return not (is_decimal(value) and is_zero(value))
+    return not _is_tagged_number(value) or tagged_number_of(value) != 0

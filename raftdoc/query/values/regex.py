@@ -26,8 +26,9 @@ from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.query.values.backtracking import Backtracker, compile_backtracker
 from raftdoc.query.values.backtracking_syntax import UnknownSyntax
 from raftdoc.query.values.pattern_size import pattern_size, position_count
+from raftdoc.tags import REGEX_TAG
 
-PATTERN: Final = "$regularExpression"
+PATTERN: Final = REGEX_TAG
 """The name of a regular expression as a value: `{"$regularExpression": {"pattern": "^a", "options": "i"}}`."""
 PATTERN_BYTES_MAX: Final = 32_764
 PATTERN_MEMORY_BYTES_MAX: Final = 8 << 20

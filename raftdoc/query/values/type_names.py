@@ -1,7 +1,7 @@
 """MongoDB's names and numbers of types, and the type of a JSON value.
 
-JSON has one integer type: a value within 32 bits is an `int`, any other a `long`. As an alias in `$type` and in a
-schema, `long` matches integers that do not fit in an `int`, and `number` matches all of int, long, double and decimal.
+A plain integer within 32 bits is an `int`, any other a `long`; a smaller long has a tag. As an alias in `$type` and in
+a schema, `number` matches all of int, long, double and decimal.
 """
 
 from __future__ import annotations
@@ -9,24 +9,13 @@ from __future__ import annotations
 from typing import Final
 
 from raftdoc.document.path import Missing
+from raftdoc.document.tagged import INT32_MAX as INT32_MAX  # noqa: PLC0414 - the query language gets it here
+from raftdoc.document.tagged import INT32_MIN as INT32_MIN  # noqa: PLC0414
 from raftdoc.document.tagged import tag_of
 from raftdoc.document.types import RANK_NUMBER, TYPES, TYPES_BY_TAG
 from raftdoc.document.value import JsonValue
 
-INT32_MIN: Final = -(1 << 31)
-INT32_MAX: Final = (1 << 31) - 1
-
-_NOT_STORED: Final = {
-    6: "undefined",
-    11: "regex",
-    12: "dbPointer",
-    13: "javascript",
-    14: "symbol",
-    15: "javascriptWithScope",
-    17: "timestamp",
-    -1: "minKey",
-    127: "maxKey",
-}
+_NOT_STORED: Final = {6: "undefined", 12: "dbPointer", 14: "symbol", 15: "javascriptWithScope"}
 """The types that a query may name, but that no document has."""
 
 TYPE_NUMBERS: Final = _NOT_STORED | {each.number: each.name for each in TYPES}

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 import orjson
 
 from raftdoc.document import JsonValue
+from raftdoc.document.later_types import as_read_at
 from raftdoc.errors import InvalidRequest
 from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.spec_size import SHORT, SizeLimits, check_spec_size
@@ -68,7 +69,8 @@ def read_guards(staged: Staged, guards: Sequence[tuple[str, bytes]]) -> Guards:
         Refused: a filter is too large. It may be made of several grants, and each was only checked alone.
     """
     try:
-        filters = {name: filter_of_grants(filter_) for name, filter_ in guards}
+        level = staged.progress.feature_level
+        filters = {name: filter_of_grants(as_read_at(level, filter_)) for name, filter_ in guards}
     except InvalidRequest as error:
         raise Refused(Outcome("access_denied", data={"detail": error.detail}, time_ms=staged.time_ms)) from None
     return Guards(staged, filters)

@@ -12,8 +12,9 @@ import orjson
 from raftdoc.document import JsonValue, compare, document_of, encode_value, parse_document
 from raftdoc.document.document import RESERVED
 from raftdoc.document.json_writer import encode_json
+from raftdoc.document.later_types import TYPES_LEVEL, UNTAGGED, as_read_at
 from raftdoc.document.patch import PatchOperation, apply_json_patch, apply_merge_patch, parse_json_patch
-from raftdoc.errors import InvalidDocument, InvalidName, PatchConflict, TooLarge
+from raftdoc.errors import InvalidDocument, InvalidName, InvalidQuery, PatchConflict, TooLarge
 from raftdoc.levels import LEVEL_MAX
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.calendar import tagged_now
@@ -50,14 +51,16 @@ class Change:
         self._bytes_max = bytes_max
         self._now_ms = now_ms
         self._level = level
+        if self._kind is ChangeKind.UPDATE:
+            body = as_read_at(level, body)
         self._body: JsonValue = orjson.loads(body)
         self._guard: Filter | None = (
-            None if guard is None else parse_filter(orjson.loads(guard), "/filter", limits=SHORT)
+            None if guard is None else parse_filter(orjson.loads(as_read_at(level, guard)), "/filter", limits=SHORT)
         )
         self._parsed: Update | tuple[PatchOperation, ...] | None = None
         match self._kind:
             case ChangeKind.UPDATE:
-                filters = None if array_filters is None else orjson.loads(array_filters)
+                filters = None if array_filters is None else orjson.loads(as_read_at(level, array_filters))
                 self._parsed = parse_encoded_update(self._body, body, filters, level, PORTABLE)
             case ChangeKind.JSON_PATCH:
                 self._parsed = parse_json_patch(self._body)
@@ -96,11 +99,11 @@ class Change:
         if self._level < LENGTH_LEVEL and len(encode_value(after)) > self._bytes_max:
             raise TooLarge("the document", limit=self._bytes_max)
         try:
-            parsed = document_of(after, bytes_max=self._bytes_max)
+            parsed = document_of(after, bytes_max=self._bytes_max, level=self._level)
         except InvalidDocument:
             if self._level < DEPTH_LEVEL:
                 # This raises the same error with the text that the first release stores.
-                parse_document(encode_value(after), bytes_max=self._bytes_max)
+                parse_document(encode_value(after), bytes_max=self._bytes_max, level=self._level)
             raise
         except InvalidName as error:
             if self._level < PURPOSE_LEVEL:
@@ -114,9 +117,14 @@ class Change:
         parsed = self._parsed
         if isinstance(parsed, Update):
             context = Context(now=tagged_now(self._now_ms))
-            return parsed.apply(
-                document, filter=self._guard, context=context, is_insert=is_insert, bytes_max=self._bytes_max
-            )
+            try:
+                return parsed.apply(
+                    document, filter=self._guard, context=context, is_insert=is_insert, bytes_max=self._bytes_max
+                )
+            except InvalidQuery as error:
+                if self._level < TYPES_LEVEL:
+                    error.detail = error.detail.replace(UNTAGGED, "")
+                raise
         if parsed is None:
             after = apply_merge_patch(document, self._body, level=self._level)
         else:

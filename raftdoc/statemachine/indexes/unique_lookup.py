@@ -12,6 +12,7 @@ from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.indexes.records import CollectionIndex, parse_entry
 from raftdoc.statemachine.reader import collection_epoch
 from raftdoc.storage.engine import Engine
+from raftdoc.tags import REGEX_TAG
 
 
 class Lookup(NamedTuple):
@@ -43,7 +44,12 @@ def _entry_key(index: CollectionIndex, filter: Mapping[str, JsonValue]) -> bytes
     for name, direction in index.definition.fields:
         value = filter.get(name)
         # A sparse index lacks null, an array matches in two ways, and paths can meet in one array.
-        if value is None or type(value) is list or (type(value) is dict and tag_of(value) is None) or "." in name:
+        if (
+            value is None
+            or type(value) is list
+            or (type(value) is dict and tag_of(value) in (None, REGEX_TAG))
+            or "." in name
+        ):
             return None
         key += ascending_key(value) if direction == 1 else ascending_key(value).translate(INVERTED)
     return key

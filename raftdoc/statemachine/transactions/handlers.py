@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 
 import orjson
 
+from raftdoc.document.later_types import as_read_at
 from raftdoc.errors import InvalidRequest, TooLarge
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.spec_size import SHORT
@@ -88,7 +89,8 @@ def validate_checks(target: DatabaseSlice, fields: Transaction) -> Outcome | Non
         try:
             if kind == CheckKind.SINCE:
                 staged.spend(PARSED_UPDATE + effort_of_parsing(subject))
-                queries.append(query_of(position, name, subject, dict(argument).get(staged.keys.group)))
+                condition = subject and as_read_at(staged.progress.feature_level, subject)
+                queries.append(query_of(position, name, condition, dict(argument).get(staged.keys.group)))
             elif not _holds(target, name, check):
                 failed.add(position)
             if staged.work_bytes > stop_bytes:
@@ -113,6 +115,7 @@ def _holds(target: DatabaseSlice, name: str, check: Sequence[Any]) -> bool:
         return False
     target.staged.work_bytes += len(stored)
     target.staged.spend(effort_of_parsing(argument) + effort_of_change((0, b"", None, argument), stored))
-    return parse_filter(orjson.loads(argument), "/filter", limits=SHORT).matches(
+    condition = as_read_at(target.staged.progress.feature_level, argument)
+    return parse_filter(orjson.loads(condition), "/filter", limits=SHORT).matches(
         orjson.loads(stored_document(stored).body)
     )

@@ -27,6 +27,7 @@ from typing import Any, Final, NamedTuple
 import msgpack
 import orjson
 
+from raftdoc.document.later_types import as_read_at
 from raftdoc.errors import InvalidRequest
 from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.spec_size import SHORT
@@ -336,7 +337,9 @@ def _body(stored: bytes | None) -> bytes | None:
 
 def _filter_of(staged: Staged, condition: bytes | None) -> Filter | None:
     staged.spend(PARSED_UPDATE + effort_of_parsing(condition))
-    return None if condition is None else parse_filter(orjson.loads(condition), "/filter", limits=SHORT)
+    if condition is None:
+        return None
+    return parse_filter(orjson.loads(as_read_at(staged.progress.feature_level, condition)), "/filter", limits=SHORT)
 
 
 def _met(target: DatabaseSlice, holder: bytes) -> Undecided:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import orjson
 
-from raftdoc.document.tagged import date_ms_of
+from raftdoc.document.tagged import date_ms_of, long_of, tag_of, tagged_number_of
 
 if TYPE_CHECKING:
     import pyarrow
@@ -40,7 +40,14 @@ NULL: Final = Kind("null")
 JSON: Final = Kind("json")
 INTEGER: Final = Kind("integer")
 _PLAIN: Final = {type(None): NULL, bool: Kind("boolean"), float: Kind("double"), str: Kind("text")}
-_TAGS: Final = {"$date": "date", "$oid": "text", "$binary": "binary"}
+_TAGS: Final = {
+    "$date": "date",
+    "$oid": "text",
+    "$binary": "binary",
+    "$numberLong": "integer",
+    "$numberDouble": "double",
+}
+"""The tags that Arrow has a type for. The other tagged scalars are JSON."""
 
 
 def kind_of(value: Any) -> Kind:
@@ -58,9 +65,8 @@ def kind_of(value: Any) -> Kind:
         case {"$numberDecimal": str(text)} if len(value) == 1:
             return _decimal(text)
         case dict():
-            tag = next(iter(value), "")
-            if tag in _TAGS:
-                return Kind(_TAGS[tag])
+            if (tag := tag_of(value)) is not None:
+                return Kind(_TAGS[tag]) if tag in _TAGS else JSON
             is_object = 0 < len(value) <= NAMES_MAX
             return Kind("object", tuple((name, kind_of(each)) for name, each in value.items())) if is_object else JSON
     raise AssertionError(value)
@@ -163,7 +169,9 @@ def cell_of(value: Any, kind: Kind) -> Any:
         case "json":
             return orjson.dumps(value).decode()
         case "double":
-            return float(value)
+            return float(tagged_number_of(value) if isinstance(value, dict) else value)
+        case "integer" | "long" if isinstance(value, dict):
+            return long_of(value)
         case "text" if isinstance(value, dict):
             return value["$oid"]
         case "date":

@@ -1,0 +1,52 @@
+"""The values that came with cluster version 3: those of `tags.LATER_TAGS`, and the decimal NaN.
+
+Below that version, no document has them, and no command with them is proposed (`has_later_values`). But the commands of
+earlier releases may have such names in filters and patches. These were the names of objects, and apply still has to
+treat them so (`as_read_at`, `tag_at`).
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from raftdoc.document.tagged import tag_of
+from raftdoc.document.value import JsonValue
+from raftdoc.tags import FIRST_TAGS, LATER_TAGS
+
+TYPES_LEVEL: Final = 3
+"""From this cluster version on, documents can have these values."""
+
+RESERVED_NAMES: Final = {
+    "$numberDouble": "NaN and infinite doubles",
+    "$numberLong": "64-bit integers that are told apart from smaller ones",
+    "$regularExpression": "regular expressions",
+    "$timestamp": "timestamps with a counter",
+    "$minKey": "the value below all others",
+    "$maxKey": "the value above all others",
+    "$ref": "references to documents",
+}
+"""The purposes that apply names in a refusal at version 2."""
+
+UNTAGGED: Final = " (no tag)"
+"""Behind a tag, this makes it an ordinary name that sorts as before among the names that documents could have."""
+
+_NAMES: Final = "|".join(sorted(tag[1:] for tag in LATER_TAGS)).encode()
+_LATER = re.compile(rb'\{"\$(?:(?<!\{"\$date":\{"\$)(?:%b)(?=":)|numberDecimal":"NaN(?="))' % _NAMES)
+
+
+def has_later_values(data: bytes) -> bool:
+    """Return whether one of the values is in JSON without white space, or in a message that contains such JSON."""
+    # The search for one byte is many times faster.
+    return ord("$") in data and _LATER.search(data) is not None
+
+
+def as_read_at(level: int, text: bytes) -> bytes:
+    """Return the JSON of a filter or an update, such that it means what it meant at a cluster version."""
+    return text if level >= TYPES_LEVEL else _LATER.sub(rb"\g<0>" + UNTAGGED.encode(), text)
+
+
+def tag_at(level: int, value: dict[str, JsonValue]) -> str | None:
+    """Return the tag of a tagged scalar that a cluster version has, and None for any other object."""
+    tag = tag_of(value)
+    return tag if level >= TYPES_LEVEL or tag in FIRST_TAGS else None

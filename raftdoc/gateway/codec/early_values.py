@@ -1,0 +1,49 @@
+"""The values of a command while the cluster version is below `TYPES_LEVEL`.
+
+As in earlier releases, an int64 becomes a plain integer, and a value of another later type is refused. A mark takes its
+place, so that the refusal is about the one document or statement that has it.
+"""
+
+from __future__ import annotations
+
+from math import isfinite
+from typing import Any, Final
+
+from bson.code import Code
+from bson.decimal128 import Decimal128
+from bson.int64 import Int64
+from bson.max_key import MaxKey
+from bson.min_key import MinKey
+from bson.regex import Regex
+from bson.timestamp import Timestamp
+
+from raftdoc.gateway.codec.values import Unavailable
+
+_OF_PROTOCOL: Final = frozenset({"$clusterTime", "readConcern", "topologyVersion", "cursors"})
+"""The members of a command whose longs and timestamps never reach the database."""
+_LATER_TYPES: Final = frozenset({Code, MaxKey, MinKey, Timestamp})
+
+
+def lower_values(command: dict[str, Any], level: int) -> None:
+    """Replace the later values within the objects and arrays of a command, in place."""
+    for name, member in command.items():
+        if type(member) in (dict, list) and name not in _OF_PROTOCOL:
+            _lower(member, Unavailable(level), is_stored=name == "documents")
+
+
+def _lower(root: Any, mark: Unavailable, *, is_stored: bool) -> None:
+    holders = [root]
+    for holder in holders:
+        for step, member in holder.items() if type(holder) is dict else enumerate(holder):
+            kind = type(member)
+            if kind is dict or kind is list:
+                holders.append(member)
+            elif kind is Int64:
+                holder[step] = int(member)
+            elif (
+                kind in _LATER_TYPES
+                or (kind is float and not isfinite(member))
+                or (kind is Decimal128 and member.to_decimal().is_nan())
+                or (kind is Regex and is_stored)
+            ) and step != "startAtOperationTime":
+                holder[step] = mark
