@@ -94,14 +94,14 @@ def prepare(password: str) -> str:
     return normal
 
 
-def check_new_password(password: str) -> None:
+def check_new_password(password: str, *, chars_min: int = PASSWORD_CHARS_MIN) -> None:
     """Refuse a password that is too short to be one, or too long to be hashed.
 
     Raises:
         InvalidRequest: says what it must be.
     """
-    if len(password) < PASSWORD_CHARS_MIN:
-        raise InvalidRequest(f"a password must have at least {PASSWORD_CHARS_MIN} characters", pointer="/password")
+    if len(password) < chars_min:
+        raise InvalidRequest(f"a password must have at least {chars_min} characters", pointer="/password")
     if len(password.encode()) > PASSWORD_BYTES_MAX:
         raise InvalidRequest(f"a password can have at most {PASSWORD_BYTES_MAX} bytes", pointer="/password")
     prepare(password)

@@ -113,9 +113,7 @@ class Accounts:
         keys = change.keys
         if change.password is not None:
             check_new_password(change.password)
-            keys = await finished(
-                self._node.executors.hash(derive_keys, change.password, self._random.randbytes(SALT_BYTES))
-            )
+            keys = await self.keys_for(change.password)
         command = commands.set_user(
             name,
             keys=keys,
@@ -127,6 +125,10 @@ class Accounts:
             idempotency=None if must_be_new else self._router.own_key(CATALOG_GROUP),
         )
         return await self._set(request, command, "user", name, must_be_new=must_be_new)
+
+    async def keys_for(self, password: str) -> PasswordKeys:
+        """Return what is stored of a new password."""
+        return await finished(self._node.executors.hash(derive_keys, password, self._random.randbytes(SALT_BYTES)))
 
     async def change_roles(
         self, request: Request, name: str, *, granted: Sequence[str] = (), revoked: Sequence[str] = ()

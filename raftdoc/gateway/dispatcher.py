@@ -14,6 +14,7 @@ from raftdoc.auth.audit import Audit
 from raftdoc.database.database import Database
 from raftdoc.errors import AccessDenied, Cancelled, DeadlineExceeded, LoginRequired, RaftdocError
 from raftdoc.gateway.accounts.roles import Roles
+from raftdoc.gateway.accounts.unenforced import UnenforcedUsers
 from raftdoc.gateway.accounts.users import Users
 from raftdoc.gateway.commands.bulk_writes import BulkWrites, namespaces_of
 from raftdoc.gateway.commands.catalog import Catalog
@@ -95,7 +96,8 @@ class Dispatcher:
         self._audit = audit
         self._random = random
         self._is_exposed = settings.is_exposed
-        logins = Logins(database.access, audit)
+        unenforced = UnenforcedUsers(database, settings)
+        logins = Logins(database.access, unenforced, audit)
         self.transactions = Transactions(database.now_ns)
         self.cursors = Cursors(database.now_ns, random, self.transactions)
         self._commits = Commits(database, settings, self.transactions)
@@ -114,7 +116,7 @@ class Dispatcher:
             **ServerStatus(database, settings, self.usage, self.cursors).rows(),
             **ReplicaSets(database, settings).rows(),
             **self.profiler.rows(),
-            **Users(database, settings).rows(),
+            **unenforced.rows(Users(database, settings).rows()),
             **Roles(database, settings).rows(),
             **self._commits.rows(),
             **Catalog(database, self.transactions).rows(),

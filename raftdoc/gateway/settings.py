@@ -24,6 +24,8 @@ class GatewaySettings:
     """The name of the replica set that the nodes present. Empty: they present themselves as routers."""
     mongo_advertise: Mapping[NodeId, str] = field(default_factory=dict)
     """Where clients reach the members of the set, as host:port."""
+    mongo_unenforced_users: bool = False
+    """Whether drivers create users that restrict nobody, while the cluster is open."""
     port: int = 0
     """The port of the members that `mongo_advertise` does not list."""
     is_exposed: bool = False

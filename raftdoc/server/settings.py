@@ -119,6 +119,13 @@ class Settings:
         "name of the replica set that the nodes present to MongoDB clients; without it they present themselves as "
         "routers. The same on every node",
     )
+    mongo_unenforced_users: bool = setting(
+        values.switch,
+        False,
+        "",
+        "for test suites: while the cluster has no users, `createUser` makes users that can log in but restrict "
+        "nobody, as in a MongoDB without `--auth`. The same on every node",
+    )
     mongo_advertise: Mapping[NodeId, str] = setting(
         values.node_addresses,
         MappingProxyType({}),

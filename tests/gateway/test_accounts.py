@@ -200,3 +200,11 @@ async def test_changes_are_audited_and_no_record_has_the_password(
     diagnostics = str((running, database.diagnostics.slow.slow_here(by_ada(world)), caplog.text))
     assert SECRET not in str((lines, refused, diagnostics))
     assert "carol" not in diagnostics
+
+
+async def test_a_refused_first_user_is_told_about_the_setting_for_test_suites(gateway: GatewayServer) -> None:
+    wire = await Wire.open(gateway.port)
+    answer = await wire.command("shop", createUser="bob", pwd=PASSWORD, roles=["read"])
+    assert answer["code"] == 20
+    assert "mongo_unenforced_users" in answer["errmsg"]
+    await wire.close()

@@ -61,7 +61,7 @@ class Users:
         return request_of(command, self._timeout_ms)
 
     async def create(self, command: Command) -> Body:
-        name, change = _user_in(command), UserChange(_password_in(command), roles=roles_in(command), grants=())
+        name, change = user_in(command), UserChange(password_in(command), roles=roles_in(command), grants=())
         if change.password is None and command.database != EXTERNAL:
             raise CommandRefused(f"createUser must have a pwd, except in the database {EXTERNAL}", BAD_VALUE)
         request = self._request(command)
@@ -72,30 +72,30 @@ class Users:
             raise CommandRefused(detail, USER_EXISTS) from None
 
     async def update(self, command: Command) -> Body:
-        name, roles = _user_in(command), roles_in(command) if "roles" in command.body else None
-        change = UserChange(_password_in(command), roles=roles)
+        name, roles = user_in(command), roles_in(command) if "roles" in command.body else None
+        change = UserChange(password_in(command), roles=roles)
         check_may_change(command.request.caller, name, change)
         if change == UserChange():
             raise CommandRefused("updateUser must have a pwd or roles", BAD_VALUE)
         return changed(await self._accounts.set_user(self._request(command), name, change, must_exist=True))
 
     async def drop(self, command: Command) -> Body:
-        return changed(await self._accounts.drop_user(self._request(command), _user_in(command)))
+        return changed(await self._accounts.drop_user(self._request(command), user_in(command)))
 
     async def grant(self, command: Command) -> Body:
         roles = _some(command, roles_in(command))
-        return changed(await self._accounts.change_roles(self._request(command), _user_in(command), granted=roles))
+        return changed(await self._accounts.change_roles(self._request(command), user_in(command), granted=roles))
 
     async def revoke(self, command: Command) -> Body:
         roles = _some(command, roles_in(command, allows_patterns=True))
-        return changed(await self._accounts.change_roles(self._request(command), _user_in(command), revoked=roles))
+        return changed(await self._accounts.change_roles(self._request(command), user_in(command), revoked=roles))
 
     async def describe(self, command: Command) -> Body:
         users = {user.name: user for user in await self._accounts.users(self._request(command))}
         asked = command.body[command.name]
         is_all = asked == {"forAllDBs": True}
         if not is_all and asked != 1:
-            named = [(users[name], database) for name, database in _named_users(command) if name in users]
+            named = [(users[name], database) for name, database in named_users(command) if name in users]
             return {"users": [await self._with_privileges(command, *each) for each in named], "ok": 1.0}
         if command.flag("showPrivileges"):
             raise CommandRefused("showPrivileges needs the names of the users", BAD_VALUE)
@@ -122,14 +122,14 @@ class Users:
         return {**shown, "inheritedRoles": shown["roles"], "inheritedPrivileges": privileges}
 
 
-def _user_in(command: Command) -> str:
+def user_in(command: Command) -> str:
     try:
         return parse_user_name(name_in(command))
     except InvalidName as error:
         raise CommandRefused(error.detail, BAD_VALUE) from None
 
 
-def _password_in(command: Command) -> str | None:
+def password_in(command: Command) -> str | None:
     """Return the password of a command, or None if it has none. No error shows it.
 
     Raises:
@@ -151,7 +151,7 @@ def _some(command: Command, roles: tuple[str, ...]) -> tuple[str, ...]:
     return roles
 
 
-def _named_users(command: Command) -> list[tuple[str, str]]:
+def named_users(command: Command) -> list[tuple[str, str]]:
     """Return the users that `usersInfo` names, each with its database."""
     asked = command.body[command.name]
     values = asked if isinstance(asked, list) else [asked]

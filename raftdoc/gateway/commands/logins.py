@@ -17,6 +17,7 @@ from raftdoc.access.tokens import TOKEN
 from raftdoc.auth.audit import Audit
 from raftdoc.auth.authenticator import Authenticator, Credential
 from raftdoc.errors import InvalidRequest, LoginRequired, LoginSlowed, RaftdocError
+from raftdoc.gateway.accounts.unenforced import WRONG, UnenforcedUsers
 from raftdoc.gateway.protocol.failures import AUTHENTICATION_FAILED, PROTOCOL_ERROR, CommandRefused
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.request.command import Command, Login, Row
@@ -31,8 +32,9 @@ START_FIELDS: Final = frozenset({"mechanism", "payload", "options", "autoAuthori
 
 
 class Logins:
-    def __init__(self, gate: Authenticator, audit: Audit | None) -> None:
+    def __init__(self, gate: Authenticator, unenforced: UnenforcedUsers, audit: Audit | None) -> None:
         self._gate = gate
+        self._unenforced = unenforced
         self._audit = audit
 
     def rows(self) -> Mapping[str, Row]:
@@ -73,20 +75,25 @@ class Logins:
                 return await self._admit(command, user, password)
             if mechanism != MECHANISM:
                 raise InvalidRequest(f"there is no mechanism {mechanism!r}: use one of {', '.join(MECHANISMS)}")
-            return await self._begin(command, payload, asked.get("options"))
+            return await self._begin(command, payload, asked)
         except (InvalidRequest, LoginRequired, LoginSlowed) as error:
             raise self._failed(command, error, user) from None
 
-    async def _begin(self, command: Command, payload: bytes, options: object) -> Body:
+    async def _begin(self, command: Command, payload: bytes, asked: Body) -> Body:
         """Send the SCRAM challenge."""
-        if self._gate.is_open:
+        is_enforced = not self._unenforced.is_in_use
+        if is_enforced and self._gate.is_open:
             raise LoginRequired("the cluster has no users: leave the user out of the URI")
-        await self._gate.inform(command.request.deadline_ns)
-        first = parse_first(payload)
-        keys = self._gate.keys_of(first.user, command.session.address)
+        first, options = parse_first(payload), asked.get("options")
+        if is_enforced:
+            await self._gate.inform(command.request.deadline_ns)
+            keys = self._gate.keys_of(first.user, command.session.address)
+        else:
+            # A speculative login comes with a hello, and names its own database.
+            keys = await self._unenforced.keys_of(command, first.user, str(asked.get("db", command.database)))
         exchange = Exchange(first, keys, secrets.token_urlsafe(NONCE_BYTES))
         skips = isinstance(options, dict) and bool(options.get("skipEmptyExchange"))
-        command.session.login = Login(exchange, skips_end=skips)
+        command.session.login = Login(exchange, skips_end=skips, is_enforced=is_enforced)
         return _answer(exchange.answer, is_done=False)
 
     async def go_on(self, command: Command) -> Body:
@@ -102,7 +109,10 @@ class Logins:
         user, keys = login.exchange.user, login.exchange.keys
         try:
             answer = login.exchange.finish(_payload(command.body))
-            session.caller = self._gate.finish_login(user, keys, session.address, is_right=answer is not None)
+            if login.is_enforced:
+                session.caller = self._gate.finish_login(user, keys, session.address, is_right=answer is not None)
+            elif answer is None:
+                raise LoginRequired(WRONG)
         except (InvalidRequest, LoginRequired, LoginSlowed) as error:
             raise self._failed(command, error, user) from None
         assert answer is not None

@@ -78,6 +78,8 @@ class Login:
     """The client needs no empty round at the end."""
     is_proven: bool = False
     """Only that round is left."""
+    is_enforced: bool = True
+    """False: the user is not one of the cluster, so the login gives the connection no caller."""
 
 
 @dataclass(slots=True)

@@ -1,0 +1,100 @@
+"""With `mongo_unenforced_users`, an open cluster treats users as a MongoDB without access control does."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from random import Random
+from typing import Any
+
+import pytest
+import pytest_asyncio
+from pymongo import AsyncMongoClient
+from pymongo.errors import OperationFailure
+
+from raftdoc.gateway.server import GatewayServer
+from raftdoc.gateway.settings import GatewaySettings
+from raftdoc.telemetry.metrics import Registry
+from tests.database.world import World
+
+from .users import PASSWORD, add_user, by_ada
+
+
+@pytest_asyncio.fixture
+async def gateway(world: World) -> AsyncIterator[GatewayServer]:
+    settings = GatewaySettings(mongo_unenforced_users=True)
+    server = GatewayServer(world.database("n1"), settings, Registry(), Random(1), world.members["n1"].fatal.append)
+    await server.start("127.0.0.1", 0)
+    yield server
+    await server.close(drain_s=5)
+
+
+def client_of(gateway: GatewayServer, user: str, password: str, database: str = "shop") -> Any:
+    return AsyncMongoClient("127.0.0.1", gateway.port, username=user, password=password, authSource=database)
+
+
+async def code_of(database: Any, command: str, value: object = 1, **fields: object) -> int | None:
+    """Return the error code of a command, or None if it succeeds."""
+    try:
+        await database.command(command, value, **fields)
+    except OperationFailure as error:
+        return error.code
+    return None
+
+
+async def login_code(gateway: GatewayServer, user: str, password: str, database: str = "shop") -> int | None:
+    async with client_of(gateway, user, password, database) as client:
+        return await code_of(client.shop, "insert", "orders", documents=[{}])
+
+
+async def test_a_user_logs_in_with_its_password_and_database_and_restricts_nobody(
+    gateway: GatewayServer, client: Any
+) -> None:
+    assert await login_code(gateway, "bob", "short") == 18
+    await client.shop.command("createUser", "bob", pwd="short", roles=["read"])
+    assert await login_code(gateway, "bob", "short") is None
+    assert await login_code(gateway, "bob", "wrong") == 18
+    assert await login_code(gateway, "bob", "short", "admin") == 18
+    assert await client.shop.orders.count_documents({}) == 1
+    await client.shop.command("updateUser", "bob", pwd="other")
+    assert await login_code(gateway, "bob", "other") is None
+    await client.admin.system.users.delete_many({})
+    assert await login_code(gateway, "bob", "other") == 18
+
+
+async def test_the_commands_keep_the_users_of_each_database(client: Any) -> None:
+    async def listed(asked: object) -> list[tuple[str, list[str]]]:
+        users = (await client.shop.command("usersInfo", asked))["users"]
+        assert all(user.keys() == {"_id", "user", "db", "roles", "mechanisms"} for user in users)
+        return [(user["_id"], [role["role"] for role in user["roles"]]) for user in users]
+
+    assert await listed("bob") == []
+    assert await code_of(client.shop, "dropUser", "bob") == 11
+    await client.admin.command("createUser", "bob", pwd="x", roles=["root"])
+    await client.shop.command("createUser", "bob", pwd="x", roles=["dbAdmin", "read"])
+    await client.shop.command("grantRolesToUser", "bob", roles=["readWrite", "read"])
+    await client.shop.command("revokeRolesFromUser", "bob", roles=["dbAdmin"])
+    assert await listed(1) == await listed("bob") == [("shop.bob", ["read", "readWrite"])]
+    assert await code_of(client.shop, "createUser", "bob", pwd="x", roles=[]) == 51003
+    assert await code_of(client.shop, "createUser", "cy", pwd="x", roles=["clerk"]) == 31
+    assert await code_of(client.shop, "createUser", "cy", pwd="", roles=[]) == 2
+    assert await code_of(client.shop, "updateUser", "cy", roles=[]) == 11
+    await client.shop.command("dropUser", "bob")
+    assert await listed({"forAllDBs": True}) == [("admin.bob", ["root"])]
+
+
+@pytest.mark.parametrize("name", ["bob", "ada"])
+async def test_a_locked_cluster_ignores_the_setting(
+    world: World, gateway: GatewayServer, client: Any, name: str
+) -> None:
+    """Not even the name of the administrator, with another password, gives an unenforced user any right."""
+    await client.admin.command("createUser", name, pwd="short", roles=["root"])
+    async with client_of(gateway, name, "short", "admin") as earlier:
+        assert await code_of(earlier.shop, "find", "orders") is None
+        await add_user(world, "ada", "root")
+        assert await code_of(earlier.shop, "find", "orders") == 13
+    assert await login_code(gateway, name, "short", "admin") == 18
+    assert await code_of(client.shop, "createUser", "cy", pwd=PASSWORD, roles=[]) == 13
+    async with client_of(gateway, "ada", PASSWORD) as ada:
+        await ada.shop.command("createUser", "cy", pwd=PASSWORD, roles=["read"])
+    assert (await world.database("n1").accounts.user(by_ada(world), "cy")).roles == ("read@shop",)
+    assert await login_code(gateway, "cy", PASSWORD) == 13
