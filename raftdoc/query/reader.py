@@ -29,7 +29,7 @@ class Estimates(Protocol):
 
     @property
     def indexes(self) -> tuple[IndexDefinition, ...]:
-        """The indexes that are ready."""
+        """The indexes that are ready, and not hidden."""
         ...
 
     def estimate(self, index: IndexDefinition | None, start: bytes, stop: bytes | None) -> int:

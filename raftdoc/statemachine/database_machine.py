@@ -595,7 +595,7 @@ class DatabaseMachine:
         if collection is None or collection.rules is not None:
             return None
         definitions = [index.definition for index in collection.indexes]
-        if any(definition.partial is not None for definition in definitions):
+        if any(index.partial is not None or not index.kind.keys_are_values for index in definitions):
             return None
         return [path.partition(".")[0] for definition in definitions for path, _ in definition.fields]
 

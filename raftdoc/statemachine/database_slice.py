@@ -31,7 +31,7 @@ from raftdoc.statemachine.commands.ops import ONE_DOCUMENT_OPS, Command
 from raftdoc.statemachine.dispatch import Handler
 from raftdoc.statemachine.documents.guards import Guards
 from raftdoc.statemachine.documents.validation import rules_of
-from raftdoc.statemachine.indexes.records import CollectionIndex
+from raftdoc.statemachine.indexes.records import CollectionIndex, cohort_of
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.refusal import Undecided
 from raftdoc.statemachine.shards.service import MOVED, SERVICE_NAME, Service
@@ -237,8 +237,18 @@ class DatabaseSlice:
     def fail_index(self, collection: Collection, index: CollectionIndex, failure: str) -> None:
         """Mark an index as failed, usually during its build. Its record stays, with the reason."""
         assert index.definition.state != "failed", index.definition
+        self.fail_cohort(collection, index, f"the index {index.definition.name}, created with it, failed: {failure}")
+        self._fail(collection, index, failure)
+
+    def fail_cohort(self, collection: Collection, index: CollectionIndex, failure: str) -> None:
+        """Mark the other indexes as failed that were to become ready together with one."""
+        for other in cohort_of(index, collection.indexes):
+            if other is not index:
+                self._fail(collection, other, failure)
+
+    def _fail(self, collection: Collection, index: CollectionIndex, failure: str) -> None:
         index.definition = index.definition._replace(state="failed")
-        index.built_to, index.failure, index.left_out = None, failure, ()
+        index.built_to, index.failure, index.left_out, index.cohort = None, failure, (), ""
         collection.is_described_anew = True
         self.drop_entries(collection, index)
 

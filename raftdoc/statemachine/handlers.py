@@ -23,6 +23,7 @@ from raftdoc.statemachine.dispatch import Handler
 from raftdoc.statemachine.documents import handlers as documents
 from raftdoc.statemachine.documents import shared_puts, updates
 from raftdoc.statemachine.fencing import fences, output_leases
+from raftdoc.statemachine.indexes import definitions as index_definitions
 from raftdoc.statemachine.indexes import handlers as indexes
 from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.shards import handlers as shards
@@ -121,6 +122,10 @@ DATABASE_HANDLERS: Final[Mapping[Op, Handlers]] = {
     Op.CREATE_INDEX: Handlers(
         indexes.create_index, on_primary=shards.noted(shards.when_free(shards.create_index_on_primary))
     ),
+    Op.CREATE_INDEXES: Handlers(
+        index_definitions.create_indexes, on_primary=shards.noted(shards.when_free(shards.create_indexes_on_primary))
+    ),
+    Op.SET_INDEX: Handlers(index_definitions.set_index, on_primary=shards.noted(shards.set_index_on_primary)),
     Op.DROP_INDEX: Handlers(indexes.drop_index),
     Op.BUILD_INDEX: Handlers(indexes.build_index),
     Op.EXPIRE: Handlers(indexes.expire, beside_locks=partial(indexes.expire, is_held=locks.is_held)),

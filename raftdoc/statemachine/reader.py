@@ -174,7 +174,7 @@ class CollectionReader:
         self._collection = collection
         self._estimates = estimates
         self.row_filter = row_filter
-        ready = [index for index in collection.indexes if index.definition.state == "ready"]
+        ready = [index for index in collection.indexes if index.definition.is_usable]
         self._views = {index.definition.id: IndexView(index) for index in ready}
         self.indexes: tuple[IndexDefinition, ...] = tuple([index.definition for index in ready])
 

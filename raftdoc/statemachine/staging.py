@@ -132,6 +132,15 @@ class Locked(NamedTuple):
     """The collections about which it has conditions."""
 
 
+class ChangedKeys(NamedTuple):
+    """Some of the keys of a slice's changes, in order."""
+
+    changes: Changes
+    seen_count: int
+    """The number of changes at that time."""
+    keys: list[bytes]
+
+
 _T = TypeVar("_T")
 
 
@@ -172,6 +181,7 @@ class Staged:
         "_effort_stop",
         "_work_bytes_before",
         "answers",
+        "changed_keys",
         "changes",
         "command",
         "effort",
@@ -205,6 +215,8 @@ class Staged:
         self.keys = keys
         self.progress = progress.copy()
         self.changes: Changes = {}
+        self.changed_keys: dict[bytes, ChangedKeys] = {}
+        """By the prefix of an index: see `indexes.holders`."""
         self.is_sealed = False
         """The changes are complete: see `Engine.seal`."""
         self.foreseen: list[bytes] = []

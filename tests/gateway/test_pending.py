@@ -17,6 +17,7 @@ from raftdoc.statemachine.draft import Draft
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.transactions.handlers import Transaction
 from tests.long import examples
+from tests.query.unindexable import TOO_MANY_VALUES
 
 
 @pytest.fixture
@@ -86,8 +87,8 @@ async def test_an_update_is_tried_only_if_an_index_or_a_schema_may_refuse_it(
         await orders.update_one({"_id": 1}, {"$set": {"n": 1}}, session=session)
         assert not counts
         with pytest.raises(OperationFailure) as refused:
-            await orders.update_one({"_id": 1}, {"$set": {"of.name": "x" * 3000}}, session=session)
-        assert refused.value.code == 17280
+            await orders.update_one({"_id": 1}, {"$set": {"of.name": TOO_MANY_VALUES}}, session=session)
+        assert refused.value.code == 67
         await session.abort_transaction()
         await client.shop.command("collMod", "orders", validator={"$jsonSchema": {"properties": {"n": {"maximum": 0}}}})
         await session.start_transaction()

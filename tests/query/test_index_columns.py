@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftdoc.limits import INDEX_ENTRIES_PER_DOCUMENT_MAX, INDEX_KEY_BYTES_MAX
 from raftdoc.query.indexes.columns import ManyEntries, columns_of, entries_of
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.query.indexes.ordered import OrderedKeyMaker
+from raftdoc.query.indexes.work import FEW_ENTRIES, SHORT_KEY_BYTES
 from tests.long import examples
 
 DATES = [{"$date": "2024-05-01T12:00:00Z"}, {"$date": {"$numberLong": "1714564800000"}}]
@@ -63,9 +63,9 @@ def test_ordinary_documents_are_taken(fields) -> None:
 @pytest.mark.parametrize(
     "document",
     [
-        {"a": "x" * INDEX_KEY_BYTES_MAX},
-        {"a": "x" * (INDEX_KEY_BYTES_MAX // 2), "b": "x" * (INDEX_KEY_BYTES_MAX // 2)},
-        {"a": [*range(INDEX_ENTRIES_PER_DOCUMENT_MAX + 1)]},
+        {"a": "x" * SHORT_KEY_BYTES},
+        {"a": "x" * (SHORT_KEY_BYTES // 2), "b": "x" * (SHORT_KEY_BYTES // 2)},
+        {"a": [*range(FEW_ENTRIES + 1)]},
         {"a": [1], "b": [1]},
     ],
     ids=["long value", "long key", "many entries", "parallel arrays"],

@@ -10,11 +10,10 @@ from hypothesis import strategies as st
 from raftdoc.document import compare, encode_key
 from raftdoc.document.path import MISSING, values_at
 from raftdoc.errors import NotIndexable
-from raftdoc.limits import INDEX_ENTRIES_PER_DOCUMENT_MAX, INDEX_KEY_BYTES_MAX
 from raftdoc.query.indexes.definition import KeyMaker
 from raftdoc.query.indexes.keys import decode_values, field_key
 from raftdoc.query.indexes.kinds import parse_index_definition
-from raftdoc.query.indexes.work import DocumentWork
+from raftdoc.query.indexes.work import FEW_ENTRIES, SHORT_KEY_BYTES, DocumentWork
 from tests.document.values import json_values, scalars
 
 
@@ -101,23 +100,23 @@ def test_partial_index_has_the_documents_that_its_filter_matches() -> None:
 @pytest.mark.parametrize(
     ("fields", "document", "mongo_code"),
     [
-        ({"a": 1}, {"a": "x" * INDEX_KEY_BYTES_MAX}, 17280),
-        ({"a": 1}, {"a": [1, "x" * INDEX_KEY_BYTES_MAX]}, 17280),
+        ({"a": 1}, {"a": "x" * SHORT_KEY_BYTES}, 17280),
+        ({"a": 1}, {"a": [1, "x" * SHORT_KEY_BYTES]}, 17280),
         ({"a": 1, "b": 1}, {"a": [1], "b": [2]}, 171),
         ({"a": 1, "b": 1}, {"a": [1], "b": []}, 171),
         ({"a.b": 1, "a.c": 1}, {"a": [{"b": [1], "c": [2]}]}, 171),
-        ({"a": 1}, {"a": list(range(INDEX_ENTRIES_PER_DOCUMENT_MAX + 1))}, 67),
+        ({"a": 1}, {"a": list(range(FEW_ENTRIES + 1))}, 67),
         ({"a.b": 1}, {"a": [{"b": [1] * 100}] * 100}, 67),
     ],
 )
-def test_document_that_an_index_cannot_take_is_refused(fields, document, mongo_code) -> None:
+def test_document_that_an_index_cannot_take_at_cluster_version_2_is_refused(fields, document, mongo_code) -> None:
     with pytest.raises(NotIndexable) as caught:
-        maker(fields).entries(document)
+        maker(fields).entries(document, DocumentWork(None, 2))
     assert (caught.value.index, caught.value.mongo_code) == ("x", mongo_code)
 
 
 def test_as_many_entries_as_may_be_are_taken() -> None:
-    assert len(values({"a": 1}, {"a": list(range(INDEX_ENTRIES_PER_DOCUMENT_MAX))})) == INDEX_ENTRIES_PER_DOCUMENT_MAX
+    assert len(values({"a": 1}, {"a": list(range(FEW_ENTRIES))})) == FEW_ENTRIES
 
 
 @given(json_values, json_values, st.booleans())

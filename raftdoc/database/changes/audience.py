@@ -17,6 +17,7 @@ from raftdoc.database.changes.scope import Scope
 from raftdoc.errors import InvalidQuery, NotIndexable, QueryOverBudget
 from raftdoc.query.indexes.definition import KeyMaker
 from raftdoc.query.indexes.kinds import parse_index_definition
+from raftdoc.query.indexes.work import LARGE_LEVEL, DocumentWork
 from raftdoc.statemachine.changes.log import Change
 
 Waiter = TypeVar("Waiter", bound=Hashable)
@@ -102,8 +103,9 @@ class _Listeners:
         for maker, by_value in self.by_path.values():
             found: Names = {}
             try:
+                # This runs on the loop, so it has the low limits of the old cluster versions.
                 for document in documents:
-                    for value in maker.entries(document).entries:
+                    for value in maker.entries(document, DocumentWork(None, LARGE_LEVEL - 1)).entries:
                         found |= by_value.get(value, {})
             except NotIndexable:
                 found = _all(by_value)

@@ -165,7 +165,7 @@ class Replacing:
             info = await self._store.collection_info(request, self._output.database, self._output.collection)
             await check_schema(self._progress, info.options, made, self._store.now_ns)
             indexes = await self._store.list_indexes(request, self._output.database, self._output.collection)
-        unique = UniqueValues(status.info.definition for status in indexes)
+        unique = UniqueValues([status.info.definition for status in indexes], self._store.level)
         if unique.has_index:
             async for batch in made.batches():
                 async for each in _parsed_in_slices(self._progress, batch, lambda each: len(each.text)):

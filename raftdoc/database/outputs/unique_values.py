@@ -15,13 +15,15 @@ from raftdoc.database.outputs.merging import Made
 from raftdoc.document import encode_json, id_key
 from raftdoc.document.path import MISSING
 from raftdoc.errors import DuplicateKey, NotIndexable
+from raftdoc.levels import LEVEL_MAX
 from raftdoc.query.indexes.definition import IndexDefinition, KeyMaker
 from raftdoc.query.indexes.keys import decode_values
 from raftdoc.query.indexes.work import DocumentWork
 
 
 class UniqueValues:
-    def __init__(self, indexes: Iterable[IndexDefinition]) -> None:
+    def __init__(self, indexes: Iterable[IndexDefinition], level: int = LEVEL_MAX) -> None:
+        self._level = level
         # Safety: a build can end between two steps, and apply counts its entries even before that.
         self._indexes = [
             (index, index.key_maker(), dict[bytes, bytes]()) for index in indexes if index.state != "failed"
@@ -38,13 +40,13 @@ class UniqueValues:
             DuplicateKey: another new document has one of them.
             NotIndexable: the document does not fit into an index.
         """
-        document, work, owner = orjson.loads(made.text), DocumentWork(len(made.text)), id_key(made.id)
+        document, work, owner = orjson.loads(made.text), DocumentWork(len(made.text), self._level), id_key(made.id)
         self.key_counts[owner] = 1
         for index, maker, owners in self._indexes:
             entries = maker.entries(document, work).entries
             self.key_counts[owner] += len(entries)
             for key, exact in entries.items():
-                if index.unique and owners.setdefault(key, owner) != owner:
+                if index.rejects_duplicates and owners.setdefault(key, owner) != owner:
                     raise _duplicate(index, decode_values(key, exact))
 
     def key_count(self, document: dict[str, Any]) -> int:
@@ -56,7 +58,7 @@ class UniqueValues:
         return {
             owners[key]
             for index, maker, owners in self._indexes
-            if index.unique
+            if index.rejects_duplicates
             for key in _old_entries(maker, old)
             if key in owners
         }

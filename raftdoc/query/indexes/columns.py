@@ -16,10 +16,10 @@ from typing import Any, NamedTuple
 from raftdoc.document.json_writer import encode_each
 from raftdoc.document.key import INVERTED, ascending_keys
 from raftdoc.document.path import MISSING, Missing, Path
-from raftdoc.limits import INDEX_ENTRIES_PER_DOCUMENT_MAX, INDEX_KEY_BYTES_MAX
 from raftdoc.query.indexes.definition import IndexDefinition, KeyMaker
 from raftdoc.query.indexes.keys import EMPTY_ARRAY, EXACT_IN_KEY, ascending_field_key, exact_of
 from raftdoc.query.indexes.ordered import OrderedKeyMaker
+from raftdoc.query.indexes.work import FEW_ENTRIES, SHORT_KEY_BYTES
 
 
 class Columns(NamedTuple):
@@ -78,7 +78,7 @@ def _column(documents: list[dict[str, Any]], path: Path) -> tuple[list[Any], lis
             of_empty = [EMPTY_ARRAY if depth == len(path) else MISSING]
             arrays = [(value or of_empty) if type(value) is list else [value] for value in values]
             counts = [*map(len, arrays)]
-            if max(counts) > INDEX_ENTRIES_PER_DOCUMENT_MAX:
+            if max(counts) > FEW_ENTRIES:
                 return None
             values = [*chain.from_iterable(arrays)]
     return values, counts
@@ -111,7 +111,7 @@ def entries_of(definition: IndexDefinition, columns: Columns) -> ManyEntries | N
 
 
 def _is_too_long(keys: list[bytes]) -> bool:
-    return max(map(len, keys), default=0) > INDEX_KEY_BYTES_MAX
+    return max(map(len, keys), default=0) > SHORT_KEY_BYTES
 
 
 def _has_stand_ins(kinds: set[type]) -> bool:

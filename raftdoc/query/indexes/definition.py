@@ -12,10 +12,11 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final, Literal, NamedTuple, Protocol, TypeAlias
 
 from raftdoc.document import JsonValue
-from raftdoc.errors import InvalidQuery
+from raftdoc.errors import InvalidQuery, shown
 from raftdoc.errors.mongo_codes import CANNOT_CREATE_INDEX
 from raftdoc.query.filters.ast import Node
 from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.indexes.searches import Restrictions, Search
 from raftdoc.query.indexes.work import DocumentWork
 
 ID_INDEX_NAME: Final = "_id_"
@@ -24,8 +25,9 @@ ID_INDEX_NAME: Final = "_id_"
 IndexState = Literal["building", "ready", "failed"]
 IndexFields: TypeAlias = tuple[tuple[str, int | str], ...]
 """The path of each field, with its direction (1 or -1) or with a word of the index's kind."""
-KeyRange: TypeAlias = tuple[bytes, bytes | None]
-"""The keys with start <= key < stop. None: to the end."""
+SWITCHES: Final = ("hidden", "prepare_unique")
+"""The options that can be switched on and off. The index stays the same index."""
+SWITCHES_LEVEL: Final = 3
 
 
 class IndexEntries(NamedTuple):
@@ -62,7 +64,7 @@ class IndexKind(Protocol):
 
     @property
     def option_names(self) -> frozenset[str]:
-        """The members that a specification may have besides `name` and `fields`.
+        """The members that a specification may have besides `name`, `fields` and `hidden`.
 
         With `sparse` or `partial`, the key maker must leave those documents out. With `unique`, `keys.decode_values`
         must give one value for each field. `expire_after_s` needs `keys_are_values`.
@@ -72,9 +74,13 @@ class IndexKind(Protocol):
     def keys_are_values(self) -> bool:
         """Whether a key consists of the values of the fields, in their order.
 
-        If so, the planner derives ranges, sort orders and covered queries from the fields. If not, it asks `ranges`,
+        If so, the planner derives ranges, sort orders and covered queries from the fields. If not, it asks `searches`,
         tests every document that it finds there, and does the sorting itself.
         """
+
+    @property
+    def level(self) -> int:
+        """The lowest cluster version that knows the kind."""
 
     def claims(self, fields: Mapping[str, JsonValue]) -> bool:
         """Return whether the `fields` of a specification ask for this kind."""
@@ -89,11 +95,8 @@ class IndexKind(Protocol):
     def key_maker(self, index: IndexDefinition) -> KeyMaker:
         """Return a new key maker for an index of this kind."""
 
-    def ranges(self, index: IndexDefinition, conditions: Sequence[Node]) -> Sequence[KeyRange] | None:
-        """Return ranges that have an entry of each document which meets all conditions. None: the index cannot help.
-
-        The ranges must ascend, and must not overlap.
-        """
+    def searches(self, index: IndexDefinition, restrictions: Restrictions) -> Sequence[Search]:
+        """Return the ways in which the index finds the documents that meet some conditions. Empty: it cannot help."""
 
 
 class IndexDefinition(NamedTuple):
@@ -115,6 +118,24 @@ class IndexDefinition(NamedTuple):
     """For each field, whether any document had an array on its path. It never becomes false again."""
     partial_root: Node | None = None
     """The partial filter, parsed."""
+    hidden: bool = False
+    """Whether queries go without it. It is kept up to date, rejects duplicates and expires documents all the same."""
+    prepare_unique: bool = False
+    """Whether it rejects new duplicates, although it may have old ones."""
+
+    @property
+    def level(self) -> int:
+        """The lowest cluster version that knows such an index."""
+        return max(self.kind.level, SWITCHES_LEVEL if self.hidden or self.prepare_unique else 1)
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether queries may read it."""
+        return self.state == "ready" and not self.hidden
+
+    @property
+    def rejects_duplicates(self) -> bool:
+        return self.unique or self.prepare_unique
 
     @property
     def is_multikey(self) -> bool:
@@ -127,7 +148,7 @@ class IndexDefinition(NamedTuple):
     def specification(self) -> dict[str, Any]:
         """Return the definition as a caller would write it. Options with their default value are left out."""
         shown: dict[str, Any] = {"name": self.name, "fields": dict(self.fields), **self.options}
-        for member in ("unique", "sparse"):
+        for member in ("unique", "sparse", *SWITCHES):
             if getattr(self, member):
                 shown[member] = True
         for member in ("partial", "expire_after_s"):
@@ -146,8 +167,15 @@ class IndexDefinition(NamedTuple):
         return self
 
     def is_same_index(self, other: IndexDefinition) -> bool:
-        """Return whether the two have the same fields and options, whatever their names and states."""
+        """Return whether the two have the same fields and options, whatever their names, states and SWITCHES."""
         return _unnamed(self) == _unnamed(other)
+
+    def has_same_entries(self, other: IndexDefinition) -> bool:
+        """Return the same, whatever their expiry times. One can then become the other without a build."""
+        return self.is_same_index(other._replace(expire_after_s=self.expire_after_s))
+
+    def has_same_switches(self, other: IndexDefinition) -> bool:
+        return all(getattr(self, name) == getattr(other, name) for name in SWITCHES)
 
 
 def _unnamed(definition: IndexDefinition) -> tuple[Any, ...]:
@@ -156,6 +184,13 @@ def _unnamed(definition: IndexDefinition) -> tuple[Any, ...]:
     return definition.fields, definition.unique, definition.sparse, partial, definition.expire_after_s, own
 
 
-def invalid_index(detail: str, pointer: str) -> InvalidQuery:
+def parse_direction(direction: JsonValue, pointer: str) -> int:
+    """Return the direction of a field. Raises InvalidQuery if it is not 1 or -1."""
+    if isinstance(direction, bool) or direction not in (1, -1):
+        raise invalid_index(f"the direction of a field must be 1 or -1, not {shown(direction)}", pointer)
+    return 1 if direction == 1 else -1
+
+
+def invalid_index(detail: str, pointer: str, mongo_code: int = CANNOT_CREATE_INDEX) -> InvalidQuery:
     """Return the error for a specification that is not valid."""
-    return InvalidQuery(detail, pointer=pointer, mongo_code=CANNOT_CREATE_INDEX)
+    return InvalidQuery(detail, pointer=pointer, mongo_code=mongo_code)

@@ -18,10 +18,12 @@ from raftdoc.limits import INDEX_DEFINITION_BYTES_MAX, INDEX_FIELDS_MAX, TTL_S_M
 from raftdoc.query.filters.ast import And, Compare, Exists, In, Node, Or, TypeIs
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition, IndexFields, IndexKind, invalid_index
+from raftdoc.query.indexes.hashed import HASHED
 from raftdoc.query.indexes.ordered import ORDERED
+from raftdoc.query.indexes.wildcard import WILDCARD
 from raftdoc.query.spec_size import PORTABLE
 
-KINDS: Final[tuple[IndexKind, ...]] = (ORDERED,)
+KINDS: Final[tuple[IndexKind, ...]] = (WILDCARD, HASHED, ORDERED)
 """The first kind that claims the fields of a specification gets it. The ordered kind claims all, so it comes last."""
 
 
@@ -35,7 +37,9 @@ def parse_index_definition(specification: Mapping[str, Any], pointer: str = "") 
     asked = specification.get("fields")
     kind = next(kind for kind in KINDS if kind.claims(asked if isinstance(asked, dict) else {}))
     for member in specification:
-        if member not in ("name", "fields") and member not in kind.option_names:
+        # The description of an index has these two whatever its kind, and a restore sends it back.
+        is_off = member in ("unique", "sparse") and specification[member] is False
+        if member not in ("name", "fields", "hidden") and member not in kind.option_names and not is_off:
             raise UnknownOption(
                 f"there is no option {shown(member)} for an index", pointer=f"{pointer}/{escaped(member)}"
             )
@@ -53,6 +57,8 @@ def parse_index_definition(specification: Mapping[str, Any], pointer: str = "") 
         partial=specification.get("partial"),
         expire_after_s=_seconds(specification.get("expire_after_s"), f"{pointer}/expire_after_s"),
         multikey_paths=(False,) * len(fields),
+        hidden=_flag(specification, "hidden", pointer),
+        prepare_unique=_flag(specification, "prepare_unique", pointer),
     )
     _check_together(definition, pointer)
     return definition
@@ -126,6 +132,8 @@ def _check_partial(node: Node, pointer: str) -> None:
 def _check_together(definition: IndexDefinition, pointer: str) -> None:
     if len(encode_json(definition.specification())) > INDEX_DEFINITION_BYTES_MAX:
         raise invalid_index(f"the definition of an index can have at most {INDEX_DEFINITION_BYTES_MAX} bytes", pointer)
+    if definition.unique and definition.prepare_unique:
+        raise invalid_index("a unique index cannot have prepare_unique", f"{pointer}/prepare_unique")
     if definition.sparse and definition.partial is not None:
         raise invalid_index(
             "an index cannot be both sparse and partial: use a partial filter with $exists", f"{pointer}/sparse"

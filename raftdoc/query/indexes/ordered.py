@@ -10,27 +10,28 @@ The entries are an on-disk format: it can be extended, but nothing in it ever ch
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, NoReturn
+from typing import Any, Final
 
 from raftdoc.document import JsonValue
 from raftdoc.document.key import INVERTED
 from raftdoc.document.path import MISSING, parse_path
-from raftdoc.errors import NotIndexable, QueryOverBudget, escaped, shown
-from raftdoc.errors.mongo_codes import CANNOT_CREATE_INDEX
-from raftdoc.limits import INDEX_ENTRIES_PER_DOCUMENT_MAX, INDEX_KEY_BYTES_MAX
-from raftdoc.query.filters.ast import Node
-from raftdoc.query.filters.filter import Filter, parse_filter
-from raftdoc.query.indexes.definition import IndexDefinition, IndexEntries, IndexFields, IndexKind, invalid_index
+from raftdoc.errors import NotIndexable, escaped
+from raftdoc.limits import DOCUMENT_BYTES_CEILING
+from raftdoc.query.indexes.definition import (
+    IndexDefinition,
+    IndexEntries,
+    IndexFields,
+    IndexKind,
+    invalid_index,
+    parse_direction,
+)
 from raftdoc.query.indexes.keys import EMPTY_ARRAY, EXACT_IN_KEY, ascending_field_key, exact_of, exact_of_one, field_key
-from raftdoc.query.indexes.work import TESTS_PER_STEP, DocumentWork
-from raftdoc.query.spec_size import SHORT
+from raftdoc.query.indexes.membership import Membership
+from raftdoc.query.indexes.searches import Restrictions, Search
+from raftdoc.query.indexes.work import FEW_ENTRIES, FEW_VALUES, SHORT_KEY_BYTES, DocumentWork
 
-KEY_TOO_LONG: Final = 17280
 PARALLEL_ARRAYS: Final = 171
-"""MongoDB's numbers."""
-
-STEPS_MAX: Final = 4 * INDEX_ENTRIES_PER_DOCUMENT_MAX
-"""The maximal number of elements that are examined for one document. Some may be equal."""
+"""MongoDB's number."""
 
 _Path = tuple[str, ...]
 
@@ -38,8 +39,9 @@ _Path = tuple[str, ...]
 class OrderedKind:
     """The `IndexKind` of the usual index, which serves equalities, ranges and sorts."""
 
-    option_names = frozenset({"unique", "sparse", "partial", "expire_after_s"})
+    option_names = frozenset({"unique", "prepare_unique", "sparse", "partial", "expire_after_s"})
     keys_are_values = True
+    level = 1
 
     def claims(self, fields: Mapping[str, JsonValue]) -> bool:
         return True
@@ -49,9 +51,7 @@ class OrderedKind:
         for path, direction in specification["fields"].items():
             at = f"{pointer}/fields/{escaped(path)}"
             parse_path(path, at)
-            if isinstance(direction, bool) or direction not in (1, -1):
-                raise invalid_index(f"the direction of a field must be 1 or -1, not {shown(direction)}", at)
-            fields.append((path, 1 if direction == 1 else -1))
+            fields.append((path, parse_direction(direction, at)))
         if [path for path, _ in fields] == ["_id"]:
             detail = "an index on _id alone is not needed: documents are already in the order of their ids"
             raise invalid_index(detail, f"{pointer}/fields")
@@ -60,8 +60,9 @@ class OrderedKind:
     def key_maker(self, index: IndexDefinition) -> OrderedKeyMaker:
         return OrderedKeyMaker(index)
 
-    def ranges(self, index: IndexDefinition, conditions: Sequence[Node]) -> None:
+    def searches(self, index: IndexDefinition, restrictions: Restrictions) -> list[Search]:
         """The planner derives all ranges from the fields: see `keys_are_values`."""
+        return []
 
 
 ORDERED: Final[IndexKind] = OrderedKind()
@@ -89,9 +90,7 @@ class OrderedKeyMaker:
         self._parent = _common_parent(self._paths)
         self._descending = tuple([direction == -1 for _, direction in definition.fields])
         self._sparse = definition.sparse
-        self._filter: Filter | None = (
-            None if definition.partial is None else parse_filter(definition.partial, limits=SHORT)
-        )
+        self._filter = Membership.of(definition)
         self._plain = (False,) * len(definition.fields)
         self._array = (True,)
         self._none = IndexEntries({}, self._plain)
@@ -114,7 +113,7 @@ class OrderedKeyMaker:
         """
         if work is None:
             work = DocumentWork(None)
-        if self._filter is not None and not self._is_meant(document, self._filter, work):
+        if self._filter is not None and not self._filter.has(document, work):
             return self._none
         paths = self._paths
         if len(paths) == 1:
@@ -135,19 +134,10 @@ class OrderedKeyMaker:
             values.append(MISSING)
         if self._sparse and all(value is MISSING for value in values):
             return self._none
-        return IndexEntries({self._key(values): exact_of(values)}, self._plain)
-
-    def _is_meant(self, document: dict[str, JsonValue], partial: Filter, work: DocumentWork) -> bool:
-        """Return whether a document belongs in the index."""
-        work.begin()
-        try:
-            is_meant, tests = partial.match_with_cost(document)
-        except QueryOverBudget as error:
-            detail = f"index {self.name}: its partial filter: {error.detail}"
-            raise NotIndexable(detail, index=self.name, mongo_code=CANNOT_CREATE_INDEX) from None
-        if tests:
-            work.spend(tests // TESTS_PER_STEP, self.name)
-        return is_meant
+        key, exact = self._key(values), exact_of(values)
+        if len(key) > SHORT_KEY_BYTES:
+            self._hold(key, exact, work)
+        return IndexEntries({key: exact}, self._plain)
 
     def _entries_of_one(self, document: dict[str, JsonValue], path: _Path, work: DocumentWork) -> IndexEntries:
         """Return the entries in an index of one field."""
@@ -160,25 +150,23 @@ class OrderedKeyMaker:
             value = value.get(name, MISSING) if type(value) is dict else MISSING
             names_left -= 1
         if type(value) is list:
-            return self._entries_of_array(value)
+            return self._entries_of_array(value, work)
         if value is MISSING and self._sparse:
             return self._none
-        return IndexEntries({self._key_of_one(value): exact_of_one(value)}, self._plain)
+        return IndexEntries({self._key_of_one(value, work): exact_of_one(value)}, self._plain)
 
-    def _entries_of_array(self, elements: list[Any]) -> IndexEntries:
+    def _entries_of_array(self, elements: list[Any], work: DocumentWork) -> IndexEntries:
         """Return the entries for the elements of an array at the end of the only path."""
         if not elements:
-            return IndexEntries({self._key_of_one(EMPTY_ARRAY): exact_of_one(EMPTY_ARRAY)}, self._array)
-        if len(elements) > STEPS_MAX:
-            raise _too_many(self.name)
-        entries = self._entries_of_values(elements)
-        if len(entries) > INDEX_ENTRIES_PER_DOCUMENT_MAX:
-            raise _too_many(self.name)
+            return IndexEntries({self._key_of_one(EMPTY_ARRAY, work): exact_of_one(EMPTY_ARRAY)}, self._array)
+        work.take_values(len(elements), len(elements), self.name)
+        entries = self._entries_of_values(elements, work)
+        work.check_entries(len(entries), self.name)
         return IndexEntries(entries, self._array)
 
     def _entries_of_objects(self, elements: list[Any], name: str, work: DocumentWork) -> IndexEntries | None:
         """Return the entries for one member of the objects in an array, as `_expand` does. None: that has to do it."""
-        if self._parent is None or not 0 < len(elements) <= INDEX_ENTRIES_PER_DOCUMENT_MAX:
+        if self._parent is None or not 0 < len(elements) <= FEW_ENTRIES:
             return None
         values = []
         for element in elements:
@@ -190,13 +178,14 @@ class OrderedKeyMaker:
         if self._filter is None:
             work.begin()
         work.spend_often(1, len(elements) + 1, self.name)
-        return IndexEntries(self._entries_of_values(values), self._array)
+        work.take_values(len(elements), len(elements), self.name)
+        return IndexEntries(self._entries_of_values(values, work), self._array)
 
-    def _entries_of_values(self, values: list[Any]) -> dict[bytes, bytes]:
+    def _entries_of_values(self, values: list[Any], work: DocumentWork) -> dict[bytes, bytes]:
         """Return the entries for values of the only field. Of several with one key, the first counts."""
         entries: dict[bytes, bytes] = {}
         for value in values:
-            key = self._key_of_one(value)
+            key = self._key_of_one(value, work)
             if key not in entries:
                 entries[key] = b"" if type(value) in EXACT_IN_KEY else exact_of_one(value)
         return entries
@@ -216,9 +205,10 @@ class OrderedKeyMaker:
                 continue
             # If several values have the same key, the first one is stored, because it has to be the same on every
             # replica.
-            entries.setdefault(self._key(values), exact_of(values))
-            if len(entries) > INDEX_ENTRIES_PER_DOCUMENT_MAX:
-                raise _too_many(self.name)
+            key, exact = self._key(values), exact_of(values)
+            self._hold(key, exact, work)
+            entries.setdefault(key, exact)
+            work.check_entries(len(entries), self.name)
         return IndexEntries(entries, tuple(multikey))
 
     def _members(self, document: dict[str, JsonValue], work: DocumentWork) -> list[list[Any]] | None:
@@ -249,9 +239,10 @@ class OrderedKeyMaker:
                 has_empty = True
                 found.append([MISSING] * len(names))
         # One step for the document, and one for each element.
-        work.spend_often(len(names), min(len(elements) + 1, STEPS_MAX), self.name)
-        if len(elements) + 1 > STEPS_MAX:
-            raise _too_many(self.name)
+        step_count = len(elements) + 1
+        work.spend_often(len(names), min(step_count, FEW_VALUES), self.name)
+        work.take_values(len(elements), step_count, self.name)
+        work.spend_often(len(names), max(0, step_count - FEW_VALUES), self.name)
         return found
 
     def _key(self, values: Sequence[Any]) -> bytes:
@@ -260,19 +251,19 @@ class OrderedKeyMaker:
             parts.append(
                 ascending_field_key(value).translate(INVERTED) if descending[field] else ascending_field_key(value)
             )
-        key = b"".join(parts)
-        return key if len(key) <= INDEX_KEY_BYTES_MAX else self._refuse(key)
+        return b"".join(parts)
 
-    def _key_of_one(self, value: Any) -> bytes:
+    def _key_of_one(self, value: Any, work: DocumentWork) -> bytes:
         key = field_key(value, descending=True) if self._descending[0] else ascending_field_key(value)
-        return key if len(key) <= INDEX_KEY_BYTES_MAX else self._refuse(key)
+        if len(key) > SHORT_KEY_BYTES:
+            work.hold_key(len(key), self.name)
+        return key
 
-    def _refuse(self, key: bytes) -> NoReturn:
-        raise NotIndexable(
-            f"index {self.name}: a key of {len(key)} bytes, of at most {INDEX_KEY_BYTES_MAX}",
-            index=self.name,
-            mongo_code=KEY_TOO_LONG,
-        )
+    def _hold(self, key: bytes, exact: bytes, work: DocumentWork) -> None:
+        """Count a key of several fields. They may overlap, so their exact form can be longer than the document."""
+        work.hold_key(len(key), self.name)
+        if len(exact) > DOCUMENT_BYTES_CEILING:
+            work.hold_key(len(key) + len(exact), self.name)
 
 
 class _Expansion:
@@ -293,9 +284,9 @@ class _Expansion:
 
         The recursion is as deep as the longest path. If a depth exceeds the path, the value is used as a whole.
         """
+        # The first step is the document itself.
+        self._work.take_values(min(1, self._step_count), self._step_count + 1, self._name)
         self._step_count += 1
-        if self._step_count > STEPS_MAX:
-            raise _too_many(self._name)
         self._work.spend(len(values), self._name)
         for field in range(len(values)):
             values[field], depths[field] = self._descend(values[field], field, depths[field])
@@ -392,11 +383,3 @@ def _position(name: str) -> int | None:
     """Return the position in an array that a name of a path may mean."""
     is_number = name.isascii() and name.isdigit() and (name == "0" or name[0] != "0")
     return int(name) if is_number and len(name) < 10 else None
-
-
-def _too_many(name: str) -> NotIndexable:
-    return NotIndexable(
-        f"index {name}: more than {INDEX_ENTRIES_PER_DOCUMENT_MAX} entries of one document",
-        index=name,
-        mongo_code=CANNOT_CREATE_INDEX,
-    )

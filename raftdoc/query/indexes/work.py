@@ -1,5 +1,7 @@
 """Limits the work of one document in the indexes of its collection: fields times elements, over all of them.
 
+It also limits the size of the entries. Below cluster version 3, each index takes only short keys, and few of them.
+
 There is no limit for a document that is already in the indexes, because its entries have to be removed.
 """
 
@@ -10,12 +12,28 @@ from typing import Any, Final
 from raftdoc.document.path import is_object
 from raftdoc.errors import NotIndexable
 from raftdoc.errors.mongo_codes import CANNOT_CREATE_INDEX
-from raftdoc.limits import INDEX_SHARE_MAX, INDEX_WORK_MAX
+from raftdoc.levels import LEVEL_MAX
+from raftdoc.limits import (
+    INDEX_BYTES_PER_DOCUMENT_MAX,
+    INDEX_ENTRIES_PER_DOCUMENT_MAX,
+    INDEX_KEY_BYTES_MAX,
+    INDEX_SHARE_MAX,
+    INDEX_WORK_MAX,
+    KIB,
+)
 
 TOO_MUCH_WORK: Final = "too many steps, which are fields times elements of arrays"
 TESTS_PER_STEP: Final = 4
 """This many tests of a partial filter, or checks of elements, take as long as one field of one element."""
 
+LARGE_LEVEL: Final = 3
+"""The cluster version from which a document may have long keys, and many."""
+SHORT_KEY_BYTES: Final = 2 * KIB
+FEW_ENTRIES: Final = 1000
+FEW_VALUES: Final = 4 * FEW_ENTRIES
+"""What one index takes of a document at every cluster version. Some of the values may be equal."""
+KEY_TOO_LONG: Final = 17280
+"""MongoDB's number."""
 
 UNBOUNDED: Final = 1 << 62
 
@@ -23,13 +41,15 @@ UNBOUNDED: Final = 1 << 62
 class DocumentWork:
     """The remaining steps for one document, and facts about its arrays. A large document has one step per byte."""
 
-    __slots__ = ("_floor", "_left", "_objects", "_share")
+    __slots__ = ("_bytes_left", "_floor", "_is_large", "_left", "_objects", "_share", "_values_left")
 
-    def __init__(self, byte_count: int | None) -> None:
-        """Begin with a document of this size. None: there is no limit."""
+    def __init__(self, byte_count: int | None, level: int = LEVEL_MAX) -> None:
+        """Begin with a document of this size. None: there is no limit, except those of an old cluster version."""
+        self._is_large = level >= LARGE_LEVEL
         if byte_count is None:
-            self._left = self._share = UNBOUNDED
+            self._left = self._share = self._values_left = self._bytes_left = UNBOUNDED
         else:
+            self._values_left, self._bytes_left = INDEX_ENTRIES_PER_DOCUMENT_MAX, INDEX_BYTES_PER_DOCUMENT_MAX
             self._left = INDEX_WORK_MAX if byte_count < INDEX_WORK_MAX else byte_count
             self._share = INDEX_SHARE_MAX if byte_count < INDEX_SHARE_MAX else byte_count
         self._floor = 0
@@ -61,6 +81,43 @@ class DocumentWork:
             self.spend(steps, name)
         self._left -= steps * times
 
+    def take_values(self, count: int, count_in_index: int, name: str) -> None:
+        """Count values that each may get an entry. `count_in_index`: those of this index so far.
+
+        Raises:
+            NotIndexable: there are too many.
+        """
+        if not self._is_large:
+            if count_in_index > FEW_VALUES:
+                raise _too_many(name)
+            return
+        self._values_left -= count
+        if self._values_left < 0:
+            raise _too_much(name, f"{INDEX_ENTRIES_PER_DOCUMENT_MAX} values")
+
+    def check_entries(self, count: int, name: str) -> None:
+        """Check the number of different keys in one index. Raises as `take_values` does."""
+        if count > FEW_ENTRIES and not self._is_large:
+            raise _too_many(name)
+
+    def hold_key(self, byte_count: int, name: str) -> None:
+        """Count the bytes of one key. The only key of a document may be left out if it is short.
+
+        Raises:
+            NotIndexable: it is too long, or all keys together are.
+        """
+        bytes_max = INDEX_KEY_BYTES_MAX if self._is_large else SHORT_KEY_BYTES
+        if byte_count > bytes_max:
+            detail = f"index {name}: a key of {byte_count} bytes, of at most {bytes_max}"
+            raise NotIndexable(detail, index=name, mongo_code=KEY_TOO_LONG)
+        self.hold_bytes(byte_count, name)
+
+    def hold_bytes(self, byte_count: int, name: str) -> None:
+        """Count the bytes of several keys. Raises as `hold_key` does."""
+        self._bytes_left -= byte_count
+        if self._bytes_left < 0 and self._is_large:
+            raise _too_much(name, f"{INDEX_BYTES_PER_DOCUMENT_MAX} bytes of keys")
+
     def has_object(self, array: list[Any], name: str) -> bool:
         """Return whether an element is an object. An array is examined once for all fields and indexes."""
         if self._objects is None:
@@ -71,3 +128,13 @@ class DocumentWork:
             # The array is kept, so that no other object can get its identity.
             known = self._objects[id(array)] = array, any(is_object(element) for element in array)
         return known[1]
+
+
+def _too_many(name: str) -> NotIndexable:
+    detail = f"index {name}: more than {FEW_ENTRIES} entries of one document"
+    return NotIndexable(detail, index=name, mongo_code=CANNOT_CREATE_INDEX)
+
+
+def _too_much(name: str, what: str) -> NotIndexable:
+    detail = f"index {name}: the document has more than {what} in all indexes together"
+    return NotIndexable(detail, index=name, mongo_code=CANNOT_CREATE_INDEX)

@@ -3,6 +3,7 @@
 Planning, from a filter to a `plan`:
 - `intervals`, `bounds`, `expr_bounds`, `conjuncts`   the values that conditions allow
 - `implication`, `paths_read`, `key_filter`           what an index has, and what its keys decide
+- `restrictions`                                      these values, for indexes that compute their keys
 - `orders`                                            how an index gives an order
 - `requirements`, `access`, `unions`, `costs`, `planner`    the plans, and which one is taken
 

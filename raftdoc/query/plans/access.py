@@ -20,7 +20,8 @@ from typing import Final, NamedTuple
 
 from raftdoc.document.path import Path, is_index
 from raftdoc.query.filters.ast import And, ElemMatch, Node
-from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition, KeyRange
+from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition
+from raftdoc.query.indexes.searches import RANGES_MAX, KeyRange
 from raftdoc.query.plans.bounds import Condition, Conjunction, width
 from raftdoc.query.plans.conjuncts import Conjunct, Conjuncts, conditions_of
 from raftdoc.query.plans.implication import Implication
@@ -29,13 +30,10 @@ from raftdoc.query.plans.key_filter import KeyFilter, can_decide
 from raftdoc.query.plans.orders import ID_FIELDS, ID_PATH, Field, Order, fields_of, order_of, with_id
 from raftdoc.query.plans.plan import Plan, SortKind
 from raftdoc.query.plans.requirements import PlanRequirements
+from raftdoc.query.plans.restrictions import CONDITIONS_MAX, FilterRestrictions
 
-RANGES_MAX: Final = 4096
-"""Further fields of an index multiply its ranges up to this number. Beyond it, they filter the keys."""
 RUNS_MAX: Final = 4096
 """The maximal number of ranges that are merged for an order."""
-CONDITIONS_MAX: Final = 16
-"""The maximal number of conditions on one path whose intervals are intersected."""
 CHOICES_MAX: Final = 4
 """The maximal number of equalities on one array that each get a plan. Only estimates find the rarest."""
 
@@ -70,6 +68,8 @@ class AccessPaths:
         """Many indexes may have the same field."""
         self._implication: Implication | None = None
         """Made when the first sparse or partial index is examined."""
+        self._restrictions: FilterRestrictions | None = None
+        """Made when the first index with computed keys is examined."""
 
     def plans(self, indexes: Sequence[IndexDefinition]) -> list[Plan]:
         """Return the plan by ids and those of each index that can answer and is of use; with a hint, only its plans."""
@@ -117,7 +117,7 @@ class AccessPaths:
     def by_index(self, index: IndexDefinition) -> list[Plan]:
         """Return the plans of an index. There are two if its ranges can be merged, or else sorted in memory."""
         if not index.kind.keys_are_values:
-            return self._by_ranges_of_kind(index)
+            return self._by_searches_of_kind(index)
         requirements, fields = self._requirements, fields_of(index)
         is_chosen = requirements.hint is not None or index.sparse or index.partial_root is not None
         may_help = (
@@ -161,14 +161,19 @@ class AccessPaths:
                 plans.append(plan)
         return plans
 
-    def _by_ranges_of_kind(self, index: IndexDefinition) -> list[Plan]:
-        """Return the plan of an index whose keys are computed: it narrows the search, and decides nothing else."""
-        ranges = index.kind.ranges(index, [each.node for each in self._conjuncts if each.node is not None])
-        if ranges is None or not self._has_all(index):
+    def _by_searches_of_kind(self, index: IndexDefinition) -> list[Plan]:
+        """Return the plans of an index whose keys are computed: it narrows the search, and decides nothing else."""
+        if self._restrictions is None:
+            self._restrictions = FilterRestrictions(self._conjuncts, is_hinted=self._requirements.hint is not None)
+        searches = index.kind.searches(index, self._restrictions)
+        if not searches or not self._has_all(index):
             return []
         order = order_of(fields_of(index), 0, self._keys, is_unique=False) if self._requirements.is_ordered else None
-        reverse = order is not None and order.reverse
-        return [Plan(index, ranges, True, reverse, self._sort_kind(order), False, False, order=order)]
+        reverse, sort = order is not None and order.reverse, self._sort_kind(order)
+        return [
+            Plan(index, ranges, bool(paths), reverse, sort, False, False, order=order, searched_paths=paths)
+            for ranges, paths in searches
+        ]
 
     def _has_all(self, index: IndexDefinition) -> bool:
         """Return whether the index has every document that the request needs."""

@@ -10,8 +10,9 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Final, TypeAlias
 
-from raftdoc.query.indexes.definition import KeyRange
+from raftdoc.query.indexes.searches import KeyRange
 from raftdoc.query.plans.counters import Counters
+from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.query.plans.key_filter import KeyTest
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.reader import DocumentReader, IndexEntry
@@ -87,6 +88,10 @@ class EntryScan:
             return read
         self._counters.keys_examined += len(read)
         self.last_key = read[-1].value_key
+        if len(self.last_key) > LARGE_DOCUMENT_BYTES:
+            # Its neighbours are probably long too.
+            self._counters.budget.on_loop = False
+            self._size, self._wanted = 2, 0
         test = self._test
         if test is None:
             return read

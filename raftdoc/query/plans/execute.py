@@ -19,8 +19,8 @@ from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidCursor
 from raftdoc.limits import SCAN_SLICE_BYTES
 from raftdoc.query.context import BURST_STEPS_MAX
-from raftdoc.query.indexes.definition import KeyRange
 from raftdoc.query.indexes.keys import decode_values
+from raftdoc.query.indexes.searches import KeyRange
 from raftdoc.query.plans.counters import Counters
 from raftdoc.query.plans.entries import Chunks, EntryScan
 from raftdoc.query.plans.first_entries import first_entries

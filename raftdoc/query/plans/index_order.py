@@ -14,7 +14,7 @@ from operator import itemgetter
 from typing import Final
 
 from raftdoc.document.key import INVERTED
-from raftdoc.query.indexes.definition import KeyRange
+from raftdoc.query.indexes.searches import KeyRange
 from raftdoc.query.plans.counters import Counters
 from raftdoc.query.plans.entries import CHUNK_FIRST, CHUNK_MAX, Chunks, EntryScan
 from raftdoc.query.plans.key_fields import beyond, first_fields, from_prefix, split_fields, within

@@ -9,8 +9,8 @@ from typing import Final
 
 from raftdoc.document import decode_key
 from raftdoc.document.types import KEY_NUMBER, KEY_STRING, TYPES
-from raftdoc.query.indexes.definition import KeyRange
 from raftdoc.query.indexes.keys import EMPTY_ARRAY_KEY
+from raftdoc.query.indexes.searches import KeyRange
 from raftdoc.query.plans.intervals import behind
 
 _ASCENDING_LENGTHS: Final = {EMPTY_ARRAY_KEY[0]: 1} | {

@@ -7,8 +7,10 @@ from dataclasses import dataclass
 from typing import Any, Final, Literal
 
 from raftdoc.document import decode_key
+from raftdoc.document.path import Path
 from raftdoc.errors import StateCorrupt
-from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition, KeyRange
+from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition
+from raftdoc.query.indexes.searches import KeyRange
 from raftdoc.query.plans.key_filter import KeyFilter
 from raftdoc.query.plans.orders import ID_FIELDS, Field, Order, fields_of
 
@@ -56,6 +58,8 @@ class Plan:
     """The field of the index that has the different values which the request asks for."""
     branches: tuple[Plan, ...] = ()
     """The plans for the branches of an `$or`. They have one order, in which they are merged."""
+    searched_paths: tuple[Path, ...] = ()
+    """If the index computes its keys: the paths whose conditions narrow the ranges."""
 
     @property
     def name(self) -> str:

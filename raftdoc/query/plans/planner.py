@@ -21,6 +21,8 @@ from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.query.plans.unions import unions
 from raftdoc.query.reader import DocumentReader, Estimates
 
+NO_PLAN: Final = 291
+"""MongoDB's number."""
 FEW_RUNS: Final = 16
 """To begin this many ranges costs little, whatever the size of the answer."""
 
@@ -62,10 +64,11 @@ def _plans(requirements: PlanRequirements, reader: Estimates) -> tuple[Conjuncts
     )
     plans = AccessPaths(requirements, conjuncts).plans(reader.indexes)
     if not plans:
+        is_of_kind = any(each.name == requirements.hint and not each.kind.keys_are_values for each in reader.indexes)
         raise InvalidQuery(
             f"there is no ready index {shown(requirements.hint)} that can answer this query",
             pointer=requirements.hint_pointer,
-            mongo_code=2,
+            mongo_code=NO_PLAN if is_of_kind else 2,
         )
     return conjuncts, plans
 

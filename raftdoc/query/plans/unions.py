@@ -122,4 +122,4 @@ class _Branches:
 
 
 def _has_one_of(plan: Plan, paths: frozenset[Path]) -> bool:
-    return any(field.path in paths for field in plan.fields[: plan.bounded_count])
+    return not paths.isdisjoint(plan.searched_paths or [field.path for field in plan.fields[: plan.bounded_count]])

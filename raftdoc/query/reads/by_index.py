@@ -8,9 +8,12 @@ from typing import Final
 from raftdoc.document.path import Path
 from raftdoc.query.context import Context
 from raftdoc.query.filters.ast import In
+from raftdoc.query.filters.filter import Filter
+from raftdoc.query.plans.conjuncts import plain_conjuncts
 from raftdoc.query.plans.execute import Rows
 from raftdoc.query.plans.orders import ID_PATH, fields_of
 from raftdoc.query.plans.plan import Plan
+from raftdoc.query.plans.restrictions import FilterRestrictions
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.head import EVERYTHING, Head, HeadRun, head_of
 from raftdoc.query.reads.selection import Selection
@@ -45,7 +48,15 @@ class ByIndex:
         if sum([count for ranged, count in self._scanned.items() if path not in ranged]) > self._reader.document_count:
             return None
         paths = [field.path for index in self._reader.indexes for field in fields_of(index)]
-        return 0 if path == ID_PATH or path in paths else None
+        return 0 if path == ID_PATH or path in paths or self._is_searched(path) else None
+
+    def _is_searched(self, path: Path) -> bool:
+        """Return whether an index with computed keys finds a value at a path that is not among its fields."""
+        computed = [index for index in self._reader.indexes if not index.kind.keys_are_values]
+        if not computed:
+            return False
+        equality = FilterRestrictions(plain_conjuncts(Filter(In(path, (0,)))), is_hinted=False)
+        return any(index.kind.searches(index, equality) for index in computed)
 
     def run(self, pipeline: Runnable, context: Context, equality: Equality | None = None) -> Items:
         if self._last is None or self._last[0] is not pipeline:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import Final, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 from raftdoc.errors import IndexRequired
 from raftdoc.query.context import Context
@@ -13,13 +13,11 @@ from raftdoc.query.plans.costs import LARGE_RANGE_KEYS
 from raftdoc.query.plans.counters import Counters
 from raftdoc.query.plans.execute import Rows, Skip, run_plan
 from raftdoc.query.plans.plan import Plan
-from raftdoc.query.plans.planner import best, candidates
+from raftdoc.query.plans.planner import NO_PLAN, best, candidates
 from raftdoc.query.plans.position_token import KINDS_OF_INDEXES, Position
 from raftdoc.query.plans.race import race
 from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.query.reader import DocumentReader
-
-NO_PLAN: Final = 291
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -146,4 +146,4 @@ def merged_options(options: Mapping[str, Any], changes: Mapping[str, Any]) -> di
 
 def needs_whole(indexes: Iterable[Mapping[str, Any]]) -> bool:
     """Return whether a collection with these indexes has to be `whole` in a sharded database."""
-    return any(index.get("unique") for index in indexes)
+    return any(index.get("unique") or index.get("prepare_unique") for index in indexes)

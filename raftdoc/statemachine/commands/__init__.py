@@ -61,6 +61,7 @@ from raftdoc.statemachine.commands.collections import (
     build_index,
     create_collection,
     create_index,
+    create_indexes,
     drop_collection,
     drop_failed_index,
     drop_index,
@@ -68,6 +69,7 @@ from raftdoc.statemachine.commands.collections import (
     expire,
     rename_collection,
     set_collection,
+    set_index,
     sweep,
 )
 from raftdoc.statemachine.commands.databases import (
@@ -147,6 +149,7 @@ __all__ = [
     "create_collection",
     "create_database",
     "create_index",
+    "create_indexes",
     "create_many",
     "decide",
     "delete",
@@ -193,6 +196,7 @@ __all__ = [
     "set_changes",
     "set_collection",
     "set_fence",
+    "set_index",
     "set_node_state",
     "set_role",
     "set_user",

@@ -56,7 +56,33 @@ def create_index(collection: str, definition: IndexDefinition, *, idempotency: I
     Outcome: ok, created or not; conflict (another index has the name, or the index has another name); limit_reached.
     If shards build the index, the data of ok is the `last_request` for `drop_failed_index`.
     """
-    return encode(Op.CREATE_INDEX, idempotency, collection, encode_json(definition.specification()))
+    specification = encode_json(definition.specification())
+    return encode(Op.CREATE_INDEX, idempotency, collection, specification, needs=definition.level)
+
+
+def create_indexes(
+    collection: str,
+    definitions: Sequence[IndexDefinition],
+    failed: Sequence[str] = (),
+    *,
+    idempotency: Idempotency | None = None,
+) -> bytes:
+    """Create all of these indexes that are missing, or none. They take the place of failed ones that are in the way.
+
+    `failed`: the indexes whose builds have failed in other shards. Outcome: ok, data = the `last_request` for
+    `drop_failed_index`, and the names of the new indexes; conflict with the reason; limit_reached.
+    """
+    specifications = [encode_json(definition.specification()) for definition in definitions]
+    return encode(Op.CREATE_INDEXES, idempotency, collection, specifications, failed)
+
+
+def set_index(collection: str, name: str, changes: dict[str, Any], *, idempotency: Idempotency | None = None) -> bytes:
+    """Change options of an index; null removes one. For `unique`, a ready index with the same entries takes its place.
+
+    Outcome: ok, data = the earlier specification (JSON); index_not_found; collection_not_found; conflict or
+    invalid_query with the reason.
+    """
+    return encode(Op.SET_INDEX, idempotency, collection, name, encode_options(changes))
 
 
 def drop_index(collection: str, name: str, *, idempotency: Idempotency | None = None) -> bytes:

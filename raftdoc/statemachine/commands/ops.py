@@ -1,7 +1,7 @@
 """The table of replicated operations: each op is declared here, once, and all sets of ops are derived from it.
 
 A row has the op's number, the lowest cluster version that knows it, and its traits. The text below a row lists the
-fields. A released number keeps its meaning. Numbers 1-31 write documents, 32-63 are the other commands of a database's
+fields. A released number keeps its meaning. Numbers 1-63 are the commands of a database's
 groups, and 64-95 belong to the catalog.
 
 With an expected revision of 0, the document must not exist. With NEVER, the condition always fails. Inside a
@@ -142,6 +142,11 @@ class Op(IntEnum):
     PUT_MANY = Row(12, level=3, traits=Trait.WRITES | Trait.OVERWRITES)
     """collection, [[idempotency key, fingerprint, id key, document]]. The handler of PUT does each, with its checks of
     locks and shards"""
+
+    CREATE_INDEXES = Row(24, level=3, traits=Trait.DEFINES)
+    """collection, [specifications (JSON)], [names of the indexes that the proposer has seen failed]"""
+    SET_INDEX = Row(25, level=3, traits=Trait.DEFINES)
+    """collection, name, changes of its options (JSON)"""
 
     CREATE_COLLECTION = Row(32, level=1, traits=Trait.DEFINES)
     """name, options (JSON, sorted names), which are empty before version 2"""

@@ -2,7 +2,10 @@
 
     records         an index and its stored entries
     handlers        CREATE_INDEX, DROP_INDEX, BUILD_INDEX and EXPIRE
+    definitions     CREATE_INDEXES (all or none) and SET_INDEX
     maintenance     updates the indexes for one write
+    growth          the same bytes for a long array that has grown, faster
+    holders         finds duplicates in an index that is not unique yet
     batches         the same bytes for many documents, faster
     room            how many index entries one log entry may make of arrays
     reads           scans of entries, and the next steps of builds and expiry
@@ -13,5 +16,5 @@ The entries that a document has in an index are defined in `query.indexes`.
 
 Where it is decided:
 - whether a write breaks a unique index: `maintenance._check_unique`
-- whether a new index conflicts with an old one: `handlers.create_index`
+- whether a new index conflicts with an old one: `handlers.create_index`, `definitions.conflict_of`
 """

@@ -15,7 +15,7 @@ from raftdoc.document.members import decode_members
 from raftdoc.errors import NotIndexable
 from raftdoc.limits import INDEX_SHARE_MAX, INDEX_STEP_BYTES_MAX, INDEX_WORK_MAX
 from raftdoc.query.indexes.columns import ManyEntries, columns_of, entries_of
-from raftdoc.query.indexes.work import DocumentWork
+from raftdoc.query.indexes.work import LARGE_LEVEL, DocumentWork
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.effort import BATCHED_ENTRY, INDEX_ENTRY, INDEX_STEPS_PER_US, PARSED_BYTES_PER_US, elements_in
 from raftdoc.statemachine.indexes.records import EXPONENT, CollectionIndex
@@ -81,7 +81,8 @@ def remove_together(staged: Staged, collection: Collection, id_keys: list[bytes]
 
 
 def _is_free(staged: Staged, batch: _Batch) -> bool:
-    return not batch.of.definition.unique or staged.are_free(batch.keys)
+    definition = batch.of.definition
+    return staged.are_free(batch.keys) if definition.unique else not definition.prepare_unique
 
 
 def _add(staged: Staged, batch: _Batch) -> bool:
@@ -149,7 +150,8 @@ def _batch(staged: Staged, index: CollectionIndex, documents: _Documents) -> _Ba
 def _one_by_one(staged: Staged, index: CollectionIndex, documents: _Documents) -> ManyEntries | None:
     field_count, bodies = len(index.definition.fields), documents.bodies
     staged.spend(INDEX_ENTRY * len(bodies) + field_count * elements_in(b"".join(bodies)) // INDEX_STEPS_PER_US)
-    works = map(DocumentWork, map(len, bodies))
+    # Within the limits of the old cluster versions for each index, a document is within those for all together.
+    works = [DocumentWork(len(body), LARGE_LEVEL - 1) for body in bodies]
     try:
         made = [*map(index.maker.entries, documents.decoded, works)]
     except NotIndexable:

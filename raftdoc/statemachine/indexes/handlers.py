@@ -28,9 +28,10 @@ from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.documents.writes import delete_document
 from raftdoc.statemachine.indexes.batches import build_together
 from raftdoc.statemachine.indexes.maintenance import DOCUMENT_BODY, add_document, is_indexable
-from raftdoc.statemachine.indexes.records import CollectionIndex, new_index, parse_entry
+from raftdoc.statemachine.indexes.records import BEYOND_ALL_KEYS, CollectionIndex, cohort_of, new_index, parse_entry
 from raftdoc.statemachine.indexes.room import has_index_room
 from raftdoc.statemachine.outcome import OK, Outcome
+from raftdoc.statemachine.staging import Staged
 from raftdoc.statemachine.transactions.locks import locks_in
 from raftdoc.storage.keyspace import prefix_stop
 
@@ -47,7 +48,8 @@ def create_index(target: DatabaseSlice, command: Command) -> Outcome:
         return Outcome("limit_reached", time_ms=time_ms)
     known = collection.index(definition.name)
     if known is not None and known.definition.state != "failed":
-        return Outcome(OK if known.definition.is_same_index(definition) else "conflict", time_ms=time_ms)
+        is_same = known.definition.is_same_index(definition) and known.definition.has_same_switches(definition)
+        return Outcome(OK if is_same else "conflict", time_ms=time_ms)
     if any(index.definition.is_same_index(definition) for index in collection.indexes if index is not known):
         return Outcome("conflict", time_ms=time_ms)
     if known is None and len(collection.indexes) >= INDEXES_MAX:
@@ -59,7 +61,12 @@ def create_index(target: DatabaseSlice, command: Command) -> Outcome:
     return Outcome(OK, created=True, time_ms=time_ms)
 
 
-def add_index(target: DatabaseSlice, collection: Collection, definition: IndexDefinition) -> None:
+def request_id(staged: Staged) -> str:
+    """Return what identifies the current entry. A log index alone could come again in the next database."""
+    return f"{staged.time_ms}-{staged.index}"
+
+
+def add_index(target: DatabaseSlice, collection: Collection, definition: IndexDefinition, cohort: str = "") -> None:
     """Add an index that the collection does not have. It is built by later commands, if there are documents."""
     has_documents = collection.document_count or _prepared_documents(target, collection)
     state: IndexState = "building" if has_documents else "ready"
@@ -67,6 +74,7 @@ def add_index(target: DatabaseSlice, collection: Collection, definition: IndexDe
     collection.next_index_id += 1
     staged = target.staged
     collection.indexes.append(new_index(staged.keys, collection.id, definition, staged.time_ms))
+    collection.indexes[-1].cohort = cohort if has_documents else ""
     collection.is_described_anew = True
 
 
@@ -96,6 +104,7 @@ def _is_meant(index: CollectionIndex, condition: IndexFields | str | None) -> bo
 
 def remove_index(target: DatabaseSlice, collection: Collection, index: CollectionIndex) -> None:
     """Remove an index at once. Its entries are removed later."""
+    target.fail_cohort(collection, index, f"the index {index.definition.name}, created with it, was dropped")
     target.drop_entries(collection, index)
     collection.indexes = [other for other in collection.indexes if other is not index]
     collection.is_described_anew = True
@@ -117,7 +126,8 @@ def build_index(target: DatabaseSlice, command: Command) -> Outcome:
 
 def _may_end(target: DatabaseSlice, collection: Collection, index: CollectionIndex) -> bool:
     """Return whether no open transaction can make an index fail. A shard has no unique index, so no keys collide."""
-    return all(is_indexable(target.staged, index, document) for document in _prepared_documents(target, collection))
+    documents, cohort = _prepared_documents(target, collection), cohort_of(index, collection.indexes)
+    return all(is_indexable(target.staged, each, document) for each in cohort for document in documents)
 
 
 def _prepared_documents(target: DatabaseSlice, collection: Collection) -> list[bytes]:
@@ -136,18 +146,22 @@ def _build(
     if failure:
         target.fail_index(collection, index, failure)
         return
-    if stop is None:
+    index.built_to = BEYOND_ALL_KEYS if stop is None else stop
+    cohort = cohort_of(index, collection.indexes)
+    if all(each.built_to == BEYOND_ALL_KEYS for each in cohort):
+        _end_builds(target, collection, cohort)
+
+
+def _end_builds(target: DatabaseSlice, collection: Collection, cohort: list[CollectionIndex]) -> None:
+    """Make indexes ready, unless one still cannot take a document that it has left out."""
+    for index in cohort:
         for id_key in index.left_out:
-            stored = target.staged.get(prefix + id_key)
-            failure = ""
-            if stored is not None:
-                failure = add_document(target, collection, index, id_key, stored, is_last_look=True)
-            if failure:
+            stored = target.staged.get(collection.prefix + id_key)
+            if stored and (failure := add_document(target, collection, index, id_key, stored, is_last_look=True)):
                 target.fail_index(collection, index, failure)
                 return
-        index.left_out = ()
-    index.built_to = stop
-    if stop is None:
+    for index in cohort:
+        index.built_to, index.left_out, index.cohort = None, (), ""
         index.definition = index.definition._replace(state="ready")
 
 

@@ -20,12 +20,14 @@ from raftdoc.document import decode_key
 from raftdoc.document.json_writer import encode_json, is_same_json
 from raftdoc.document.path import MISSING
 from raftdoc.errors import DuplicateKey, NotIndexable
-from raftdoc.limits import INDEX_SHARE_MAX
+from raftdoc.limits import INDEX_KEY_BYTES_MAX, INDEX_SHARE_MAX
 from raftdoc.query.indexes.keys import decode_values
-from raftdoc.query.indexes.work import DocumentWork
+from raftdoc.query.indexes.work import FEW_ENTRIES, LARGE_LEVEL, SHORT_KEY_BYTES, DocumentWork
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.effort import INDEX_ENTRY, INDEX_STEPS_PER_US, PARSED_BYTES_PER_US, elements_in
+from raftdoc.statemachine.indexes.growth import ELEMENTS_MIN, added_entries, surely_fits
+from raftdoc.statemachine.indexes.holders import holder_of
 from raftdoc.statemachine.indexes.records import CollectionIndex, parse_entry
 from raftdoc.statemachine.indexes.room import count_entries
 from raftdoc.statemachine.outcome import Outcome
@@ -39,6 +41,8 @@ NO_ENTRIES: Final[dict[bytes, bytes]] = {}
 LEFT_OUT_MAX: Final = 64
 """With more duplicates, the build of a unique index fails at once."""
 LEAVING_OUT_LEVEL: Final = 2
+KEY_BYTES_PER_BYTE: Final = 5
+"""The key of a value is at most this many times as long as its JSON."""
 
 
 @dataclass(slots=True)
@@ -52,6 +56,9 @@ class _Plan:
     """Of the new document. Empty: there is none."""
     is_left_out: bool = False
     """The index goes without the document until its build ends."""
+
+
+NOT_GROWN: Final[dict[bytes, _Plan]] = {}
 
 
 def maintain(
@@ -83,18 +90,25 @@ def maintain(
     staged.afford(step_count_max // INDEX_STEPS_PER_US)
     before = None if old is None else orjson.loads(body)
     after = None if new is None else orjson.loads(new)
+    level, plans, failures = staged.progress.feature_level, [], []
+    grown = NOT_GROWN
     if new is not None and before is not None and after is not None:
-        indexes = _concerned(indexes, before, after, new)
+        is_plain = element_count < 2 * ELEMENTS_MIN and _is_small(indexes, new, element_count)
+        indexes, grown = (
+            (_concerned(indexes, before, after, new), NOT_GROWN)
+            if is_plain or level < LARGE_LEVEL
+            else _concerned_of_large(staged, indexes, id_key, (before, after), new)
+        )
     staged.spend(_effort(indexes, element_count, document_count=(old is not None) + (new is not None)))
     # The old entries have to be removed, however much work that is.
-    removing = NO_WORK if old is None else DocumentWork(None)
-    making = NO_WORK if new is None else DocumentWork(len(new))
-    plans, failures = [], []
+    removing = NO_WORK if old is None else DocumentWork(None, level)
+    making = NO_WORK if new is None else DocumentWork(len(new), level)
     for index in indexes:
         is_accepted = is_decided and index.definition.state == "ready"
         try:
-            plan = _plan(index, before, after, removing, DocumentWork(None) if is_accepted else making)
-            if index.definition.unique:
+            work = DocumentWork(None, level) if is_accepted else making
+            plan = grown.get(index.prefix) or _plan(index, before, after, removing, work)
+            if index.definition.unique or (index.definition.prepare_unique and index.definition.state == "ready"):
                 _check_unique(target, id_key, plan)
         except (NotIndexable, DuplicateKey) as fault:
             # No index learns of the arrays of a document that is refused.
@@ -109,8 +123,32 @@ def maintain(
             plans.append(plan)
     for plan in plans:
         _carry_out(staged, collection, id_key, plan)
-    for index, failure in failures:
-        target.fail_index(collection, index, failure)
+    while failures:
+        target.fail_index(collection, *failures[0])
+        # Others may have failed with it, as its cohort.
+        failures = [each for each in failures if each[0].definition.state != "failed"]
+
+
+def _is_small(indexes: list[CollectionIndex], text: bytes, element_count: int) -> bool:
+    """Return whether a document would be within the limits if each element had all of it in each field."""
+    field_count = sum([len(index.definition.fields) for index in indexes])
+    key_bytes = field_count * (1 + 2 * element_count) * KEY_BYTES_PER_BYTE * len(text)
+    return key_bytes <= INDEX_KEY_BYTES_MAX
+
+
+def _concerned_of_large(
+    staged: Staged,
+    indexes: list[CollectionIndex],
+    id_key: bytes,
+    documents: tuple[dict[str, Any], dict[str, Any]],
+    new: bytes,
+) -> tuple[list[CollectionIndex], dict[bytes, _Plan]]:
+    """Return what `_concerned` does, and by their prefixes, the plans of those in which only an array has grown."""
+    if not surely_fits(indexes, documents[1], new):
+        return indexes, NOT_GROWN
+    indexes = [each for each in indexes if each.maker.members is None or _differ(each.maker.members, *documents)]
+    found = [(index, added_entries(staged, index, id_key, *documents)) for index in indexes]
+    return indexes, {index.prefix: _Plan(index, NO_ENTRIES, added) for index, added in found if added is not None}
 
 
 def _concerned(
@@ -207,7 +245,13 @@ def add_document(
     body = stored[DOCUMENT_BODY:]
     target.staged.spend(_effort_at_most(index, body))
     try:
-        entries, multikey_paths = index.maker.entries(orjson.loads(body), DocumentWork(len(body)))
+        document, work = orjson.loads(body), DocumentWork(len(body), target.staged.progress.feature_level)
+        entries, multikey_paths = index.maker.entries(document, work)
+        if len(entries) > FEW_ENTRIES or max(map(len, entries), default=0) > SHORT_KEY_BYTES:
+            # Safety: the entries of all indexes are removed in one write, so their limits hold for all together.
+            for other in collection.indexes:
+                if other is not index and other.holds(id_key):
+                    other.maker.entries(document, work)
         if index.definition.unique:
             _check_unique(target, id_key, _Plan(index, NO_ENTRIES, entries))
     except (NotIndexable, DuplicateKey) as fault:
@@ -226,7 +270,7 @@ def is_indexable(staged: Staged, index: CollectionIndex, document: bytes) -> boo
     """Return whether a build could make the entries of a document (normal JSON)."""
     staged.spend(_effort_at_most(index, document))
     try:
-        index.maker.entries(orjson.loads(document), DocumentWork(len(document)))
+        index.maker.entries(orjson.loads(document), DocumentWork(len(document), staged.progress.feature_level))
     except NotIndexable:
         return False
     return True
@@ -281,14 +325,19 @@ def _check_unique(target: DatabaseSlice, id_key: bytes, plan: _Plan) -> None:
     for value_key, exact in plan.made.items():
         if value_key in plan.removed:
             continue
-        key = index.prefix + value_key
-        taken = target.staged.get(key)
-        if taken is not None:
-            other = parse_entry(index, key, taken).id_key
+        if index.definition.unique:
+            key = index.prefix + value_key
+            taken = target.staged.get(key)
+            other = None if taken is None else parse_entry(index, key, taken).id_key
+        else:
+            other = holder_of(target.staged, index, value_key)
+        if other is not None:
             assert other != id_key, (index.definition.name, id_key)
-            shown = _shown_key(index, value_key, exact)
+            # The refusal is stored under the idempotency key, so it must be short.
+            shown = _shown_key(index, value_key, exact) if len(value_key) <= SHORT_KEY_BYTES else None
+            what = shown or f"of {len(value_key)} bytes"
             raise DuplicateKey(
-                f"the key {shown} of the unique index {index.definition.name} belongs to document {shown_id(other)}",
+                f"the key {what} of the unique index {index.definition.name} belongs to document {shown_id(other)}",
                 index=index.definition.name,
                 key=shown,
                 holder=other,

@@ -18,7 +18,7 @@ from raftdoc.query.reader import IndexEntry
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.indexes.estimate import estimated_entries
 from raftdoc.statemachine.indexes.handlers import expired_range
-from raftdoc.statemachine.indexes.records import CollectionIndex, parse_entry
+from raftdoc.statemachine.indexes.records import BEYOND_ALL_KEYS, LENGTH_MASK, CollectionIndex, cohort_of, parse_entry
 from raftdoc.storage.engine import Engine, EngineSnapshot
 from raftdoc.storage.keyspace import prefix_stop
 
@@ -87,8 +87,9 @@ class IndexView:
         # The same as `parse_entry`, but faster: a query may read all entries of a range.
         length, new = len(index.prefix), tuple.__new__
         return (
-            new(IndexEntry, (key[length : (split := length + (value[0] << 8 | value[1]))], key[split:], value[2:]))
+            new(IndexEntry, (key[length:split], key[split:], value[2:]))
             for key, value in pairs
+            for split in [-((len(key) - length - (value[0] << 8 | value[1])) & LENGTH_MASK)]
         )
 
     def estimate(self, engine: Engine, start: bytes = b"", stop: bytes | None = None) -> int:
@@ -114,8 +115,15 @@ def builds(collections: Iterable[Collection]) -> list[Build]:
         Build(IndexRef(collection.name, collection.id, index.definition.id), index.built_to)
         for collection in collections
         for index in collection.indexes
-        if index.built_to is not None
+        if index.built_to is not None and not _waits(index, collection)
     ]
+
+
+def _waits(index: CollectionIndex, collection: Collection) -> bool:
+    """Return whether a build has all documents, and another one of its cohort has not."""
+    return index.built_to == BEYOND_ALL_KEYS and any(
+        each.built_to != BEYOND_ALL_KEYS for each in cohort_of(index, collection.indexes)
+    )
 
 
 def fewer_documents(collection: Collection | None, ref: IndexRef, documents_max: int) -> int:

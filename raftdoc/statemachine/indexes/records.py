@@ -4,6 +4,8 @@
     prefix | value key | id key                            length of the value key (2 B) | exact
     prefix | value key                 (unique)            length of the id key (2 B) | id key | exact
 
+The length of a value key is stored modulo 65,536. An id key is shorter than that, so the rest follows from the key.
+
 A unique index has one document per key, so the value key is the whole key, and one look-up tells whether it is taken.
 `exact` comes from `query.indexes.keys`: it has the values themselves if the key does not represent them exactly.
 
@@ -34,6 +36,9 @@ INDEX_TOTALS: Final = Struct(f">IQ{DIGEST_BYTES}s")
 FIRST_INDEX_ID: Final = 1
 FIRST_KEY: Final = b""
 """The watermark of a build that has not begun."""
+BEYOND_ALL_KEYS: Final = b"\xff"
+"""The watermark of a build that has all documents, and waits for the others of its cohort."""
+LENGTH_MASK: Final = 0xFFFF
 
 EXPONENT: Final = b"e+"
 """A piece of the JSON of a number that has another form: `1e16`."""
@@ -72,6 +77,9 @@ class CollectionIndex:
     a key of theirs. The last step looks at them again."""
     last_request: str = ""
     """In a primary shard: identifies the last CREATE_INDEX for this index. Each one may begin a new build."""
+    cohort: str = ""
+    """Identifies the indexes that become ready together, or all fail. Empty: it is alone, or its build has ended. The
+    primary shard keeps it, for the shards that have yet to build the index."""
 
     def copy(self) -> CollectionIndex:
         return CollectionIndex(
@@ -86,6 +94,7 @@ class CollectionIndex:
             self.digest,
             self.left_out,
             self.last_request,
+            self.cohort,
         )
 
     @property
@@ -103,7 +112,7 @@ class CollectionIndex:
         """Return the key and the value of an entry."""
         if self.definition.unique:
             return self.prefix + value_key, _LENGTH.pack(len(id_key)) + id_key + exact
-        return self.prefix + value_key + id_key, _LENGTH.pack(len(value_key)) + exact
+        return self.prefix + value_key + id_key, _LENGTH.pack(len(value_key) & LENGTH_MASK) + exact
 
     def add_entries(self, changes: Changes, id_key: bytes, entries: dict[bytes, bytes]) -> None:
         """Store entries (value key to `exact`) of a document, and add them to the totals."""
@@ -126,7 +135,7 @@ class CollectionIndex:
             keys = [prefix + value_key for value_key in value_keys]
             return keys, [length(len(id_keys[row])) + id_keys[row] + exacts[row] for row in rows]
         keys = [prefix + value_keys[row] + id_keys[row] for row in rows]
-        return keys, [length(len(value_keys[row])) + exacts[row] for row in rows]
+        return keys, [length(len(value_keys[row]) & LENGTH_MASK) + exacts[row] for row in rows]
 
     def add_pairs(self, changes: Changes, keys: list[bytes], values: list[bytes]) -> None:
         """Store what `pairs` has returned, and add it to the totals."""
@@ -178,8 +187,9 @@ class CollectionIndex:
             self.built_to,
             self.documents_done,
             self.failure,
-            *([self.left_out] if self.left_out or self.last_request else []),
-            *([self.last_request] if self.last_request else []),
+            *([self.left_out] if self.left_out or self.last_request or self.cohort else []),
+            *([self.last_request] if self.last_request or self.cohort else []),
+            *([self.cohort] if self.cohort else []),
         )
 
     def encode_totals(self) -> bytes:
@@ -192,13 +202,21 @@ class CollectionIndex:
         return IndexInfo(self.definition, self.created_ms, self.entry_count, self.documents_done, self.failure)
 
 
+def cohort_of(index: CollectionIndex, indexes: list[CollectionIndex]) -> list[CollectionIndex]:
+    """Return the indexes of a collection whose builds end together with that of one of them. It is among them."""
+    if not index.cohort or index.built_to is None:
+        return [index]
+    return [each for each in indexes if each.cohort == index.cohort and each.built_to is not None]
+
+
 def parse_entry(index: CollectionIndex, key: bytes, value: bytes) -> IndexEntry:
     """Return the fields of a stored entry."""
     rest = key[len(index.prefix) :]
     length = value[0] << 8 | value[1]
     if index.definition.unique:
         return IndexEntry(rest, value[2 : 2 + length], value[2 + length :])
-    return IndexEntry(rest[:length], rest[length:], value[2:])
+    id_length = (len(rest) - length) & LENGTH_MASK
+    return IndexEntry(rest[:-id_length], rest[-id_length:], value[2:])
 
 
 def entries_digest(digest: int, entry_count: int) -> str:
@@ -226,6 +244,7 @@ def decode_index(keys: GroupKeys, collection_id: int, record: tuple[Any, ...]) -
     index.built_to, index.documents_done, index.failure = built_to, documents_done, failure
     index.left_out = tuple(more[0]) if more else ()
     index.last_request = more[1] if len(more) > 1 else ""
+    index.cohort = more[2] if len(more) > 2 else ""
     return index
 
 

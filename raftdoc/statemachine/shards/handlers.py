@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from typing import Final
 
 import orjson
 
 from raftdoc.document.json_writer import encode_json
 from raftdoc.errors import OnePartOnly
 from raftdoc.ids import Index
+from raftdoc.query.indexes.definition import SWITCHES_LEVEL
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine.changes.handlers import set_changes
 from raftdoc.statemachine.changes.retention import ChangeLog
@@ -17,7 +19,9 @@ from raftdoc.statemachine.commands import ChangesAction, Described, Op
 from raftdoc.statemachine.commands.ops import TRANSACTION_OPS, Command, Documents
 from raftdoc.statemachine.database_slice import DatabaseSlice, documents_name
 from raftdoc.statemachine.dispatch import Handler
-from raftdoc.statemachine.indexes.handlers import add_index, create_index, remove_index
+from raftdoc.statemachine.indexes.definitions import create_indexes, redefine, set_index
+from raftdoc.statemachine.indexes.handlers import add_index, create_index, remove_index, request_id
+from raftdoc.statemachine.indexes.records import CollectionIndex
 from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.refusal import LOCKED, Undecided
 from raftdoc.statemachine.shards.service import (
@@ -34,6 +38,9 @@ from raftdoc.statemachine.shards.service import (
 )
 from raftdoc.statemachine.transactions.checks import CheckKind
 from raftdoc.statemachine.transactions.locks import BUSY
+
+COHORT: Final = "cohort"
+"""The member that a specification in ALIGN has besides those of users."""
 
 # Documents ----------------------------------------------------------------------------------------
 
@@ -169,15 +176,10 @@ def when_closed(drop: Handler[DatabaseSlice]) -> Handler[DatabaseSlice]:
 
 def create_index_on_primary(target: DatabaseSlice, command: Command) -> Outcome:
     """Create an index. A unique one can only be enforced where all documents of the collection are."""
-    collection = target.collection(command[3])
-    is_whole = collection is not None and distribution_of(collection.options).is_whole
+    is_whole = _is_whole(target, command[3])
     definition = parse_index_definition(orjson.loads(command[4]))
-    if not is_whole and definition.unique:
-        detail = (
-            f"a unique index of {command[3]} cannot be over several parts: it needs a new collection, "
-            'created over HTTP with {"whole": true}, which keeps all its documents in one group'
-        )
-        return Outcome(OnePartOnly.code, data={"detail": detail}, time_ms=target.staged.time_ms)
+    if not is_whole and definition.rejects_duplicates:
+        return _refuse_unique(target, command[3])
     outcome, service = create_index(target, command), target.service
     assert service is not None, command[3]
     if outcome.is_ok:
@@ -187,13 +189,53 @@ def create_index_on_primary(target: DatabaseSlice, command: Command) -> Outcome:
     return outcome
 
 
+def create_indexes_on_primary(target: DatabaseSlice, command: Command) -> Outcome:
+    """The same for several indexes. The shards learn that they are a cohort."""
+    _, _, _, name, specifications, _ = command
+    is_whole = _is_whole(target, name)
+    if not is_whole and any(parse_index_definition(orjson.loads(each)).rejects_duplicates for each in specifications):
+        return _refuse_unique(target, name)
+    outcome, service, collection = create_indexes(target, command), target.service, target.collection(name)
+    if outcome.created and not is_whole:
+        assert service is not None, name
+        assert collection is not None, name
+        request, names = outcome.data
+        target.set_service(service._replace(requested=service.requested | {(name, each) for each in names}))
+        for index in collection.indexes:
+            if index.definition.name in names:
+                index.last_request, index.cohort = request, request if len(names) > 1 else ""
+    return outcome
+
+
+def set_index_on_primary(target: DatabaseSlice, command: Command) -> Outcome:
+    _, _, _, name, _, encoded = command
+    changes = orjson.loads(encoded)
+    asks_unique = changes.get("unique") or changes.get("prepare_unique")
+    if asks_unique and target.collection(name) is not None and not _is_whole(target, name):
+        return _refuse_unique(target, name)
+    return set_index(target, command)
+
+
+def _is_whole(target: DatabaseSlice, name: str) -> bool:
+    collection = target.collection(name)
+    return collection is not None and distribution_of(collection.options).is_whole
+
+
+def _refuse_unique(target: DatabaseSlice, name: str) -> Outcome:
+    detail = (
+        f"a unique index of {name} cannot be over several parts: it needs a new collection, "
+        'created over HTTP with {"whole": true}, which keeps all its documents in one group'
+    )
+    return Outcome(OnePartOnly.code, data={"detail": detail}, time_ms=target.staged.time_ms)
+
+
 def _note_request(target: DatabaseSlice, name: str, index_name: str) -> str:
-    """Return the new `last_request` of an index. A log index alone could come again in the next database."""
+    """Return the new `last_request` of an index."""
     collection = target.collection(name)
     assert collection is not None, name
     index = collection.index(index_name)
     assert index is not None, index_name
-    index.last_request = f"{target.staged.time_ms}-{target.staged.index}"
+    index.last_request = request_id(target.staged)
     collection.is_described_anew = True
     return index.last_request
 
@@ -262,10 +304,14 @@ def describe(collection: Collection | None, service: Service) -> Described | Non
     """Return a collection of the primary shard in the form in which ALIGN has it."""
     if collection is None:
         return None
-    specifications = tuple([encode_json(index.definition.specification()) for index in collection.indexes])
+    specifications = tuple(map(_described_index, collection.indexes))
     is_closed = service.is_closed(collection.name)
     requested = sorted([index for name, index in service.requested if name == collection.name])
     return collection.id, collection.created_ms, collection.options, specifications, is_closed, *requested
+
+
+def _described_index(index: CollectionIndex) -> bytes:
+    return encode_json(index.definition.specification() | ({COHORT: index.cohort} if index.cohort else {}))
 
 
 def describe_log(log: ChangeLog | None, service: Service) -> Described:
@@ -342,15 +388,27 @@ def _align_indexes(
     target: DatabaseSlice, collection: Collection, specifications: Iterable[bytes], requested: list[str]
 ) -> None:
     """Have exactly these indexes. One whose build has failed is built again only if it is `requested`."""
-    definitions = [parse_index_definition(orjson.loads(specification)) for specification in specifications]
-    missing = {definition.name: definition for definition in definitions}
+    described = [*map(orjson.loads, specifications)]
+    cohorts = {each["name"]: each.pop(COHORT, "") for each in described}
+    wanted = {each["name"]: parse_index_definition(each) for each in described}
+    may_redefine = target.staged.progress.feature_level >= SWITCHES_LEVEL
     for index in list(collection.indexes):
-        wanted = missing.get(index.definition.name)
-        # Safety: the build may succeed now, and the index would delete documents though no user has asked for it again.
-        starts_again = index.definition.state == "failed" and index.definition.name in requested
-        if wanted is None or starts_again or not index.definition.is_same_index(wanted):
+        definition = wanted.get(index.definition.name)
+        if definition is None or not (
+            index.definition.has_same_entries(definition)
+            if may_redefine
+            else index.definition.is_same_index(definition)
+        ):
             remove_index(target, collection, index)
-        else:
-            del missing[wanted.name]
-    for definition in missing.values():
-        add_index(target, collection, definition)
+    for index in list(collection.indexes):
+        # Safety: the build may succeed now, and the index would delete documents though no user has asked for it again.
+        if index.definition.state == "failed" and index.definition.name in requested:
+            remove_index(target, collection, index)
+            continue
+        definition = wanted.pop(index.definition.name)
+        if not index.definition.is_same_index(definition) or not index.definition.has_same_switches(definition):
+            redefine(target, collection, index, definition)
+        if index.built_to is not None and index.cohort != cohorts[definition.name]:
+            index.cohort, collection.is_described_anew = cohorts[definition.name], True
+    for definition in wanted.values():
+        add_index(target, collection, definition, cohorts[definition.name])

@@ -22,6 +22,7 @@ from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.indexes.reads import Build, IndexRef
 from tests.database.world import World
+from tests.query.unindexable import TOO_MANY_VALUES
 
 DB, C = "shop", "orders"
 
@@ -242,7 +243,7 @@ async def test_an_index_that_has_failed_in_one_shard_deletes_nothing_in_the_othe
             parts = directory.owner_of(database.primary_of(DB)).parts
             return sum(database_machine(directory.replica_of(shard)).collection(name).document_count for shard in parts)
 
-        await put(world, "long", {"t": "x" * 3000})
+        await put(world, "long", {"t": TOO_MANY_VALUES})
         # When the later collections are empty, each shard has had a whole round with the failed index.
         for name in (C, "second", "third"):
             await database.create_documents(world.request(), DB, name, old, atomic=False)

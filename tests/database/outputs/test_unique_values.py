@@ -21,6 +21,7 @@ from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.documents import updates
 from tests.database.world import World
 from tests.database.writing_outputs import Shaky, write
+from tests.query.unindexable import TOO_MANY_VALUES
 
 OUT = {"$out": "stock"}
 OLD = [{"_id": number, "sku": sku} for number, sku in enumerate("abcdef")]
@@ -84,11 +85,13 @@ async def test_a_result_that_breaks_an_index_changes_nothing(
     assert refused.value.outcome == "not_applied"
 
 
-@pytest.mark.parametrize(("last", "error"), [(1, SchemaViolation), ("x" * 3000, NotIndexable)], ids=["schema", "index"])
+@pytest.mark.parametrize(
+    ("last", "error"), [(1, SchemaViolation), (TOO_MANY_VALUES, NotIndexable)], ids=["schema", "index"]
+)
 async def test_a_result_with_one_bad_document_changes_nothing_without_a_unique_index_too(
     world: World, key: str | None, last: object, error: type[RaftdocError]
 ) -> None:
-    database, rules = world.database("n1"), {"schema": {"properties": {"sku": {"type": "string"}}}}
+    database, rules = world.database("n1"), {"schema": {"properties": {"sku": {"type": ["string", "array"]}}}}
     await database.create_collection(world.request(), "shop", "plain", rules)
     await database.create_index(world.request(), "shop", "plain", {"fields": {"sku": 1}})
     await write(world, {"$out": "plain"}, OLD)
@@ -220,7 +223,7 @@ async def write_during_build(world: World, key: str | None, index: dict[str, obj
     [
         ([{"_id": 0, "sku": "b"}, {"_id": 1, "sku": "a"}], DuplicateKey),
         ([{"_id": 0, "sku": "a", "tags": "x"}, {"_id": 1, "sku": "b", "tags": "x"}], DuplicateKey),
-        ([NEW[0], NEW[1] | {"tags": "x" * 3000}, {"_id": "z", "sku": "z"}], NotIndexable),
+        ([NEW[0], NEW[1] | {"tags": TOO_MANY_VALUES}, {"_id": "z", "sku": "z"}], NotIndexable),
     ],
     ids=["too many entries", "a value twice", "a long key"],
 )
@@ -237,7 +240,7 @@ async def test_an_index_that_is_being_built_counts_before_a_deletion(
 
 
 async def test_an_old_document_need_not_fit_an_index_that_is_being_built(world: World, key: str | None) -> None:
-    await write(world, OUT, [each | {"tags": "x" * 3000} for each in OLD])
+    await write(world, OUT, [OLD[0] | {"tags": TOO_MANY_VALUES}, *OLD[1:]])
     made = [{"_id": 0, "sku": "b"}, {"_id": 1, "sku": "a"}]
     await write_during_build(world, key, {"fields": {"tags": 1}, "unique": True, "sparse": True}, made)
     assert await stock(world) == made

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftdoc.document import compare, encode_json, encode_key, id_key
-from raftdoc.limits import EXPIRE_BYTES_MAX, INDEX_KEY_BYTES_MAX, INDEXES_MAX
+from raftdoc.limits import EXPIRE_BYTES_MAX, INDEXES_MAX
 from raftdoc.query.indexes import keys
 from raftdoc.query.indexes.keys import decode_values
 from raftdoc.query.indexes.kinds import parse_index_definition
@@ -24,6 +24,7 @@ from raftdoc.statemachine.reader import CollectionReader
 from raftdoc.storage.keyspace import HEAD_BYTES, KeyKind
 from raftdoc.storage.memory import MemoryEngine
 from tests.long import examples
+from tests.query.unindexable import TOO_MANY_VALUES
 from tests.statemachine.histories import KEYS, Runner, contents
 from tests.statemachine.index_histories import (
     body,
@@ -204,7 +205,7 @@ def test_each_document_of_a_bulk_is_refused_for_itself() -> None:
         ("x", {"a": 1}),
         ("y", {"a": 1}),
         ("x", {"a": 3}),
-        ("z", {"a": "k" * INDEX_KEY_BYTES_MAX}),
+        ("z", {"a": TOO_MANY_VALUES}),
         ("w", {"a": 2}),
     ]
     documents = [(id_, body(id_, value)) for id_, value in items]
@@ -272,7 +273,7 @@ def test_document_that_an_index_cannot_take_is_refused() -> None:
     runner.run(index({"a": 1, "b": 1}), put("x", {"a": [1]}))
     outcome = runner.one(put("x", {"a": [1], "b": [2]}))
     assert (outcome.code, outcome.data["index"], outcome.data["mongo_code"]) == ("not_indexable", "i", 171)
-    assert runner.one(put("x", {"a": "k" * INDEX_KEY_BYTES_MAX})).data["mongo_code"] == 17280
+    assert runner.one(put("x", {"a": TOO_MANY_VALUES})).data["mongo_code"] == 67
     assert is_sound(runner)
 
 

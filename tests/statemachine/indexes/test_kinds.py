@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
 import orjson
@@ -11,11 +11,12 @@ import pytest
 from raftdoc.document import JsonValue, encode_key, with_id
 from raftdoc.document.path import values_at
 from raftdoc.errors import InvalidQuery, UnknownOption
-from raftdoc.query.filters.ast import Compare, In, Node
+from raftdoc.query.filters.ast import Compare, In
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.indexes import kinds
-from raftdoc.query.indexes.definition import IndexDefinition, IndexEntries, IndexFields, KeyRange, invalid_index
+from raftdoc.query.indexes.definition import IndexDefinition, IndexEntries, IndexFields, invalid_index
 from raftdoc.query.indexes.kinds import parse_index_definition
+from raftdoc.query.indexes.searches import Restrictions, Search
 from raftdoc.query.indexes.work import DocumentWork
 from raftdoc.query.plans.planner import best
 from raftdoc.query.plans.requirements import PlanRequirements
@@ -50,6 +51,7 @@ class LowerKind:
 
     option_names = frozenset({"length"})
     keys_are_values = False
+    level = 3
 
     def claims(self, fields: Mapping[str, JsonValue]) -> bool:
         return "lower" in fields.values()
@@ -62,13 +64,14 @@ class LowerKind:
     def key_maker(self, index: IndexDefinition) -> LowerKeyMaker:
         return LowerKeyMaker(index)
 
-    def ranges(self, index: IndexDefinition, conditions: Sequence[Node]) -> list[KeyRange] | None:
-        for node in conditions:
+    def searches(self, index: IndexDefinition, restrictions: Restrictions) -> list[Search]:
+        for node in restrictions.nodes:
             if isinstance(node, In) or (isinstance(node, Compare) and node.op == "$eq"):
                 values = node.values if isinstance(node, In) else (node.value,)
                 if ".".join(node.path) == index.fields[0][0] and all(isinstance(value, str) for value in values):
-                    return [(key, key + b"\xff") for key in sorted({lower_key(index, str(value)) for value in values})]
-        return None
+                    keys = sorted({lower_key(index, str(value)) for value in values})
+                    return [Search([(key, key + b"\xff") for key in keys], (node.path,))]
+        return []
 
 
 @pytest.fixture(autouse=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import orjson
 import pytest
 
 from raftdoc.document import id_key
@@ -18,6 +19,7 @@ from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.statemachine.refusal import LOCKED
 from raftdoc.statemachine.shards.service import ALIGNED_MAX, MOVED, PLAIN, Distribution
 from raftdoc.statemachine.transactions import checks
+from tests.query.unindexable import TOO_MANY_VALUES
 from tests.statemachine.histories import KEYS, Runner
 
 SHARD_COUNT = 3
@@ -379,7 +381,7 @@ def test_a_failed_index_is_built_again_only_when_it_is_created_again() -> None:
     expiring = parse_index_definition({"fields": {"t": 1}, "expire_after_s": 0})
     primary.one(commands.create_collection("orders"))
     _settle(primary, shard)
-    shard.one(commands.put("orders", "ada", b'{"_id":"ada","t":"%b"}' % (b"x" * 3 * KIB)))
+    shard.one(commands.put("orders", "ada", b'{"_id":"ada","t":%b}' % orjson.dumps(TOO_MANY_VALUES)))
     primary.one(commands.create_index("orders", expiring))
     _settle(primary, shard)
     shard.one(commands.build_index(*shard.machine.index_builds()[0].ref, b"", None))

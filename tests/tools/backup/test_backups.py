@@ -32,6 +32,7 @@ from raftdoc.tools.backup.take import definition_of, read_checksums
 from raftdoc.tools.backup.target import Folder
 from raftdoc.tools.progress import Progress
 from tests.cli.dev_process import wait_until
+from tests.query.unindexable import TOO_MANY_VALUES
 
 pytestmark = pytest.mark.one_node
 Run = Callable[..., tuple[int, str, str]]
@@ -547,7 +548,7 @@ def test_an_index_that_has_failed_deletes_nothing_in_a_restore_or_a_copy(
     run: Run, raftdoc_cluster: LocalCluster, raftdoc_database: Database, copies: Client, tmp_path: Path
 ) -> None:
     shop, orders = raftdoc_database, raftdoc_database["orders"]
-    orders.insert_many([{"_id": 1, "at": {"$date": "2020-01-01T00:00:00Z"}}, {"_id": 2, "at": "x" * 3000}])
+    orders.insert_many([{"_id": 1, "at": {"$date": "2020-01-01T00:00:00Z"}}, {"_id": 2, "at": TOO_MANY_VALUES}])
     orders.create_index({"at": 1}, expire_after_s=60, wait=False)
     wait_until(lambda: orders.index("at_1")["state"] == "failed", "the build fails")
     orders.delete_one({"_id": 2})

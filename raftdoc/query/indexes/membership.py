@@ -1,0 +1,64 @@
+"""What the kinds of indexes share when they take a document: the partial filter, and fields without arrays."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from raftdoc.document import JsonValue
+from raftdoc.document.path import MISSING, Path
+from raftdoc.errors import NotIndexable, QueryOverBudget
+from raftdoc.errors.mongo_codes import CANNOT_CREATE_INDEX
+from raftdoc.query.filters.filter import Filter, parse_filter
+from raftdoc.query.indexes.definition import IndexDefinition
+from raftdoc.query.indexes.work import TESTS_PER_STEP, DocumentWork
+from raftdoc.query.spec_size import SHORT
+
+
+class Membership:
+    """Decides which documents a partial index has. Threads must not share it: its filter has an `Allowance`."""
+
+    __slots__ = ("_filter", "_name")
+
+    def __init__(self, name: str, partial: Filter) -> None:
+        self._name = name
+        self._filter = partial
+
+    @classmethod
+    def of(cls, index: IndexDefinition) -> Membership | None:
+        """Return that of an index. None: the index is not partial."""
+        return None if index.partial is None else cls(index.name, parse_filter(index.partial, limits=SHORT))
+
+    def has(self, document: dict[str, JsonValue], work: DocumentWork) -> bool:
+        """Return whether a document belongs in the index. This begins the index's share of the work.
+
+        Raises:
+            NotIndexable: the filter takes too many tests.
+        """
+        work.begin()
+        try:
+            is_meant, tests = self._filter.match_with_cost(document)
+        except QueryOverBudget as error:
+            detail = f"index {self._name}: its partial filter: {error.detail}"
+            raise NotIndexable(detail, index=self._name, mongo_code=CANNOT_CREATE_INDEX) from None
+        if tests:
+            work.spend(tests // TESTS_PER_STEP, self._name)
+        return is_meant
+
+
+def plain_values(document: dict[str, JsonValue], paths: Sequence[Path], name: str, mongo_code: int) -> list[Any]:
+    """Return the value at each path, or MISSING, for the index with this name.
+
+    Raises:
+        NotIndexable: a path has an array. The error has `mongo_code`.
+    """
+    values = []
+    for path in paths:
+        value: Any = document
+        for member in path:
+            value = value.get(member, MISSING) if type(value) is dict else MISSING
+            if type(value) is list:
+                detail = f"index {name}: the field {'.'.join(path)} cannot have an array on its path"
+                raise NotIndexable(detail, index=name, mongo_code=mongo_code)
+        values.append(value)
+    return values

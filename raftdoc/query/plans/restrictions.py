@@ -1,0 +1,58 @@
+"""The conjuncts of a filter in the form that the kinds of indexes with computed keys take: see `indexes.searches`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import cached_property, reduce
+from typing import Final
+
+from raftdoc.document.path import Path
+from raftdoc.query.filters.ast import Bits, ElemMatch, Mod, Node, Size, TypeIs
+from raftdoc.query.indexes.searches import Allowed
+from raftdoc.query.plans.bounds import Condition, width
+from raftdoc.query.plans.conjuncts import Conjuncts, conditions_of
+from raftdoc.query.plans.intervals import EVERYTHING, are_points, intersection, ranges_of
+
+CONDITIONS_MAX: Final = 16
+"""The maximal number of conditions on one path whose intervals are intersected."""
+
+
+class FilterRestrictions:
+    """See `Restrictions`."""
+
+    def __init__(self, conjuncts: Conjuncts, *, is_hinted: bool) -> None:
+        self.is_hinted = is_hinted
+        self.nodes: list[Node] = [each.node for each in conjuncts if each.node is not None]
+        # These give no intervals, but a document that lacks their path does not match.
+        present = [
+            Condition(node.path, (EVERYTHING,), False, True)
+            for node in self.nodes
+            if isinstance(node, TypeIs | Size | Mod | Bits | ElemMatch)
+        ]
+        self._by_path: dict[Path, list[Condition]] = {}
+        for condition in sorted([*conditions_of(conjuncts), *present], key=width):
+            self._by_path.setdefault(condition.path, []).append(condition)
+        self._known: dict[Path, list[Allowed]] = {}
+
+    @cached_property
+    def paths(self) -> Sequence[Path]:
+        return [*self._by_path]
+
+    def at(self, path: Path) -> Sequence[Allowed]:
+        if path not in self._known:
+            conditions = self._by_path.get(path, [])[:CONDITIONS_MAX]
+            if len(conditions) > 1:
+                # Different elements of an array may meet the conditions.
+                common = reduce(intersection, [each.intervals for each in conditions])
+                conditions = [Condition(path, common, False, False, "wrong"), *conditions]
+            self._known[path] = [*map(_allowed, conditions)]
+        return self._known[path]
+
+
+def _allowed(condition: Condition) -> Allowed:
+    return Allowed(
+        ranges_of(condition.intervals, is_descending=False),
+        are_points(condition.intervals),
+        condition.implies_presence,
+        condition.with_arrays != "wrong",
+    )

@@ -1,0 +1,134 @@
+"""Applies CREATE_INDEXES, which creates all of its indexes or none, and SET_INDEX, which changes one.
+
+The new indexes of a CREATE_INDEXES are a *cohort*. They become ready at the same entry (`handlers`), and if one fails
+or is dropped before that, all fail (`DatabaseSlice.fail_index`). So this holds whatever becomes of the proposer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+import orjson
+
+from raftdoc.document.json_writer import encode_json
+from raftdoc.errors import InvalidRequest
+from raftdoc.limits import INDEXES_MAX
+from raftdoc.query.indexes.definition import IndexDefinition
+from raftdoc.query.indexes.kinds import parse_index_definition
+from raftdoc.statemachine.changes.log import CREATE_INDEX, DROP_INDEX
+from raftdoc.statemachine.collection import Collection
+from raftdoc.statemachine.commands.ops import Command
+from raftdoc.statemachine.database_slice import DatabaseSlice
+from raftdoc.statemachine.documents.update_steps import stored_reason
+from raftdoc.statemachine.indexes.handlers import add_index, remove_index, request_id
+from raftdoc.statemachine.indexes.records import CollectionIndex
+from raftdoc.statemachine.outcome import OK, Outcome
+
+
+def create_indexes(target: DatabaseSlice, command: Command) -> Outcome:
+    _, _, _, name, specifications, failed = command
+    staged, collection = target.staged, target.collection(name)
+    stored = [] if collection is None else collection.indexes
+    known = [each.definition for each in stored if each.definition.state != "failed"]
+    wanted = [parse_index_definition(orjson.loads(each)) for each in specifications]
+    # Only the proposer knows that an index of the primary shard has failed in another shard.
+    known = [each for each in known if not (each.name in failed and any(map(each.is_same_index, wanted)))]
+    new: list[IndexDefinition] = []
+    for definition in wanted:
+        if detail := conflict_of(definition, [*known, *new]):
+            return Outcome("conflict", data={"detail": detail}, time_ms=staged.time_ms)
+        if all(each.name != definition.name for each in [*known, *new]):
+            new.append(definition)
+    in_the_way = [
+        index
+        for index in stored
+        if any(index.definition.name == each.name or index.definition.is_same_index(each) for each in new)
+    ]
+    if len(stored) - len(in_the_way) + len(new) > INDEXES_MAX:
+        return Outcome("limit_reached", time_ms=staged.time_ms)
+    collection = collection or target.create_collection(name)
+    if collection is None:
+        return Outcome("limit_reached", time_ms=staged.time_ms)
+    for index in in_the_way:
+        remove_index(target, collection, index)
+    request = f"{request_id(staged)}-{collection.next_index_id}"
+    for definition in new:
+        add_index(target, collection, definition, request if len(new) > 1 else "")
+        if target.writer is not None:
+            target.writer.add_schema(staged, CREATE_INDEX, collection, encode_json(definition.specification()))
+    return Outcome(OK, created=bool(new), data=(request, tuple([each.name for each in new])), time_ms=staged.time_ms)
+
+
+def conflict_of(wanted: IndexDefinition, others: Iterable[IndexDefinition]) -> str:
+    """Return why an index can neither be one of the others nor exist beside them. Empty: it can."""
+    others = list(others)
+    for other in [each for each in others if each.name == wanted.name] or others:
+        if other.name == wanted.name:
+            if not other.is_same_index(wanted) or not other.has_same_switches(wanted):
+                return f"the index {other.name} exists with other fields or options"
+        elif other.is_same_index(wanted):
+            return f"the index {wanted.name} exists under the name {other.name}"
+        elif other.has_same_entries(wanted) and None not in (other.expire_after_s, wanted.expire_after_s):
+            # Safety: the shorter time would delete the documents that the longer one is meant to keep.
+            return f"the index {other.name} has the same fields as {wanted.name}, and another expiry time"
+    return ""
+
+
+def set_index(target: DatabaseSlice, command: Command) -> Outcome:
+    _, _, _, name, index_name, encoded = command
+    time_ms, collection = target.staged.time_ms, target.collection(name)
+    if collection is None:
+        return Outcome("collection_not_found", time_ms=time_ms)
+    index = collection.index(index_name)
+    if index is None or index.definition.state == "failed":
+        return Outcome("index_not_found", time_ms=time_ms)
+    before, changes = index.definition, orjson.loads(encoded)
+    try:
+        wanted = changed(before, changes)
+    except InvalidRequest as error:
+        return Outcome(error.code, data=stored_reason(error, command[1]), time_ms=time_ms)
+    successor = index if wanted.unique == before.unique else _twin_of(wanted, collection.indexes)
+    if successor is None:
+        detail = f"to make {index_name} unique, first build a unique index with the same fields and options"
+        return Outcome("conflict", data={"detail": detail}, time_ms=time_ms)
+    others = [each.definition for each in collection.indexes if each is not index and each is not successor]
+    is_redefined = not wanted.is_same_index(before)
+    if is_redefined and (detail := conflict_of(wanted, [each for each in others if each.state != "failed"])):
+        return Outcome("conflict", data={"detail": detail}, time_ms=time_ms)
+    if successor is not index:
+        remove_index(target, collection, index)
+        if target.writer is not None:
+            dropped = encode_json({"name": successor.definition.name})
+            target.writer.add_schema(target.staged, DROP_INDEX, collection, dropped)
+    redefine(target, collection, successor, wanted)
+    return Outcome(OK, data=encode_json(before.specification()), time_ms=time_ms)
+
+
+def changed(definition: IndexDefinition, changes: dict[str, Any]) -> IndexDefinition:
+    """Return a definition with changed options. Null removes one.
+
+    Raises:
+        InvalidQuery, UnknownOption: the result is not a valid index.
+    """
+    specification = definition.specification() | changes
+    if specification.get("unique") is True:
+        specification.pop("prepare_unique", None)
+    return parse_index_definition({name: value for name, value in specification.items() if value is not None})
+
+
+def _twin_of(wanted: IndexDefinition, indexes: Sequence[CollectionIndex]) -> CollectionIndex | None:
+    """Return the ready index that has the entries of a definition. A unique index stores them in another form."""
+    ready = [each for each in indexes if each.definition.state == "ready"]
+    return next((each for each in ready if each.definition.has_same_entries(wanted)), None)
+
+
+def redefine(target: DatabaseSlice, collection: Collection, index: CollectionIndex, wanted: IndexDefinition) -> None:
+    """Give an index another definition with the same entries."""
+    old = index.definition
+    if old.expire_after_s != wanted.expire_after_s:
+        # Safety: a restore trusts an expiry time only if the index has had it since this moment.
+        index.created_ms = target.staged.time_ms
+    index.definition = wanted._replace(id=old.id, state=old.state, multikey_paths=old.multikey_paths)
+    index.maker = index.definition.key_maker()
+    collection.is_described_anew = True

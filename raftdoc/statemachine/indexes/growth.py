@@ -1,0 +1,132 @@
+"""Short cuts for documents with long arrays, so that a write makes no keys for the elements that it leaves alone.
+
+They store the same bytes as the long way in `maintenance`, and are only taken if that could refuse nothing for its
+size.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
+
+from raftdoc.document.json_writer import is_same_json
+from raftdoc.document.path import MISSING, Path
+from raftdoc.errors import NotIndexable
+from raftdoc.limits import INDEX_KEY_BYTES_MAX
+from raftdoc.query.indexes.ordered import OrderedKeyMaker
+from raftdoc.query.indexes.work import DocumentWork
+from raftdoc.statemachine.indexes.records import CollectionIndex, parse_entry
+from raftdoc.statemachine.staging import Staged
+
+ELEMENTS_MIN: Final = 64
+"""For a shorter array, the long way is as fast."""
+KEY_BYTES_PER_VALUE: Final = 16
+"""The key of a value is at most this much longer than its JSON."""
+
+
+class _Array(NamedTuple):
+    """The only array on the paths of an index."""
+
+    path: Path
+    elements: list[Any]
+    field_count: int
+    """The number of fields that lead through it."""
+
+
+def surely_fits(indexes: Sequence[CollectionIndex], document: dict[str, Any], text: bytes) -> bool:
+    """Return whether a document is within the limits of all indexes together. In case of doubt, it is not."""
+    work = DocumentWork(len(text))
+    key_bytes = len(text) + KEY_BYTES_PER_VALUE * (text.count(b",") + text.count(b"[") + text.count(b"{"))
+    try:
+        for index in indexes:
+            array, name = _only_array(index, document), index.definition.name
+            if array is None:
+                index.maker.entries(document, work)
+                continue
+            count = len(array.elements)
+            work.begin()
+            work.spend(len(index.definition.fields) * (count + 1), name)
+            work.take_values(count, count, name)
+            # Each key has the fields beside the array, as the key of the first element has.
+            first = index.maker.entries(_with(document, array.path, array.elements[:1]), DocumentWork(len(text)))
+            beside = max(map(len, first.entries), default=INDEX_KEY_BYTES_MAX)
+            # Without another key to go by, the elements may all be in one.
+            work.hold_key(beside + array.field_count * key_bytes, name)
+            work.hold_bytes(beside * count, name)
+    except NotIndexable:
+        return False
+    return True
+
+
+def added_entries(
+    staged: Staged, index: CollectionIndex, id_key: bytes, before: dict[str, Any], after: dict[str, Any]
+) -> dict[bytes, bytes] | None:
+    """Return the new entries of a document whose array has only grown at one end. None: more has changed."""
+    array = _only_array(index, after)
+    old = None if array is None else _value_at(before, array.path)
+    if array is None or type(old) is not list or not 0 < len(old) <= len(array.elements):
+        return None
+    assert index.maker.members is not None, index.definition.name
+    beside = [
+        [_with(document, array.path, []).get(name) for name in index.maker.members if name in document]
+        for document in (before, after)
+    ]
+    has_same_members = all((name in before) == (name in after) for name in index.maker.members)
+    if not has_same_members or not is_same_json(*beside):
+        return None
+    count = len(array.elements) - len(old)
+    if is_same_json(old, array.elements[: len(old)]):
+        elements, is_in_front = array.elements[len(old) :], False
+    elif is_same_json(old, array.elements[count:]):
+        elements, is_in_front = array.elements[:count], True
+    else:
+        return None
+    made = index.maker.entries(_with(after, array.path, elements)).entries if elements else {}
+    added = {}
+    for value_key, exact in made.items():
+        key = index.entry(value_key, id_key, exact)[0]
+        stored = staged.get(key)
+        entry = None if stored is None else parse_entry(index, key, stored)
+        if entry is None or entry.id_key != id_key:
+            added[value_key] = exact
+        elif is_in_front and entry.exact != exact:
+            # Of equal elements, the entry has the form of the first.
+            return None
+    return added
+
+
+def _only_array(index: CollectionIndex, document: dict[str, Any]) -> _Array | None:
+    """Return the long array whose elements each have one entry. None: the paths have no such array, or others too."""
+    maker = index.maker
+    if not isinstance(maker, OrderedKeyMaker) or maker.members is None:
+        return None
+    found: _Array | None = None
+    for path in maker.paths:
+        value: Any = document
+        depth = 0
+        while depth < len(path) and type(value) is dict:
+            value, depth = value.get(path[depth], MISSING), depth + 1
+        if type(value) is not list:
+            continue
+        if len(value) < ELEMENTS_MIN or (found is not None and found.elements is not value):
+            return None
+        found = _Array(path[:depth], value, 1 if found is None else found.field_count + 1)
+        for name in path[depth:]:
+            value = [each.get(name) for each in value if type(each) is dict]
+            if list in map(type, value):
+                return None
+    if found is not None and any(path == found.path[: len(path)] != found.path for path in maker.paths):
+        # A field above the array has all of it in each key.
+        return None
+    return found
+
+
+def _value_at(document: Any, path: Path) -> Any:
+    for name in path:
+        document = document.get(name) if type(document) is dict else None
+    return document
+
+
+def _with(document: dict[str, Any], path: Path, elements: list[Any]) -> dict[str, Any]:
+    """Return a document with other elements in the array at a path."""
+    return {**document, path[0]: _with(document[path[0]], path[1:], elements) if path[1:] else elements}
