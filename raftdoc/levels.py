@@ -141,6 +141,7 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
                 "indexes: a document may have long keys, and as many entries as a long array has elements",
                 "indexes: the kinds hashed and wildcard, and the options hidden and prepare_unique",
                 "indexes: the commands CREATE_INDEXES and SET_INDEX; ALIGN has cohorts, and changes options in place",
+                "peers: a query can ask what its joins have read",
             ),
         ),
     }

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from io import IOBase
@@ -50,7 +50,7 @@ from raftdoc.client.operations import DeleteOne, InsertOne, Operation, ReplaceOn
 from raftdoc.client.options import CallOptions, indexes_of_documents
 from raftdoc.client.typed import read_typed
 from raftdoc.client.values import Document, DocumentId, Json, as_dict, encode
-from raftdoc.read_sets.dependencies import read_by
+from raftdoc.read_sets.dependencies import NARROWED_BYTES_MAX, Read, read_by
 from raftdoc.read_sets.equalities import key_of, required_keys
 from raftdoc.read_sets.id_lists import id_lists
 
@@ -64,6 +64,8 @@ PROBED_MIN: Final = 32
 """With this many writes in a collection, it is quicker to ask first which stored documents a query is about."""
 PROBED_MAX: Final = 1000
 """If there are more of these, the query is sent with all writes of its collection."""
+NARROWED: Final = ("/query", "/aggregate")
+"""The reads of which a node names the read set."""
 SINCE_POINTER: Final = re.compile(r"/checks/\d+/since")
 _OUTER_RUNS: Final[ContextVar[tuple[Run, ...]]] = ContextVar("outer_runs", default=())
 """The runs whose functions have called the current code, or have started its task."""
@@ -79,6 +81,7 @@ class Run:
         self.options = options
         self._deadline_s = deadline_s
         self.checks: dict[bytes, Body] = {}
+        self.checks_bytes = 0
         self._seen: dict[str, tuple[str, dict[bytes, Json]]] = {}
         """By collection: the oldest state of a query that has seen buffered updates, and the ids that all have seen."""
         self.writes: list[Body] = []
@@ -122,7 +125,9 @@ class Run:
 
     def check(self, **members: Json) -> None:
         check = self.plain(members)
-        self.checks[orjson.dumps(check)] = check
+        text = orjson.dumps(check)
+        self.checks_bytes += 0 if text in self.checks else len(text)
+        self.checks[text] = check
 
     def check_query(self, collection: str, filter: Body, index: str, updated: list[Json]) -> None:
         """Have the commit check a query that has seen buffered updates of the documents with the ids `updated`.
@@ -218,6 +223,8 @@ class TransactionRead:
         """By collection, the state by which writes were left out."""
         self._groups: set[str] | None = None
         """The groups that served the first page. None: the read has no check."""
+        self._narrowed_at: str | None = None
+        """The state of the first page, while the checks cover only that page."""
         self.keys = run.keys
 
     async def call(
@@ -294,6 +301,11 @@ class TransactionRead:
         run.moment_count += 1
         if self._pending:
             details = details | {"body": orjson.dumps(orjson.loads(details["body"]) | {"pending": self._pending})}
+        if self._is_checked and self._groups is None and run.checks_bytes < NARROWED_BYTES_MAX:
+            details = _preferring_read_set(path, details)
+        elif self._narrowed_at is not None:
+            self._check_reads(_reads_of(path, details), self._narrowed_at)
+            self._narrowed_at = None
         try:
             response = await run.caller.call(method, path, run.left(), **details)
         except RaftdocError as error:
@@ -312,7 +324,10 @@ class TransactionRead:
         index = response.fields.get("Raftdoc-Index", "")
         # Each further group has responded at another point in time.
         run.moment_count += max(len(indexes_of_documents(index)) - 1, 0)
-        self._check(path, details, index)
+        if path.endswith(NARROWED):
+            # The caller does not have to parse it again.
+            response = response._replace(parsed=response.object())
+        self._check(path, details, index, _read_set_of(response))
         return response
 
     def _has_lost_source(self, error: RaftdocError) -> bool:
@@ -323,25 +338,29 @@ class TransactionRead:
         is_elsewhere = self._groups is not None and error.code in ("collection_not_found", "invalid_cursor")
         return is_elsewhere or error.code == "database_not_found"
 
-    def _check(self, path: str, details: dict[str, Any], index: str) -> None:
+    def _check(self, path: str, details: dict[str, Any], index: str, read_set: list[Read] | None = None) -> None:
         """Have the commit check what a read has seen, as of the state that answered its first page.
 
         What came between two pages counts as well. A page of other groups needs its own check: a cursor with pending
-        writes continues in another database that has taken the name.
+        writes continues in another database that has taken the name. `read_set` is what the node has named.
         """
         groups = set(indexes_of_documents(index))
         if self._is_checked and (self._groups is None or self._groups.isdisjoint(groups)):
             self._groups = self._groups or groups
-            run, updates = self._run, [write for write in self._pending or () if "update" in write]
-            for name, filter in read_by(_collection_of(path), orjson.loads(details["body"])):
-                ids = [write["update"]["_id"] for write in updates if write["collection"] == name]
-                probed = self._probed.get(name)
-                if probed is not None:
-                    # Safety: a document that was left out may have changed before the query, and so come to match.
-                    run.check_updated(name, probed, run.held[name].take_updated())
-                    run.check_query(name, filter, probed, [])
-                if probed is None or set(indexes_of_documents(probed)) != groups:
-                    run.check_query(name, filter, index, ids)
+            self._narrowed_at = None if read_set is None else index
+            self._check_reads(_reads_of(path, details) if read_set is None else read_set, index)
+
+    def _check_reads(self, reads: Iterable[Read], index: str) -> None:
+        run, updates = self._run, [write for write in self._pending or () if "update" in write]
+        for name, filter in reads:
+            ids = [write["update"]["_id"] for write in updates if write["collection"] == name]
+            probed = self._probed.get(name)
+            if probed is not None:
+                # Safety: a document that was left out may have changed before the query, and so come to match.
+                run.check_updated(name, probed, run.held[name].take_updated())
+                run.check_query(name, filter, probed, [])
+            if probed is None or set(indexes_of_documents(probed)) != set(indexes_of_documents(index)):
+                run.check_query(name, filter, index, ids)
 
     def stream(
         self, method: str, path: str, options: CallOptions, *, is_write: bool = False, **details: Any
@@ -353,6 +372,24 @@ def _refuse_late_read(run: Run) -> None:
     if run.is_over:
         # The writes may be done by now, and the read would do them a second time.
         raise InvalidUse("the transaction has ended: read before its function returns, a cursor with to_list()")
+
+
+def _preferring_read_set(path: str, details: dict[str, Any]) -> dict[str, Any]:
+    """Ask the node what a find or a pipeline has read. A node of an earlier release ignores that."""
+    if not path.endswith(NARROWED):
+        return details
+    headers = dict(details.get("conditions", ()))
+    headers["Prefer"] = ", ".join(filter(None, [headers.get("Prefer"), "read-set"]))
+    return details | {"conditions": [*headers.items()]}
+
+
+def _read_set_of(response: Response) -> list[Read] | None:
+    reads = None if response.parsed is None else response.parsed.get("read_set")
+    return None if reads is None else [(each["collection"], each["filter"]) for each in reads]
+
+
+def _reads_of(path: str, details: dict[str, Any]) -> Iterator[Read]:
+    return read_by(_collection_of(path), orjson.loads(details["body"]))
 
 
 def _collection_of(path: str) -> str:

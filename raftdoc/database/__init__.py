@@ -6,6 +6,7 @@
     database               `Database`: a store with files, outputs, and the administration of the cluster
     files                  files of any size (GridFS)
     outputs                `$out` and `$merge`
+    read_set               what a query of a transaction depends on, once it has run
     store                  `Store`: documents, queries, feeds, collections and indexes
     rpc_handlers           the table that says which code does which RPC
     components             builds the objects of the folders below

@@ -23,6 +23,7 @@ From the top down; each module imports only those below it:
     accumulators    the state of a group
     spec_size       the size limits of a specification
     context         the time, the variables and the budget of a request
+    joined_reads    the documents on which the joins of a request depend
     validation      JSON Schema for collections
     spill           the interface of temporary files
     values          numbers, order, type names and regular expressions

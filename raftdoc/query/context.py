@@ -15,6 +15,7 @@ from typing import Any, Final, Protocol
 from raftdoc.document import JsonValue
 from raftdoc.errors import QueryOverBudget
 from raftdoc.errors.mongo_codes import EXCEEDED_MEMORY_LIMIT
+from raftdoc.query.joined_reads import JoinedReads
 from raftdoc.query.spill import Spill
 from raftdoc.tags import DATE_TAG
 
@@ -101,6 +102,9 @@ class Budget:
 
     joined_by: set[tuple[int, str]] = field(default_factory=set)
     """The indexes that found them: the epoch of each one's collection (see `DocumentReader`), and its name."""
+
+    joined_reads: JoinedReads | None = None
+    """What its joins depend on, for the commit of a transaction. None: nobody has asked for that."""
 
     measured: dict[int, tuple[Any, int]] = field(default_factory=dict)
     """The last large values of computed fields and their bytes, by `id`. After an `$unwind`, documents share them."""

@@ -1,28 +1,39 @@
 """Derives the read set of a request from its body alone. A transaction checks at commit that it has not changed.
 
-The Python client and the gateway use it, because both keep transactions open.
+The Python client and the gateway use it, because both keep transactions open. Once a query has run, a node knows a
+narrower one: see `database.read_set`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
+
+Read: TypeAlias = tuple[str, dict[str, Any]]
+"""A collection, and a filter for the documents that were read."""
 
 JOINS: Final = {"$lookup": "from", "$graphLookup": "from", "$unionWith": "coll"}
 """Stages that read another collection, and the member that names it."""
+NARROWED_BYTES_MAX: Final = 1 << 20
+"""A transaction whose checks are larger than this does without narrower read sets."""
 
 
-def read_by(collection: str, body: Mapping[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:
+def read_by(collection: str, body: Mapping[str, Any]) -> Iterator[Read]:
     """Yield the collections that a read may depend on, each with a filter for the documents."""
-    if "ids" in body:
-        yield collection, {"_id": {"$in": body["ids"]}}
-        return
-    pipeline = body.get("pipeline") or []
-    first = pipeline[0].get("$match") if pipeline else body.get("filter")
-    if not pipeline or "$documents" not in pipeline[0]:
-        yield collection, first or {}
-    for name in joined_by(pipeline):
+    if (filter := own_filter(body)) is not None:
+        yield collection, filter
+    for name in joined_by(body.get("pipeline")):
         yield name, {}
+
+
+def own_filter(body: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Return a filter for the documents that a read takes of its own collection. None: it takes none."""
+    if "ids" in body:
+        return {"_id": {"$in": body["ids"]}}
+    pipeline = body.get("pipeline") or []
+    if pipeline and "$documents" in pipeline[0]:
+        return None
+    return (pipeline[0].get("$match") if pipeline else body.get("filter")) or {}
 
 
 def joined_by(part: Any) -> Iterator[str]:

@@ -10,6 +10,7 @@ from raftdoc.access.caller import Caller
 from raftdoc.errors import NoLeader, NotFound
 from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Index, NodeId
 from raftdoc.query.context import Budget
+from raftdoc.query.joined_reads import JoinedReads
 from raftdoc.routing.cancellation import Cancellation
 from raftdoc.statemachine.catalog.machine import DatabaseRecord
 from raftdoc.statemachine.outcome import Idempotency, Outcome
@@ -95,6 +96,8 @@ class Request:
     barriers: dict[GroupId, object] | None = None
     """The replicas here that have passed a read barrier for one of its steps, and need none for the next ones. So these
     steps may not see each other's writes. None: each step has its own barrier."""
+    joined_reads: JoinedReads | None = None
+    """Collects what the joins of its query depend on, from cluster version 3 on. None: nobody needs to know."""
 
     group: GroupId | None = None
     """The group that answered; None while none did, or when more than one did."""

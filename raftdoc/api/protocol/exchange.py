@@ -161,6 +161,7 @@ class Call:
         "parameters",
         "payload",
         "query",
+        "read_set",
         "request",
         "request_id",
         "route",
@@ -189,6 +190,8 @@ class Call:
         """Its stream waits for the client to read, and will then check whether the request was cancelled."""
         self.to = ""
         """For the audit: what a pipeline or a rename writes to, such as `shop.orders`."""
+        self.read_set: Sequence[tuple[str, object]] | None = None
+        """The collections and filters on which the result of its query depends, if the client has asked for them."""
 
     def header(self, wanted: bytes) -> str:
         """Return a header that is not kept for every request; empty if it was not sent. `wanted` is in lower case."""

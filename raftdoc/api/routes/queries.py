@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import replace
@@ -38,6 +39,7 @@ from raftdoc.api.routes.shapes import COUNT, COUNT_OR_NULL, TEXT, Parameter, Sch
 from raftdoc.api.routes.transactions import read_pending
 from raftdoc.auth.permissions import reads_all
 from raftdoc.database.outputs.spec import Output, split_output
+from raftdoc.database.read_set import ReadSet
 from raftdoc.database.reads.results import STREAMED
 from raftdoc.document import DocumentId, encode_json
 from raftdoc.errors import (
@@ -66,6 +68,8 @@ T = TypeVar("T")
 MEDIA: Final = (JSON, NDJSON)
 DECIDING: Final = ("filter", "sort", "projection", "hint")
 COSTS: Final = ("docs_examined", "keys_examined", "index")
+WITH_READ_SET: Final = frozenset({"find", "aggregate"})
+_PREFERS_READ_SET: Final = re.compile(r"(?:^|,)\s*read-set\s*(?:,|$)", re.IGNORECASE)
 
 
 def _query(id: str, name: str, summary: str, request: str, answer: str, *, streams: bool = False) -> Operation:
@@ -87,6 +91,13 @@ def _query(id: str, name: str, summary: str, request: str, answer: str, *, strea
 
 _STATS: Final[Schema] = ref("Stats")
 _OBJECTS: Final[Schema] = {"type": "array", "items": {"type": "object"}}
+_READ_SET: Final[Schema] = {
+    "read_set": {
+        "type": "array",
+        "items": options_of({"collection": TEXT, "filter": {"type": "object"}}, required=("collection", "filter")),
+        "description": "With `Prefer: read-set`: the documents on which the result depends.",
+    }
+}
 _CURSOR: Final[Schema] = {
     "type": ["string", "null"],
     "description": "The cursor for the next page; null: this is the last page.",
@@ -156,7 +167,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
         },
         required=("docs_examined", "keys_examined", "index", "time_ms"),
     ),
-    "Page": _answer({"documents": _OBJECTS, "cursor": _CURSOR}),
+    "Page": _answer({"documents": _OBJECTS, "cursor": _CURSOR}, _READ_SET),
     "Violations": _answer(
         {
             "violations": {
@@ -174,7 +185,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
             "cursor": _CURSOR,
         }
     ),
-    "PageEnd": _answer({"count": COUNT, "cursor": _CURSOR}),
+    "PageEnd": _answer({"count": COUNT, "cursor": _CURSOR}, _READ_SET),
     "PageLine": {
         "description": "A document; or the last line. If it is missing, the list is incomplete.",
         "anyOf": [
@@ -269,7 +280,7 @@ class Queries:
             after = decode_position(self._database.cursor_key().open(scope, request.cursor))
             request = replace(request, query=request.query._replace(after=after))
         page = await self._run(call, request, answers.violations_work)
-        rest = orjson.dumps({"cursor": self._cursor(scope, page), "stats": self._stats(call, page.stats)})
+        rest = orjson.dumps({"cursor": self._cursor(scope, page), **self._about(call, page.stats)})
         return Response(200, JSON_FIELD, b'{"violations":[%b],%b' % (b",".join(page.documents), rest[1:]))
 
     @_query("query_documents", "query", "Find documents.", "QueryRequest", "Page", streams=True)
@@ -378,7 +389,7 @@ class Queries:
             async for documents in pages:
                 yield before + b",".join(documents)
                 before = b","
-        yield b"]," + orjson.dumps({"cursor": None, "stats": self._stats(call, first.stats)})[1:]
+        yield b"]," + orjson.dumps({"cursor": None, **self._about(call, first.stats)})[1:]
 
     async def _all_pages(self, call: Call, first: FindAnswer) -> AsyncGenerator[Sequence[bytes], None]:
         """Yield the pages of a kept result. Each has the whole time of the request, however slowly the client reads."""
@@ -517,19 +528,23 @@ class Queries:
 
     def _json(self, call: Call, page: FindAnswer, cursor: str | None) -> Response:
         documents = b",".join(page.documents)
-        rest = orjson.dumps({"cursor": cursor, "stats": self._stats(call, page.stats)})
+        rest = orjson.dumps({"cursor": cursor, **self._about(call, page.stats)})
         return Response(200, JSON_FIELD, b'{"documents":[%b],%b' % (documents, rest[1:]))
 
     def _values(self, call: Call, answer: ValuesAnswer) -> Response:
-        return Response(200, JSON_FIELD, orjson.dumps({**answer.members, "stats": self._stats(call, answer.stats)}))
+        return Response(200, JSON_FIELD, orjson.dumps({**answer.members, **self._about(call, answer.stats)}))
 
     def _trailer(self, call: Call, count: int, cursor: str | None, stats: Stats) -> bytes:
-        return orjson.dumps({"$end": {"count": count, "cursor": cursor, "stats": self._stats(call, stats)}}) + b"\n"
+        return orjson.dumps({"$end": {"count": count, "cursor": cursor, **self._about(call, stats)}}) + b"\n"
 
-    def _stats(self, call: Call, stats: Stats) -> JsonObject:
+    def _about(self, call: Call, stats: Stats) -> JsonObject:
+        """Return the members that follow a result."""
         costs = (stats.documents_examined, stats.keys_examined, stats.index_name) if _knows_costs(call) else (None,) * 3
         time_ms = round((self._database.now_ns() - call.started_ns) / NS_PER_MS, 3)
-        return {**dict(zip(COSTS, costs, strict=True)), "time_ms": time_ms}
+        about: JsonObject = {"stats": {**dict(zip(COSTS, costs, strict=True)), "time_ms": time_ms}}
+        if call.read_set is not None:
+            about["read_set"] = [{"collection": name, "filter": filter} for name, filter in call.read_set]
+        return about
 
     def _run(
         self,
@@ -543,13 +558,25 @@ class Queries:
             detail = f"you may read some documents of {collection} only, and max_docs_examined would tell of the others"
             raise AccessDenied(detail)
         asked = PreparedRead.of(request, work)
-        return self._database.run_query(
+        run = partial(
+            self._database.run_query,
             call.request,
             checked_name(database),
             checked_name(collection),
             asked if paging is None else asked.paged(paging, self._database.level),
             max_time_ms=request.max_time_ms,
         )
+        is_first = request.cursor is None and call.read_set is None
+        if is_first and request.kind in WITH_READ_SET and _PREFERS_READ_SET.search(call.header(b"prefer")):
+            return self._with_read_set(call, request, run)
+        return run()
+
+    async def _with_read_set(self, call: Call, request: ReadRequest[Any], run: Callable[[], Awaitable[T]]) -> T:
+        database, collection = map(checked_name, call.parameters)
+        read_set = ReadSet(self._database, call.request, database, collection, request)
+        answer = await run()
+        call.read_set = await read_set.of(answer, request.query.limit if request.kind == "find" else None)
+        return answer
 
     def _request(self, call: Call, read: Callable[[JsonObject], ReadRequest[Q]]) -> Awaitable[ReadRequest[Q]]:
         return self._parse(call, partial(self._with_pending, read))

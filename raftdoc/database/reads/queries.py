@@ -110,7 +110,7 @@ class Queries:
         spill = context.budget.spill = Spill(self.spill)
         try:
             context.reader = reader if caller is None else PermittedDocuments(reader, request, database)
-            request.work = context.budget
+            request.work, context.budget.joined_reads = context.budget, request.joined_reads
             context.budget.on_loop = is_brief(work.value.body if isinstance(work, PreparedRead) else body)
             context.budget.can_hold_much = isinstance(work, PreparedRead) and can_hold_much(
                 work.value.kind, work.value.body

@@ -220,6 +220,7 @@ class ShardedQueries:
                 budget = _budget(
                     reading.shared, reading.spill, is_on_loop=is_small and is_brief(reading.shared.value.body)
                 )
+                budget.joined_reads = request.joined_reads
                 context = Context(now=share_context.now, seed=share_context.seed, budget=budget)
                 with closing(plan.merge(answers, context)) as steps:
                     go_on = partial(self._queries.finish, steps, budget, request.deadline_ns)

@@ -30,8 +30,8 @@ from raftdoc.gateway.request.command import Command, CommandResult, Row, checked
 from raftdoc.gateway.request.databases import in_database
 from raftdoc.gateway.request.hints import Hints, in_order
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.gateway.transactions.open_transactions import Transaction, Transactions, seeing
-from raftdoc.gateway.transactions.pending import Pending
+from raftdoc.gateway.transactions.open_transactions import Transaction, Transactions
+from raftdoc.gateway.transactions.pending import Pending, Search
 from raftdoc.gateway.writes.outputs import Outputs
 from raftdoc.limits import LIST_LIMIT_MAX, QUERY_PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.node.parser import Parser
@@ -44,7 +44,7 @@ from raftdoc.query.reads.paging import Paging
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import ReadRequest
 from raftdoc.query.stages.stage import WRONG_STAGE_FORM
-from raftdoc.read_sets.dependencies import joined_by, read_by
+from raftdoc.read_sets.dependencies import joined_by
 from raftdoc.statemachine.outcome import StoredDocument
 
 Q = TypeVar("Q")
@@ -157,16 +157,23 @@ class Reads:
             command, collection, partial(requests.parse_find, limit=first, bytes_max=BATCH_BYTES), body
         )
         namespace = command.namespace(collection)
-        run = partial(self._run_find, command.database, collection)
+        search = Search(request, (first if is_single else limit) or None)
+        run = partial(self._run_find, command.database, collection, search)
         found = Found(self._sources, run, (command.database, collection), request, limit, is_single=is_single)
         return await self._cursors.open(
             command, namespace, found.fetch, size, held_bytes=found.held_bytes, close=found.close
         )
 
     def _run_find(
-        self, database: str, collection: str, command: Command, request: ReadRequest[FindQuery], paging: Paging | None
+        self,
+        database: str,
+        collection: str,
+        search: Search,
+        command: Command,
+        request: ReadRequest[FindQuery],
+        paging: Paging | None,
     ) -> Awaitable[FindAnswer | None]:
-        return self.run(command, database, collection, request, answers.find_work, paging)
+        return self.run(command, database, collection, request, answers.find_work, paging, search)
 
     def _find_by_id(self, command: Command, collection: str, id: DocumentId) -> CommandResult:
         """Answer a find by id, the most frequent query: without a plan, and synchronously if this node leads."""
@@ -206,6 +213,7 @@ class Reads:
         request: ReadRequest[Q],
         work: Callable[[Q], Work[T]],
         paging: Paging | None = None,
+        search: Search | None = None,
     ) -> T | None:
         """Return the answer to a query; None: there is no such collection, or no such database."""
         transaction = self._transactions.around(command)
@@ -213,19 +221,13 @@ class Reads:
         if paging is not None:
             asked = asked.paged(paging, self._database.level)
         try:
-            query = self._database.run_query(command.request, database, collection, asked, max_time_ms=None)
             if transaction is None:
-                return await query
-            with seeing():
-                return await query
+                return await self._database.run_query(command.request, database, collection, asked, max_time_ms=None)
+            return await self._pending.query(transaction, command.request, collection, search or Search(request), asked)
         except NotFound as error:
             if error.what not in ("database", "collection"):
                 raise
             return None
-        finally:
-            if transaction is not None:
-                for name, filter_ in read_by(collection, request.body):
-                    self._transactions.note_read(transaction, name, filter_, command.request)
 
     def converted(self, command: Command, texts: list[bytes]) -> Awaitable[DocumentArray]:
         """Return documents as the batch of an answer."""
@@ -357,12 +359,14 @@ class Reads:
         skip, limit = command.integer("skip", 0), command.integer("limit", 0)
         filter_ = command.collation().filter(command.json("query")) or None
         body = {"filter": filter_, "hint": await self._hints.name(command, collection)}
-        n = max(0, await self._count(command, collection, body) - skip)
+        n = max(0, await self._count(command, collection, body, skip + limit if limit else None) - skip)
         return {"n": min(n, limit) if limit else n, "ok": 1.0}
 
-    async def _count(self, command: Command, collection: str, body: dict[str, Any]) -> int:
+    async def _count(self, command: Command, collection: str, body: dict[str, Any], limit: int | None = None) -> int:
         request = await self._parse(command, collection, requests.parse_count, body)
-        answer = await self.run(command, command.database, collection, request, answers.count_work)
+        answer = await self.run(
+            command, command.database, collection, request, answers.count_work, search=Search(request, limit)
+        )
         return 0 if answer is None else int(answer.members["count"])
 
     async def distinct(self, command: Command) -> Body:

@@ -26,7 +26,7 @@ from raftdoc.errors import Conflict, DuplicateKey, InvalidCursor, NotFound, Raft
 from raftdoc.gateway.request.command import Command
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions.open_transactions import Transaction, Transactions, Unchecked, overtaken, seeing
-from raftdoc.gateway.transactions.pending import Pending
+from raftdoc.gateway.transactions.pending import Pending, Search
 from raftdoc.gateway.transactions.unique_values import NO_MOVE, Move, UniqueValues, unique_values
 from raftdoc.gateway.transactions.write_conflicts import check_conflicts, take_intents, watch_driver
 from raftdoc.gateway.transactions.write_set import HeldWrite, WriteSet
@@ -154,7 +154,8 @@ class HeldWrites:
         read = await self._parsed(partial(requests.parse_find, body), body)
         read = replace(read, pending=await self._pending.for_read(transaction, command, collection, body))
         found: list[bytes] = []
-        while (page := await self._page(transaction, request, collection, read)) is not None:
+        search = Search(read, None if wanted.multi else 1)
+        while (page := await self._page(transaction, request, collection, search, read)) is not None:
             found += page.documents
             limits = transaction.limits
             if len(found) > limits.write_count or sum(map(len, found)) > limits.work_bytes:
@@ -166,21 +167,16 @@ class HeldWrites:
         return found
 
     async def _page(
-        self, transaction: Transaction, request: Request, collection: str, read: ReadRequest[FindQuery]
+        self, transaction: Transaction, request: Request, collection: str, search: Search, read: ReadRequest[FindQuery]
     ) -> answers.FindAnswer | None:
         """Return the next documents of a search. None: there is no such collection."""
         asked = PreparedRead.of(read, answers.find_work)
         try:
-            with seeing():
-                return await self._database.run_query(
-                    request, transaction.database, collection, asked, max_time_ms=None
-                )
+            return await self._pending.query(transaction, request, collection, search, asked)
         except NotFound:
             return None
         except InvalidCursor:
             raise overtaken(Conflict(f"another collection has got the name {collection}")) from None
-        finally:
-            self._transactions.note_read(transaction, collection, read.body["filter"], request)
 
     async def _hold(
         self, transaction: Transaction, command: Command, collection: str, writes: Iterator[HeldWrite]

@@ -36,6 +36,7 @@ from raftdoc.gateway.transactions.write_set import HeldWrite, WriteSet
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, MIB, NS_PER_MS, NS_PER_S
 from raftdoc.query.filters.portable import portable_part
+from raftdoc.read_sets.dependencies import NARROWED_BYTES_MAX
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.transactions import checks
@@ -138,6 +139,11 @@ class Transaction:
     @property
     def checks(self) -> list[TransactionCheck]:
         return [read.check for read in self.reads]
+
+    @property
+    def narrows_reads(self) -> bool:
+        """Whether its next query gets a narrow read set. Queries that are repeated share a wide one, which is small."""
+        return self.checks_bytes < NARROWED_BYTES_MAX
 
     @property
     def step_count(self) -> int:

@@ -3,28 +3,34 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass
 from inspect import isawaitable
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 import orjson
 
 from raftdoc.access.grants import Verb
 from raftdoc.auth.permissions import filter_of
 from raftdoc.database.database import Database
+from raftdoc.database.read_set import ReadSet
 from raftdoc.database.transactions.spec import TransactionWrite
 from raftdoc.database.transactions.transactions import encode_transaction
 from raftdoc.document import DocumentId, JsonValue, id_key
 from raftdoc.errors import InvalidQuery, NotFound, QueryOverBudget
 from raftdoc.gateway.request.command import Command
-from raftdoc.gateway.transactions.open_transactions import Transaction, Transactions
+from raftdoc.gateway.transactions.open_transactions import Transaction, Transactions, seeing
 from raftdoc.gateway.transactions.write_set import WriteSet
 from raftdoc.query.context import Budget
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.filters.portable import portable_part
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES, is_brief
-from raftdoc.read_sets.dependencies import read_by
+from raftdoc.query.reads.prepared import PreparedRead
+from raftdoc.query.reads.requests import ReadRequest
+from raftdoc.read_sets.dependencies import Read, read_by
 from raftdoc.read_sets.equalities import required_keys
 from raftdoc.routing.requests import Request
+
+T = TypeVar("T")
 
 FEW: Final = 4
 """Up to this many held documents are sent with a query without being filtered first."""
@@ -41,6 +47,17 @@ class Got(NamedTuple):
     text: bytes | None
     revision: int | None = None
     """The revision of the stored document, or 0 if it is absent. None: the transaction has written it."""
+
+
+@dataclass(slots=True)
+class Search:
+    """A query over all its pages."""
+
+    read: ReadRequest[Any]
+    limit: int | None = None
+    """The most documents that are taken of a find or a count."""
+    reads: list[Read] | None = None
+    """Its read set, from its first page on."""
 
 
 class Pending:
@@ -77,6 +94,23 @@ class Pending:
         if got is not None and got.revision is not None:
             self._transactions.note_revision(transaction, collection, id, got.revision, command.request)
         return got
+
+    async def query(
+        self, transaction: Transaction, request: Request, collection: str, search: Search, work: PreparedRead[T]
+    ) -> T:
+        """Return a page of a search, and have the commit check what it depends on, also if it fails."""
+        database, read_set = transaction.database, None
+        if search.reads is None and transaction.narrows_reads:
+            read_set = ReadSet(self._database, request, database, collection, search.read)
+        try:
+            with seeing():
+                answer = await self._database.run_query(request, database, collection, work, max_time_ms=None)
+                if read_set is not None:
+                    search.reads = await read_set.of(answer, search.limit)
+            return answer
+        finally:
+            for name, filter in read_by(collection, search.read.body) if search.reads is None else search.reads:
+                self._transactions.note_read(transaction, name, filter, request)
 
     async def for_read(
         self, transaction: Transaction, command: Command, collection: str, body: Mapping[str, Any]

@@ -9,6 +9,7 @@
     distinct      the different values at a path
     head          the first stages of a pipeline, as a query; `group_ends` and `sample` are its fast paths
     by_index      the documents that a join needs
+    prefixes      the documents that a limit leaves, as a filter
     paging        results that are computed once and read in pages
     advice        the index that would help a query
 

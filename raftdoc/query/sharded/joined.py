@@ -8,16 +8,15 @@ for each document with its variables filled in.
 from __future__ import annotations
 
 from collections.abc import Generator, Iterator, Sequence
-from typing import Any, Final
+from typing import Final
 
 import orjson
 
-from raftdoc.document.path import MISSING, Path
+from raftdoc.document.path import Path
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery
 from raftdoc.limits import INTEGER_MAX, KIB, MIB
 from raftdoc.query.context import Context
-from raftdoc.query.expressions.expression import evaluate, parse_expression
 from raftdoc.query.expressions.scope import Reading
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.reads.head import head_of
@@ -25,6 +24,7 @@ from raftdoc.query.sharded.rows import check_memory, merged, rows_of
 from raftdoc.query.sharded.share import Needed, ShareAnswer, total
 from raftdoc.query.sort import SORT_FIELDS_MAX
 from raftdoc.query.spec_size import SHORT, fits
+from raftdoc.query.stages.bound_filters import bound
 from raftdoc.query.stages.facet import Facet
 from raftdoc.query.stages.graph_lookup import GraphLookup
 from raftdoc.query.stages.join_source import TABLE_BYTES_MAX
@@ -52,8 +52,6 @@ _ALL: Final[JsonValue] = {"$match": {}}
 _COUNT: Final[JsonValue] = {"$count": "n"}
 _SORT_AND_LIMIT: Final[JsonValue] = [{} for _ in range(SORT_FIELDS_MAX + 4)]
 """As large as the stages that may follow the `$match` of a request."""
-_BINDING: Final = frozenset({"$let", "$map", "$filter", "$reduce"})
-"""Operators that may give the name of a variable another value."""
 
 
 class Joins:
@@ -105,7 +103,7 @@ class _InShards:
     def run(self, pipeline: Runnable, context: Context, equality: Equality | None = None) -> Items:
         head = head_of(pipeline.stages)
         specs = [each.spec for each in pipeline.stages[: head.filter_count] if isinstance(each, Match)]
-        stages, is_whole = _request([*_specs_of(equality), *[_bound(spec, context) for spec in specs]])
+        stages, is_whole = _request([*_specs_of(equality), *[bound(spec, context) for spec in specs]])
         if is_whole and head.limit is not None:
             if head.sort is not None:
                 # The sort is stable, so it leaves what the shards have sorted as it is.
@@ -200,27 +198,6 @@ def _is_valid(filter: JsonValue) -> bool:
     except InvalidQuery:
         return False
     return not reading.draw_count and len(encode_result(filter)) <= FILTER_BYTES_MAX
-
-
-def _bound(filter: Any, context: Context) -> Any:
-    """Return a filter with the values of the variables in its expressions."""
-    bound = dict(filter)
-    for name in filter.keys() & {"$and", "$or", "$nor"}:
-        bound[name] = [_bound(each, context) for each in filter[name]]
-    if "$expr" in filter:
-        bound["$expr"] = _with_values(filter["$expr"], context)
-    return bound
-
-
-def _with_values(spec: Any, context: Context) -> Any:
-    if isinstance(spec, list):
-        return [_with_values(each, context) for each in spec]
-    if isinstance(spec, dict) and "$literal" not in spec and _BINDING.isdisjoint(spec):
-        return {name: _with_values(member, context) for name, member in spec.items()}
-    if isinstance(spec, str) and spec.startswith("$$") and spec[2:].partition(".")[0] in context.variables:
-        value = evaluate(parse_expression(spec, "", variables=context.variables), {}, context)
-        return "$$REMOVE" if value is MISSING else {"$literal": value}
-    return spec
 
 
 def joined_by(stages: Sequence[Stage]) -> tuple[str, ...]:

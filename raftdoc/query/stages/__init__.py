@@ -14,6 +14,7 @@ stage, write its builder in the module of its kind, and add it to that module's 
     bucket_auto    `$bucketAuto`, with `granularity`
     joins          `$lookup` and `$unionWith`, with `join_source` and `join_table`
     graph_lookup   `$graphLookup`
+    join_notes     tells a transaction what the joins have read; `bound_filters` fills in their variables
     windows        `$setWindowFields` and `$fill`; `members` checks their specifications, and that of `$densify`
     rewrite        reorders a pipeline so that it does less work
     sections       runs a long pipeline without deep recursion

@@ -18,6 +18,7 @@ from raftdoc.limits import KIB
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.expression import Expression
 from raftdoc.query.expressions.scope import Value
+from raftdoc.query.stages.join_notes import note_join
 from raftdoc.query.stages.join_source import ON_LOOP_VALUES_MAX, TABLE_BYTES_MAX, finder_of, read
 from raftdoc.query.stages.joins import collection_of
 from raftdoc.query.stages.plain import Match, build_match
@@ -80,6 +81,8 @@ class _Graph:
     def __init__(self, stage: GraphLookup, context: Context) -> None:
         self._stage = stage
         self._context = context
+        self._restrictions = () if stage.restriction is None else (stage.restriction,)
+        self._note([])
         self._finder = finder_of(stage.collection, context)
         self._nodes: dict[Hashable, list[_Node]] = {}
         """All documents that have a value in `connectToField`, by the key of the value."""
@@ -102,6 +105,7 @@ class _Graph:
         depth = 0
         while values and (stage.depth_max is None or depth <= stage.depth_max):
             level, values = values, []
+            self._note(level)
             for node in self._matches(level, asked):
                 if node is None:
                     yield None
@@ -112,6 +116,9 @@ class _Graph:
                     values += elements_at(document, stage.from_path)
             depth += 1
         return list(found.values())
+
+    def _note(self, values: list[Value]) -> None:
+        note_join(self._stage.collection, self._restrictions, self._context, Equality(self._stage.to_path, values))
 
     def _matches(self, values: list[Value], asked: set[Hashable]) -> Iterator[_Node | None]:
         """Yield the documents for the values that were not asked for yet, and pauses."""

@@ -28,6 +28,7 @@ from raftdoc.query.expressions.scope import Value
 from raftdoc.query.filters.ast import ExprMatch
 from raftdoc.query.filters.equalities import is_scalar
 from raftdoc.query.filters.fields import flattened
+from raftdoc.query.stages.join_notes import cover, note_join
 from raftdoc.query.stages.join_table import JoinTable, with_any
 from raftdoc.query.stages.stage import PAUSE_DOCUMENTS, Document, Equality, Finder, Items, Meter, Runnable, paced
 from raftdoc.query.values.extent import size_in_memory
@@ -109,6 +110,7 @@ def read(context: Context, collection: str | None) -> Items:
     if collection is None:
         return
     assert context.reader is not None, collection
+    cover(collection, context)
     budget = context.budget
     for document in paced(context.reader.documents(collection), context):
         budget.joined_count += document is not None
@@ -117,13 +119,18 @@ def read(context: Context, collection: str | None) -> Items:
 
 def run_over(collection: str | None, pipeline: Runnable, context: Context) -> Items:
     """Return what a pipeline makes of a collection; None: of nothing."""
+    note_join(collection, pipeline.stages, context)
     finder = None if pipeline.is_source else finder_of(collection, context)
     return pipeline.run(read(context, collection), context) if finder is None else finder.run(pipeline, context)
 
 
 def finder_of(collection: str | None, context: Context) -> Finder | None:
     """Return the finder of a collection. None: it can only be read as a whole."""
-    return None if collection is None or context.reader is None else context.reader.finder(collection)
+    if collection is None or context.reader is None:
+        return None
+    cover(collection, context)
+    finder: Finder | None = context.reader.finder(collection)
+    return finder
 
 
 def _local_values(document: Document, path: Path) -> list[Value]:
@@ -212,6 +219,8 @@ class _ByEquality:
             if each is None:
                 yield None
                 continue
+            if self._context.budget.joined_reads is not None:
+                self._note(each)
             if not self._size:
                 self._begin()
             elif self._matches_max == 0:
@@ -228,6 +237,11 @@ class _ByEquality:
             yield from self._flush()
             value_count = byte_count = 0
         yield from self._flush()
+
+    def _note(self, each: _Input) -> None:
+        join = self._join
+        equality = None if each.values is None else Equality(self._path, each.values)
+        note_join(join.collection, () if join.pipeline is None else join.pipeline.stages, each.context, equality)
 
     def _begin(self) -> None:
         """Choose the way. The other collection is not touched before the first document."""

@@ -12,6 +12,7 @@ from raftdoc.access.caller import Identity
 from raftdoc.errors import RaftdocError
 from raftdoc.ids import GroupId, Index
 from raftdoc.query.context import Budget
+from raftdoc.query.joined_reads import JoinedReads
 from raftdoc.routing.cancellation import Cancellation
 from raftdoc.routing.requests import ConsistentSnapshot, Pin, Request
 from raftdoc.routing.rpc.errors import decode_fault, encode_fault
@@ -80,7 +81,10 @@ def encode_call(kind: Kind[Any], database: str, arguments: Sequence[Any], reques
     sender = None if caller is None else (caller.identity, caller.number)
     pin = None if request.snapshot is None else request.snapshot.pin
     terms = request.consistency, request.max_staleness_ms, request.min_index, request.idempotency, sender, pin
-    return _pack((kind.name, database, kind.encode_arguments(arguments), (*terms, request.attempt, request.now_ms)))
+    # Nodes of cluster version 2 take no further terms, and no request has any at that version.
+    later = () if request.joined_reads is None else (True,)
+    arguments = kind.encode_arguments(arguments)
+    return _pack((kind.name, database, arguments, (*terms, request.attempt, request.now_ms, *later)))
 
 
 def decode_call(data: bytes, kinds: Mapping[str, Kind[Any]], deadline_ns: int) -> Call:
@@ -97,7 +101,7 @@ def decode_call(data: bytes, kinds: Mapping[str, Kind[Any]], deadline_ns: int) -
 
 def _decode_call(data: bytes, kinds: Mapping[str, Kind[Any]], deadline_ns: int) -> Call:
     name, database, arguments, terms = msgpack.unpackb(data, strict_map_key=False)
-    consistency, max_staleness_ms, min_index, idempotency, sender, pin, attempt, now_ms = terms
+    consistency, max_staleness_ms, min_index, idempotency, sender, pin, attempt, now_ms, *later = terms
     kind = kinds[name]
     request = Request(
         deadline_ns,
@@ -108,6 +112,7 @@ def _decode_call(data: bytes, kinds: Mapping[str, Kind[Any]], deadline_ns: int) 
         is_forwarded=True,
         attempt=attempt,
         now_ms=now_ms,
+        joined_reads=JoinedReads() if later else None,
         snapshot=None if pin is None else ConsistentSnapshot(Pin(*pin)),
         cancellation=Cancellation() if kind.is_write else None,
     )
@@ -128,7 +133,8 @@ def encode_failure(request: Request, error: RaftdocError) -> bytes:
 
 
 def _state_of(request: Request) -> Plain:
-    return request.group, request.indexes, request.leader, request.staleness_ms, request.violations, _costs_of(request)
+    state = request.group, request.indexes, request.leader, request.staleness_ms, request.violations, _costs_of(request)
+    return state if request.joined_reads is None else (*state, request.joined_reads.filters())
 
 
 def decode_answer(kind: Kind[Result], data: bytes, request: Request) -> Result:
@@ -146,7 +152,9 @@ def decode_answer(kind: Kind[Result], data: bytes, request: Request) -> Result:
 
 def _decode_answer(kind: Kind[Result], data: bytes, request: Request) -> Result:
     is_result, state, value = msgpack.unpackb(data, use_list=kind.has_lists, strict_map_key=False)
-    group, indexes, request.leader, request.staleness_ms, violations, costs = state
+    group, indexes, request.leader, request.staleness_ms, violations, costs, *joined = state
+    if joined and request.joined_reads is not None:
+        request.joined_reads.take_in(with_lists(joined[0]))
     request.work = None if costs is None else Budget(costs=RemoteCosts(*costs))
     request.violations = None if violations is None else tuple(violations)
     request.group = group

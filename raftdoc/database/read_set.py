@@ -1,0 +1,100 @@
+"""The read set of a query that has run: the documents whose change could have changed its result.
+
+    read_set = ReadSet(store, request, "shop", "orders", read)      before the query runs
+    answer = await store.run_query(request, ...)
+    reads = await read_set.of(answer, limit=10)                     collections, each with a filter
+
+A transaction checks at its commit that no such document has changed. The body of the query gives a wider read set
+(`read_sets.dependencies`). This one has only the values that its joins have looked up, and ends where its limit did.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, Final
+
+import orjson
+
+from raftdoc.database.store import Store
+from raftdoc.errors import InvalidQuery, NotFound
+from raftdoc.query.expressions.scope import Reading
+from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.filters.named import named_id
+from raftdoc.query.joined_reads import JoinedReads
+from raftdoc.query.plans.inline_cost import is_brief
+from raftdoc.query.reads.answers import FindAnswer, find_work
+from raftdoc.query.reads.find import FindQuery
+from raftdoc.query.reads.prefixes import Prefix, prefix_of
+from raftdoc.query.reads.prepared import PreparedRead
+from raftdoc.query.reads.requests import AggregateQuery, ReadRequest, parse_find
+from raftdoc.read_sets.dependencies import Read, own_filter, read_by
+from raftdoc.routing.requests import Request
+
+NARROWED_SINCE: Final = 3
+"""From this cluster version on, a peer tells what the joins of a query have read."""
+
+
+class ReadSet:
+    def __init__(self, store: Store, request: Request, database: str, collection: str, read: ReadRequest[Any]) -> None:
+        """Prepare the request for a query that is about to run."""
+        self._store = store
+        self._request = request
+        self._database = database
+        self._collection = collection
+        self._read = read
+        self._is_narrowed = store.level >= NARROWED_SINCE
+        is_pipeline = isinstance(read.query, AggregateQuery)
+        self._joined = request.joined_reads = JoinedReads() if self._is_narrowed and is_pipeline else None
+        # A second query must evaluate the filter in the same way.
+        request.now_ms = request.now_ms or store.wall_ms()
+
+    async def of(self, answer: object, limit: int | None = None) -> list[Read]:
+        """Return the read set for the first answer to the query. See `prefix_of` for `limit`."""
+        self._request.joined_reads = None
+        if not self._is_narrowed:
+            return [*read_by(self._collection, self._read.body)]
+        joined = [] if self._joined is None else self._joined.filters()
+        filter = own_filter(self._read.body)
+        if filter is None:
+            return joined
+        prefix = None if named_id(filter) is not None else prefix_of(self._read, limit)
+        if prefix is not None and (last := await self._last(prefix, answer)) is not None:
+            filter = prefix.up_to(await self._store.aside_if_large(len(last), orjson.loads, last))
+        return [(self._collection, filter), *joined]
+
+    async def _last(self, prefix: Prefix, answer: object) -> bytes | None:
+        """Return the document at which the limit has ended the read. None: it has not, or that is not known."""
+        if isinstance(answer, FindAnswer) and (prefix.shows_order or isinstance(self._read.query, FindQuery)):
+            if len(answer.documents) < prefix.limit and answer.after is None and answer.rest is None:
+                return None
+            if len(answer.documents) == prefix.limit and prefix.shows_order:
+                return answer.documents[-1]
+        with suppress(InvalidQuery, NotFound):
+            return await self._find_last(prefix)
+        return None
+
+    async def _find_last(self, prefix: Prefix) -> bytes | None:
+        """Return the last document by a second query, because the answer does not show it.
+
+        Safety: that query may see a later state. But the commit checks that nothing up to its document has changed
+        since the first query. Then the first one had as many documents up to there, and needed no others.
+        """
+        body = prefix.last_one() | {"hint": self._read.body.get("hint")}
+        read = await self._store.aside_if_large(0, _repeatable, body, is_brief=is_brief(body))
+        if read is None:
+            return None
+        step = self._request.step()
+        # The first query may have run on another replica, which is ahead of the one that has passed a barrier here.
+        step.barriers = None
+        work = PreparedRead.of(replace(read, pending=self._read.pending), find_work)
+        page = await self._store.run_query(step, self._database, self._collection, work, max_time_ms=None)
+        is_same_database = not dict(step.indexes).keys().isdisjoint(dict(self._request.indexes))
+        return page.documents[0] if page.documents and is_same_database else None
+
+
+def _repeatable(body: dict[str, Any]) -> ReadRequest[FindQuery] | None:
+    """Return a find, unless its filter depends on chance."""
+    reading = Reading()
+    parse_filter(body["filter"], reading=reading)
+    return None if reading.draw_count else parse_find(body)

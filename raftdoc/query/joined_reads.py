@@ -1,0 +1,90 @@
+"""The documents of other collections on which the result of a pipeline depends, as filters.
+
+    reads.add("books", b'[{"lent":false}]', {"shelf": [1]})
+    reads.add("books", b'[{"lent":false}]', {"shelf": [7]})
+    reads.filters()                     [("books", {"$and": [{"lent": false}, {"shelf": {"$in": [1, 7]}}]})]
+
+The filters may match more documents than were needed, but never fewer. The joins add to them: see `stages.join_notes`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, Final
+
+import orjson
+
+from raftdoc.document import JsonValue
+from raftdoc.limits import KIB
+from raftdoc.query.values.regex import is_pattern
+from raftdoc.read_sets.dependencies import Read
+from raftdoc.read_sets.equalities import key_of
+
+BYTES_MAX: Final = 128 * KIB
+"""After this many bytes of values, the filters of further joins have only their constant conditions."""
+LISTED_MAX: Final = 1000
+"""The most values in one list of a filter."""
+NO_CONDITIONS: Final = b"[]"
+
+
+class JoinedReads:
+    def __init__(self) -> None:
+        self._values: dict[tuple[str, bytes, tuple[str, ...]], dict[str, dict[bytes, JsonValue]]] = {}
+        """By collection, conditions and paths: the values that were looked up at each path, by their keys."""
+        self._taken: list[Read] = []
+        self._collections: set[str] = set()
+        self._byte_count = 0
+        self.parsed: dict[int, Any] = {}
+        """What `join_notes` has derived from a stage, by its `id`."""
+
+    def add(self, collection: str, conditions: bytes, equalities: Mapping[str, Sequence[JsonValue]]) -> None:
+        """Note the documents that meet some conditions, a JSON array, and have one of the values at each path."""
+        keyed = {path: keys for path, values in equalities.items() if (keys := self._keyed(values)) is not None}
+        known = self._values.setdefault((collection, conditions, tuple(keyed)), {path: {} for path in keyed})
+        for path, keys in keyed.items():
+            self._byte_count += sum([len(key) for key in keys if key not in known[path]])
+            known[path] |= keys
+        self._collections.add(collection)
+
+    def cover(self, collection: str) -> None:
+        """Note a whole collection, unless a stage has said what it needs of it. Every access to one calls this."""
+        if collection not in self._collections:
+            self.add(collection, NO_CONDITIONS, {})
+
+    def take_in(self, filters: Iterable[Sequence[Any]]) -> None:
+        """Add the `filters` of another node."""
+        self._taken += [(collection, filter) for collection, filter in filters]
+
+    def filters(self) -> list[Read]:
+        found = [*self._taken]
+        for (collection, text, _), values in self._values.items():
+            for lists in _lists(values):
+                conditions = [*orjson.loads(text), *lists]
+                found.append((collection, {"$and": conditions} if len(conditions) > 1 else next(iter(conditions), {})))
+        return found
+
+    def _keyed(self, values: Sequence[JsonValue]) -> dict[bytes, JsonValue] | None:
+        """Return values by their keys. None: they are too many, or one would mean something else in a filter."""
+        keyed: dict[bytes, JsonValue] = {}
+        bytes_left = BYTES_MAX - self._byte_count
+        for value in values:
+            key = b"" if value is None else key_of(value)
+            if key is None or is_pattern(value):
+                return None
+            bytes_left -= 0 if key in keyed else len(key)
+            if bytes_left < 0:
+                return None
+            keyed[key] = value
+        return keyed
+
+
+def _lists(values: Mapping[str, Mapping[bytes, JsonValue]]) -> Iterator[list[dict[str, Any]]]:
+    """Yield the conditions of one or more filters. The longest list is divided, and other long ones are left out."""
+    if not values:
+        yield []
+        return
+    *others, longest = sorted(values, key=lambda path: len(values[path]))
+    short = [{path: {"$in": [*values[path].values()]}} for path in others if len(values[path]) <= LISTED_MAX]
+    listed = [*values[longest].values()]
+    for start in range(0, len(listed), LISTED_MAX):
+        yield [*short, {longest: {"$in": listed[start : start + LISTED_MAX]}}]

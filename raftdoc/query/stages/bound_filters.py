@@ -1,0 +1,34 @@
+"""Fills the variables of a join into its filters, for those who evaluate them without the join."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from raftdoc.document.path import MISSING
+from raftdoc.query.context import Context
+from raftdoc.query.expressions.expression import evaluate, parse_expression
+
+_BINDING: Final = frozenset({"$let", "$map", "$filter", "$reduce"})
+"""Operators that may give the name of a variable another value."""
+
+
+def bound(filter: Any, context: Context) -> Any:
+    """Return a filter with the values of the variables in its expressions."""
+    made = dict(filter)
+    for name in filter.keys() & {"$and", "$or", "$nor"}:
+        made[name] = [bound(each, context) for each in filter[name]]
+    if "$expr" in filter:
+        made["$expr"] = with_values(filter["$expr"], context)
+    return made
+
+
+def with_values(spec: Any, context: Context) -> Any:
+    """Return an expression with the values of its variables."""
+    if isinstance(spec, list):
+        return [with_values(each, context) for each in spec]
+    if isinstance(spec, dict) and "$literal" not in spec and _BINDING.isdisjoint(spec):
+        return {name: with_values(member, context) for name, member in spec.items()}
+    if isinstance(spec, str) and spec.startswith("$$") and spec[2:].partition(".")[0] in context.variables:
+        value = evaluate(parse_expression(spec, "", variables=context.variables), {}, context)
+        return "$$REMOVE" if value is MISSING else {"$literal": value}
+    return spec

@@ -1,0 +1,84 @@
+"""Notes which documents of another collection a join depends on, if the request asks for that: see `JoinedReads`.
+
+The notes say what the stage needs, and not how it finds that: a join that reads a whole collection into a hash table
+still depends only on the documents with the values that it looks up there.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from itertools import takewhile
+from typing import Any, Final, NamedTuple
+
+from raftdoc.document.json_writer import encode_json
+from raftdoc.errors import InvalidQuery
+from raftdoc.limits import KIB
+from raftdoc.query.context import Context
+from raftdoc.query.filters.equalities import equalities
+from raftdoc.query.filters.portable import portable_part
+from raftdoc.query.joined_reads import NO_CONDITIONS
+from raftdoc.query.stages.bound_filters import with_values
+from raftdoc.query.stages.plain import Match
+from raftdoc.query.stages.stage import Equality, Stage
+
+CONDITION_BYTES_MAX: Final = 4 * KIB
+"""A longer condition is left out, because it would be repeated for each list of values."""
+
+
+class _Filters(NamedTuple):
+    """The filters with which the pipeline of a join begins."""
+
+    stages: Sequence[Stage]
+    """They are kept, so that no other object gets their `id`."""
+    constant: bytes
+    """The conditions that are the same for each document, as a JSON array."""
+    expressions: list[Any]
+
+
+_NO_FILTERS: Final = _Filters((), NO_CONDITIONS, [])
+
+
+def note_join(
+    collection: str | None, stages: Sequence[Stage], context: Context, equality: Equality | None = None
+) -> None:
+    """Note that stages run over the documents of a collection: over those with an equality, or else over all."""
+    reads = context.budget.joined_reads
+    if reads is None or collection is None:
+        return
+    filters = reads.parsed.get(id(stages)) if stages else _NO_FILTERS
+    if filters is None:
+        filters = reads.parsed[id(stages)] = _filters_of(stages)
+    required = equalities({"$and": with_values(filters.expressions, context)}) if filters.expressions else {}
+    if equality is not None:
+        required[".".join(equality.path)] = equality.values
+    reads.add(collection, filters.constant, required)
+
+
+def cover(collection: str, context: Context) -> None:
+    """Note an access to a collection. Safety: a stage that has noted nothing depends on all of it."""
+    if context.budget.joined_reads is not None:
+        context.budget.joined_reads.cover(collection)
+
+
+def _filters_of(stages: Sequence[Stage]) -> _Filters:
+    first = takewhile(lambda stage: isinstance(stage, Match), stages)
+    constant, expressions = [], []
+    for name, value in _conjuncts({"$and": [stage.spec for stage in first if isinstance(stage, Match)]}):
+        if name == "$expr":
+            expressions.append(value)
+        elif len(encode_json(value)) <= CONDITION_BYTES_MAX:
+            # A condition that names a variable is no filter by itself.
+            with suppress(InvalidQuery):
+                if (portable := portable_part({name: value})) is not None:
+                    constant.append(portable)
+    return _Filters(stages, encode_json(constant), expressions)
+
+
+def _conjuncts(filter: Any) -> Iterator[tuple[str, Any]]:
+    for name, value in filter.items():
+        if name == "$and":
+            for part in value:
+                yield from _conjuncts(part)
+        else:
+            yield name, value
